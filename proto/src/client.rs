@@ -320,6 +320,18 @@ impl MetadClient {
         Ok(found)
     }
 
+    /// Reads the last record of a released datafile, as long as its shards are kept.
+    pub async fn released_record(
+        &self,
+        volume: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Option<EncodingRecord>, MetadError> {
+        match self.ask(Query::ReleasedRecord { volume, datafile }).await? {
+            Answer::Records(mut records) => Ok(records.pop()),
+            _ => Err(wrong_answer()),
+        }
+    }
+
     /// Reads a page of records after `after`, in ascending order, of one stream or both. A page has at most [`PAGE_MAX`] records; an empty
     /// page is the end.
     pub async fn list_records(

@@ -18,6 +18,10 @@ pub(crate) enum Query {
         volume: VolumeId,
         datafiles: Vec<DatafileId>,
     },
+    ReleasedRecord {
+        volume: VolumeId,
+        datafile: DatafileId,
+    },
     ListRecords {
         volume: VolumeId,
         stream: Option<Stream>,

@@ -231,7 +231,22 @@ pub trait MetadService: Send + Sync + 'static {
     async fn certificate_life_ms(&self, caller: &PeerIdentity) -> Result<u64, CallError>;
 
     /// The removed volumes that can be brought back.
-    async fn removed_volumes(&self, caller: &PeerIdentity) -> Result<RemovedVolumes, CallError>;
+    async fn removed_volumes(&self, _caller: &PeerIdentity) -> Result<RemovedVolumes, CallError> {
+        Ok(RemovedVolumes {
+            volumes: Vec::new(),
+            grace_ms: 0,
+        })
+    }
+
+    /// The last record of a released datafile, as long as its shards are kept.
+    async fn released_record(
+        &self,
+        _caller: &PeerIdentity,
+        _volume: VolumeId,
+        _datafile: DatafileId,
+    ) -> Result<Option<EncodingRecord>, CallError> {
+        Ok(None)
+    }
 
     /// Called when a process connects, with the expiry of its certificate in ms since the epoch.
     fn heard_certificate(&self, caller: &PeerIdentity, expires_ms: u64);

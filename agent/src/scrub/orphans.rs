@@ -10,6 +10,7 @@
 //! For a month after a cluster was restored, the caller deletes no orphans: a client that was offline may still commit their records again.
 
 use crate::jobs::ShardKey;
+pub use qsfs_proto::api::RESTORED_GRACE_MS;
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,8 +21,6 @@ pub use self::ShardClaim as Claim;
 
 /// Shortest time in ms from finding an orphan to deleting it.
 pub const ORPHAN_GRACE_MS: u64 = 24 * 3_600_000;
-/// Time in ms after a restore or recovery of the cluster in which no orphan is deleted.
-pub const RESTORED_GRACE_MS: u64 = 30 * 24 * 3_600_000;
 /// Maximum number of orphans remembered between scrubs. Further ones are left to later scrubs.
 pub const ORPHANS_MAX: usize = 65_536;
 

@@ -233,6 +233,16 @@ impl MetadService for Service {
         })
     }
 
+    async fn released_record(
+        &self,
+        caller: &PeerIdentity,
+        volume: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Option<EncodingRecord>, CallError> {
+        self.check_records_visible(caller, volume)?;
+        self.read(|state| state.released_record(volume, datafile))
+    }
+
     async fn list_records(
         &self,
         caller: &PeerIdentity,

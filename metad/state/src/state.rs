@@ -355,6 +355,11 @@ fn mutate<K: Kv>(
             epoch,
             datafiles,
         } => records::release(state, (*volume, *epoch), datafiles, now_ms),
+        Mutation::AbandonStripes {
+            volume,
+            epoch,
+            records,
+        } => records::abandon(state, (*volume, *epoch), records, now_ms),
         Mutation::SwapShard { .. } => records::swap(state, mutation, now_ms),
         Mutation::ReportShards { reports } => records::report(state, reports),
         Mutation::RegisterAgent { location, node } => {

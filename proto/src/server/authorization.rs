@@ -88,6 +88,7 @@ pub(super) fn permit_mutation(
         | Mutation::RenewLease { volume, .. }
         | Mutation::ReleaseLease { volume, .. }
         | Mutation::CommitDatafiles { volume, .. }
+        | Mutation::AbandonStripes { volume, .. }
         | Mutation::ReleaseDatafiles { volume, .. } => Allowed::Volume(*volume),
         Mutation::SwapShard { .. }
         | Mutation::RegisterAgent { .. }
@@ -141,6 +142,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::RenewCertificate(_) => Allowed::Members,
         Query::VolumeById(volume)
         | Query::Records { volume, .. }
+        | Query::ReleasedRecord { volume, .. }
         | Query::ListRecords { volume, .. } => {
             one = [*volume];
             Allowed::Data(&one)

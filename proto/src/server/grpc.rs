@@ -442,7 +442,9 @@ fn check_count(what: &str, count: usize) -> Result<(), WireError> {
 
 fn check_mutation_size(mutation: &Mutation) -> Result<(), WireError> {
     match mutation {
-        Mutation::CommitDatafiles { records, .. } => check_count("records", records.len()),
+        Mutation::CommitDatafiles { records, .. } | Mutation::AbandonStripes { records, .. } => {
+            check_count("records", records.len())
+        }
         Mutation::ReleaseDatafiles { datafiles, .. } => check_count("datafiles", datafiles.len()),
         Mutation::ReportShards { reports } => check_count("reports", reports.len()),
         _ => Ok(()),
@@ -497,6 +499,10 @@ impl GrpcService {
             }
             Query::Records { volume, datafiles } => {
                 Answer::Records(service.records(peer, volume, &datafiles).await?)
+            }
+            Query::ReleasedRecord { volume, datafile } => {
+                let record = service.released_record(peer, volume, datafile).await?;
+                Answer::Records(record.into_iter().collect())
             }
             Query::ListRecords {
                 volume,

@@ -94,6 +94,8 @@ table!(mutations: Mutation;
     Mutation::ReleaseDatafiles { .. } => VOLUME, Mutation::ReleaseDatafiles {
         volume: own(), epoch: Epoch(1), datafiles: vec![DatafileId(1)],
     };
+    Mutation::AbandonStripes { .. } => VOLUME,
+        Mutation::AbandonStripes { volume: own(), epoch: Epoch(1), records: vec![] };
     Mutation::SwapShard { .. } => AGENTS, Mutation::SwapShard {
         volume: own(), datafile: DatafileId(1), shard: 0, from: BackendId(1), to: BackendId(2), version: 0,
     };
@@ -157,6 +159,8 @@ table!(queries: Query;
         Query::RenewCertificate(KeyRequest::new().unwrap().csr_pem().to_owned());
     Query::CertificateLife => MEMBERS, Query::CertificateLife;
     Query::RemovedVolumes => MEMBERS, Query::RemovedVolumes;
+    Query::ReleasedRecord { .. } => DATA,
+        Query::ReleasedRecord { volume: own(), datafile: DatafileId(1) };
 );
 
 /// All RPCs, with their names in the schema.

@@ -73,6 +73,7 @@ wire_oneof!(Mutation in mutation;
         UndeleteVolume = UndeleteVolume { volume, name },
         PurgeVolume = PurgeVolume { volume },
         SetVolumeGrace = SetVolumeGrace { grace_ms },
+        AbandonStripes = AbandonStripes { volume, epoch, records },
     }
     values { SetSettings }
     units {}
@@ -87,6 +88,7 @@ wire_oneof!(Applied in applied;
 wire_oneof!(Query in query;
     fields {
         Records = AskRecords { volume, datafiles },
+        ReleasedRecord = AskReleasedRecord { volume, datafile },
         ListRecords = AskListRecords { volume, stream, after, limit },
         BackendShards = AskBackendShards { backend, after, limit },
         Placement = AskPlacement { volume, shard_bytes },

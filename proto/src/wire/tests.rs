@@ -444,6 +444,7 @@ arb_enum!(Mutation:
     |r| Self::UndeleteVolume { volume: Arb::arb(r), name: Arb::arb(r) },
     |r| Self::PurgeVolume { volume: Arb::arb(r) },
     |r| Self::SetVolumeGrace { grace_ms: Arb::arb(r) },
+    |r| Self::AbandonStripes { volume: Arb::arb(r), epoch: Arb::arb(r), records: Arb::arb(r) },
 );
 arb_enum!(Applied:
     |_| Self::Done,
@@ -477,6 +478,7 @@ arb_enum!(Query:
     |r| Self::RenewCertificate(Arb::arb(r)),
     |_| Self::CertificateLife,
     |_| Self::RemovedVolumes,
+    |r| Self::ReleasedRecord { volume: Arb::arb(r), datafile: Arb::arb(r) },
 );
 arb_enum!(Answer:
     |r| Self::Volume(Arb::arb(r)),

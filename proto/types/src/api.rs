@@ -20,7 +20,7 @@ pub use error::MetadError;
 pub use member::{Member, VotersLeft};
 pub use mutation::{Applied, Mutation};
 pub use request_id::RequestId;
-pub use settings::{ClusterSettings, VolumeSettings};
+pub use settings::{ClusterSettings, RESTORED_GRACE_MS, VolumeSettings};
 pub use volume::{
     ClientReport, Head, Lease, PlacementAnswer, RemovedVolume, RemovedVolumes, Volume,
 };

@@ -95,6 +95,9 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
             };
             ("release_datafiles", ids)
         }
+        Mutation::AbandonStripes { volume, epoch, .. } => {
+            ("abandon_stripes", of_writer(volume, epoch))
+        }
         Mutation::SwapShard {
             volume,
             datafile,

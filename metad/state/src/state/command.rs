@@ -90,6 +90,7 @@ impl Command {
                 Mutation::RemoveVolume { .. }
                 | Mutation::UndeleteVolume { .. }
                 | Mutation::PurgeVolume { .. }
+                | Mutation::AbandonStripes { .. }
                 | Mutation::SetVolumeGrace { .. },
             ) => 4,
             Self::Group(entries) => {

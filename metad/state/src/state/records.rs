@@ -194,10 +194,46 @@ pub(super) fn replace_with_tombstone<K: Kv>(
     due_ms: u64,
 ) -> Result<(), KvError> {
     state.remove(record)?;
+    delete_shards(state, record, due_ms)
+}
+
+fn delete_shards<K: Kv>(
+    state: &mut State<K>,
+    record: &EncodingRecord,
+    due_ms: u64,
+) -> Result<(), KvError> {
     let places = (0u32..)
         .zip(&record.shards)
         .map(|(index, shard)| (shard.backend, index));
     tombstones::add_tombstone(state, record, places, due_ms)
+}
+
+/// Schedules the shards of pushes for deletion that were never committed. Their tombstones refuse a commit that arrives late.
+pub(super) fn abandon<K: Kv>(
+    state: &mut State<K>,
+    (id, epoch): (VolumeId, Epoch),
+    records: &[EncodingRecord],
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
+    let volume = state.volume_for_writer(id, epoch)?;
+    if records.len() > COMMIT_RECORDS_MAX {
+        return invalid(format!("{} stripes abandoned at once", records.len()));
+    }
+    let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);
+    for record in records {
+        check_record(state, record, &volume)?;
+        let committed = state.record(id, record.datafile)?;
+        if committed.is_some_and(|committed| committed.salt == record.salt) {
+            continue;
+        }
+        // Nobody may take it for a released record, which can be read.
+        let mut record = record.clone();
+        for shard in &mut record.shards {
+            shard.state = ShardState::Missing;
+        }
+        delete_shards(state, &record, due_ms)?;
+    }
+    Ok(Applied::Done)
 }
 
 /// Changes the backend of a shard if the record's version is still the expected one. The copy on the old backend is scheduled

@@ -1,4 +1,4 @@
-//! Shards that no record needs any longer: those of released datafiles, and the old copies of shards that moved.
+//! Shards that no record needs any longer: those of released datafiles and abandoned pushes, and the old copies of shards that moved.
 //!
 //! ```text
 //! waiting (grace period) -> ordered (the leader sends the deletion) -> removed (the agent has deleted the shard)
@@ -17,7 +17,7 @@ use super::{ApplyCommandError, State};
 use crate::placement::stored_shard_bytes;
 use qsfs_types::api::{Applied, MetadError};
 use qsfs_zstor::id::{BackendId, DatafileId, Salt, VolumeId};
-use qsfs_zstor::record::EncodingRecord;
+use qsfs_zstor::record::{EncodingRecord, ShardState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -55,6 +55,17 @@ pub struct Tombstone {
     pub record: EncodingRecord,
     /// By backend and shard: when it may be deleted.
     pub places: BTreeMap<(BackendId, u32), Due>,
+}
+
+impl Tombstone {
+    /// Whether enough shards are kept to read the datafile.
+    fn is_readable(&self) -> bool {
+        let kept = (0u32..).zip(&self.record.shards).filter(|(index, shard)| {
+            let due = self.places.get(&(shard.backend, *index));
+            shard.state == ShardState::Stored && due.is_some_and(|due| !due.ordered)
+        });
+        kept.count() >= self.record.geometry.data()
+    }
 }
 
 fn key(volume: VolumeId, datafile: DatafileId, salt: Salt) -> RowKey {
@@ -232,6 +243,30 @@ impl<K: Kv> State<K> {
     /// The tombstone of an encoding attempt.
     pub fn tombstone_of(&self, record: &EncodingRecord) -> Result<Option<Tombstone>, KvError> {
         self.row(&key(record.volume, record.datafile, record.salt))
+    }
+
+    /// The last record of a released datafile, as long as enough of its shards are kept to read it.
+    pub fn released_record(
+        &self,
+        volume: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Option<EncodingRecord>, KvError> {
+        let prefix = Key::of(Table::Tombstone)
+            .bytes(volume.as_bytes())
+            .number(datafile.0)
+            .done();
+        let page = self.range(&prefix, &prefix_end(&prefix), PAGE_ROWS)?;
+        let tombstones: Vec<Tombstone> = page
+            .iter()
+            .map(|(key, value)| decode(key, value))
+            .collect::<Result<_, _>>()?;
+        // A later writer may have used the id again.
+        let newest = tombstones
+            .into_iter()
+            .max_by_key(|tombstone| (tombstone.record.epoch, tombstone.is_readable()));
+        Ok(newest
+            .filter(Tombstone::is_readable)
+            .map(|tombstone| tombstone.record))
     }
 
     /// The next `max` tombstones after the one with this key, in key order.

@@ -175,6 +175,15 @@ pub enum Mutation {
         /// Grace in ms.
         grace_ms: u64,
     },
+    /// Writer: delete the shards of pushes that were never committed. One that was committed after all is left alone.
+    AbandonStripes {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// Epoch of the writer.
+        epoch: Epoch,
+        /// Where shards may have been stored. Their hashes are not used.
+        records: Vec<EncodingRecord>,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

@@ -2,6 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Time in ms after a restore or recovery of the cluster in which shards without a record are kept: a client that was
+/// offline, or a newer backup, may still have their records.
+pub const RESTORED_GRACE_MS: u64 = 30 * 24 * 3_600_000;
+
 /// Settings of the whole cluster, replicated by metad. Durations are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {

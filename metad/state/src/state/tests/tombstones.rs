@@ -1,0 +1,77 @@
+//! What tombstones of released datafiles and of abandoned pushes allow.
+
+use super::cases::commit;
+use super::*;
+use crate::state::tombstones::Place;
+use qsfs_types::api::MetadError;
+
+fn places(cluster: &MemoryCluster) -> Vec<Place> {
+    let on = |backend| {
+        cluster
+            .state()
+            .tombstones_due(BackendId(backend), 10)
+            .unwrap()
+    };
+    (1..=4).flat_map(on).map(|(place, _)| place).collect()
+}
+
+#[test]
+fn only_a_stripe_that_was_never_committed_can_be_abandoned() {
+    let mut cluster = MemoryCluster::new();
+    let old = cluster.acquire(1, false).unwrap();
+    let epoch = cluster.acquire(1, false).unwrap();
+    let [kept, unfinished] = [1, 2].map(|id| record(id, Stream::Data, &[1, 2, 3, 4]));
+    cluster
+        .mutate(commit(epoch, vec![kept.clone()], None))
+        .unwrap();
+    let abandon = |epoch| Mutation::AbandonStripes {
+        volume: VOLUME,
+        epoch,
+        records: vec![kept.clone(), unfinished.clone()],
+    };
+    assert_eq!(
+        cluster.mutate(abandon(old)),
+        Err(MetadError::Fenced { current: epoch })
+    );
+    cluster.mutate(abandon(epoch)).unwrap();
+    let deleted: Vec<_> = places(&cluster)
+        .iter()
+        .map(|place| place.datafile)
+        .collect();
+    assert_eq!(deleted, [unfinished.datafile; 4]);
+    let readable = cluster.state().released_record(VOLUME, unfinished.datafile);
+    assert_eq!(readable.unwrap(), None);
+    let late = cluster.mutate(commit(epoch, vec![unfinished], None));
+    assert!(matches!(late, Err(MetadError::Invalid(_))), "{late:?}");
+}
+
+#[test]
+fn a_released_record_can_be_read_until_its_shards_are_deleted() {
+    let mut cluster = MemoryCluster::new();
+    let epoch = cluster.acquire(1, false).unwrap();
+    let record = record(1, Stream::Data, &[1, 2, 3, 4]);
+    cluster
+        .mutate(commit(epoch, vec![record.clone()], None))
+        .unwrap();
+    let released = |cluster: &MemoryCluster| {
+        cluster
+            .state()
+            .released_record(VOLUME, DatafileId(1))
+            .unwrap()
+    };
+    assert_eq!(released(&cluster), None);
+    let release = Mutation::ReleaseDatafiles {
+        volume: VOLUME,
+        epoch,
+        datafiles: vec![record.datafile],
+    };
+    cluster.mutate(release).unwrap();
+    assert_eq!(released(&cluster), Some(record));
+    let order = Entry {
+        time_ms: cluster.now_ms,
+        request: None,
+        command: Command::OrderEarlyDeletes(places(&cluster)),
+    };
+    cluster.apply(&order).unwrap();
+    assert_eq!(released(&cluster), None);
+}
