@@ -407,11 +407,10 @@ impl Namespace {
         Ok(RowDump::new(&meta, &self.table))
     }
 
-    /// Empties the namespace to load a checkpoint. It must not be used for anything else until the load is finished.
+    /// Begins to load a checkpoint. Until the load is finished, readers see the former state, and no operation may be applied.
     pub fn load(&self) -> Result<Loader<'_>, NamespaceError> {
         let _meta = self.writer.lock();
-        self.table.clear()?;
-        Ok(Loader::new(self))
+        Ok(Loader::new(self, self.table.replacement()?))
     }
 
     /// Writes everything applied so far to the disk.

@@ -210,7 +210,12 @@ fn drop_released(
     Ok(())
 }
 
-fn remove(media: &Arc<dyn Media>, dir: &StateDir, name: DatafileName) -> Result<(), MountError> {
+/// Removes a local datafile with its checksums.
+pub(crate) fn remove(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+    name: DatafileName,
+) -> Result<(), MountError> {
     let mut paths = vec![dir.datafile(name)];
     let side = dir.page_sums(name.id);
     if name.stream == Stream::Data && media.exists(&side) {

@@ -6,7 +6,7 @@
 
 use super::operation::{FORMAT_FIRST, RECORD_VERSION};
 use super::rows::{META_KEY, MetaRow};
-use super::table::{Layer, NamespaceTable, TableError};
+use super::table::{Layer, NamespaceTable, Replacement, TableError};
 use super::{Namespace, NamespaceError};
 use fjall::Slice;
 
@@ -94,18 +94,19 @@ fn split(batch: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     Some((key, value, rest))
 }
 
-/// Loads a checkpoint into an empty namespace. If it is dropped before [`Loader::finish`], the namespace cannot be
-/// opened.
+/// Loads a checkpoint. If it is dropped before [`Loader::finish`], the namespace stays as it was.
 #[derive(Debug)]
 pub struct Loader<'a> {
     namespace: &'a Namespace,
+    rows: Replacement,
     meta: Option<Slice>,
 }
 
 impl<'a> Loader<'a> {
-    pub(super) fn new(namespace: &'a Namespace) -> Self {
+    pub(super) fn new(namespace: &'a Namespace, rows: Replacement) -> Self {
         Self {
             namespace,
+            rows,
             meta: None,
         }
     }
@@ -131,9 +132,7 @@ impl<'a> Loader<'a> {
             }
             rest = after;
         }
-        self.namespace.table.check()?;
-        self.namespace.table.commit(layer);
-        Ok(())
+        Ok(self.rows.write(&layer)?)
     }
 
     /// Completes the load and returns the applied sequence, which must match that of the checkpoint.
@@ -141,13 +140,10 @@ impl<'a> Loader<'a> {
         let meta = self
             .meta
             .ok_or(NamespaceError::Checkpoint("it has no meta row"))?;
-        self.namespace.table.flush()?;
         let decoded = MetaRow::decode(&meta).map_err(TableError::from)?;
-        self.namespace
-            .table
-            .commit(Layer::from([(META_KEY.to_vec(), Some(meta))]));
-        self.namespace.table.flush()?;
-        self.namespace.table.persist()?;
+        self.rows
+            .write(&Layer::from([(META_KEY.to_vec(), Some(meta))]))?;
+        self.namespace.table.replace(self.rows)?;
         self.namespace.set_meta(decoded)?;
         Ok(decoded.applied_sequence)
     }

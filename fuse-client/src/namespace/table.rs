@@ -13,6 +13,7 @@
 
 mod base;
 mod merge;
+mod replacement;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +23,7 @@ use base::Base;
 use fjall::{Keyspace, Readable, Slice};
 pub(super) use merge::{Merge, MergedKey};
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
+pub(super) use replacement::Replacement;
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
@@ -251,18 +253,6 @@ impl NamespaceTable {
             self.wait_flushed();
         }
         self.check_flushed()
-    }
-
-    /// Deletes all rows.
-    pub(super) fn clear(&self) -> Result<(), TableError> {
-        self.flush()?;
-        self.base()?
-            .rows
-            .clear()
-            .map_err(storage("clear the namespace store"))?;
-        self.shared.live_bytes.store(0, Ordering::Release);
-        self.shared.held_bytes.store(0, Ordering::Release);
-        Ok(())
     }
 
     fn base(&self) -> Result<Base, TableError> {

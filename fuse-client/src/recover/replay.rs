@@ -231,7 +231,7 @@ fn number(payload: &[u8]) -> Result<u64, NamespaceError> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// Replays meta datafiles that a follower fetched.
+/// Replays meta datafiles that a follower fetched. The journals before a checkpoint are released at once, so it takes their place.
 pub fn follow(
     media: &Arc<dyn Media>,
     dir: &StateDir,
@@ -248,6 +248,10 @@ pub fn follow(
             id: *id,
             path: dir.datafile(name),
         };
+        if checkpoint_in(media, &file)? > Some(namespace.applied_sequence()) {
+            load_checkpoint(media, namespace, &[file])?;
+            continue;
+        }
         visit(media, &file, |frame| match frame.kind {
             KIND_RECORD => namespace.replay(frame.payload).map(|_| ()),
             _ => Ok(()),

@@ -5,11 +5,13 @@ use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::namespace::Namespace;
 use crate::push::transfer::TransferContext;
-use crate::recover::{fetch_meta, follow};
+use crate::recover::{fetch_meta, follow, remove};
+use crate::store::LocalStore;
 use crate::store::layout::Stage;
+use crate::store::open::local_names;
 use crate::store_api::StoreError;
 use qsfs_proto::api::Volume;
-use qsfs_zstor::id::Stream;
+use qsfs_zstor::id::{DatafileId, Stream};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -71,16 +73,30 @@ impl Follower {
         for record in records {
             fetch_meta(store.dir(), store.media(), &self.fetcher, &volume, record).await?;
         }
-        let (media, dir, namespace) = (
-            Arc::clone(store.media()),
-            store.dir().clone(),
-            Arc::clone(&self.namespace),
-        );
-        let replayed = tokio::task::spawn_blocking(move || follow(&media, &dir, &namespace, &ids));
+        let (store, namespace) = (Arc::clone(store), Arc::clone(&self.namespace));
+        let recover_from = volume.head.recover_from;
+        let replayed = tokio::task::spawn_blocking(move || {
+            follow(store.media(), store.dir(), &namespace, &ids)?;
+            remove_journals_before(&store, recover_from)
+        });
         replayed
             .await
             .map_err(|error| MountError::Task(error.to_string()))??;
         self.volume = volume;
         Ok(())
     }
+}
+
+/// Removes the local meta datafiles that a checkpoint has replaced. Blocking.
+fn remove_journals_before(store: &LocalStore, checkpoint: DatafileId) -> Result<(), MountError> {
+    for name in local_names(store.media(), store.dir())? {
+        if (name.stream, name.stage) == (Stream::Meta, Stage::Pushed) && name.id < checkpoint {
+            // The store knows only those that were there when the mount began.
+            match store.catalog().get(name.id) {
+                Some(_) => store.drop_local(name.id),
+                None => remove(store.media(), store.dir(), name)?,
+            }
+        }
+    }
+    Ok(())
 }

@@ -165,20 +165,31 @@ fn replay_skips_known_records_and_refuses_gaps() {
 }
 
 #[test]
-fn an_interrupted_load_is_noticed_and_reset_helps() {
+fn an_interrupted_load_changes_nothing() {
     let (fs, _store, dir) = fresh(1 << 20);
-    file(&fs, b"a");
+    let ino = file(&fs, b"a");
     let batches: Vec<_> = fs.namespace().dump().unwrap().map(Result::unwrap).collect();
     let path = dir.path().join("half");
     let half = Namespace::open(&path).unwrap();
     half.load().unwrap().rows(&batches[0]).unwrap();
+    assert_eq!(half.attributes(ino).unwrap(), None);
     drop(half);
-    assert!(matches!(
-        Namespace::open(&path),
-        Err(NamespaceError::Unusable(_))
-    ));
-    Namespace::reset(&path).unwrap();
-    assert_eq!(Namespace::open(&path).unwrap().applied_sequence(), 0);
+    let half = Namespace::open(&path).unwrap();
+    assert_eq!(
+        (half.applied_sequence(), half.attributes(ino).unwrap()),
+        (0, None)
+    );
+    let mut loader = half.load().unwrap();
+    loader.rows(&batches[0]).unwrap();
+    assert_eq!(loader.finish().unwrap(), fs.namespace().applied_sequence());
+    drop(half);
+    assert!(
+        Namespace::open(&path)
+            .unwrap()
+            .attributes(ino)
+            .unwrap()
+            .is_some()
+    );
 }
 
 #[test]

@@ -2,13 +2,17 @@
 //!
 //! After a failed write, for which a full disk is enough, fjall accepts no more writes until it is opened again. This
 //! also applies to writes of its background threads. Reads continue to work.
+//!
+//! The rows are in one keyspace. A checkpoint is loaded into another one, which replaces it when it has its meta row.
 
 use super::{KeyRange, Layer, TableError, storage};
-use crate::namespace::rows;
+use crate::namespace::rows::{self, META_KEY};
 use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use nix::sys::statvfs::statvfs;
 use std::path::Path;
 
+/// Name of the first keyspace. Those that replace it have a growing number after this.
+const FIRST_NAME: &str = "rows";
 /// Size of fjall's block cache.
 const CACHE_BYTES: u64 = 32 << 20;
 /// Size of fjall's memtable.
@@ -34,12 +38,56 @@ impl Base {
             .max_journaling_size(64 << 20)
             .open()
             .map_err(storage("open the namespace store"))?;
+        let mut names = db.list_keyspace_names();
+        names.sort_unstable();
+        let mut base = Self::named(&db, names.first().map_or(FIRST_NAME, |name| name))?;
+        // There are several if a replacement was interrupted.
+        for name in names.iter().skip(1) {
+            let mut other = Self::named(&db, name)?;
+            if other
+                .rows
+                .contains_key(META_KEY)
+                .map_err(storage("read a row"))?
+            {
+                std::mem::swap(&mut base, &mut other);
+            }
+            other.delete()?;
+        }
+        Ok(base)
+    }
+
+    fn named(db: &Database, name: &str) -> Result<Self, TableError> {
         let rows = db
-            .keyspace("rows", || {
+            .keyspace(name, || {
                 KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES)
             })
             .map_err(storage("open the namespace store"))?;
-        Ok(Self { db, rows })
+        Ok(Self {
+            db: db.clone(),
+            rows,
+        })
+    }
+
+    /// An empty keyspace that may replace this one.
+    pub(super) fn successor(&self) -> Result<Self, TableError> {
+        let number = self
+            .rows
+            .name()
+            .trim_start_matches(FIRST_NAME)
+            .parse()
+            .unwrap_or(0_u64);
+        let name = format!("{FIRST_NAME}{:020}", number + 1);
+        if self.db.keyspace_exists(&name) {
+            Self::named(&self.db, &name)?.delete()?;
+        }
+        Self::named(&self.db, &name)
+    }
+
+    /// Deletes the keyspace. Scans of it that have begun can finish.
+    pub(super) fn delete(self) -> Result<(), TableError> {
+        self.db
+            .delete_keyspace(self.rows)
+            .map_err(storage("delete replaced rows"))
     }
 
     /// Writes a layer atomically.

@@ -44,7 +44,7 @@ fn fjall_accepts_writes_again_after_it_was_reopened() {
         [Some(70), Some(0), Some(5)]
     );
     assert_eq!(table.live_bytes(), 75);
-    table.clear().unwrap();
+    table.replace(table.replacement().unwrap()).unwrap();
     assert_eq!(table.live_bytes(), 0);
 }
 
