@@ -2,13 +2,14 @@
 
 use async_trait::async_trait;
 use qsfs_proto::api::{
-    Applied, Backend, BackendFacts, ClusterSettings, MetadError, Mutation, PlacementAnswer, Volume,
+    Applied, Backend, BackendFacts, ClusterSettings, MetadError, Mutation, PlacementAnswer,
+    RESTORED_GRACE_MS, Volume,
 };
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::status::Finding;
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Records per page of [`Cluster::list_records`].
 pub const RECORDS_PAGE: u32 = 1024;
@@ -37,6 +38,14 @@ pub trait Cluster: Send + Sync + 'static {
         volume: VolumeId,
         datafiles: &[DatafileId],
     ) -> Result<Vec<EncodingRecord>, MetadError>;
+    /// Returns the last record of a released datafile, as long as its shards are kept.
+    async fn released_record(
+        &self,
+        _volume: VolumeId,
+        _datafile: DatafileId,
+    ) -> Result<Option<EncodingRecord>, MetadError> {
+        Ok(None)
+    }
     /// Returns one page of records in ascending order, starting after `after`; empty at the end.
     async fn list_records(
         &self,
@@ -86,6 +95,14 @@ impl Cluster for MetadClient {
         datafiles: &[DatafileId],
     ) -> Result<Vec<EncodingRecord>, MetadError> {
         Self::records(self, volume, datafiles).await
+    }
+
+    async fn released_record(
+        &self,
+        volume: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Option<EncodingRecord>, MetadError> {
+        Self::released_record(self, volume, datafile).await
     }
 
     async fn list_records(
@@ -145,6 +162,15 @@ impl Cluster for MetadClient {
     fn began_anew(&self) -> u64 {
         Self::began_anew(self)
     }
+}
+
+/// Whether metad was restored from a backup lately, so that a datafile without a record may well have been committed.
+pub(crate) fn may_lack_records(cluster: &dyn Cluster) -> bool {
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    now.saturating_sub(Duration::from_secs(cluster.began_anew()))
+        < Duration::from_millis(RESTORED_GRACE_MS)
 }
 
 /// Reads all records of a volume, or of one of its streams, page by page.

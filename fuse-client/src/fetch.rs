@@ -19,7 +19,7 @@ mod report;
 pub(crate) mod search;
 
 use crate::backends::Backends;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, may_lack_records};
 use crate::store_api::StoreError;
 use byte_cache::ByteCache;
 use bytes::Bytes;
@@ -394,10 +394,13 @@ impl Fetcher {
 
     async fn record(&self, id: DatafileId) -> Result<EncodingRecord, FetchError> {
         let records = self.cluster.records(self.volume, &[id]).await?;
-        records
-            .into_iter()
-            .find(|record| record.datafile == id)
-            .ok_or(FetchError::NoRecord(id))
+        let mut found = records.into_iter().find(|record| record.datafile == id);
+        if found.is_none() && !may_lack_records(self.cluster.as_ref()) {
+            // A follower that is behind still needs what the writer has released. An older metad refuses this request.
+            let released = self.cluster.released_record(self.volume, id).await;
+            found = released.unwrap_or_default();
+        }
+        found.ok_or(FetchError::NoRecord(id))
     }
 }
 

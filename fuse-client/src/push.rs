@@ -22,6 +22,7 @@ pub mod saved_records;
 pub mod spool;
 mod taken_back;
 pub mod transfer;
+pub(crate) mod unfinished;
 mod worker;
 
 use crate::store::LocalStore;

@@ -42,6 +42,7 @@ pub(crate) struct World {
     pub(crate) records: BTreeMap<DatafileId, EncodingRecord>,
     pub(crate) reports: Vec<ShardReport>,
     pub(crate) released: Vec<DatafileId>,
+    pub(crate) tombstones: BTreeMap<DatafileId, EncodingRecord>,
     pub(crate) pieces: BTreeMap<(BackendId, Vec<u8>), Bytes>,
     pub(crate) trouble: BTreeMap<BackendId, Trouble>,
     pub(crate) backends: Vec<Backend>,
@@ -49,6 +50,7 @@ pub(crate) struct World {
     /// Number of further commits that are applied but whose answers are lost.
     pub(crate) lose_commit_answers: usize,
     pub(crate) unreachable: bool,
+    pub(crate) refuse_commits: bool,
     pub(crate) commits: usize,
     pub(crate) began_anew: u64,
 }
@@ -146,6 +148,7 @@ impl FakeCluster {
         let mut world = self.0.lock();
         world.began_anew = world.began_anew.max(1_000_000) + 1_000;
         world.records.clone_from(&backup.records);
+        world.tombstones.clear();
         let epoch = Epoch(world.began_anew);
         world.volume = backup
             .volume
@@ -209,6 +212,19 @@ impl FakeCluster {
                 *value = Bytes::from(raw);
             }
         }
+    }
+
+    /// Stored pieces that belong to no committed record.
+    pub(crate) fn orphans(&self) -> usize {
+        let world = self.0.lock();
+        let placed = |(backend, key): &&(BackendId, Vec<u8>)| {
+            let key = PieceKey::from_bytes(key).unwrap();
+            let record = world.records.get(&key.datafile);
+            record.is_some_and(|record| {
+                record.salt == key.salt && record.shards[key.shard as usize].backend == *backend
+            })
+        };
+        world.pieces.keys().filter(|key| !placed(key)).count()
     }
 
     /// Checks that every committed record has all its pieces on the right backends and that they are valid.
@@ -297,9 +313,27 @@ impl FakeCluster {
                 epoch, datafiles, ..
             } => {
                 Self::check_epoch(world, epoch)?;
+                if datafiles.len() > qsfs_proto::client::RECORDS_MAX {
+                    return Err(MetadError::Invalid("too many datafiles".to_owned()));
+                }
                 for id in datafiles {
-                    world.records.remove(&id);
+                    let record = world.records.remove(&id);
+                    world.tombstones.extend(record.map(|record| (id, record)));
                     world.released.push(id);
+                }
+                Ok(Applied::Done)
+            }
+            Mutation::AbandonStripes { epoch, records, .. } => {
+                Self::check_epoch(world, epoch)?;
+                for record in records {
+                    let committed = world.records.get(&record.datafile);
+                    if committed.is_none_or(|committed| committed.salt != record.salt) {
+                        world.pieces.retain(|(backend, key), _| {
+                            let key = PieceKey::from_bytes(key).unwrap();
+                            key.salt != record.salt
+                                || record.shards[key.shard as usize].backend != *backend
+                        });
+                    }
                 }
                 Ok(Applied::Done)
             }
@@ -341,6 +375,14 @@ impl Cluster for FakeCluster {
             .iter()
             .filter_map(|id| world.records.get(id).cloned())
             .collect())
+    }
+
+    async fn released_record(
+        &self,
+        _: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Option<EncodingRecord>, MetadError> {
+        Ok(self.reachable()?.tombstones.get(&datafile).cloned())
     }
 
     async fn list_records(
@@ -412,6 +454,9 @@ impl Cluster for FakeCluster {
     async fn mutate(&self, mutation: Mutation, _: Duration) -> Result<Applied, MetadError> {
         let mut world = self.reachable()?;
         let commit = matches!(mutation, Mutation::CommitDatafiles { .. });
+        if commit && world.refuse_commits {
+            return Err(MetadError::NoQuorum("on purpose".to_owned()));
+        }
         let applied = Self::apply(&mut world, mutation);
         if commit && world.lose_commit_answers > 0 {
             world.lose_commit_answers -= 1;

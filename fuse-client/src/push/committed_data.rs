@@ -4,12 +4,15 @@
 //! counts with every operation, and a scan of all files ([`crate::compaction`]). What both found dead stays dead,
 //! because new references are only made to bytes that were just written or that a file still uses.
 
-use crate::namespace::{Namespace, NamespaceError};
+use crate::namespace::{Namespace, NamespaceError, RECORD_BYTES_MAX};
 use parking_lot::Mutex;
 use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// Released datafiles in one journal record. An id takes up to 10 bytes.
+const RELEASED_PER_RECORD: usize = RECORD_BYTES_MAX / 16;
 
 /// Size of a committed datafile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -125,9 +128,11 @@ impl CommittedData {
         self.released.lock().extend(datafiles);
     }
 
-    /// What was released since the last call.
+    /// What was released and not taken yet, as much as one journal record holds.
     pub fn take_released(&self) -> Vec<DatafileId> {
-        std::mem::take(&mut *self.released.lock())
+        let mut released = self.released.lock();
+        let left = released.len().saturating_sub(RELEASED_PER_RECORD);
+        released.split_off(left)
     }
 }
 

@@ -4,6 +4,7 @@ use super::COMMIT_DEADLINE;
 use super::committed_data::CommittedData;
 use super::transfer::TransferContext;
 use qsfs_proto::api::{MetadError, Mutation};
+use qsfs_proto::client::RECORDS_MAX;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::time::Duration;
 
@@ -19,8 +20,7 @@ pub(super) async fn release(
 ) {
     let released = release_metas(context, meta_before).await;
     let released = match released {
-        Ok(()) if dead.is_empty() => Ok(()),
-        Ok(()) => release_all(context, dead.clone()).await,
+        Ok(()) => release_all(context, &dead).await,
         Err(error) => Err(error),
     };
     match released {
@@ -51,22 +51,24 @@ async fn release_metas(
         if old.is_empty() {
             return Ok(());
         }
-        release_all(context, old).await?;
+        release_all(context, &old).await?;
     }
 }
 
 async fn release_all(
     context: &TransferContext,
-    datafiles: Vec<DatafileId>,
+    datafiles: &[DatafileId],
 ) -> Result<(), MetadError> {
-    let mutation = Mutation::ReleaseDatafiles {
-        volume: context.volume,
-        epoch: context.epoch.get(),
-        datafiles: datafiles.clone(),
-    };
-    context.cluster.mutate(mutation, COMMIT_DEADLINE).await?;
-    for id in datafiles {
-        context.store.drop_local(id);
+    for part in datafiles.chunks(RECORDS_MAX) {
+        let mutation = Mutation::ReleaseDatafiles {
+            volume: context.volume,
+            epoch: context.epoch.get(),
+            datafiles: part.to_vec(),
+        };
+        context.cluster.mutate(mutation, COMMIT_DEADLINE).await?;
+        for id in part {
+            context.store.drop_local(*id);
+        }
     }
     Ok(())
 }

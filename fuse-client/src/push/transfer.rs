@@ -7,6 +7,7 @@
 use super::encode::{EncodeError, encode_object};
 use super::saved_records::SavedRecords;
 use super::spool::Spool;
+use super::unfinished;
 use crate::backends::Backends;
 use crate::cluster::Cluster;
 use crate::lease::HeldEpoch;
@@ -19,14 +20,14 @@ use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{
     EncodedPiece, ObjectIds, PIECE_BYTES, ShardHashes, Stripe, StripeEncoder, StripeError,
 };
-use qsfs_zstor::id::{BackendId, Salt, VolumeId};
+use qsfs_zstor::id::{BackendId, Salt, ShardHash, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::{Placement, choose};
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tracing::{Instrument, Span};
 
@@ -103,6 +104,7 @@ pub async fn transfer(
     file: &Arc<LocalFile>,
     encoded: impl FnOnce() + Send,
 ) -> Result<StoredStripe, TransferError> {
+    unfinished::abandon_earlier(context, file.name.id).await?;
     let ids = ObjectIds {
         volume: context.volume,
         stream: file.name.stream,
@@ -126,8 +128,14 @@ pub async fn transfer(
         encoder: Arc::new(StripeEncoder::new(stripe)),
         spool: Arc::new(spool),
         hashes: Mutex::new(ShardHashes::new(&stripe)),
+        reached_backend: AtomicBool::new(false),
     };
-    upload.run().await
+    let stored = upload.run().await;
+    if !upload.reached_backend.into_inner() {
+        // There is nothing to delete. During an outage, every try would leave tombstones.
+        unfinished::note(&context.store, file.name.id, &[]).await;
+    }
+    stored
 }
 
 struct Upload<'a> {
@@ -136,6 +144,8 @@ struct Upload<'a> {
     encoder: Arc<StripeEncoder>,
     spool: Arc<Spool>,
     hashes: Mutex<ShardHashes>,
+    /// Whether a piece was stored.
+    reached_backend: AtomicBool,
 }
 
 impl Upload<'_> {
@@ -144,6 +154,7 @@ impl Upload<'_> {
         let mut kept: Vec<Option<BackendId>> = vec![None; total];
         let mut unfit = BTreeSet::new();
         let mut last_error = String::new();
+        let (mut tried, no_hashes) = (Vec::new(), vec![ShardHash::from_bytes([0; 32]); total]);
         for _ in 0..PLACEMENTS_MAX {
             let placement = match self.place(&kept, &unfit).await {
                 Ok(placement) => placement,
@@ -158,6 +169,8 @@ impl Upload<'_> {
                 .zip(&kept)
                 .map(|(backend, kept)| if kept.is_some() { None } else { Some(*backend) })
                 .collect();
+            tried.push(self.stripe.record(&no_hashes, &placement.backends)?);
+            unfinished::note(&self.context.store, tried[0].datafile, &tried).await;
             let failed = self.store_shards(&wanted).await?;
             if failed.is_empty() {
                 return self.finish(&placement, &last_error);
@@ -333,6 +346,7 @@ impl Upload<'_> {
         for again in 0..PIECE_TRIES {
             match client.set(&key, piece.value.clone()).await {
                 Ok(()) => {
+                    self.reached_backend.store(true, Ordering::Relaxed);
                     backends.note_ok(backend);
                     backends.note_stored(backend, piece.value.len() as u64);
                     return Ok(());

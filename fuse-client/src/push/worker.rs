@@ -3,7 +3,7 @@
 use super::committed_data::CommittedData;
 use super::lifecycle::{Lifecycle, PushAction, PushEvent, Sealed};
 use super::transfer::{StoredStripe, TransferContext, transfer};
-use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release};
+use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release, unfinished};
 use qsfs_proto::api::{Head, MetadError, Mutation};
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::record::EncodingRecord;
@@ -331,6 +331,7 @@ impl PushWorker {
         self.committed.add(&records);
         let (context, ids) = (Arc::clone(&self.context), batch.to_vec());
         let marked = tokio::task::spawn_blocking(move || {
+            unfinished::forget(&context.store, &ids);
             // Before the local copies may be evicted.
             if let Err(error) = context.saved_records.add(&records) {
                 tracing::warn!(%error, "cannot save the records of committed datafiles");

@@ -9,6 +9,7 @@ use crate::lease::HeldLease;
 use crate::namespace::Namespace;
 use crate::push::saved_records::SavedRecords;
 use crate::push::transfer::TransferContext;
+use crate::push::unfinished;
 use crate::recover::{RecoverFrom, Recovered, recover, take_back};
 use crate::store::layout::{DatafileName, Stage};
 use crate::store::open::local_names;
@@ -136,6 +137,7 @@ pub(super) async fn save_records(
     let (context, all) = (context.clone(), std::mem::take(records));
     let save = move || {
         let (media, dir) = (context.store.media(), context.store.dir());
+        unfinished::forget_others(&context.store);
         if let Err(error) = context.saved_records.replace(media, dir, all.iter()) {
             tracing::warn!(%error, "the records of committed datafiles cannot be saved; they are needed only if metad is restored from a backup");
         }

@@ -4,7 +4,9 @@
 
 mod compaction;
 mod event_loop;
+mod followers;
 mod restored;
+mod unfinished;
 mod unpushed;
 
 use super::*;
@@ -64,6 +66,14 @@ async fn kill(session: Session) {
     while store.strong_count() > 0 {
         assert!(Instant::now() < deadline, "a task of the session goes on");
         tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = soon();
+    while !holds().await {
+        assert!(Instant::now() < deadline, "{what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 

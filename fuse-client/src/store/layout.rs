@@ -8,6 +8,7 @@
 //! STATE/synced                       how far the journal is durable ([`super::synced_point`])
 //! STATE/names/                       the namespace store
 //! STATE/datafiles/{id:016x}.{data|meta}.{open|sealed|pushed}   (+ `.crc` of data files, written at seal)
+//! STATE/pushing/                     where unfinished pushes store shards ([`crate::push`])
 //! STATE/spool/                       objects that are being pushed, unlinked as soon as they are created
 //! STATE/aside/epoch-{epoch}/         what a fenced writer had not pushed ([`super::fenced_data`])
 //! ```
@@ -135,6 +136,11 @@ impl StateDir {
     /// Local datafiles.
     pub fn datafiles(&self) -> PathBuf {
         self.root.join("datafiles")
+    }
+
+    /// Notes about unfinished pushes.
+    pub fn pushing(&self) -> PathBuf {
+        self.root.join("pushing")
     }
 
     /// Spool files of pushes in progress, unlinked as soon as they are created.

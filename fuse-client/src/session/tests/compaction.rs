@@ -14,14 +14,6 @@ fn stored(cluster: &FakeCluster) -> u64 {
     data.map(|record| record.plain_bytes).sum()
 }
 
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = soon();
-    while !holds().await {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// Of many deleted files, a few survivors kept all datafiles alive: 240 MB of deleted files gave back 13 MB.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_files_give_their_space_back_though_others_share_their_datafiles() {
@@ -99,6 +91,44 @@ async fn dead_data_is_released_though_nothing_more_is_written() {
     session.stop().await;
 }
 
+/// After a large deletion, metad refused the request as too long every time, and no space came back any more.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn more_datafiles_are_released_than_one_request_holds() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let session = begin(&cluster, temp.path()).await;
+    write(&session, "kept", &contents(1, 1_000));
+    sync(&session).await.unwrap();
+    kill(session).await;
+    {
+        let records = &mut cluster.0.lock().records;
+        let data = records
+            .values()
+            .find(|record| record.stream == Stream::Data)
+            .cloned()
+            .unwrap();
+        for datafile in (100..)
+            .map(DatafileId)
+            .take(qsfs_proto::client::RECORDS_MAX + 1)
+        {
+            records.insert(
+                datafile,
+                EncodingRecord {
+                    datafile,
+                    ..data.clone()
+                },
+            );
+        }
+    }
+    let session = begin(&cluster, temp.path()).await;
+    write(&session, "empty", &[]);
+    sync(&session).await.unwrap();
+    until("the datafiles are not released", async || {
+        stored(&cluster) == 1_000
+    })
+    .await;
+    session.stop().await;
+}
+
 /// A reader had looked up where the data is, and compaction released that datafile before it was fetched.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_finds_data_that_was_moved_meanwhile() {
@@ -121,6 +151,7 @@ async fn a_read_finds_data_that_was_moved_meanwhile() {
         cluster.0.lock().released.contains(&old)
     })
     .await;
+    cluster.0.lock().tombstones.clear();
     session.evict_all();
     let filesystem = Arc::clone(&session.filesystem);
     let read = filesystem.complete_read(ino, 0, buffer, planned).await;
