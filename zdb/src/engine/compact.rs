@@ -182,6 +182,8 @@ impl DatafileStore {
         let was_cut = self.manifest_bytes(victim) > reader.durable_bytes();
         self.write_manifest(|file| file != victim || was_cut)?;
         let began = Instant::now();
+        // Before the space is free: a waiting SET that counted it twice would go on and be rejected.
+        self.written_copy_bytes.store(0, Ordering::Release);
         match self.media.remove(reader.path()) {
             // A flush has already removed it.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
