@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A datafile never changes once it is sealed, so dead bytes stay in it until all of it is released. [`mod@choose`] decides
-//! what is rewritten, and [`copies`] in which order.
+//! what is rewritten, and [`copies`] in which order. The counters of the namespace count shared bytes several times, so
+//! [`mod@audit`] looks for the dead bytes that they hide.
 //!
 //! Invariants:
 //! - A copy is closed before the journal names it, so it is sealed and committed before the journal is.
@@ -20,22 +21,22 @@
 pub mod audit;
 pub mod choose;
 pub mod copies;
+mod ranges;
+mod rewrite;
 
-use crate::filesystem::{FileSystem, FsError, Relocation};
-use crate::fuse::now;
+use crate::filesystem::{FileSystem, FsError};
 use crate::namespace::{LiveBytes, NamespaceError};
 use crate::push::committed_data::CommittedData;
 use crate::space_check::VolumeSpace;
 use crate::store::LocalStore;
-use crate::store::copies::CopyWriter;
-use crate::store_api::{DataExtent, StoreError};
+use crate::store::layout::Stage;
+use crate::store_api::StoreError;
 use crate::volume_store::VolumeStore;
-use bytes::Bytes;
 use choose::{DatafileUse, IGNORED_PART, Pressure, choose};
-use copies::{PlannedCopy, References};
+use copies::References;
 use parking_lot::Mutex;
-use qsfs_zstor::id::DatafileId;
-use std::collections::BTreeSet;
+use qsfs_zstor::id::{DatafileId, Stream};
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,24 +44,28 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-/// Bytes that are read and written at once.
-const PART_BYTES: u64 = 1 << 20;
-/// Extents that one journal record changes. No other operation runs in the meantime.
-const OWNERS_PER_RECORD: usize = 256;
-/// After each part, compaction pauses for this many times as long as it took, unless it is behind or space is short.
+/// A pause is this many times as long as the step before it.
 const PAUSE_FACTOR: u32 = 2;
-/// A scan may take one part in so many of the time.
+/// Longest pause. A step that takes longer has waited for the network.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+/// Scans for a rewrite or a release may take one part in so many of the time.
 const SCAN_SHARE: u32 = 20;
+/// The same for audits, which often find nothing new.
+const AUDIT_SHARE: u32 = 100;
+/// The same for both on a volume that is nearly full.
+const URGENT_SHARE: u32 = 2;
+/// After this time a rewrite ends, so that what it has freed is released. It goes on for longer if scans are slow.
+const REWRITE_TIME: Duration = Duration::from_secs(15);
+/// Time for which a datafile is left alone that could not be read.
+const UNREADABLE_FOR: Duration = Duration::from_secs(600);
 /// A scan that is expected to take longer does not run while a caller waits.
 const QUICK: Duration = Duration::from_millis(100);
 /// Expected duration of the first scan, per inode.
 const SCAN_PER_INODE: Duration = Duration::from_micros(2);
-/// The volume counts as being written to if at least this part of its files' bytes was written since the last look.
+/// The volume counts as being written to if this part of its files' bytes was written within [`WRITING_TIME`].
 const WRITING_PART: u64 = 500;
-/// If less than this part of the volume is free, compaction does not wait for the end of writing.
-const LITTLE_SPACE_PART: u64 = 8;
-/// The volume is nearly full if less than this part is free. Then every dead byte counts.
-const NEARLY_FULL_PART: u64 = 32;
+/// See [`WRITING_PART`].
+const WRITING_TIME: Duration = Duration::from_secs(10);
 /// Longest wait for writes whose data is stored and not yet in the journal.
 const WRITES_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -85,8 +90,14 @@ pub enum CompactionError {
 struct Pace {
     /// When the last scan ended and how long it took.
     last_scan: Option<(Instant, Duration)>,
-    /// Bytes written by files when compaction last looked.
-    written_bytes: u64,
+    /// The same for the last audit.
+    last_audit: Option<(Instant, Duration)>,
+    /// The newest operation and the number of committed datafiles at the last complete audit.
+    audited: Option<(u64, usize)>,
+    /// The datafile with which the next audit begins.
+    audit_from: DatafileId,
+    /// When programs were last found to have written much, and all bytes that they had written by then.
+    last_writing: Option<(Instant, u64)>,
 }
 
 /// See the module.
@@ -99,8 +110,8 @@ pub struct Compaction {
     pace: Mutex<Pace>,
     /// Copies above this id may not be named by the journal yet.
     copying_after: Mutex<Option<DatafileId>>,
-    /// Datafiles that could not be read. They are left alone until the next mount.
-    unreadable: Mutex<BTreeSet<DatafileId>>,
+    /// Datafiles that could not be read, and when.
+    unreadable: Mutex<BTreeMap<DatafileId, Instant>>,
     copied_bytes: AtomicU64,
 }
 
@@ -149,9 +160,14 @@ impl Compaction {
     /// the journal for it. Blocking.
     pub fn run(&self, cancelled: &CancellationToken) -> Result<bool, CompactionError> {
         let pressure = self.pressure();
-        let chosen = self.choose(pressure)?;
+        self.audit_if_due(cancelled)?;
+        let chosen = match self.local.copies_must_wait() {
+            true => Vec::new(),
+            false => self.choose(pressure)?,
+        };
+        let last_scan = self.pace.lock().last_scan;
         let none_dead = self.committed.unconfirmed()?.is_empty();
-        if (chosen.is_empty() && none_dead) || !self.may_scan() {
+        if (chosen.is_empty() && none_dead) || !self.may_scan(last_scan, SCAN_SHARE) {
             return Ok(false);
         }
         let (references, unused_bytes) = self.scan(chosen, cancelled)?;
@@ -159,26 +175,59 @@ impl Compaction {
         if copies.is_empty() {
             return Ok(self.is_worth_a_journal(unused_bytes));
         }
-        self.rewrite(copies, pressure, cancelled)?;
+        let time = REWRITE_TIME.max(self.expected_scan() * self.share(SCAN_SHARE));
+        self.rewrite(copies, Instant::now() + time, cancelled)?;
         self.confirm_unused()?;
         Ok(true)
     }
 
+    /// Looks for dead bytes in datafiles whose other bytes are shared.
+    fn audit_if_due(&self, cancelled: &CancellationToken) -> Result<(), CompactionError> {
+        let namespace = self.filesystem.namespace();
+        let Pace {
+            last_audit,
+            audited,
+            audit_from,
+            ..
+        } = *self.pace.lock();
+        // Before the scan: other datafiles may still get more data.
+        let committed = self.committed.all();
+        let state = Some((namespace.applied_sequence(), committed.len()));
+        if state == audited || !self.may_scan(last_audit, AUDIT_SHARE) {
+            return Ok(());
+        }
+        let begun = Instant::now();
+        let found = audit::audit_from(namespace, audit_from, cancelled)?;
+        for (id, used) in found.used {
+            if committed.contains_key(&id) {
+                self.committed.found_used(id, used.all);
+            }
+        }
+        let mut pace = self.pace.lock();
+        pace.last_audit = Some((Instant::now(), begun.elapsed()));
+        pace.audit_from = found.next.unwrap_or_default();
+        pace.audited = state.filter(|_| found.next.is_none());
+        Ok(())
+    }
+
+    fn counted(&self) -> Result<LiveBytes, NamespaceError> {
+        let counted = self.filesystem.namespace().live_datafiles()?;
+        Ok(counted.into_iter().collect())
+    }
+
     fn choose(&self, pressure: Pressure) -> Result<Vec<DatafileId>, CompactionError> {
-        let live: LiveBytes = self
-            .filesystem
-            .namespace()
-            .live_datafiles()?
-            .into_iter()
-            .collect();
-        let (committed, unreadable) = (self.committed.all(), self.unreadable.lock().clone());
+        let (committed, live) = (self.committed.all(), self.counted()?);
+        let mut unreadable = self.unreadable.lock();
+        unreadable.retain(|_, failed| failed.elapsed() < UNREADABLE_FOR);
         let uses: Vec<DatafileUse> = committed
             .iter()
-            .filter(|(id, _)| !unreadable.contains(id))
+            .filter(|(id, _)| !unreadable.contains_key(id))
             .map(|(id, size)| DatafileUse {
                 id: *id,
                 bytes: size.plain,
-                live_bytes: live.get(id).copied().unwrap_or_default(),
+                live_bytes: live
+                    .get(id)
+                    .map_or(0, |counted| (size.plain - size.dead).min(*counted)),
             })
             // What is dead as a whole needs no copying.
             .filter(|datafile| datafile.live_bytes > 0)
@@ -190,34 +239,62 @@ impl Compaction {
 
     /// Whether to seal a journal only to release this many bytes.
     pub fn is_worth_a_journal(&self, bytes: u64) -> bool {
-        let ignored_part = self.local.settings().datafile_bytes / IGNORED_PART;
-        bytes
-            > if self.is_nearly_full() {
-                0
-            } else {
-                ignored_part
-            }
+        let ignored_bytes = self.local.settings().datafile_bytes / IGNORED_PART;
+        bytes > ignored_bytes || (bytes > 0 && self.is_nearly_full())
     }
 
-    /// Whether there is so little space that scheduled snapshots must go.
-    pub fn is_nearly_full(&self) -> bool {
+    fn is_nearly_full(&self) -> bool {
         self.volume_store
             .space()
-            .is_some_and(|space| space.left_bytes < space.total_bytes / NEARLY_FULL_PART)
+            .is_some_and(VolumeSpace::is_nearly_full)
+    }
+
+    /// Whether the volume is nearly full even when all dead data is gone that can be freed. Blocking.
+    pub fn stays_nearly_full(&self) -> Result<bool, CompactionError> {
+        if !self.is_nearly_full()
+            || self.local.copies_must_wait()
+            || !self.choose(Pressure::ShortOfSpace)?.is_empty()
+        {
+            return Ok(false);
+        }
+        // In the order in which datafiles move on, so that none is missed.
+        let sealed = self.local.catalog().at(Stream::Data, Stage::Sealed);
+        let (committed, counted) = (self.committed.all(), self.counted()?);
+        let live = |id| counted.get(&id).copied().unwrap_or_default();
+        let unpushed = sealed
+            .iter()
+            .map(|file| file.bytes.saturating_sub(live(file.name.id)));
+        let unused = committed
+            .iter()
+            .filter(|(id, _)| live(**id) == 0)
+            .map(|(_, size)| size.object);
+        let space = self
+            .volume_store
+            .space_after_deletions(unpushed.chain(unused).sum());
+        Ok(space.is_some_and(VolumeSpace::is_nearly_full))
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.local.counters().written_bytes.load(Ordering::Relaxed)
+    }
+
+    fn is_written_to(&self) -> bool {
+        let (written, much) = (
+            self.written_bytes(),
+            self.filesystem.namespace().file_bytes() / WRITING_PART,
+        );
+        let last = &mut self.pace.lock().last_writing;
+        if written - last.map_or(0, |(_, before)| before) > much {
+            *last = Some((Instant::now(), written));
+        }
+        last.is_some_and(|(at, _)| at.elapsed() < WRITING_TIME)
     }
 
     fn pressure(&self) -> Pressure {
-        let written = self.local.counters().written_bytes.load(Ordering::Relaxed);
-        let before = std::mem::replace(&mut self.pace.lock().written_bytes, written);
-        let little = |space: VolumeSpace| space.left_bytes < space.total_bytes / LITTLE_SPACE_PART;
-        let may_wait = !self.volume_store.space().is_some_and(little);
-        let file_bytes = self.filesystem.namespace().file_bytes();
-        if self.is_nearly_full() {
-            Pressure::ShortOfSpace
-        } else if may_wait && written - before > file_bytes / WRITING_PART {
-            Pressure::Writing
-        } else {
-            Pressure::AtRest
+        match self.volume_store.space() {
+            Some(space) if space.is_nearly_full() => Pressure::ShortOfSpace,
+            Some(space) if !space.is_low() && self.is_written_to() => Pressure::Writing,
+            _ => Pressure::AtRest,
         }
     }
 
@@ -227,9 +304,16 @@ impl Compaction {
         last.map_or(SCAN_PER_INODE * inodes, |(_, took)| took)
     }
 
-    fn may_scan(&self) -> bool {
-        let last = self.pace.lock().last_scan;
-        last.is_none_or(|(ended, took)| ended.elapsed() >= took * SCAN_SHARE)
+    fn share(&self, usual: u32) -> u32 {
+        if self.is_nearly_full() {
+            URGENT_SHARE
+        } else {
+            usual
+        }
+    }
+
+    fn may_scan(&self, last: Option<(Instant, Duration)>, share: u32) -> bool {
+        last.is_none_or(|(ended, took)| ended.elapsed() >= took * self.share(share))
     }
 
     /// Reads the extents of all files. Returns what refers to the chosen datafiles, and the bytes of datafiles that are
@@ -268,116 +352,11 @@ impl Compaction {
         }
         Ok((references, unused_bytes))
     }
+}
 
-    /// Copies data and lets the files refer to the copies.
-    fn rewrite(
-        &self,
-        copies: Vec<PlannedCopy>,
-        pressure: Pressure,
-        cancelled: &CancellationToken,
-    ) -> Result<(), CompactionError> {
-        let namespace = self.filesystem.namespace();
-        let used_bytes = namespace.file_bytes() + namespace.snapshot_bytes();
-        // More dead than live bytes: files are written faster than compaction has worked so far.
-        let is_behind = self.committed.total().plain / 2 > used_bytes;
-        let pause = match pressure {
-            Pressure::AtRest | Pressure::Writing if !is_behind => PAUSE_FACTOR,
-            _ => 0,
-        };
-        let datafile_bytes = self.local.settings().datafile_bytes;
-        let mut copies = copies.into_iter().peekable();
-        while copies.peek().is_some() {
-            *self.copying_after.lock() = Some(self.local.last_id());
-            let _journaled = Journaled(&self.copying_after);
-            let mut target = self.local.write_copies()?;
-            let mut done = Vec::new();
-            while let Some(copy) = copies.next_if(|copy| {
-                target.bytes() == 0 || target.bytes() + copy.bytes <= datafile_bytes
-            }) {
-                if self.unreadable.lock().contains(&copy.datafile) {
-                    continue;
-                }
-                if let Some(extent) = self.copy(&copy, &mut target, pause, cancelled)? {
-                    done.push((copy, extent));
-                }
-            }
-            if done.is_empty() {
-                continue;
-            }
-            let bytes = target.bytes();
-            target.close();
-            self.relocate(&done)?;
-            self.copied_bytes.fetch_add(bytes, Ordering::Relaxed);
-        }
-        Ok(())
-    }
-
-    /// Copies data. Returns `None` if it cannot be read.
-    fn copy(
-        &self,
-        copy: &PlannedCopy,
-        target: &mut CopyWriter,
-        pause: u32,
-        cancelled: &CancellationToken,
-    ) -> Result<Option<DataExtent>, CompactionError> {
-        let mut whole: Option<DataExtent> = None;
-        let mut crc = crc32fast::Hasher::new();
-        let end = copy.offset + copy.bytes;
-        let mut at = copy.offset;
-        while at < end {
-            if cancelled.is_cancelled() {
-                return Err(CompactionError::Cancelled);
-            }
-            let begun = Instant::now();
-            let bytes = u32::try_from((end - at).min(PART_BYTES)).unwrap_or(u32::MAX);
-            let data = match self.read(copy.datafile, at, bytes) {
-                Ok(data) => data,
-                Err(error) => {
-                    tracing::warn!(datafile = %copy.datafile, %error, "a datafile cannot be compacted, because it cannot be read");
-                    self.unreadable.lock().insert(copy.datafile);
-                    return Ok(None);
-                }
-            };
-            let written = target.append(&data)?;
-            crc.update(&data);
-            whole
-                .get_or_insert(DataExtent {
-                    bytes: 0,
-                    ..written
-                })
-                .bytes += written.bytes;
-            at += u64::from(bytes);
-            std::thread::sleep(begun.elapsed() * pause);
-        }
-        Ok(whole.map(|whole| DataExtent {
-            crc: crc.finalize(),
-            ..whole
-        }))
-    }
-
-    fn read(&self, datafile: DatafileId, offset: u64, bytes: u32) -> Result<Bytes, StoreError> {
-        let store = self.filesystem.store();
-        let mut buffer = vec![0; bytes as usize];
-        if store.read_local(datafile, offset, &mut buffer)? {
-            return Ok(buffer.into());
-        }
-        self.runtime.block_on(store.fetch(datafile, offset, bytes))
-    }
-
-    /// Notes the new places in the journal, in records of limited size.
-    fn relocate(&self, done: &[(PlannedCopy, DataExtent)]) -> Result<(), CompactionError> {
-        let mut relocation = Relocation::default();
-        for (copy, extent) in done {
-            for owners in copy.owners.chunks(OWNERS_PER_RECORD) {
-                if relocation.owners() + owners.len() > OWNERS_PER_RECORD {
-                    let full = std::mem::take(&mut relocation);
-                    self.filesystem.relocate(full, now())?;
-                }
-                relocation.add((copy.datafile, copy.offset), *extent, owners);
-            }
-        }
-        Ok(self.filesystem.relocate(relocation, now())?)
-    }
+/// How long to leave processor and disk to programs after a step of copying or of pushing copies.
+pub(crate) fn pause_after(step_begun: Instant) -> Duration {
+    (step_begun.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)
 }
 
 /// Of these datafiles, those without a live byte by both calculations.
@@ -401,13 +380,4 @@ fn unused(
         }
     }
     unused
-}
-
-/// Ends the time in which copies may not be named by the journal yet.
-struct Journaled<'a>(&'a Mutex<Option<DatafileId>>);
-
-impl Drop for Journaled<'_> {
-    fn drop(&mut self) {
-        *self.0.lock() = None;
-    }
 }

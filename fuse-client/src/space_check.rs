@@ -18,6 +18,10 @@ const RECALCULATE_AFTER: Duration = Duration::from_millis(250);
 const RESERVE_PART: u64 = 16;
 /// Limits of this reserve.
 const RESERVE_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=256 << 20;
+/// Space is low if less than this part of the volume is free.
+const LOW_PART: u64 = 8;
+/// The volume is nearly full if less than this part is free.
+const NEARLY_FULL_PART: u64 = 32;
 
 #[derive(Debug, Clone, Copy)]
 struct RemainingSpace {
@@ -38,6 +42,18 @@ pub struct VolumeSpace {
     pub total_bytes: u64,
     /// Bytes that can still be written.
     pub left_bytes: u64,
+}
+
+impl VolumeSpace {
+    /// Whether so little is free that compaction goes before other work.
+    pub(crate) const fn is_low(self) -> bool {
+        self.left_bytes < self.total_bytes / LOW_PART
+    }
+
+    /// Whether so little is free that every dead byte counts.
+    pub(crate) const fn is_nearly_full(self) -> bool {
+        self.left_bytes < self.total_bytes / NEARLY_FULL_PART
+    }
 }
 
 /// `bytes * part / whole`.

@@ -15,6 +15,7 @@ use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::policy::Geometry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use tokio::runtime::Handle;
 
 /// What a volume stores.
@@ -73,7 +74,7 @@ const COPIED_PART: u64 = 3;
 /// What is stored and not live, also of the data that waits to be pushed: space is kept free for it, which returns, too.
 fn dead_bytes(committed: DatafileSize, at_risk_bytes: u64, live_bytes: u64) -> u64 {
     let stored = committed.plain.saturating_add(at_risk_bytes);
-    let dead = stored.saturating_sub(live_bytes);
+    let dead = stored.saturating_sub(live_bytes).max(committed.dead);
     match committed.plain {
         0 => dead,
         _ => scale(dead, committed.object, committed.plain),
@@ -108,6 +109,18 @@ impl VolumeStore {
     /// The space on the backends; `None` while no backend is known.
     pub fn space(&self) -> Option<VolumeSpace> {
         space_check::volume_space(&self.backends, &self.local, self.geometry)
+    }
+
+    /// The space when these dead bytes are released, and the backends have deleted all that is released. Blocking.
+    pub(crate) fn space_after_deletions(&self, dead_bytes: u64) -> Option<VolumeSpace> {
+        self.runtime
+            .block_on(self.backends.refresh(Duration::ZERO))
+            .ok()?;
+        let (deleting_bytes, _) = self.backends.returning_room(self.geometry);
+        self.space().map(|space| VolumeSpace {
+            left_bytes: space.left_bytes + deleting_bytes + dead_bytes,
+            ..space
+        })
     }
 
     /// How much compaction may copy without filling the backends: a part of what they have left, because journals need
@@ -256,7 +269,11 @@ mod tests {
     /// be refused.
     #[test]
     fn deleted_data_that_was_not_pushed_returns_too() {
-        let size = |plain, object| DatafileSize { plain, object };
+        let size = |plain, object| DatafileSize {
+            plain,
+            object,
+            dead: 0,
+        };
         assert_eq!(dead_bytes(size(0, 0), 200, 0), 200);
         assert_eq!(dead_bytes(size(50, 50), 200, 10), 240);
         assert_eq!(dead_bytes(size(100, 50), 0, 60), 20);

@@ -1,70 +1,61 @@
-//! Accounts for all committed data: what files use, what only snapshots use, and what is dead.
+//! Accounts for the data of a volume: what files use, and what only snapshots use. The rest is dead.
 
+pub use super::ranges::UsedBytes;
+use super::ranges::UsedRanges;
 use crate::namespace::{LiveBytes, Namespace, NamespaceError, Owner};
-use crate::push::committed_data::DatafileSize;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use tokio_util::sync::CancellationToken;
 
-/// What the bytes of a datafile are used for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Usage {
-    /// Its size.
-    pub bytes: u64,
-    /// Bytes that files of today use.
-    pub live_bytes: u64,
-    /// Bytes that only snapshots use.
-    pub snapshot_bytes: u64,
-}
-
-impl Usage {
-    /// Bytes that nothing uses.
-    pub const fn dead_bytes(&self) -> u64 {
-        self.bytes - self.live_bytes - self.snapshot_bytes
-    }
-}
-
-/// Result of [`audit`].
+/// Result of a scan of all files and snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Audit {
-    /// By datafile. Data that several files share counts at most once.
-    pub usage: BTreeMap<DatafileId, Usage>,
-    /// Datafiles for which the namespace has counted another number of live bytes than a scan of all files finds.
+    /// The datafiles that are in use.
+    pub used: BTreeMap<DatafileId, UsedBytes>,
+    /// The first datafile that `used` says nothing about, if the volume is too fragmented for one scan.
+    pub next: Option<DatafileId>,
+    /// Datafiles for which the namespace has counted another number of live bytes than the scan finds.
     pub miscounted: Vec<DatafileId>,
 }
 
-/// Reads the extents of all files and snapshots, and compares them with what the namespace has counted. Blocking.
-pub fn audit(
+/// Accounts for all datafiles. Blocking.
+pub fn audit(namespace: &Namespace) -> Result<Audit, NamespaceError> {
+    let never = CancellationToken::new();
+    let mut all = audit_from(namespace, DatafileId(0), &never)?;
+    while let Some(first) = all.next {
+        let more = audit_from(namespace, first, &never)?;
+        all.used.extend(more.used);
+        all.next = more.next;
+    }
+    Ok(all)
+}
+
+/// Accounts for as many datafiles from `first` on as one scan can; for none if it is cancelled. Blocking.
+pub(super) fn audit_from(
     namespace: &Namespace,
-    committed: &BTreeMap<DatafileId, DatafileSize>,
+    first: DatafileId,
+    cancelled: &CancellationToken,
 ) -> Result<Audit, NamespaceError> {
-    let (mut live, mut held) = (LiveBytes::new(), LiveBytes::new());
+    let (mut found, mut ranges) = (LiveBytes::new(), UsedRanges::starting_at(first));
     let counted = namespace.references(&mut |owner, extent| {
-        let of_owner = match owner {
-            Owner::File(_) => &mut live,
-            Owner::Snapshot(_) => &mut held,
-        };
-        *of_owner.entry(extent.datafile).or_default() += extent.bytes;
+        if cancelled.is_cancelled() {
+            return ControlFlow::Break(());
+        }
+        *found.entry(extent.datafile).or_default() += extent.bytes;
+        let range = extent.offset..extent.offset + extent.bytes;
+        ranges.add(extent.datafile, range, matches!(owner, Owner::Snapshot(_)));
         ControlFlow::Continue(())
     })?;
-    let mut counted = counted.unwrap_or_default();
-    let bytes = |of: &LiveBytes, id| of.get(&id).copied().unwrap_or_default();
-    let mut audit = Audit::default();
-    for (&id, size) in committed {
-        let live_bytes = bytes(&live, id).min(size.plain);
-        let usage = Usage {
-            bytes: size.plain,
-            live_bytes,
-            snapshot_bytes: bytes(&held, id).min(size.plain - live_bytes),
-        };
-        audit.usage.insert(id, usage);
-    }
-    for id in live.keys().chain(held.keys()) {
-        counted.entry(*id).or_default();
-    }
-    let wrong = |(id, counted): (DatafileId, u64)| {
-        (bytes(&live, id) + bytes(&held, id) != counted).then_some(id)
+    let Some(mut counted) = counted else {
+        return Ok(Audit::default());
     };
-    audit.miscounted = counted.into_iter().filter_map(wrong).collect();
-    Ok(audit)
+    counted.retain(|id, bytes| found.remove(id).unwrap_or_default() != *bytes);
+    let miscounted = counted.into_keys().chain(found.into_keys()).collect();
+    let (used, next) = ranges.finish();
+    Ok(Audit {
+        used,
+        next,
+        miscounted,
+    })
 }

@@ -21,6 +21,9 @@ const SHORT_OF_SPACE: (u64, u64) = (0, 0);
 pub(super) const IGNORED_PART: u64 = 8;
 /// Datafiles with a larger part of live bytes are not rewritten, in percent.
 const LIVE_PERCENT_MAX: u64 = 90;
+/// With at most this part of live bytes, in percent, a rewrite copies less than it frees. Such datafiles do not wait for
+/// [`WHILE_WRITING`].
+const CHEAP_LIVE_PERCENT: u64 = 45;
 /// A datafile is small below this fraction of the normal size.
 const SMALL_PART: u64 = 8;
 /// Number of small datafiles that are merged. Each takes a record and a piece on every backend.
@@ -72,11 +75,6 @@ pub fn choose(
     copy_bytes_max: u64,
     pressure: Pressure,
 ) -> Vec<DatafileId> {
-    let (begin, end) = match pressure {
-        Pressure::AtRest => AT_REST,
-        Pressure::Writing => WHILE_WRITING,
-        Pressure::ShortOfSpace => SHORT_OF_SPACE,
-    };
     let live: u64 = datafiles.iter().map(DatafileUse::live).sum();
     let mut dead: u64 = datafiles.iter().map(DatafileUse::dead).sum();
     let newest = datafiles.iter().map(|datafile| datafile.id).max();
@@ -87,9 +85,20 @@ pub fn choose(
         copied += if fits { datafile.live() } else { 0 };
         fits
     };
-    if dead > live / 100 * begin + datafile_bytes / IGNORED_PART {
+    let limits: &[_] = match pressure {
+        Pressure::AtRest => &[(AT_REST, LIVE_PERCENT_MAX)],
+        Pressure::Writing => &[
+            (WHILE_WRITING, LIVE_PERCENT_MAX),
+            (AT_REST, CHEAP_LIVE_PERCENT),
+        ],
+        Pressure::ShortOfSpace => &[(SHORT_OF_SPACE, LIVE_PERCENT_MAX)],
+    };
+    let exceeded = limits
+        .iter()
+        .find(|((begin, _), _)| dead > live / 100 * begin + datafile_bytes / IGNORED_PART);
+    if let Some(((_, end), live_percent)) = exceeded {
         let worthwhile =
-            |datafile: &&DatafileUse| datafile.live() <= datafile.bytes / 100 * LIVE_PERCENT_MAX;
+            |datafile: &&DatafileUse| datafile.live() <= datafile.bytes / 100 * live_percent;
         let mut candidates: Vec<&DatafileUse> = datafiles.iter().filter(worthwhile).collect();
         candidates.sort_by_key(|datafile| std::cmp::Reverse((datafile.score(newest), datafile.id)));
         for datafile in candidates {
@@ -140,6 +149,16 @@ mod tests {
         assert_eq!(all.len(), 10);
         let live: Vec<_> = (1..=10).map(|id| datafile(id, SIZE, SIZE)).collect();
         assert_eq!(choose(&live, SIZE, u64::MAX, Pressure::ShortOfSpace), []);
+    }
+
+    #[test]
+    fn mostly_dead_datafiles_do_not_wait_for_the_end_of_writing() {
+        let live = |id| if id <= 3 { SIZE / 5 } else { SIZE };
+        let datafiles: Vec<_> = (1..=10).map(|id| datafile(id, SIZE, live(id))).collect();
+        assert_eq!(
+            choose(&datafiles, SIZE, u64::MAX, Pressure::Writing),
+            [1, 2].map(DatafileId)
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Plans which bytes of the chosen datafiles are copied, and in which order. Pure: no I/O.
 //!
 //! Several files may share bytes. Every byte is copied once, and all that refer to it move together. The copies are in
-//! the order of the files, so that a file that was written in small parts becomes contiguous.
+//! the order in which they are stored, so that every chunk of an evicted datafile is fetched once.
 
 use crate::namespace::{FileExtent, Owner};
 use qsfs_zstor::id::DatafileId;
@@ -71,9 +71,10 @@ impl References {
     }
 
     /// The copies that leave no reference to these datafiles.
-    pub fn into_copies(self) -> Vec<PlannedCopy> {
+    pub fn into_copies(mut self) -> Vec<PlannedCopy> {
         let mut copies: Vec<PlannedCopy> = Vec::new();
-        for (datafile, mut references) in self.found {
+        for datafile in self.chosen {
+            let mut references = self.found.remove(&datafile).unwrap_or_default();
             references.sort_unstable();
             let first = copies.len();
             for Reference {
@@ -99,9 +100,6 @@ impl References {
         for copy in &mut copies {
             copy.owners.sort_unstable();
         }
-        copies.sort_unstable_by_key(|copy| {
-            (copy.owners.first().copied(), copy.datafile, copy.offset)
-        });
         copies
     }
 }
@@ -134,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_bytes_are_copied_once_and_files_become_contiguous() {
+    fn shared_bytes_are_copied_once_in_the_order_of_the_datafiles() {
         let mut references = References::to(vec![DatafileId(1), DatafileId(2)]);
         add(&mut references, 5, (2, 100, 10), 0);
         add(&mut references, 5, (1, 50, 10), 10);
@@ -145,7 +143,7 @@ mod tests {
             .iter()
             .map(|c| (c.datafile.0, c.offset, c.bytes, c.owners.len()))
             .collect();
-        assert_eq!(places, [(2, 100, 10, 1), (1, 50, 25, 2)]);
+        assert_eq!(places, [(1, 50, 25, 2), (2, 100, 10, 1)]);
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub struct DatafileSize {
     pub plain: u64,
     /// Bytes of its object, which is compressed and encrypted.
     pub object: u64,
+    /// At least so many of its bytes are dead, as a scan has found. The counters of the namespace miss them if other bytes are shared.
+    pub dead: u64,
 }
 
 /// See the module. Shared by the push queue, which commits and releases, the session, which seals, and compaction.
@@ -69,8 +71,16 @@ impl CommittedData {
         let add = |sum: DatafileSize, size: &DatafileSize| DatafileSize {
             plain: sum.plain.saturating_add(size.plain),
             object: sum.object.saturating_add(size.object),
+            dead: sum.dead.saturating_add(size.dead),
         };
         datafiles.values().fold(DatafileSize::default(), add)
+    }
+
+    /// Notes how many bytes of a datafile a scan found in use. This guides compaction, and never leads to a release.
+    pub fn found_used(&self, datafile: DatafileId, bytes: u64) {
+        if let Some(size) = self.datafiles.lock().get_mut(&datafile) {
+            size.dead = size.plain.saturating_sub(bytes);
+        }
     }
 
     /// Notes what a scan of all files found unused, and returns the bytes of what is new among it. The scan must have
@@ -146,6 +156,7 @@ fn data_of<'a>(
             let size = DatafileSize {
                 plain: record.plain_bytes,
                 object: record.object_bytes,
+                dead: 0,
             };
             (record.datafile, size)
         })

@@ -1,10 +1,12 @@
 //! Encoding: verifies a sealed local datafile, compresses and encrypts it, and writes the object to a spool. Two threads share the chunks.
 
 use super::spool::Spool;
+use crate::compaction::pause_after;
 use crate::store::LocalStore;
 use crate::store::append::meta_header;
 use crate::store::catalog::LocalFile;
 use crate::store_api::StoreError;
+use parking_lot::Mutex;
 use qsfs_disk::datafile::Datafile;
 use qsfs_zstor::codec::{
     CHUNK_BYTES, ChunkEntry, ChunkError, ChunkSealer, ObjectError, ObjectHeader, ObjectIds,
@@ -12,6 +14,7 @@ use qsfs_zstor::codec::{
 use qsfs_zstor::id::Stream;
 use qsfs_zstor::key::VolumeKey;
 use std::sync::mpsc;
+use std::time::Instant;
 
 /// Why a datafile cannot be encoded.
 #[derive(Debug, thiserror::Error)]
@@ -66,6 +69,17 @@ pub fn encode_object(
     key: &VolumeKey,
     ids: &ObjectIds,
 ) -> Result<(ObjectHeader, Spool), EncodeError> {
+    encode_paced(store, file, key, ids, &|| false)
+}
+
+/// As [`encode_object`], but one chunk at a time and with pauses while `may_pause` says so.
+pub(super) fn encode_paced(
+    store: &LocalStore,
+    file: &LocalFile,
+    key: &VolumeKey,
+    ids: &ObjectIds,
+    may_pause: &(dyn Fn() -> bool + Sync),
+) -> Result<(ObjectHeader, Spool), EncodeError> {
     match file.name.stream {
         Stream::Meta => verify_meta(store, file)?,
         // Also if it seems empty: without its checksums its size is unknown.
@@ -82,13 +96,18 @@ pub fn encode_object(
     let spool = spool.map_err(EncodeError::Spool)?;
     let plain = PlainReader { store, file };
     let sealer = ChunkSealer::new(key, ids, CHUNK_BYTES);
+    let turn = Mutex::new(());
     let seal = |chunk: u32, buf: &mut Vec<u8>| -> SealedChunk {
+        let paced = may_pause().then(|| (turn.lock(), Instant::now()));
         let offset = u64::from(chunk) * u64::from(CHUNK_BYTES);
         let bytes = (file.bytes - offset).min(u64::from(CHUNK_BYTES));
         buf.resize(usize::try_from(bytes).unwrap_or(usize::MAX), 0);
         plain.read(offset, buf)?;
         let mut out = Vec::new();
         let entry = sealer.seal(chunk, buf, &mut out)?;
+        if let Some((_turn, begun)) = paced {
+            std::thread::sleep(pause_after(begun));
+        }
         Ok((entry, out))
     };
     let entries = std::thread::scope(|scope| {

@@ -3,14 +3,18 @@
 //! Rows of pieces are encoded in parallel and sent to all backends at once, with a limit on the bytes in memory. When a backend fails, another
 //! one is chosen for its shard, which is stored again from the spool; the other shards are kept. A transfer succeeds only if every piece was
 //! acknowledged as durable.
+//!
+//! Copies that compaction has made are not at risk. They are pushed piece by piece with pauses, unless something waits for them.
 
-use super::encode::{EncodeError, encode_object};
+use super::encode::{EncodeError, encode_paced};
 use super::saved_records::SavedRecords;
 use super::spool::Spool;
 use super::unfinished;
 use crate::backends::Backends;
 use crate::cluster::Cluster;
+use crate::compaction::pause_after;
 use crate::lease::HeldEpoch;
+use crate::space_check::{VolumeSpace, volume_space};
 use crate::store::LocalStore;
 use crate::store::catalog::LocalFile;
 use futures::stream::{self, StreamExt};
@@ -28,7 +32,7 @@ use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tracing::{Instrument, Span};
 
 /// Most bytes of pieces that one transfer has in memory.
@@ -37,6 +41,8 @@ pub const ROW_BYTES_MAX: usize = 24 << 20;
 pub const PLACEMENTS_MAX: usize = 4;
 /// Attempts to store a piece on one backend.
 const PIECE_TRIES: usize = 2;
+/// A paced step that takes longer waits for a distant or dead backend, and the next one begins.
+const TURN_MAX: Duration = Duration::from_millis(20);
 
 /// Why a transfer failed. It is retried later.
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +104,14 @@ pub struct TransferContext {
     pub stored_bytes: Arc<AtomicU64>,
 }
 
+impl TransferContext {
+    /// Whether the push of this datafile may take its time now.
+    fn may_pause(&self, file: &LocalFile) -> bool {
+        let space = || volume_space(&self.backends, &self.store, self.policy.geometry);
+        file.copies && self.store.queued_bytes() == 0 && !space().is_some_and(VolumeSpace::is_low)
+    }
+}
+
 /// Encodes a datafile and stores its shards durably. Calls `encoded` when the object is encoded.
 pub async fn transfer(
     context: &TransferContext,
@@ -115,8 +129,10 @@ pub async fn transfer(
     let (header, spool) = {
         let (context, file) = (context.clone(), Arc::clone(file));
         let span = Span::current();
-        let encode =
-            move || span.in_scope(|| encode_object(&context.store, &file, &context.key, &ids));
+        let encode = move || {
+            let may_pause = || context.may_pause(&file);
+            span.in_scope(|| encode_paced(&context.store, &file, &context.key, &ids, &may_pause))
+        };
         tokio::task::spawn_blocking(encode).await??
     };
     encoded();
@@ -124,6 +140,8 @@ pub async fn transfer(
     drop(header);
     let upload = Upload {
         context,
+        file,
+        turn: tokio::sync::Mutex::default(),
         stripe,
         encoder: Arc::new(StripeEncoder::new(stripe)),
         spool: Arc::new(spool),
@@ -140,6 +158,9 @@ pub async fn transfer(
 
 struct Upload<'a> {
     context: &'a TransferContext,
+    file: &'a LocalFile,
+    /// Held by the step that runs while the push takes its time.
+    turn: tokio::sync::Mutex<()>,
     stripe: Stripe,
     encoder: Arc<StripeEncoder>,
     spool: Arc<Spool>,
@@ -273,7 +294,7 @@ impl Upload<'_> {
             .map(|row| {
                 let failed = &failed;
                 async move {
-                    let pieces = self.encode_row(row).await?;
+                    let pieces = self.paced(self.encode_row(row)).await?;
                     if first {
                         let mut hashes = self.hashes.lock();
                         pieces.iter().for_each(|piece| hashes.add(&piece.header));
@@ -293,6 +314,22 @@ impl Upload<'_> {
         }
         drop(rows);
         Ok(failed.into_inner())
+    }
+
+    /// Runs a step, alone and with a pause after it if the push may take its time.
+    async fn paced<T>(&self, step: impl Future<Output = T>) -> T {
+        let turn = self.turn.lock().await;
+        if !self.context.may_pause(self.file) {
+            drop(turn);
+            return step.await;
+        }
+        let (begun, mut step) = (Instant::now(), std::pin::pin!(step));
+        let Ok(done) = tokio::time::timeout(TURN_MAX, &mut step).await else {
+            drop(turn);
+            return step.await;
+        };
+        tokio::time::sleep(pause_after(begun)).await;
+        done
     }
 
     async fn encode_row(&self, row: u32) -> Result<Vec<EncodedPiece>, TransferError> {
@@ -322,7 +359,7 @@ impl Upload<'_> {
                 });
         let stores = stores.map(|(shard, piece, backend)| {
             let store = async move {
-                if let Err(error) = self.store_piece(&piece, backend).await {
+                if let Err(error) = self.paced(self.store_piece(&piece, backend)).await {
                     failed.lock().entry(shard).or_insert(error);
                 }
             };

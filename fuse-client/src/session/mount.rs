@@ -75,20 +75,24 @@ impl Mount {
         if self.pusher.is_none() || self.store.fenced().is_some() {
             return;
         }
-        let compacted = self.compaction.run(cancelled);
-        match compacted.map(|due| due || self.dead_data_is_left()) {
-            Ok(true) => {
-                // The list of unused datafiles is committed with a journal, so there must be one.
-                if self.store.at_risk().bytes == 0 {
-                    self.append_released(self.committed.take_released());
-                }
-                self.seal();
-            }
-            // Only then, because their users may want them back.
-            Ok(false) if self.compaction.is_nearly_full() => self.remove_oldest_scheduled(),
-            Ok(false) | Err(CompactionError::Cancelled) => {}
+        match self.free_space(cancelled) {
+            Ok(()) | Err(CompactionError::Cancelled) => {}
             Err(error) => tracing::warn!(%error, "compaction ended early; it is tried again soon"),
         }
+    }
+
+    fn free_space(&self, cancelled: &CancellationToken) -> Result<(), CompactionError> {
+        if self.compaction.run(cancelled)? || self.dead_data_is_left() {
+            // The list of unused datafiles is committed with a journal, so there must be one.
+            if self.store.at_risk().bytes == 0 {
+                self.append_released(self.committed.take_released());
+            }
+            self.seal();
+        } else if self.namespace().snapshot_bytes() > 0 && self.compaction.stays_nearly_full()? {
+            // As the last resort, because users may want these files back.
+            self.remove_oldest_scheduled();
+        }
+        Ok(())
     }
 
     /// Whether much dead data is listed, and no journal is on its way that carries the list.

@@ -189,9 +189,6 @@ impl Mount {
 
     /// Removes the oldest snapshot of the schedule, because the volume is nearly full. Blocking.
     pub(super) fn remove_oldest_scheduled(&self) {
-        if self.filesystem.namespace().snapshot_bytes() == 0 {
-            return;
-        }
         let removed = self.filesystem.snapshots().and_then(|snapshots| {
             let Some(oldest) = snapshots.iter().find(|snapshot| snapshot.scheduled) else {
                 return Ok(());

@@ -6,7 +6,7 @@ use crate::compaction::audit::audit;
 use crate::control::{BackendSpace, SpaceReport};
 use crate::error::MountError;
 use crate::space_check::scale;
-use qsfs_zstor::id::BackendId;
+use qsfs_zstor::id::{BackendId, Stream};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,26 +17,26 @@ impl Session {
         let cluster = self.context.cluster.as_ref();
         let records = all_records(cluster, self.context.volume, None).await;
         let records = records.map_err(MountError::metad("list the volume's records"))?;
-        let (namespace, committed) = (
-            Arc::clone(self.filesystem.namespace()),
-            self.mount.committed.all(),
-        );
-        let audited = tokio::task::spawn_blocking(move || audit(&namespace, &committed)).await;
+        let namespace = Arc::clone(self.filesystem.namespace());
+        let audited = tokio::task::spawn_blocking(move || audit(&namespace)).await;
         let audited = audited.map_err(|error| MountError::Task(error.to_string()))??;
         let mut backends = BTreeMap::<BackendId, BackendSpace>::new();
         for record in &records {
-            let usage = audited.usage.get(&record.datafile);
+            let used = audited
+                .used
+                .get(&record.datafile)
+                .copied()
+                .unwrap_or_default();
             for shard in &record.shards {
                 let backend = backends.entry(shard.backend).or_default();
-                let Some(usage) = usage else {
-                    // Journals and checkpoints, and data that was committed since.
+                if record.stream == Stream::Meta {
                     backend.metadata_bytes += record.shard_bytes;
                     continue;
-                };
-                let part = |bytes| scale(record.shard_bytes, bytes, usage.bytes);
-                backend.live_bytes += part(usage.live_bytes);
-                backend.snapshot_bytes += part(usage.snapshot_bytes);
-                backend.dead_bytes += part(usage.dead_bytes());
+                }
+                let part = |bytes| scale(record.shard_bytes, bytes, record.plain_bytes);
+                backend.live_bytes += part(used.files);
+                backend.snapshot_bytes += part(used.all - used.files);
+                backend.dead_bytes += part(record.plain_bytes.saturating_sub(used.all));
             }
         }
         // Without an answer, these numbers stay 0.

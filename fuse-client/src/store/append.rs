@@ -52,6 +52,8 @@ pub struct OpenData {
     pub(super) name_durable: AtomicBool,
     /// Whether it has only copies of committed data.
     pub(super) copies: bool,
+    /// Whether compaction still writes it. No journal names it until then, so syncs of programs leave it out.
+    pub(super) unfinished_copy: AtomicBool,
 }
 
 impl OpenData {
@@ -313,6 +315,7 @@ impl LocalStore {
             sync_failed: Mutex::new(false),
             name_durable: AtomicBool::new(false),
             copies,
+            unfinished_copy: AtomicBool::new(copies),
         });
         self.open_data.write().insert(id, Arc::clone(&open));
         self.sealer.wake();

@@ -6,6 +6,7 @@ use super::sealer::Close;
 use super::{LocalStore, io_error};
 use crate::store_api::{DataExtent, StoreError};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// A datafile that compaction writes. It is deleted if it is dropped before [`CopyWriter::close`].
 #[derive(Debug)]
@@ -16,6 +17,19 @@ pub struct CopyWriter {
 }
 
 impl LocalStore {
+    /// Bytes of sealed datafiles that wait to be pushed, without copies.
+    pub(crate) fn queued_bytes(&self) -> u64 {
+        self.catalog.unpushed(false).bytes
+    }
+
+    /// Whether more copies than other datafiles wait to be pushed. Compaction gets at most half of the connection.
+    pub(crate) fn copies_must_wait(&self) -> bool {
+        if self.open_data.read().values().any(|open| open.copies) {
+            return true;
+        }
+        self.catalog.unpushed(true).bytes > 2 * self.queued_bytes()
+    }
+
     /// Creates a datafile for copies of committed data, which does not count as at risk.
     pub fn write_copies(self: &Arc<Self>) -> Result<CopyWriter, StoreError> {
         self.check_writable()?;
@@ -54,11 +68,22 @@ impl CopyWriter {
         })
     }
 
+    /// Writes what was appended to the disk now, so that little is left for the sync. After an error, the datafile must be dropped.
+    pub fn write_out(&self) -> Result<(), StoreError> {
+        let open = self.open();
+        let written = open.file.write_out(0, open.bytes());
+        written.map_err(|source| io_error("write", &open.path, source))
+    }
+
     /// Closes the datafile, which is then sealed and pushed. Journal records that name it must be appended after this.
-    pub fn close(mut self) {
-        if let Some(open) = self.open.take() {
-            self.store.sealer.close(Close::Data(open));
-        }
+    pub fn close(mut self) -> Result<(), StoreError> {
+        let open = Arc::clone(self.open());
+        open.sync()
+            .map_err(|source| io_error("sync", &open.path, source))?;
+        open.unfinished_copy.store(false, Ordering::Release);
+        self.open = None;
+        self.store.sealer.close(Close::Data(open));
+        Ok(())
     }
 }
 

@@ -50,7 +50,8 @@ impl LocalStore {
         self.counters.sync_rounds.fetch_add(1, Ordering::Relaxed);
         // Before the data is synced: all data that the journals name up to here is appended.
         let (journals, reached) = self.active.journals_to_sync(&self.sealer);
-        let data: Vec<_> = self.open_data.read().values().cloned().collect();
+        let mut data: Vec<_> = self.open_data.read().values().cloned().collect();
+        data.retain(|open| !open.unfinished_copy.load(Ordering::Acquire));
         let mut names = false;
         for open in &data {
             open.sync()

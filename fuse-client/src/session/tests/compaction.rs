@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::control::{KeepRule, SnapshotAction};
-use qsfs_proto::api::Head;
+use qsfs_disk::media::{DiskFault, SimMedia};
+use qsfs_proto::api::{BackendFacts, Head};
 
 /// Sizes of all committed data datafiles together.
 fn stored(cluster: &FakeCluster) -> u64 {
@@ -12,6 +13,27 @@ fn stored(cluster: &FakeCluster) -> u64 {
         .values()
         .filter(|record| record.stream == Stream::Data);
     data.map(|record| record.plain_bytes).sum()
+}
+
+fn remove(session: &Session, name: &str) {
+    session
+        .filesystem
+        .unlink(Ino::ROOT, name.as_bytes(), own_caller())
+        .unwrap();
+}
+
+/// Runs the job now instead of at the next event. The event loop must be stopped, because only one may run at a time.
+async fn compact(session: &Session) {
+    let mount = Arc::clone(&session.mount);
+    tokio::task::spawn_blocking(move || mount.compact(&CancellationToken::new()))
+        .await
+        .unwrap();
+}
+
+async fn stop_event_loop(session: &Session) {
+    session.tasks.cancel();
+    let event_loop = session.event_loop.lock().take();
+    event_loop.unwrap().await.unwrap();
 }
 
 /// Of many deleted files, a few survivors kept all datafiles alive: 240 MB of deleted files gave back 13 MB.
@@ -33,10 +55,7 @@ async fn deleted_files_give_their_space_back_though_others_share_their_datafiles
     session.evict_all();
     assert!(stored(&cluster) >= 24_000_000);
     for n in (0..120).filter(|n| n % 10 != 0) {
-        let unlinked = session
-            .filesystem
-            .unlink(Ino::ROOT, name(n).as_bytes(), own_caller());
-        unlinked.unwrap();
+        remove(&session, &name(n));
     }
     // 2.4 MB are live. A quarter of that, and an eighth of a datafile, may stay dead.
     let most = 3_000_000 + session.local().settings().datafile_bytes / 8;
@@ -75,10 +94,7 @@ async fn dead_data_is_released_though_nothing_more_is_written() {
     let session = begin(&cluster, temp.path()).await;
     write(&session, "removed", &contents(1, 1_000_000));
     sync(&session).await.unwrap();
-    let unlinked = session
-        .filesystem
-        .unlink(Ino::ROOT, b"removed", own_caller());
-    unlinked.unwrap();
+    remove(&session, "removed");
     cluster.0.lock().unreachable = true;
     session.local().rotate();
     session.mount.list_dead();
@@ -142,10 +158,7 @@ async fn a_read_finds_data_that_was_moved_meanwhile() {
     let mut buffer = vec![0; data.len()];
     let planned = session.filesystem.read(ino, 0, &mut buffer).unwrap();
     let old = planned.missing[0].datafile;
-    let removed = session
-        .filesystem
-        .unlink(Ino::ROOT, b"removed", own_caller());
-    removed.unwrap();
+    remove(&session, "removed");
     until("the datafile is not released", async || {
         sync(&session).await.unwrap();
         cluster.0.lock().released.contains(&old)
@@ -183,10 +196,7 @@ async fn a_mount_that_is_killed_during_compaction_loses_nothing() {
         sync(&session).await.unwrap();
         for number in (0..30).filter(|number| number % 10 != round % 10) {
             let name = format!("f{number}");
-            let unlinked = session
-                .filesystem
-                .unlink(Ino::ROOT, name.as_bytes(), own_caller());
-            unlinked.unwrap();
+            remove(&session, &name);
             expected.remove(&name);
         }
         session.filesystem.sync().unwrap();
@@ -210,4 +220,174 @@ async fn a_mount_that_is_killed_during_compaction_loses_nothing() {
         );
     }
     session.stop().await;
+}
+
+/// Ten copies of a small file made its datafile look full, and the rest of it was never given back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_bytes_do_not_hide_dead_ones() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let session = begin(&cluster, temp.path()).await;
+    let data = contents(1, 300_000);
+    let original = write(&session, "original", &data);
+    write(&session, "removed", &contents(2, 2_700_000));
+    for number in 0..10 {
+        let copy = write(&session, &format!("copy{number}"), &[]);
+        session
+            .filesystem
+            .copy_range((original, 0), (copy, 0), 300_000, false, own_caller())
+            .unwrap();
+    }
+    remove(&session, "removed");
+    sync(&session).await.unwrap();
+    until("the space does not come back", async || {
+        stored(&cluster) == 300_000
+    })
+    .await;
+    session.evict_all();
+    assert!(read(&session, "copy9").await.unwrap() == data);
+    session.stop().await;
+}
+
+/// A full volume lost all its scheduled snapshots while the backends were already deleting more than enough.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scheduled_snapshots_are_removed_only_if_no_other_space_returns() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let session = begin(&cluster, temp.path()).await;
+    write(&session, "removed", &contents(1, 100_000));
+    session
+        .filesystem
+        .create_snapshot(b"hourly", true, crate::fuse::now())
+        .unwrap();
+    remove(&session, "removed");
+    sync(&session).await.unwrap();
+    stop_event_loop(&session).await;
+    for (deleting_bytes, snapshots) in [(1 << 39, 1), (0, 0)] {
+        let full = |backend| BackendFacts {
+            backend,
+            free_bytes: 0,
+            deleting_bytes,
+            ..BackendFacts::default()
+        };
+        cluster.0.lock().facts = (1..=4).map(qsfs_zstor::id::BackendId).map(full).collect();
+        session
+            .context
+            .backends
+            .refresh(Duration::ZERO)
+            .await
+            .unwrap();
+        compact(&session).await;
+        assert_eq!(session.filesystem.snapshots().unwrap().len(), snapshots);
+    }
+    session.stop().await;
+}
+
+/// On a slow connection, new data stayed at risk until all copies before it in the queue were pushed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_do_not_pile_up_in_the_push_queue() {
+    const DATAFILE_BYTES: u64 = 100_000;
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    cluster
+        .0
+        .lock()
+        .volume
+        .as_mut()
+        .unwrap()
+        .settings
+        .datafile_bytes = DATAFILE_BYTES;
+    let session = begin(&cluster, temp.path()).await;
+    for number in 0..40 {
+        write(&session, &number.to_string(), &contents(number, 25_000));
+    }
+    sync(&session).await.unwrap();
+    // From here on, nothing is pushed.
+    stop_event_loop(&session).await;
+    for number in (0..40).step_by(2) {
+        remove(&session, &number.to_string());
+    }
+    compact(&session).await;
+    let copied = session.mount.compaction.copied_bytes();
+    assert!((1..=DATAFILE_BYTES).contains(&copied), "{copied} bytes");
+    session.stop().await;
+}
+
+/// Checks the file of today, the file that only a snapshot has, and the accounting.
+async fn check_after_crash(session: &Session, in_snapshot: Ino, step: u64) {
+    session.evict_all();
+    assert!(
+        read(session, "kept").await.unwrap() == contents(1, 20_000),
+        "step {step}"
+    );
+    let mut buffer = vec![0; 20_000];
+    let planned = session
+        .filesystem
+        .read(in_snapshot, 0, &mut buffer)
+        .unwrap();
+    let found = session.filesystem.complete(buffer, planned.missing).await;
+    assert!(found.unwrap() == contents(2, 20_000), "step {step}");
+    assert!(
+        session.space_report().await.unwrap().miscounted.is_empty(),
+        "step {step}"
+    );
+}
+
+/// The local disk loses power at its first write, sync, rename or removal, then at the second, and so on, until a whole
+/// compaction with its push and release gets through.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_power_failure_at_any_step_of_compaction_loses_nothing() {
+    for step in 0.. {
+        let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+        cluster
+            .0
+            .lock()
+            .volume
+            .as_mut()
+            .unwrap()
+            .settings
+            .datafile_bytes = 200_000;
+        let mount = async |dir, disk: &SimMedia, read_only| {
+            let (media, dir) = (Arc::new(disk.clone()), temp.path().join(dir));
+            Session::begin(SessionParts {
+                media,
+                read_only,
+                ..parts(&cluster, &dir, 1)
+            })
+            .await
+            .unwrap()
+        };
+        let disk = SimMedia::new();
+        let session = mount("here", &disk, false).await;
+        write(&session, "kept", &contents(1, 20_000));
+        let old = write(&session, "old", &contents(2, 20_000));
+        let snapshot = session
+            .filesystem
+            .create_snapshot(b"s", false, crate::fuse::now());
+        let old = old.in_snapshot(snapshot.unwrap().number);
+        write(&session, "dead", &contents(3, 100_000));
+        sync(&session).await.unwrap();
+        disk.inject(DiskFault::CrashAfter(step));
+        for name in [&b"old"[..], b"dead"] {
+            let removed = session.filesystem.unlink(Ino::ROOT, name, own_caller());
+            assert!(removed.is_ok() || disk.crashed());
+        }
+        until("compaction does not end", async || {
+            session.local().ask_for_room();
+            disk.crashed() || stored(&cluster) == 40_000
+        })
+        .await;
+        kill(session).await;
+        cluster.0.lock().tombstones.clear();
+        let crashed = disk.crashed();
+
+        let other = mount("elsewhere", &SimMedia::new(), true).await;
+        check_after_crash(&other, old, step).await;
+        other.stop().await;
+        let session = mount("here", &disk.restart(step), false).await;
+        sync(&session).await.unwrap();
+        check_after_crash(&session, old, step).await;
+        session.stop().await;
+        if !crashed {
+            assert!(step > 20, "compaction had only {step} steps");
+            break;
+        }
+    }
 }
