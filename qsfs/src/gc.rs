@@ -1,20 +1,18 @@
 //! `qsfs gc`: account for the data of a volume.
 
 use crate::exit::{self, CommandError};
-use crate::snapshot::mount_of;
+use crate::snapshot::VolumeAccess;
 use crate::table::{TextTable, print, print_json};
-use crate::umount::control_error;
 use crate::units;
-use anyhow::bail;
 use clap::Args;
-use qsfs_fuse_client::control::{Answer, BackendSpace, Request, SpaceReport};
-use std::path::{Path, PathBuf};
+use qsfs_fuse_client::control::{BackendSpace, SpaceReport};
+use std::path::Path;
 
 /// Arguments of `qsfs gc`.
 #[derive(Debug, Args)]
 pub(crate) struct GcArguments {
-    /// Name of a volume that is mounted on this machine, or a directory in it
-    volume: PathBuf,
+    #[command(flatten)]
+    volume: VolumeAccess,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -22,16 +20,7 @@ pub(crate) struct GcArguments {
 
 /// Runs `qsfs gc`.
 pub(crate) async fn run(arguments: &GcArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let volume = arguments.volume.to_string_lossy();
-    let Some(client) = mount_of(&arguments.volume, cluster).await? else {
-        bail!(
-            "volume {volume} is not mounted on this machine: run this command where it is mounted"
-        );
-    };
-    let answer = client.ask(&Request::Space, |_| {}).await;
-    let Answer::Space(report) = answer.map_err(control_error)? else {
-        bail!("unexpected answer from the mount");
-    };
+    let report = arguments.volume.space(cluster).await?;
     if arguments.json {
         print_json("space", &report)?;
     } else {

@@ -8,7 +8,8 @@ use crate::units;
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use qsfs_fuse_client::control::{
-    Answer, ChangeKind, ChangedPath, Client, KeepRule, Request, SnapshotAction, Snapshots, find,
+    Answer, ChangeKind, ChangedPath, Client, KeepRule, Request, SnapshotAction, Snapshots,
+    SpaceReport, find,
 };
 use qsfs_fuse_client::filesystem::FsError;
 use qsfs_fuse_client::fuse::mounts_of;
@@ -142,10 +143,7 @@ fn keep_text(rule: &KeepRule) -> String {
 
 /// The control socket of a volume's mount on this machine, if there is one. If it is mounted several times, that of the
 /// writer. A directory stands for the volume that it is in.
-pub(crate) async fn mount_of(
-    volume: &Path,
-    cluster: Option<&Path>,
-) -> anyhow::Result<Option<Client>> {
+async fn mount_of(volume: &Path, cluster: Option<&Path>) -> anyhow::Result<Option<Client>> {
     let name = volume.to_string_lossy();
     if name.contains('/') || name == "." || name == ".." {
         let found = find(volume).map_err(control_error)?;
@@ -227,6 +225,22 @@ impl VolumeAccess {
         }
     }
 
+    /// Accounts for the data of the volume.
+    pub(crate) async fn space(&self, cluster: Option<&Path>) -> anyhow::Result<SpaceReport> {
+        let Some(client) = mount_of(&self.volume, cluster).await? else {
+            let command = async |session: &Session| Ok(session.space_report().await);
+            return Ok(self.open(cluster, true, command).await??);
+        };
+        match client
+            .ask(&Request::Space, |_| {})
+            .await
+            .map_err(control_error)?
+        {
+            Answer::Space(report) => Ok(report),
+            _ => bail!("unexpected answer from the mount"),
+        }
+    }
+
     async fn restore(&self, cluster: Option<&Path>, name: &str, apply: bool) -> anyhow::Result<()> {
         let volume = self.name();
         if mount_of(&self.volume, cluster).await?.is_some() {
@@ -235,6 +249,8 @@ impl VolumeAccess {
             );
         }
         if !apply {
+            let find = async |session: &Session| session.filesystem.snapshot(name.as_bytes());
+            self.open(cluster, true, find).await?;
             return print(&format!(
                 "would return volume {volume} to snapshot {name} and keep its present state as another snapshot; run this again \
                  with --apply to carry it out\n"

@@ -96,6 +96,11 @@ fn a_volume_returns_to_a_snapshot_and_back() {
     let restore = |name: &str| cluster.qsfs(&["snapshot", "restore", "photos", name, "--apply"]);
     restore("old").code_is(1);
     cluster.qsfs(&["umount", path]).ok();
+    cluster
+        .qsfs(&["snapshot", "restore", "photos", "typo"])
+        .code_is(1);
+    let accounted = cluster.qsfs(&["gc", "photos"]).ok().stdout;
+    assert!(accounted.contains("agrees"), "{accounted}");
     let told = restore("old").ok().stdout;
     let before = told.trim().rsplit(' ').next().unwrap().to_owned();
     cluster.qsfs(&["mount", "photos", path]).ok();
