@@ -45,9 +45,9 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 /// A pause is this many times as long as the step before it.
-const PAUSE_FACTOR: u32 = 2;
+const PAUSE_FACTOR: u32 = 8;
 /// Longest pause. A step that takes longer has waited for the network.
-const PAUSE_MAX: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Scans for a rewrite or a release may take one part in so many of the time.
 const SCAN_SHARE: u32 = 20;
 /// The same for audits, which often find nothing new.

@@ -117,6 +117,8 @@ pub struct LocalStore {
     read_only: AtomicBool,
     unreadable: unreadable::Unreadable,
     counters: StoreCounters,
+    /// When a program last used the mount, ms since the Unix epoch.
+    last_request_ms: AtomicU64,
 }
 
 impl std::fmt::Debug for LocalStore {
@@ -158,6 +160,7 @@ impl LocalStore {
             read_only: AtomicBool::new(false),
             unreadable: unreadable::Unreadable::default(),
             counters: StoreCounters::default(),
+            last_request_ms: AtomicU64::new(0),
         });
         sealer::start(&store);
         (store, receiver)

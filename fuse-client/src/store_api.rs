@@ -159,6 +159,9 @@ pub trait Store: Send + Sync + 'static {
         Box::pin(tokio::time::sleep(ROOM_LOOK_EVERY))
     }
 
+    /// Notes that a program uses the mount, so that work in the background slows down. Must be cheap.
+    fn note_request(&self) {}
+
     /// Hints that these bytes will be read soon and are not local. Returns at once; the store limits how much it reads
     /// ahead.
     fn prefetch(&self, datafile: DatafileId, offset: u64, bytes: u32) {

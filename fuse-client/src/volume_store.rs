@@ -255,6 +255,10 @@ impl Store for VolumeStore {
         Box::pin(self.local.room_made())
     }
 
+    fn note_request(&self) {
+        self.local.note_request();
+    }
+
     fn prefetch(&self, datafile: DatafileId, offset: u64, bytes: u32) {
         let _inside = self.runtime.enter();
         self.fetcher.prefetch(datafile, offset, bytes);

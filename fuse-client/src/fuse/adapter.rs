@@ -122,11 +122,12 @@ impl Adapter {
     }
 }
 
-/// Creates the span of a request. While the debug level is disabled, this costs one comparison.
-macro_rules! request_span {
-    ($op:literal, $inode:expr $(, $field:ident = $value:expr)*) => {
+/// Notes that the mount is in use, and creates the span of a request. While the debug level is disabled, that costs one comparison.
+macro_rules! begin_request {
+    ($adapter:ident, $op:literal, $inode:expr $(, $field:ident = $value:expr)*) => {{
+        $adapter.filesystem.store().note_request();
         tracing::debug_span!("fuse", op = $op, ino = $inode.0 $(, $field = $value)*)
-    };
+    }};
 }
 
 impl Filesystem for Adapter {
@@ -171,7 +172,7 @@ impl Filesystem for Adapter {
     }
 
     fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let _span = request_span!("lookup", parent).entered();
+        let _span = begin_request!(self, "lookup", parent).entered();
         match self.filesystem.lookup(ino(parent), name.as_bytes()) {
             Ok(Some(found)) => reply.entry(&self.name_ttl(parent), &self.attr(&found), GENERATION),
             Ok(None) if self.exclusive && !ino(parent).is_snapshot_list() => {
@@ -183,7 +184,7 @@ impl Filesystem for Adapter {
     }
 
     fn forget(&self, _request: &Request, file: INodeNo, _lookups: u64) {
-        let _span = request_span!("forget", file).entered();
+        let _span = begin_request!(self, "forget", file).entered();
         // The kernel always forgets all lookups of an inode at once. If it needs the inode again, it opens it again.
         self.opened.forget(file.0);
         self.filesystem.forget(ino(file));
@@ -196,7 +197,7 @@ impl Filesystem for Adapter {
         _handle: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        let _span = request_span!("getattr", file).entered();
+        let _span = begin_request!(self, "getattr", file).entered();
         self.reply_attr("getattr", self.filesystem.getattr(ino(file)), reply);
     }
 
@@ -218,7 +219,7 @@ impl Filesystem for Adapter {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let _span = request_span!("setattr", file).entered();
+        let _span = begin_request!(self, "setattr", file).entered();
         let change = AttributeChange {
             mode,
             uid,
@@ -236,7 +237,7 @@ impl Filesystem for Adapter {
     }
 
     fn readlink(&self, _request: &Request, file: INodeNo, reply: ReplyData) {
-        let _span = request_span!("readlink", file).entered();
+        let _span = begin_request!(self, "readlink", file).entered();
         match self.filesystem.readlink(ino(file)) {
             Ok(target) => reply.data(&target),
             Err(error) => reply.error(answer("readlink", &error)),
@@ -253,7 +254,7 @@ impl Filesystem for Adapter {
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let _span = request_span!("mknod", parent).entered();
+        let _span = begin_request!(self, "mknod", parent).entered();
         let caller = caller(request);
         let made = self.filesystem.mknod(
             ino(parent),
@@ -274,7 +275,7 @@ impl Filesystem for Adapter {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        let _span = request_span!("mkdir", parent).entered();
+        let _span = begin_request!(self, "mkdir", parent).entered();
         let caller = caller(request);
         let made = self.filesystem.mkdir(
             ino(parent),
@@ -286,14 +287,14 @@ impl Filesystem for Adapter {
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _span = request_span!("unlink", parent).entered();
+        let _span = begin_request!(self, "unlink", parent).entered();
         let caller = caller(request);
         let outcome = self.filesystem.unlink(ino(parent), name.as_bytes(), caller);
         reply_empty("unlink", outcome, reply);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _span = request_span!("rmdir", parent).entered();
+        let _span = begin_request!(self, "rmdir", parent).entered();
         let caller = caller(request);
         let outcome = self.filesystem.rmdir(ino(parent), name.as_bytes(), caller);
         reply_empty("rmdir", outcome, reply);
@@ -307,7 +308,7 @@ impl Filesystem for Adapter {
         target: &Path,
         reply: ReplyEntry,
     ) {
-        let _span = request_span!("symlink", parent).entered();
+        let _span = begin_request!(self, "symlink", parent).entered();
         let made = self.filesystem.symlink(
             ino(parent),
             name.as_bytes(),
@@ -327,7 +328,7 @@ impl Filesystem for Adapter {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let _span = request_span!("rename", parent).entered();
+        let _span = begin_request!(self, "rename", parent).entered();
         let whiteout = flags.contains(RenameFlags::RENAME_WHITEOUT);
         let flags = flags - RenameFlags::RENAME_WHITEOUT;
         let mode = if flags.is_empty() {
@@ -358,7 +359,7 @@ impl Filesystem for Adapter {
         name: &OsStr,
         reply: ReplyEntry,
     ) {
-        let _span = request_span!("link", file).entered();
+        let _span = begin_request!(self, "link", file).entered();
         let made = self
             .filesystem
             .link(ino(file), ino(parent), name.as_bytes(), caller(request));
@@ -366,7 +367,7 @@ impl Filesystem for Adapter {
     }
 
     fn open(&self, _request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _span = request_span!("open", file).entered();
+        let _span = begin_request!(self, "open", file).entered();
         let checked = self.filesystem.check_open(ino(file), flags.0);
         if let Err(error) = checked.and_then(|()| self.filesystem.open(ino(file))) {
             return reply.error(answer("open", &error));
@@ -389,7 +390,7 @@ impl Filesystem for Adapter {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let _span = request_span!("create", parent).entered();
+        let _span = begin_request!(self, "create", parent).entered();
         let caller = caller(request);
         match self.filesystem.create(
             ino(parent),
@@ -423,7 +424,7 @@ impl Filesystem for Adapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let _span = request_span!("read", file, offset = offset, length = size).entered();
+        let _span = begin_request!(self, "read", file, offset = offset, length = size).entered();
         READ_BUFFER.with_borrow_mut(|buffer| {
             let size = size as usize;
             if buffer.len() < size {
@@ -449,7 +450,8 @@ impl Filesystem for Adapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let _span = request_span!("write", file, offset = offset, length = data.len()).entered();
+        let _span =
+            begin_request!(self, "write", file, offset = offset, length = data.len()).entered();
         let request = WriteRequest {
             filesystem: Arc::clone(&self.filesystem),
             notifier: Arc::clone(&self.notifier),
@@ -493,7 +495,7 @@ impl Filesystem for Adapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let _span = request_span!("release", file).entered();
+        let _span = begin_request!(self, "release", file).entered();
         if self.mappable.released(file.0, flags.0) {
             self.forget_blocks(file);
         }
@@ -508,12 +510,12 @@ impl Filesystem for Adapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _span = request_span!("fsync", file).entered();
+        let _span = begin_request!(self, "fsync", file).entered();
         self.syncer.sync(reply);
     }
 
     fn opendir(&self, _request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _span = request_span!("opendir", file).entered();
+        let _span = begin_request!(self, "opendir", file).entered();
         self.note_access(file, flags);
         match self.filesystem.opendir(ino(file)) {
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
@@ -529,7 +531,7 @@ impl Filesystem for Adapter {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let _span = request_span!("readdir", file).entered();
+        let _span = begin_request!(self, "readdir", file).entered();
         let outcome = self
             .filesystem
             .readdir(ino(file), handle.0, offset, false, &mut |line| {
@@ -560,7 +562,7 @@ impl Filesystem for Adapter {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let _span = request_span!("readdirplus", file).entered();
+        let _span = begin_request!(self, "readdirplus", file).entered();
         let outcome = self
             .filesystem
             .readdir(ino(file), handle.0, offset, true, &mut |line| {
@@ -602,7 +604,7 @@ impl Filesystem for Adapter {
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        let _span = request_span!("releasedir", file).entered();
+        let _span = begin_request!(self, "releasedir", file).entered();
         self.filesystem.releasedir(handle.0);
         reply.ok();
     }
@@ -615,12 +617,12 @@ impl Filesystem for Adapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _span = request_span!("fsyncdir", file).entered();
+        let _span = begin_request!(self, "fsyncdir", file).entered();
         self.syncer.sync(reply);
     }
 
     fn statfs(&self, _request: &Request, file: INodeNo, reply: ReplyStatfs) {
-        let _span = request_span!("statfs", file).entered();
+        let _span = begin_request!(self, "statfs", file).entered();
         let (capacity, inodes, free_inodes) = self.filesystem.statfs_of(ino(file));
         let block = u64::from(STATFS_BLOCK_BYTES);
         let free = capacity.free_bytes / block;
@@ -646,7 +648,7 @@ impl Filesystem for Adapter {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let _span = request_span!("setxattr", file).entered();
+        let _span = begin_request!(self, "setxattr", file).entered();
         let mode = match flags {
             libc::XATTR_CREATE => XattrMode::Create,
             libc::XATTR_REPLACE => XattrMode::Replace,
@@ -672,20 +674,20 @@ impl Filesystem for Adapter {
         size: u32,
         reply: ReplyXattr,
     ) {
-        let _span = request_span!("getxattr", file).entered();
+        let _span = begin_request!(self, "getxattr", file).entered();
         let value = self.filesystem.getxattr(ino(file), name.as_bytes());
         reply_xattr("getxattr", value, size, reply);
     }
 
     fn listxattr(&self, request: &Request, file: INodeNo, size: u32, reply: ReplyXattr) {
-        let _span = request_span!("listxattr", file).entered();
+        let _span = begin_request!(self, "listxattr", file).entered();
         let names = self.filesystem.listxattr(ino(file));
         let names = names.map(|names| readable_xattrs(names, request));
         reply_xattr("listxattr", names, size, reply);
     }
 
     fn removexattr(&self, request: &Request, file: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _span = request_span!("removexattr", file).entered();
+        let _span = begin_request!(self, "removexattr", file).entered();
         let caller = caller(request);
         let outcome = self
             .filesystem
@@ -713,7 +715,7 @@ impl Filesystem for Adapter {
         _output_bytes: u32,
         reply: ReplyIoctl,
     ) {
-        let _span = request_span!("ioctl", file).entered();
+        let _span = begin_request!(self, "ioctl", file).entered();
         let asked = FlagsRequest::decode(command, input).filter(|_| self.checks_flags);
         let asked = match asked {
             Some(Ok(asked)) => asked,
@@ -750,7 +752,7 @@ impl Filesystem for Adapter {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let _span = request_span!("fallocate", file).entered();
+        let _span = begin_request!(self, "fallocate", file).entered();
         let caller = self.resizer(request, file);
         let outcome =
             self.filesystem
@@ -767,7 +769,7 @@ impl Filesystem for Adapter {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let _span = request_span!("lseek", file).entered();
+        let _span = begin_request!(self, "lseek", file).entered();
         let what = match whence {
             libc::SEEK_DATA => Seek::Data,
             libc::SEEK_HOLE => Seek::Hole,
@@ -804,7 +806,7 @@ impl Filesystem for Adapter {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let _span = request_span!("copy_file_range", to).entered();
+        let _span = begin_request!(self, "copy_file_range", to).entered();
         let set_id = self.sets_id(to);
         let caller = self.resizer(request, to);
         let clear = caller.uid != 0;

@@ -4,7 +4,8 @@
 //! one is chosen for its shard, which is stored again from the spool; the other shards are kept. A transfer succeeds only if every piece was
 //! acknowledged as durable.
 //!
-//! Copies that compaction has made are not at risk. They are pushed piece by piece with pauses, unless something waits for them.
+//! Copies that compaction has made are not at risk. While programs use the mount, they are pushed piece by piece with pauses, unless
+//! something waits for them.
 
 use super::encode::{EncodeError, encode_paced};
 use super::saved_records::SavedRecords;
@@ -108,7 +109,10 @@ impl TransferContext {
     /// Whether the push of this datafile may take its time now.
     fn may_pause(&self, file: &LocalFile) -> bool {
         let space = || volume_space(&self.backends, &self.store, self.policy.geometry);
-        file.copies && self.store.queued_bytes() == 0 && !space().is_some_and(VolumeSpace::is_low)
+        file.copies
+            && self.store.is_in_use()
+            && self.store.queued_bytes() == 0
+            && !space().is_some_and(VolumeSpace::is_low)
     }
 }
 
