@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-const FILES: u64 = 1_600;
+const FILES: u64 = 4_000;
 const FILE_BYTES: usize = 256 << 10;
 const PAGE: usize = 4 << 10;
 /// Pages of the file that is written.
@@ -17,7 +17,7 @@ const PAGES: u64 = 2_000;
 /// Of each ten files, so many are deleted.
 const DELETED: u64 = 6;
 const PAUSE: Duration = Duration::from_millis(4);
-const TIME: Duration = Duration::from_secs(10);
+const TIME: Duration = Duration::from_secs(30);
 /// Time after `qsfs sync` until the volume is idle.
 const SETTLE: Duration = Duration::from_secs(6);
 
@@ -54,7 +54,17 @@ fn use_files(dir: &Path) -> Result<(f64, f64)> {
 
 pub(crate) fn measure() -> Result<()> {
     let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
-    let cluster = start(root.path())?;
+    let cluster = start(
+        root.path(),
+        &[
+            "--datafile-size",
+            "64MiB",
+            "--push-interval",
+            "15m",
+            "--tombstone-grace",
+            "1h",
+        ],
+    )?;
     let dir = cluster.mount();
     let (mut random, mut contents) = (StdRng::seed_from_u64(2), vec![0; FILE_BYTES]);
     for number in 0..FILES {
@@ -72,6 +82,8 @@ pub(crate) fn measure() -> Result<()> {
             for number in (0..FILES).filter(|number| number % 10 < DELETED) {
                 fs::remove_file(dir.join(number.to_string()))?;
             }
+            // The commit starts the compaction.
+            cluster.sync()?;
         }
         let (_, before) = written(&cluster)?;
         let (write, read) = use_files(&dir)?;

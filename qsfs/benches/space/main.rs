@@ -1,7 +1,10 @@
 //! `just bench-space`: how much space a volume takes for what its files hold, and how much compaction copies, for several
-//! workloads; and how long other programs wait meanwhile (`latency`). Snapshots are off.
+//! workloads; and how long other programs wait meanwhile (`latency`). Scheduled snapshots are off. `scale`, which runs only
+//! on request, measures a mount with many files and snapshots.
 //!
-//! Usage: `cargo bench -p qsfs --bench space -- [WORKLOAD ...] [latency]`
+//! Workloads write as fast as they can. With `steady`, they write at a fixed rate, all at once and each on a cluster of its own.
+//!
+//! Usage: `cargo bench -p qsfs --bench space -- [WORKLOAD ...] [steady] [latency] [scale]`
 
 #[expect(
     dead_code,
@@ -10,6 +13,7 @@
 #[path = "../whole/cluster.rs"]
 mod cluster;
 mod latency;
+mod scale;
 mod workloads;
 
 use anyhow::{Context, Result};
@@ -17,12 +21,14 @@ use cluster::Cluster;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use workloads::WORKLOADS;
+use workloads::{Source, WORKLOADS};
 
 /// Time between two looks at the stored bytes.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Time after the workload until the space at rest is measured.
 const REST: Duration = Duration::from_secs(45);
+/// Rate of steady workloads.
+const STEADY_BYTES_PER_S: f64 = 3e6;
 /// Less live data says little: journals and half-filled datafiles count too much.
 const LIVE_MIN: u64 = 64 << 20;
 
@@ -48,39 +54,46 @@ fn written(cluster: &Cluster) -> Result<(f64, f64)> {
     Ok((number("written_bytes")?, number("copied_bytes")?))
 }
 
-fn start(root: &Path) -> Result<Cluster> {
-    let options = ["--datafile-size", "8MiB", "--push-interval", "5s"];
-    let cluster = Cluster::start(root, &options)?;
+fn start(root: &Path, options: &[&str]) -> Result<Cluster> {
+    let cluster = Cluster::start(root, options)?;
     let mount = cluster.mount().display().to_string();
     cluster.qsfs(&["snapshot", "schedule", &mount, "--keep", "none"])?;
     Ok(cluster)
 }
 
-fn measure(name: &str, run: workloads::Run) -> Result<()> {
+fn measure(name: &str, run: workloads::Run, bytes_per_s: f64) -> Result<()> {
     let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
-    let cluster = start(root.path())?;
+    let cluster = start(
+        root.path(),
+        &["--datafile-size", "8MiB", "--push-interval", "5s"],
+    )?;
     let mount = cluster.mount();
     let ended = AtomicBool::new(false);
     let begun = Instant::now();
-    let highest = std::thread::scope(|scope| {
+    let mut ratios = std::thread::scope(|scope| {
         let watching = scope.spawn(|| {
-            let mut highest = 0.0_f64;
+            let mut ratios = Vec::new();
             while !ended.load(Ordering::Relaxed) {
                 std::thread::sleep(LOOK_EVERY);
-                highest = highest.max(ratio(&cluster)?.unwrap_or(0.0));
+                ratios.extend(ratio(&cluster)?);
             }
-            anyhow::Ok(highest)
+            anyhow::Ok(ratios)
         });
-        let done = run(&mount);
+        let done = run(&mount, &mut Source::new(bytes_per_s));
         ended.store(true, Ordering::Relaxed);
         done.and(watching.join().expect("the watching thread panicked"))
     })?;
     let seconds = begun.elapsed().as_secs_f64();
+    let highest = ratios.iter().copied().fold(0.0, f64::max);
+    // In the first half, the volume still fills.
+    let mut late = ratios.split_off(ratios.len() / 2);
+    late.sort_by(f64::total_cmp);
+    let median = late.get(late.len() / 2).context("too little was written")?;
     std::thread::sleep(REST);
     let at_rest = ratio(&cluster)?.unwrap_or(0.0);
     let (written, copied) = written(&cluster)?;
     println!(
-        "| {name} | {:.0} | {seconds:.0} | {highest:.2} | {at_rest:.2} | {:.2} |",
+        "| {name} | {:.0} | {seconds:.0} | {median:.2} | {highest:.2} | {at_rest:.2} | {:.2} |",
         written / 1e6,
         1.0 + copied / written
     );
@@ -93,16 +106,27 @@ fn main() -> Result<()> {
         .filter(|word| word != "--bench")
         .collect();
     println!(
-        "| workload | written, MB | seconds | space, highest | space at rest | write amplification |"
+        "| workload | written, MB | seconds | space, median | highest | space at rest | write amplification |"
     );
-    println!("| --- | ---: | ---: | ---: | ---: | ---: |");
+    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: |");
     for (name, run) in WORKLOADS {
         if wanted.is_empty() || wanted.iter().any(|word| name.contains(word.as_str())) {
-            measure(name, run)?;
+            measure(name, run, f64::INFINITY)?;
+        }
+    }
+    if wanted.iter().any(|word| word == "steady") {
+        let running = WORKLOADS
+            .map(|(name, run)| std::thread::spawn(move || measure(name, run, STEADY_BYTES_PER_S)));
+        // All end before an error is returned, so that no cluster is left.
+        for ended in running.map(|thread| thread.join()) {
+            ended.expect("a workload panicked")?;
         }
     }
     if wanted.is_empty() || wanted.iter().any(|word| word == "latency") {
         latency::measure()?;
+    }
+    if wanted.iter().any(|word| word == "scale") {
+        scale::measure()?;
     }
     Ok(())
 }
