@@ -140,6 +140,18 @@ pub fn store_settings(settings: &VolumeSettings) -> StoreSettings {
     }
 }
 
+/// As [`store_settings`], with smaller datafiles on a small volume.
+fn fitted_settings(volume: &Volume, backends: &Backends) -> StoreSettings {
+    let mut settings = store_settings(&volume.settings);
+    if let Some(space) = backends
+        .plain_room(volume.policy.geometry)
+        .filter(|space| space.total_bytes > 0)
+    {
+        settings.datafile_bytes = settings.datafile_bytes.min(space.datafile_bytes_max());
+    }
+    settings
+}
+
 fn filesystem_options(parts: &SessionParts, read_only: bool) -> FileSystemOptions {
     FileSystemOptions {
         read_only,
@@ -316,7 +328,9 @@ impl Session {
                 // Without an answer the old settings apply.
                 if let Ok(volume) = context.cluster.volume_by_id(context.volume).await {
                     store.set_quota(volume.settings.quota_bytes);
-                    context.store.set_settings(store_settings(&volume.settings));
+                    context
+                        .store
+                        .set_settings(fitted_settings(&volume, &context.backends));
                 }
             }
         });

@@ -18,6 +18,10 @@ const RECALCULATE_AFTER: Duration = Duration::from_millis(250);
 const RESERVE_PART: u64 = 16;
 /// Limits of this reserve.
 const RESERVE_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=256 << 20;
+/// A datafile takes at most this part of a volume, so that compaction can copy several into the reserve.
+const DATAFILE_PART: u64 = 4 * RESERVE_PART;
+/// But it may always have this size.
+const DATAFILE_BYTES_MIN: u64 = 1 << 20;
 /// Space is low if less than this part of the volume is free.
 const LOW_PART: u64 = 8;
 /// The volume is nearly full if less than this part is free.
@@ -45,6 +49,16 @@ pub struct VolumeSpace {
 }
 
 impl VolumeSpace {
+    /// Size of the largest datafile that can be compacted when the volume is full.
+    pub(crate) fn datafile_bytes_max(self) -> u64 {
+        (self.total_bytes / DATAFILE_PART).max(DATAFILE_BYTES_MIN)
+    }
+
+    /// Bytes that files may not fill. Compaction needs space to free space.
+    pub(crate) fn reserve_bytes(self, datafile_bytes: u64) -> u64 {
+        reserve_bytes(self.total_bytes).max(datafile_bytes.saturating_mul(2))
+    }
+
     /// Whether so little is free that compaction goes before other work.
     pub(crate) const fn is_low(self) -> bool {
         self.left_bytes < self.total_bytes / LOW_PART
@@ -76,7 +90,7 @@ pub fn volume_space(
     let known = backends.plain_room(geometry)?;
     let taken = local
         .unpushed_bytes()
-        .saturating_add(reserve_bytes(known.total_bytes));
+        .saturating_add(known.reserve_bytes(local.settings().datafile_bytes));
     Some(VolumeSpace {
         left_bytes: known.left_bytes.saturating_sub(taken),
         ..known

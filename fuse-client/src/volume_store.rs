@@ -68,8 +68,10 @@ const VOLUME_FULL: &str = "the backends have no space left at this volume's poli
 
 const SPACE_RETURNS: &str = "the backends are full, and the space of deleted files is still being freed; try again in a minute";
 
-/// Compaction copies at most this part of the free space at once.
+/// Compaction copies at most this part of the free space at once, or as much as the reserve of the volume.
 const COPIED_PART: u64 = 3;
+/// The part of that reserve that compaction leaves to journals.
+const JOURNAL_PART: u64 = 4;
 
 /// What is stored and not live, also of the data that waits to be pushed: space is kept free for it, which returns, too.
 fn dead_bytes(committed: DatafileSize, at_risk_bytes: u64, live_bytes: u64) -> u64 {
@@ -123,12 +125,15 @@ impl VolumeStore {
         })
     }
 
-    /// How much compaction may copy without filling the backends: a part of what they have left, because journals need
-    /// some, too. Without it, the dead data could never be released.
+    /// How much compaction may copy at once. Some space must be left for journals: without them, nothing can be released.
     pub fn copy_bytes_max(&self) -> u64 {
-        let known = self.backends.plain_room(self.geometry);
-        let left_bytes = known.map_or(0, |known| known.left_bytes);
-        left_bytes.saturating_sub(self.local.unpushed_bytes()) / COPIED_PART
+        let Some(known) = self.backends.plain_room(self.geometry) else {
+            return 0;
+        };
+        let reserve = known.reserve_bytes(self.local.settings().datafile_bytes);
+        let taken = self.local.unpushed_bytes() + reserve / JOURNAL_PART;
+        let left_bytes = known.left_bytes.saturating_sub(taken);
+        left_bytes.min(reserve.max(left_bytes / COPIED_PART))
     }
 
     /// Sets, once, what counts towards the quota and `statfs`.

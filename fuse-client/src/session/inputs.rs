@@ -1,6 +1,6 @@
 //! The first steps of a session: reads the volume and its records, and recovers the state directory.
 
-use super::{SessionParts, store_settings};
+use super::{SessionParts, fitted_settings};
 use crate::backends::Backends;
 use crate::cluster::all_records;
 use crate::error::MountError;
@@ -55,7 +55,7 @@ impl MountInputs {
             volume: volume.clone(),
             records: Arc::clone(&records),
             last_epoch: parts.client_file.epoch(),
-            settings: store_settings(&volume.settings),
+            settings: fitted_settings(&volume, &backends),
             fetcher: Arc::clone(&fetcher),
             began_anew: began_anew > 0,
         })

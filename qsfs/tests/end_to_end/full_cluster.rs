@@ -60,3 +60,37 @@ fn the_space_of_deleted_files_can_soon_be_written_again() {
     assert_eq!(write(&file, full / 2), (full / 2).next_multiple_of(1 << 20));
     cluster.sync();
 }
+
+/// The live bytes of one datafile were more than a small, full volume had space for, so nothing was ever compacted.
+#[test]
+fn a_full_volume_recovers_though_every_datafile_keeps_live_files() {
+    const FILE_BYTES: usize = 1 << 20;
+    if skip_reason().is_some() {
+        return;
+    }
+    let options = DevOptions::with(&[
+        "--capacity",
+        "48MiB",
+        "--datafile-size",
+        "64MiB",
+        "--push-interval",
+        "15m",
+    ]);
+    let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_qsfs")), options);
+    cluster
+        .qsfs(&["snapshot", "schedule", "dev", "--keep", "none"])
+        .ok();
+    let file = |number: usize| cluster.mount().join(number.to_string());
+    let files = (0..1_000)
+        .take_while(|number| write(&file(*number), FILE_BYTES) > 0)
+        .count();
+    assert!((100..192).contains(&files), "{files} files");
+    cluster.sync();
+    for number in 0..files {
+        let shortened = File::options().write(true).open(file(number)).unwrap();
+        shortened.set_len(FILE_BYTES as u64 / 8).unwrap();
+    }
+    let half = files / 2 * FILE_BYTES;
+    assert_eq!(write(&file(files), half), half);
+    cluster.sync();
+}
