@@ -157,7 +157,9 @@ fn replay(
                 KIND_RECORD => {
                     let found = Namespace::record_sequence(frame.payload)?;
                     // Fails after a gap, unless the namespace has the missing operations.
-                    namespace.replay(frame.payload)?;
+                    if found > namespace.applied_sequence() {
+                        namespace.replay(frame.payload)?;
+                    }
                     if found > end + 1 {
                         gap = Some(Gap {
                             after: end,

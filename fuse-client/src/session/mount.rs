@@ -166,8 +166,9 @@ impl Mount {
             return false;
         }
         let first = meta.iter().find(|file| file.name.id == recover_from);
+        // The checkpoint of an earlier mount is known by its size only: no journal is so large.
         let checkpoint_bytes = first
-            .filter(|file| file.checkpoint)
+            .filter(|file| file.checkpoint || file.bytes >= checkpoint::JOURNAL_BYTES_MIN)
             .map_or(0, |file| file.bytes);
         let journal_bytes: u64 = meta
             .iter()

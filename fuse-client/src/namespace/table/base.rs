@@ -7,6 +7,7 @@
 
 use super::{KeyRange, Layer, TableError, storage};
 use crate::namespace::rows::{self, META_KEY};
+use fjall::config::PartitioningPolicy;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use nix::sys::statvfs::statvfs;
 use std::path::Path;
@@ -59,7 +60,12 @@ impl Base {
     fn named(db: &Database, name: &str) -> Result<Self, TableError> {
         let rows = db
             .keyspace(name, || {
-                KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES)
+                // In one piece, the filter of a large table does not fit into the cache, and every lookup reads all of it.
+                let after_first_level = PartitioningPolicy::new([false, true]);
+                KeyspaceCreateOptions::default()
+                    .max_memtable_size(MEMTABLE_BYTES)
+                    .filter_block_partitioning_policy(after_first_level.clone())
+                    .index_block_partitioning_policy(after_first_level)
             })
             .map_err(storage("open the namespace store"))?;
         Ok(Self {
