@@ -82,7 +82,7 @@ pub(crate) enum SnapshotCommand {
 /// How to reach a volume: through its mount on this machine, or else directly.
 #[derive(Debug, Args)]
 pub(crate) struct VolumeAccess {
-    /// Name of the volume, or a directory in its mount
+    /// Name of the volume, or a directory in its mount with a slash, such as ./mnt
     #[arg(value_name = "VOLUME")]
     volume: PathBuf,
     /// Recovery kit, if the volume is not mounted [default: as for `qsfs mount`]

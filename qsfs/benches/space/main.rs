@@ -105,10 +105,16 @@ fn main() -> Result<()> {
         .skip(1)
         .filter(|word| word != "--bench")
         .collect();
-    println!(
-        "| workload | written, MB | seconds | space, median | highest | space at rest | write amplification |"
-    );
-    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: |");
+    if wanted.is_empty()
+        || wanted
+            .iter()
+            .any(|word| word != "latency" && word != "scale")
+    {
+        println!(
+            "| workload | written, MB | seconds | space, median | highest | space at rest | write amplification |"
+        );
+        println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: |");
+    }
     for (name, run) in WORKLOADS {
         if wanted.is_empty() || wanted.iter().any(|word| name.contains(word.as_str())) {
             measure(name, run, f64::INFINITY)?;
