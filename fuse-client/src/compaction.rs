@@ -163,7 +163,7 @@ impl Compaction {
         self.audit_if_due(cancelled)?;
         let chosen = match self.local.copies_must_wait() {
             true => Vec::new(),
-            false => self.choose(pressure)?,
+            false => self.choose(pressure, self.volume_store.copy_bytes_max())?,
         };
         let last_scan = self.pace.lock().last_scan;
         let none_dead = self.committed.unconfirmed()?.is_empty();
@@ -215,7 +215,11 @@ impl Compaction {
         Ok(counted.into_iter().collect())
     }
 
-    fn choose(&self, pressure: Pressure) -> Result<Vec<DatafileId>, CompactionError> {
+    fn choose(
+        &self,
+        pressure: Pressure,
+        copy_bytes_max: u64,
+    ) -> Result<Vec<DatafileId>, CompactionError> {
         let (committed, live) = (self.committed.all(), self.counted()?);
         let mut unreadable = self.unreadable.lock();
         unreadable.retain(|_, failed| failed.elapsed() < UNREADABLE_FOR);
@@ -233,7 +237,6 @@ impl Compaction {
             .filter(|datafile| datafile.live_bytes > 0)
             .collect();
         let datafile_bytes = self.local.settings().datafile_bytes;
-        let copy_bytes_max = self.volume_store.copy_bytes_max();
         Ok(choose(&uses, datafile_bytes, copy_bytes_max, pressure))
     }
 
@@ -251,10 +254,7 @@ impl Compaction {
 
     /// Whether the volume is nearly full even when all dead data is gone that can be freed. Blocking.
     pub fn stays_nearly_full(&self) -> Result<bool, CompactionError> {
-        if !self.is_nearly_full()
-            || self.local.copies_must_wait()
-            || !self.choose(Pressure::ShortOfSpace)?.is_empty()
-        {
+        if !self.is_nearly_full() || self.local.copies_must_wait() {
             return Ok(false);
         }
         // In the order in which datafiles move on, so that none is missed.
@@ -271,7 +271,14 @@ impl Compaction {
         let space = self
             .volume_store
             .space_after_deletions(unpushed.chain(unused).sum());
-        Ok(space.is_some_and(VolumeSpace::is_nearly_full))
+        let Some(space) = space.filter(|space| space.is_nearly_full()) else {
+            return Ok(false);
+        };
+        // Compaction may only be waiting for the space of its last rewrite.
+        let copy_bytes_max = self.volume_store.copy_bytes_max() + space.left_bytes;
+        Ok(self
+            .choose(Pressure::ShortOfSpace, copy_bytes_max)?
+            .is_empty())
     }
 
     fn written_bytes(&self) -> u64 {
