@@ -119,7 +119,7 @@ impl CommittedData {
         datafiles.iter().filter(dead).copied().collect()
     }
 
-    /// Bytes of those datafiles that [`Self::still_dead`] returns.
+    /// Bytes of those of these datafiles that are committed and without a live byte now.
     pub fn dead_bytes(&self, datafiles: &[DatafileId]) -> u64 {
         let dead = self.still_dead(datafiles);
         let committed = self.datafiles.lock();
