@@ -239,6 +239,12 @@ impl DevCluster {
         self.on_mount(&["cache", "evict"], &["--all"]).ok()
     }
 
+    /// Switches scheduled snapshots off. If a new hour begins during a test, one would keep deleted files.
+    pub fn stop_snapshot_schedule(&self) {
+        self.on_mount(&["snapshot", "schedule"], &["--keep", "none"])
+            .ok();
+    }
+
     /// `qsfs VERB MOUNT OPTIONS`.
     pub fn on_mount(&self, verb: &[&str], options: &[&str]) -> CommandOutput {
         let mount = self.mount.to_str().expect("temporary paths are text");

@@ -151,6 +151,7 @@ pub fn run(options: &SoakOptions) -> anyhow::Result<SoakReport> {
         .arguments
         .push(format!("--capacity={}", options.capacity));
     let cluster = DevCluster::start(&options.binary, cluster);
+    cluster.stop_snapshot_schedule();
     let mut soak = Soak {
         volume: SoakVolume::new(cluster),
         report: SoakReport::default(),

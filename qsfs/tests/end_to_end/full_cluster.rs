@@ -46,6 +46,7 @@ fn the_space_of_deleted_files_can_soon_be_written_again() {
             "1h",
         ]),
     );
+    cluster.stop_snapshot_schedule();
     let file = cluster.mount().join("file");
     let full = write(&file, usize::MAX);
     assert!(full > 64 << 20, "{full} bytes");
@@ -77,9 +78,7 @@ fn a_full_volume_recovers_though_every_datafile_keeps_live_files() {
         "15m",
     ]);
     let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_qsfs")), options);
-    cluster
-        .qsfs(&["snapshot", "schedule", "dev", "--keep", "none"])
-        .ok();
+    cluster.stop_snapshot_schedule();
     let file = |number: usize| cluster.mount().join(number.to_string());
     let files = (0..1_000)
         .take_while(|number| write(&file(*number), FILE_BYTES) > 0)

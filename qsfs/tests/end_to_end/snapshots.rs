@@ -22,8 +22,7 @@ fn a_snapshot_survives_a_killed_mount_and_is_readable_from_another_machine() {
     let Some(cluster) = start(&[]) else { return };
     let root = cluster.mount();
     let snapshot = |arguments: &[&str]| cluster.qsfs(&[&["snapshot"], arguments].concat());
-    // A new hour may begin during the test.
-    snapshot(&["schedule", "dev", "--keep", "none"]).ok();
+    cluster.stop_snapshot_schedule();
     fs::create_dir(root.join("d")).unwrap();
     fs::write(root.join("d/kept"), "old").unwrap();
     fs::write(root.join("removed"), "gone").unwrap();
@@ -150,9 +149,7 @@ fn deleted_files_give_their_space_back_though_others_share_their_datafiles() {
     let Some(cluster) = start(&["--datafile-size", "2MiB"]) else {
         return;
     };
-    cluster
-        .qsfs(&["snapshot", "schedule", "dev", "--keep", "none"])
-        .ok();
+    cluster.stop_snapshot_schedule();
     let file = |number: usize| cluster.mount().join(number.to_string());
     let contents = |number: usize| vec![u8::try_from(number).unwrap(); 100_000];
     for number in 0..200 {
