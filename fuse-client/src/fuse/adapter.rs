@@ -457,6 +457,8 @@ impl Filesystem for Adapter {
             notifier: Arc::clone(&self.notifier),
             file,
             offset,
+            runtime: self.runtime.clone(),
+            from_mapping: write_flags.contains(WriteFlags::FUSE_WRITE_CACHE),
             clear_privileges: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
             caller: caller(request),
         };

@@ -119,7 +119,7 @@ impl CommittedData {
         datafiles.iter().filter(dead).copied().collect()
     }
 
-    /// Bytes of those of these datafiles that are committed and without a live byte now.
+    /// Size of these datafiles, as far as they are committed and have no live byte now.
     pub fn dead_bytes(&self, datafiles: &[DatafileId]) -> u64 {
         let dead = self.still_dead(datafiles);
         let committed = self.datafiles.lock();

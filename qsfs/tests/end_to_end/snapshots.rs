@@ -6,6 +6,7 @@ use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
 use serde_json::Value;
 use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 fn start(options: &[&str]) -> Option<DevCluster> {
@@ -141,6 +142,31 @@ fn the_quota_of_a_directory_is_enforced_and_exact_after_a_crash() {
     assert_eq!(space.f_blocks * space.f_frsize, 1 << 20);
     cluster.qsfs(&["quota", "rm", path]).ok();
     fs::write(dir.join("more"), vec![1; 2_000_000]).unwrap();
+}
+
+/// Readers got the bytes of a refused write from the kernel's cache, although they were never stored.
+#[test]
+fn a_refused_write_leaves_nothing_in_the_page_cache() {
+    let Some(cluster) = start(&[]) else { return };
+    let dir = cluster.mount().join("d");
+    fs::create_dir(&dir).unwrap();
+    cluster
+        .qsfs(&["quota", "set", dir.to_str().unwrap(), "1MiB"])
+        .ok();
+    fs::write(dir.join("full"), vec![1; 1 << 20]).unwrap();
+    let file = fs::File::create_new(dir.join("sparse")).unwrap();
+    file.set_len(20_000).unwrap();
+    // The pages are not cached at first, and then they are.
+    for bytes in [10_000, 10_000, 4] {
+        let refused = file.write_all_at(&vec![1; bytes], 4_096).unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::QuotaExceeded);
+        wait_for("the stored contents", || {
+            holds(
+                fs::read(dir.join("sparse")).unwrap() == [0; 20_000],
+                "refused bytes",
+            )
+        });
+    }
 }
 
 /// 240 MB of deleted files gave back 13 MB, because a few others shared their datafiles.

@@ -10,8 +10,12 @@ use fuser::{
     ReplyWrite, ReplyXattr, Request,
 };
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
 use tracing::Instrument;
+
+/// Longest wait for the kernel to drop the pages of a refused write. It may keep the last one locked until it has the answer.
+const DROP_PAGES_WAIT: Duration = Duration::from_millis(20);
 
 impl Adapter {
     /// Programs such as `tar --sparse` do not read a file without blocks, because they take it for a hole. A file that
@@ -147,6 +151,9 @@ pub(super) fn forget_attributes(notifier: &OnceLock<Notifier>, file: INodeNo) {
 pub(super) struct WriteRequest {
     pub(super) filesystem: Arc<FileSystem>,
     pub(super) notifier: Arc<OnceLock<Notifier>>,
+    pub(super) runtime: Handle,
+    /// Whether the kernel writes back pages that were changed through a mapping.
+    pub(super) from_mapping: bool,
     pub(super) file: INodeNo,
     pub(super) offset: u64,
     pub(super) clear_privileges: bool,
@@ -172,7 +179,31 @@ impl WriteRequest {
                     forget_attributes(&self.notifier, self.file);
                 }
             }
-            Err(error) => reply.error(answer("write", &error)),
+            Err(error) => self.refuse(bytes, answer("write", &error), reply),
         }
+    }
+
+    /// The kernel has already copied the bytes into its cached pages, and some versions go on showing them to readers.
+    fn refuse(&self, bytes: usize, errno: Errno, reply: ReplyWrite) {
+        let (false, Ok(offset), Ok(bytes)) = (
+            self.from_mapping,
+            i64::try_from(self.offset),
+            i64::try_from(bytes),
+        ) else {
+            return reply.error(errno);
+        };
+        let (notifier, file) = (Arc::clone(&self.notifier), self.file);
+        let dropping = self.runtime.spawn_blocking(move || {
+            if let Some(Err(error)) = notifier
+                .get()
+                .map(|kernel| kernel.inval_inode(file, offset, bytes))
+            {
+                tracing::debug!(%error, "cannot drop the kernel's pages of a refused write");
+            }
+        });
+        self.runtime.spawn(async move {
+            let _ = tokio::time::timeout(DROP_PAGES_WAIT, dropping).await;
+            reply.error(errno);
+        });
     }
 }
