@@ -209,6 +209,8 @@ impl NamespaceInner {
         loop {
             let compacts = self.maintenance.is_running();
             let staged = self.store.stage(operations, &self.settings, unix_seconds());
+            let is_low = self.store.was_low_on_space();
+            self.store.needs_space.store(is_low, Ordering::Relaxed);
             if !compacts || !staged.lacked_space_to_delete(operations) || Instant::now() > until {
                 return staged;
             }
@@ -225,9 +227,7 @@ impl NamespaceInner {
         // A value larger than a datafile needs more space than is usually kept free.
         let wanted = self.store.needed_for(operations);
         self.store.requested_bytes.store(wanted, Ordering::Relaxed);
-        self.store
-            .compacts_for_others
-            .store(false, Ordering::Relaxed);
+        self.store.needs_space.store(true, Ordering::Relaxed);
         self.start_maintenance();
         let others = self.ask_others_for_space();
         let should_wait = || {

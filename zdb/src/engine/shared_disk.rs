@@ -42,9 +42,7 @@ impl NamespaceInner {
     }
 
     fn free_space_for_others(self: &Arc<Self>) -> bool {
-        self.store
-            .compacts_for_others
-            .store(true, Ordering::Relaxed);
+        self.store.needs_space.store(false, Ordering::Relaxed);
         self.store.free_bytes();
         self.start_maintenance();
         self.maintenance.is_running()

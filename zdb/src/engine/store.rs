@@ -45,9 +45,9 @@ pub(super) struct DatafileStore {
     pub(super) written_copy_bytes: AtomicU64,
     /// Free space needed by the writes that currently wait for it.
     pub(super) requested_bytes: AtomicU64,
-    /// Compaction runs to free space for other namespaces. Older versions of keys are kept in that
-    /// case.
-    pub(super) compacts_for_others: AtomicBool,
+    /// The last write to this namespace found little free space. Only then are older versions of
+    /// keys dropped: they are not given up for the writes of others.
+    pub(super) needs_space: AtomicBool,
     /// Datafiles named by the stored manifest.
     pub(super) manifest_files: Mutex<BTreeMap<u32, ManifestEntry>>,
     pub(super) state: RwLock<StoreState>,
@@ -209,7 +209,7 @@ impl DatafileStore {
             copied_bytes: AtomicU64::new(0),
             written_copy_bytes: AtomicU64::new(0),
             requested_bytes: AtomicU64::new(0),
-            compacts_for_others: AtomicBool::new(false),
+            needs_space: AtomicBool::new(false),
             manifest_files: Mutex::new(loaded.manifest_files),
             state: RwLock::new(StoreState {
                 index: loaded.index,

@@ -16,7 +16,7 @@ impl DatafileStore {
     pub(in crate::engine) fn compaction_victim(&self) -> Option<u32> {
         let state = self.state.read();
         let keeps_history =
-            state.index.history_bytes() == 0 || self.compacts_for_others.load(Ordering::Relaxed);
+            state.index.history_bytes() == 0 || !self.needs_space.load(Ordering::Relaxed);
         let short = self.was_low_on_space() && keeps_history;
         let possible = |(file, usage): &(u32, FileUsage)| {
             let blocked = state
@@ -49,7 +49,7 @@ impl DatafileStore {
     /// True if disk space is so short that older versions of keys must be dropped.
     pub(in crate::engine) fn must_drop_history(&self) -> bool {
         self.was_low_on_space()
-            && !self.compacts_for_others.load(Ordering::Relaxed)
+            && self.needs_space.load(Ordering::Relaxed)
             && self.state.read().index.history_bytes() > 0
     }
 }

@@ -186,6 +186,27 @@ fn idle_namespaces_free_space_for_others() {
     assert!(kept.previous.is_some(), "its history is its own");
 }
 
+/// Regression test: a namespace lost its history if it happened to be compacting while others
+/// filled the disk.
+#[test]
+fn only_its_own_writes_cost_a_namespace_its_history() {
+    let media = SimMedia::new();
+    let (_engine, namespace) = on_a_small_disk(&media, 2);
+    set(&namespace, b"k", b"older").unwrap();
+    set(&namespace, b"k", b"newer").unwrap();
+    let space = media.space(Path::new(DIR)).unwrap();
+    let used_bytes = space.total_bytes - space.free_bytes;
+    media.inject(DiskFault::Capacity(used_bytes + (200 << 10)));
+    let keeps_history = || {
+        namespace.compact_now().unwrap();
+        let newest = namespace.history(b"k", None).unwrap().unwrap();
+        newest.previous.is_some()
+    };
+    assert!(keeps_history());
+    set(&namespace, b"other", b"value").unwrap();
+    assert!(!keeps_history());
+}
+
 /// Regression test: FLUSH, which is the way to empty a full disk, needed space for a new datafile.
 #[test]
 fn a_disk_without_a_free_byte_can_be_flushed() {
