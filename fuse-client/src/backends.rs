@@ -21,6 +21,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// More than a writer stores until a new mount asks for the free space again.
+const PLENTY_BYTES: u64 = 16 << 30;
+/// Longest wait of a new mount for measurements: some heartbeats.
+const MEASUREMENTS_WAIT_MAX: Duration = Duration::from_secs(5);
+const MEASUREMENTS_LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Time for which a backend is avoided after its first failure.
 pub const AVOID_FIRST: Duration = Duration::from_secs(2);
 /// Longest time for which a failed backend is avoided.
@@ -191,6 +196,33 @@ impl Backends {
         }
         *refreshed = Some(Instant::now());
         Ok(())
+    }
+
+    /// If space is short, waits for measurements from after `since`. An older one lacks what the previous writer stored last, and this one
+    /// would acknowledge writes that never fit.
+    pub(crate) async fn wait_for_measurements(
+        &self,
+        since: Instant,
+        geometry: Geometry,
+    ) -> Result<(), MetadError> {
+        let deadline = Instant::now() + MEASUREMENTS_WAIT_MAX;
+        let is_short = self
+            .plain_room(geometry)
+            .is_some_and(|room| room.left_bytes < PLENTY_BYTES);
+        while is_short && self.has_measurement_before(since) && Instant::now() < deadline {
+            tokio::time::sleep(MEASUREMENTS_LOOK_EVERY).await;
+            self.refresh(Duration::ZERO).await?;
+        }
+        Ok(())
+    }
+
+    fn has_measurement_before(&self, since: Instant) -> bool {
+        let (free_space, known) = (self.free_space.read(), self.known.read());
+        let up = known.values().filter(|known| {
+            known.backend.verdict == Verdict::Up && known.backend.intent == Intent::Serve
+        });
+        up.filter_map(|known| free_space.get(&known.backend.id))
+            .any(|estimate| estimate.is_older_than(since))
     }
 
     /// Returns a client of the backend. Requests the list of backends if the backend is not in it.
@@ -417,6 +449,22 @@ mod tests {
     fn free(backends: &Backends) -> Vec<u64> {
         let all = backends.candidates(&BTreeSet::new());
         all.iter().map(|candidate| candidate.free_bytes).collect()
+    }
+
+    /// A mount that followed a killed one relied on a measurement from before the last push, and filled the backends for good.
+    #[tokio::test]
+    async fn a_new_writer_waits_for_a_new_measurement() {
+        let fake = FakeCluster::new("2+2", 1, 1);
+        let backends = Backends::new(Arc::new(fake.clone()), Arc::new(fake.clone()));
+        let begun = Instant::now();
+        fake.0.lock().facts = (1..=4).map(|id| facts(id, FREE, 60_000)).collect();
+        backends.refresh(Duration::ZERO).await.unwrap();
+        fake.0.lock().facts = (1..=4).map(|id| facts(id, 1_000, 0)).collect();
+        backends
+            .wait_for_measurements(begun, "2+2".parse().unwrap())
+            .await
+            .unwrap();
+        assert_eq!(free(&backends), [1_000; 4]);
     }
 
     /// Free space that metad reported right after a push was older than the push, and replaced what the client had

@@ -34,6 +34,8 @@ struct StoredBytes {
 #[derive(Debug)]
 pub(super) struct FreeSpaceEstimate {
     free_bytes: Option<u64>,
+    /// The earliest time at which they may have been measured.
+    measured: Option<Instant>,
     /// Oldest first.
     stored: VecDeque<StoredBytes>,
     step: Duration,
@@ -43,6 +45,7 @@ impl Default for FreeSpaceEstimate {
     fn default() -> Self {
         Self {
             free_bytes: None,
+            measured: None,
             stored: VecDeque::new(),
             step: STEP,
         }
@@ -59,12 +62,18 @@ impl FreeSpaceEstimate {
         let Some(measured) = requested.checked_sub(age) else {
             return;
         };
+        self.measured = Some(measured);
         while self.stored.front().is_some_and(|old| old.last < measured) {
             self.stored.pop_front();
         }
         if self.stored.is_empty() {
             self.step = STEP;
         }
+    }
+
+    /// Whether the measurement may be from before this time.
+    pub(super) fn is_older_than(&self, time: Instant) -> bool {
+        self.measured.is_none_or(|measured| measured < time)
     }
 
     /// Subtracts bytes that were just stored.

@@ -17,7 +17,7 @@ use qsfs_proto::api::Volume;
 use qsfs_zstor::id::Stream;
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// What the session reads and recovers before it starts anything.
 pub(super) struct MountInputs {
@@ -35,6 +35,7 @@ impl MountInputs {
         parts: &mut SessionParts,
         lease: Option<&HeldLease>,
     ) -> Result<Self, MountError> {
+        let begun = Instant::now();
         let cluster = Arc::clone(&parts.cluster);
         let id = parts.volume.id;
         let volume = cluster.volume_by_id(id).await;
@@ -73,6 +74,12 @@ impl MountInputs {
         let epoch = lease.map_or(followed, |lease| lease.epoch.get());
         parts.client_file.set_epoch(epoch);
         parts.client_file.save(&parts.dir)?;
+        if lease.is_some() {
+            let measured = backends
+                .wait_for_measurements(begun, volume.policy.geometry)
+                .await;
+            measured.map_err(MountError::metad("list the backends"))?;
+        }
         Ok(Self {
             volume,
             records: Arc::unwrap_or_clone(records),
