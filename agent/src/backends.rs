@@ -4,6 +4,7 @@ use crate::backends::store::BackendStore;
 use crate::scrub::scrubber::ScrubProgress;
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use qsfs_metrics::gauges;
 use qsfs_proto::api::BackendFacts;
 use qsfs_zstor::id::BackendId;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 pub(crate) mod attached;
 pub(crate) mod authorization;
+pub(crate) mod disks;
 pub(crate) mod hosted;
 pub(crate) mod local_socket;
 pub(crate) mod reachability;
@@ -41,17 +43,18 @@ pub(crate) trait HealthProbe: Send + Sync + 'static {
 }
 
 /// One backend of this agent.
+#[derive(Clone)]
 pub(crate) struct OwnBackend {
     /// Id of the backend.
     pub(crate) id: BackendId,
     /// Access to its pieces.
     pub(crate) store: Arc<dyn BackendStore>,
     /// Check of its health.
-    pub(crate) probe: Box<dyn HealthProbe>,
+    pub(crate) probe: Arc<dyn HealthProbe>,
     /// Progress of its scrubs.
     pub(crate) progress: Arc<Mutex<ScrubProgress>>,
     /// Last logged problem, so that each change is logged once; empty when healthy.
-    pub(crate) last_problem: Mutex<String>,
+    pub(crate) last_problem: Arc<Mutex<String>>,
 }
 
 impl OwnBackend {
@@ -64,9 +67,9 @@ impl OwnBackend {
         Self {
             id,
             store,
-            probe,
+            probe: probe.into(),
             progress: Arc::default(),
-            last_problem: Mutex::default(),
+            last_problem: Arc::default(),
         }
     }
 
@@ -89,7 +92,7 @@ impl OwnBackend {
             let share = pass_bytes.saturating_mul(100) / usage.used_bytes.max(1);
             u8::try_from(share.min(99)).expect("at most 99")
         };
-        BackendFacts {
+        let facts = BackendFacts {
             backend: self.id,
             healthy: problem.is_empty(),
             problem,
@@ -104,7 +107,9 @@ impl OwnBackend {
             orphaned_bytes: progress.orphaned_bytes,
             // Only metad knows them.
             deleting_bytes: 0,
-        }
+        };
+        set_gauges(&facts);
+        facts
     }
 
     fn log_change(&self, problem: &str) {
@@ -119,4 +124,27 @@ impl OwnBackend {
         }
         *last_problem = problem.to_owned();
     }
+}
+
+/// Removes the gauges of all backends. The next heartbeat sets those of the remaining ones.
+pub(crate) fn clear_gauges() {
+    for gauge in [
+        &gauges::BACKEND_HEALTHY,
+        &gauges::BACKEND_USED_BYTES,
+        &gauges::BACKEND_FREE_BYTES,
+        &gauges::BACKEND_SCRUB_TIMESTAMP_SECONDS,
+        &gauges::BACKEND_SCRUB_PROGRESS_RATIO,
+    ] {
+        gauge.clear();
+    }
+}
+
+fn set_gauges(facts: &BackendFacts) {
+    let id = facts.backend.to_string();
+    gauges::BACKEND_HEALTHY.set([&id], facts.healthy.into());
+    gauges::BACKEND_USED_BYTES.set([&id], facts.used_bytes);
+    gauges::BACKEND_FREE_BYTES.set([&id], facts.free_bytes);
+    gauges::BACKEND_SCRUB_TIMESTAMP_SECONDS.set([&id], facts.last_scrub_ms / 1_000);
+    let scrubbed = f64::from(facts.scrub_percent.unwrap_or(100)) / 100.0;
+    gauges::BACKEND_SCRUB_PROGRESS_RATIO.set_ratio([&id], scrubbed);
 }

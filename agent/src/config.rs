@@ -17,6 +17,9 @@ use std::path::{Path, PathBuf};
 
 /// Version of the format of `agent.toml`.
 pub(crate) const CONFIG_VERSION: u32 = 1;
+/// The directory that a new filesystem already has.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
+
 const CONFIG_FILE: &str = "agent.toml";
 const LOCK_FILE: &str = "lock";
 const IDENTITY_DIR: &str = "identity";
@@ -124,7 +127,7 @@ impl AgentDir {
         let entries = fs::read_dir(&self.path).map_err(AgentError::io("list", &self.path))?;
         for entry in entries {
             let entry = entry.map_err(AgentError::io("list", &self.path))?;
-            if entry.file_name() != LOCK_FILE {
+            if entry.file_name() != LOCK_FILE && entry.file_name() != LOST_AND_FOUND {
                 return Ok(false);
             }
         }

@@ -152,6 +152,9 @@ pub enum AgentError {
         "unexpected answer from metad instead of an id: {0}; check that metad and this agent have compatible versions"
     )]
     Answer(String),
+    /// A change of a running agent was not made.
+    #[error("{0}")]
+    Change(String),
     /// metad refused a request or did not answer.
     #[error("metad: {0}")]
     Metad(#[from] MetadError),

@@ -2,6 +2,7 @@
 
 mod queue;
 pub(crate) mod rebuild;
+mod reencode;
 pub(crate) mod runner;
 pub(crate) mod source_shards;
 

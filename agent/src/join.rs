@@ -51,6 +51,9 @@ pub async fn join(options: AgentJoinOptions) -> Result<JoinedAgent, AgentError> 
     for backend in &config.backend {
         hosted::check_dir(&config, backend)?;
     }
+    for warning in crate::backends::disks::warnings(&config.backend) {
+        tracing::warn!("{warning}");
+    }
     data.save(&config)?;
     let identity = obtain_identity(&data, &token, &mut config).await?;
     let client = MetadClient::new(
@@ -132,14 +135,14 @@ async fn new_config(
     })
 }
 
-fn absolute(dir: &Path) -> Result<PathBuf, AgentError> {
+pub(crate) fn absolute(dir: &Path) -> Result<PathBuf, AgentError> {
     // Resolves links, so that a directory given by two names is recognized. `canonicalize` fails for a directory that does not exist yet.
     dir.canonicalize()
         .or_else(|_| std::path::absolute(dir))
         .map_err(AgentError::io("find", dir))
 }
 
-fn new_backend(spec: &BackendSpec, dir: PathBuf) -> HostedConfig {
+pub(crate) fn new_backend(spec: &BackendSpec, dir: PathBuf) -> HostedConfig {
     let mut rng = rand::rng();
     let name = Salt::random(&mut rng).to_string();
     HostedConfig {
@@ -156,7 +159,7 @@ fn new_backend(spec: &BackendSpec, dir: PathBuf) -> HostedConfig {
 }
 
 /// Binds the address for a moment to check it, and to choose a port if it has port 0.
-fn check_bind(listen: SocketAddr) -> Result<SocketAddr, AgentError> {
+pub(crate) fn check_bind(listen: SocketAddr) -> Result<SocketAddr, AgentError> {
     TcpListener::bind(listen)
         .and_then(|listener| listener.local_addr())
         .map_err(|source| AgentError::Listen {

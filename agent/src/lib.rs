@@ -12,6 +12,7 @@
 //!
 //! - [`options`]: options of `qsfs agent join` and `qsfs agent serve`
 //! - [`join`](fn@join), [`serve`](fn@serve): join a cluster, and run the agent
+//! - [`control`]: changes of a running agent
 //! - [`jobs`]: the queue of rebuilds and deletions
 //! - [`scrub`]: the schedule of a backend's scrub; [`scrub::orphans`]: which stored shards belong to no record
 //! - [`metad`], [`backends::store`]: the interfaces to metad and to backends
@@ -19,6 +20,7 @@
 pub mod backends;
 mod certificate;
 mod config;
+pub mod control;
 mod error;
 pub mod jobs;
 mod join;

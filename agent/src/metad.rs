@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 
 pub(crate) mod client;
 pub(crate) mod endpoints;
+pub(crate) mod fence;
 pub(crate) mod registration;
 pub(crate) mod session;
 

@@ -168,7 +168,8 @@ impl FromStr for AttachSpec {
     }
 }
 
-fn parse_capacity(text: &str) -> Result<u64, OptionError> {
+/// Parses the size of a backend, which has a minimum.
+pub fn parse_capacity(text: &str) -> Result<u64, OptionError> {
     let bytes = parse_size(text)?;
     if bytes < CAPACITY_BYTES_MIN {
         return Err(OptionError::TooSmall(bytes));
@@ -176,28 +177,17 @@ fn parse_capacity(text: &str) -> Result<u64, OptionError> {
     Ok(bytes)
 }
 
-/// Parses a size such as `4TiB`, `500GB` or `1048576` into bytes.
+/// Parses a size such as `4TiB`, `1.5G`, `500 GB` or `1048576` into bytes. As in GNU coreutils, `G` is 1024³ and `GB` is 1000³.
 pub fn parse_size(text: &str) -> Result<u64, OptionError> {
-    let bad = || OptionError::Size(text.to_owned());
-    let trimmed = text.trim();
-    let digits = trimmed
-        .find(|letter: char| !letter.is_ascii_digit())
-        .unwrap_or(trimmed.len());
-    let (number, unit) = trimmed.split_at(digits);
-    let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "k" | "kib" => 1 << 10,
-        "m" | "mib" => 1 << 20,
-        "g" | "gib" => 1 << 30,
-        "t" | "tib" => 1 << 40,
-        "kb" => 1_000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        "tb" => 1_000_000_000_000,
-        _ => return Err(bad()),
+    let units = parse_size::Config::new();
+    let units = if text.trim().ends_with(['b', 'B']) {
+        units.with_decimal()
+    } else {
+        units.with_binary()
     };
-    let number: u64 = number.parse().map_err(|_| bad())?;
-    number.checked_mul(factor).ok_or_else(bad)
+    units
+        .parse_size(text.trim())
+        .map_err(|_| OptionError::Size(text.to_owned()))
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 //! Invariants: a backend that cannot be opened is reported to metad and opened when its disk works again, and all others are served
 //! meanwhile; backends are served whether or not metad answers; every task ends at shutdown.
 
+mod supervisor;
+
 use crate::backends::OwnBackend;
 use crate::backends::attached::AttachedProbe;
 use crate::backends::hosted::{HostedBackend, HostedProbe};
@@ -16,7 +18,7 @@ use crate::jobs::JobLimits;
 use crate::jobs::rebuild::Rebuilder;
 use crate::jobs::runner::JobRunner;
 use crate::metad::MetadApi;
-use crate::metad::endpoints::EndpointRefresh;
+use crate::metad::fence::FencedClients;
 use crate::metad::registration;
 use crate::metad::session::SessionTask;
 use crate::scrub::damage_reporter::DamageReporter;
@@ -35,7 +37,8 @@ use qsfs_zdb::server::{Admin, ServerConfig};
 use qsfs_zstor::id::{AgentId, BackendId, ClientId, ClusterId};
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use supervisor::Supervisor;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -58,17 +61,14 @@ pub async fn serve(
     if registration::apply_options(&mut config, &options)? {
         data.save(&config)?;
     }
-    while let Some(registered) = serve_with(config, &data, &shutdown).await? {
-        tracing::warn!(
-            "metad did not know this agent, probably because the cluster was restored from an older backup; the agent was registered again and has new ids"
-        );
-        data.save(&registered)?;
-        config = registered;
+    while let Some(changed) = serve_with(config, &data, &shutdown).await? {
+        data.save(&changed)?;
+        config = changed;
     }
     Ok(())
 }
 
-/// Serves with the ids in `config`. Returns a new configuration when metad assigned other ids.
+/// Serves with the ids and the listening address in `config`. Returns a new configuration when one of them has changed.
 async fn serve_with(
     config: AgentConfig,
     data: &Arc<AgentDir>,
@@ -106,13 +106,16 @@ async fn serve_with(
         Arc::new(RemoteBackend(remote::connect(address, &tls))) as Arc<dyn BackendStore>
     }));
     let stores = Arc::new(stores.with_check(check));
-    let backends = Arc::new(open_backends(&engine, &config, &stores));
+    let mut backends = Vec::new();
+    open_backends(&engine, &config, &stores, &mut backends);
+    let fenced = FencedClients::load(data.path())?;
     let server = ServerConfig {
         tls: Some(server_config(
             &identity,
             ClientAuth::RequiredRoles(authorization::ROLES),
         )?),
         rights: Some(authorization::rights_of),
+        revocation: Some(fenced.revocation()),
         // Only the agent itself creates namespaces.
         admin: Admin::Nobody,
         inflight_bytes: INFLIGHT_BYTES,
@@ -122,39 +125,18 @@ async fn serve_with(
     let stop = shutdown.child_token();
     let mut tasks = JoinSet::new();
     let renewed = Arc::new(Notify::new());
-    spawn_tasks(
-        &mut tasks,
-        (agent, Arc::clone(&renewed)),
-        Arc::new(client.clone()),
-        &backends,
-        stores,
-        data.path(),
-        &stop,
-    );
-    let signer = client.clone();
-    let registered = Arc::new(OnceLock::new());
-    let registration = registration::keep_registered(client.clone(), config.clone(), stop.clone());
-    let (new_config, stop_serving) = (Arc::clone(&registered), stop.clone());
-    tasks.spawn(async move {
-        if let Some(config) = registration.await {
-            let _ = new_config.set(config);
-            stop_serving.cancel();
-        }
-    });
-    let endpoint_refresh = EndpointRefresh {
-        client,
-        config: config.clone(),
-        data: Arc::clone(data),
-        shutdown: stop.clone(),
-    };
-    tasks.spawn(endpoint_refresh.run());
+    let following = stop
+        .clone()
+        .run_until_cancelled_owned(fenced.follow(client.clone()));
+    tasks.spawn(following.map(drop));
     let renewal = Renewal::new(
         identity,
         Arc::new(IdentityDir(data.identity())),
-        Arc::new(signer),
+        Arc::new(client.clone()),
         certificate::REJOIN_ADVICE,
     );
-    tasks.spawn(renewal.run(move |_| renewed.notify_one(), stop.clone()));
+    let on_renewal = Arc::clone(&renewed);
+    tasks.spawn(renewal.run(move |_| on_renewal.notify_one(), stop.clone()));
     tracing::info!(%agent, location = %config.location, node = %config.node, listen = %config.listen, backends = backends.len(), "serving backends");
     let local_socket = local_socket::serve(data.path(), Arc::clone(&engine), stop.clone());
     let serving = async {
@@ -163,14 +145,25 @@ async fn serve_with(
         stop.cancel();
         served
     };
-    let (served, ()) = tokio::join!(serving, local_socket);
+    let address = config.listen.to_string();
+    let supervisor = Supervisor {
+        agent,
+        config,
+        data: Arc::clone(data),
+        engine: Arc::clone(&engine),
+        client,
+        stores,
+        backends,
+        renewed,
+    };
+    let (served, (), changed) = tokio::join!(serving, local_socket, supervisor.run(&stop));
     while tasks.join_next().await.is_some() {}
     engine.close();
     served.map_err(|error| AgentError::Server {
-        address: config.listen.to_string(),
+        address,
         reason: error.to_string(),
     })?;
-    Ok(registered.get().cloned())
+    Ok(changed)
 }
 
 /// Checks the identity behind an address: the certificate of an agent, or the marker of an attached 0-db. An address where something else
@@ -191,15 +184,21 @@ fn check_addresses(tls: ClientTls, cluster: ClusterId) -> CheckAddress {
     })
 }
 
-/// Opens the backends and adds them to `stores`.
+/// Makes `backends` those of the configuration. New ones are opened and added to `stores`.
 fn open_backends(
     engine: &Arc<Engine>,
     config: &AgentConfig,
     stores: &BackendStores,
-) -> Vec<OwnBackend> {
-    let mut backends = Vec::new();
+    backends: &mut Vec<OwnBackend>,
+) {
+    let before = std::mem::take(backends);
+    let open = |id| before.iter().find(|backend| backend.id == id).cloned();
     for backend in &config.backend {
         let Some(id) = backend.id else { continue };
+        if let Some(open) = open(id) {
+            backends.push(open);
+            continue;
+        }
         let hosted = Arc::new(HostedBackend::new(engine, config, backend));
         // Heartbeats check the backend again: they report a problem, and open the backend when it is solved.
         drop(hosted.check());
@@ -208,6 +207,10 @@ fn open_backends(
     }
     for attached in &config.attached {
         let Some(id) = attached.id else { continue };
+        if let Some(open) = open(id) {
+            backends.push(open);
+            continue;
+        }
         let client = connect_plain(&attached.address());
         let store = Arc::new(RemoteBackend(client.clone())) as Arc<dyn BackendStore>;
         let probe = AttachedProbe {
@@ -218,10 +221,9 @@ fn open_backends(
         };
         backends.push(OwnBackend::new(id, store, Box::new(probe)));
     }
-    for backend in &backends {
+    for backend in backends {
         stores.host(backend.id, Arc::clone(&backend.store));
     }
-    backends
 }
 
 /// Starts the tasks that work with metad. `renewed` is notified when the agent has a new certificate.
@@ -282,6 +284,7 @@ pub(crate) fn spawn_tasks(
         reports: report_sender,
         settings,
         scrub_orders,
+        spool_dir: data.to_owned(),
         shutdown: shutdown.clone(),
     };
     tasks.spawn(job_runner.run(JobLimits::default()));

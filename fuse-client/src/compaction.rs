@@ -36,7 +36,7 @@ use choose::{DatafileUse, IGNORED_PART, Pressure, choose};
 use copies::References;
 use parking_lot::Mutex;
 use qsfs_zstor::id::{DatafileId, Stream};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -112,6 +112,8 @@ pub struct Compaction {
     copying_after: Mutex<Option<DatafileId>>,
     /// Datafiles that could not be read, and when.
     unreadable: Mutex<BTreeMap<DatafileId, Instant>>,
+    /// Datafiles that are rewritten however little of them is dead.
+    required: Mutex<BTreeSet<DatafileId>>,
     copied_bytes: AtomicU64,
 }
 
@@ -139,6 +141,7 @@ impl Compaction {
             pace: Mutex::default(),
             copying_after: Mutex::default(),
             unreadable: Mutex::default(),
+            required: Mutex::default(),
             copied_bytes: AtomicU64::default(),
         }
     }
@@ -146,6 +149,11 @@ impl Compaction {
     /// Bytes that compaction has copied since the mount began.
     pub fn copied_bytes(&self) -> u64 {
         self.copied_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Rewrites these datafiles whenever no others are due.
+    pub(crate) fn require(&self, datafiles: BTreeSet<DatafileId>) {
+        *self.required.lock() = datafiles;
     }
 
     /// Confirms with a scan which datafiles are unused, if that is quick. Blocking.
@@ -161,9 +169,10 @@ impl Compaction {
     pub fn run(&self, cancelled: &CancellationToken) -> Result<bool, CompactionError> {
         let pressure = self.pressure();
         self.audit_if_due(cancelled)?;
+        let copy_bytes_max = self.volume_store.copy_bytes_max();
         let chosen = match self.local.copies_must_wait() {
             true => Vec::new(),
-            false => self.choose(pressure, self.volume_store.copy_bytes_max())?,
+            false => self.choose(pressure, copy_bytes_max)?,
         };
         let last_scan = self.pace.lock().last_scan;
         let none_dead = self.committed.unconfirmed()?.is_empty();
@@ -172,11 +181,13 @@ impl Compaction {
         }
         let (references, unused_bytes) = self.scan(chosen, cancelled)?;
         let copies = references.into_copies();
-        if copies.is_empty() {
+        let bytes = copy_bytes_max.min(copies.iter().map(|copy| copy.bytes).sum());
+        let claim = self.volume_store.claim_for_copies(bytes);
+        let Some(claim) = claim.filter(|_| !copies.is_empty()) else {
             return Ok(self.is_worth_a_journal(unused_bytes));
-        }
+        };
         let time = REWRITE_TIME.max(self.expected_scan() * self.share(SCAN_SHARE));
-        self.rewrite(copies, Instant::now() + time, cancelled)?;
+        self.rewrite(copies, claim, Instant::now() + time, cancelled)?;
         self.confirm_unused()?;
         Ok(true)
     }
@@ -237,7 +248,20 @@ impl Compaction {
             .filter(|datafile| datafile.live_bytes > 0)
             .collect();
         let datafile_bytes = self.local.settings().datafile_bytes;
-        Ok(choose(&uses, datafile_bytes, copy_bytes_max, pressure))
+        let mut chosen = choose(&uses, datafile_bytes, copy_bytes_max, pressure);
+        if chosen.is_empty() {
+            let (required, mut room) = (self.required.lock(), copy_bytes_max);
+            for datafile in uses
+                .iter()
+                .filter(|datafile| required.contains(&datafile.id))
+            {
+                if let Some(left) = room.checked_sub(datafile.live_bytes) {
+                    room = left;
+                    chosen.push(datafile.id);
+                }
+            }
+        }
+        Ok(chosen)
     }
 
     /// Whether to seal a journal only to release this many bytes.

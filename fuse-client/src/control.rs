@@ -39,6 +39,14 @@ pub enum Request {
         #[serde(with = "path")]
         path: PathBuf,
     },
+    /// Encrypt with the rotated key of a recovery kit from now on.
+    UseKit {
+        /// Absolute path of the kit.
+        #[serde(with = "path")]
+        path: PathBuf,
+    },
+    /// Rewrite all data that has a former key.
+    Reencrypt,
     /// Report the state of the mount.
     Report,
     /// Say what the data of the volume is used for, after a scan of all files.
@@ -352,6 +360,13 @@ pub enum Answer {
     Report(Box<Report>),
     /// Answer to [`Request::Snapshots`].
     Snapshots(Snapshots),
+    /// Answer to [`Request::UseKit`].
+    KitInUse,
+    /// Answer to [`Request::Reencrypt`].
+    Reencrypted {
+        /// Bytes that had a former key.
+        bytes: u64,
+    },
     /// Answer to [`Request::Space`].
     Space(SpaceReport),
     /// Answer to [`Request::Quota`].

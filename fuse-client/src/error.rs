@@ -12,6 +12,9 @@ use std::path::PathBuf;
 /// See the module.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
+    /// Some data still has a former key.
+    #[error("re-encryption is not complete: {0}; `qsfs key reencrypt` continues it")]
+    Reencrypt(String),
     /// metad refused a call or did not answer.
     #[error("{step}: {reason}")]
     Metad {

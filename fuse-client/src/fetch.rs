@@ -129,7 +129,7 @@ pub struct Fetcher {
     cluster: Arc<dyn Cluster>,
     backends: Arc<Backends>,
     volume: VolumeId,
-    key: VolumeKey,
+    key: Mutex<VolumeKey>,
     objects: Mutex<Objects>,
     object_flights: Flights<DatafileId, ObjectResult>,
     record_flights: Flights<DatafileId, Result<EncodingRecord, FetchError>>,
@@ -163,7 +163,7 @@ impl Fetcher {
             cluster,
             backends,
             volume,
-            key,
+            key: Mutex::new(key),
             objects: Mutex::default(),
             object_flights: Flights::default(),
             record_flights: Flights::default(),
@@ -174,6 +174,11 @@ impl Fetcher {
             ahead: Arc::new(tokio::sync::Semaphore::new(READ_AHEAD_MAX)),
             counters: FetchCounters::default(),
         })
+    }
+
+    /// Replaces the key by a rotation of it.
+    pub(crate) fn set_key(&self, key: VolumeKey) {
+        *self.key.lock() = key;
     }
 
     /// Returns the counters.
@@ -362,13 +367,14 @@ impl Fetcher {
         let object = Object::without_header(record)?;
         let header_bytes = object.stripe().object_header_bytes() as u64;
         let (object, bytes) = self.read_object(Arc::new(object), 0..header_bytes).await?;
-        let opened = match object.open_header(&self.key, &bytes) {
+        let key = self.key.lock().clone();
+        let opened = match object.open_header(&key, &bytes) {
             Ok(opened) => opened,
             Err(first) => {
                 // The key is wrong, or a piece was written by someone without the key. In that case the other shards
                 // may be valid.
                 let around = self.read_from_other_shards(&object, 0..header_bytes).await;
-                let second = around.map(|bytes| object.open_header(&self.key, &bytes));
+                let second = around.map(|bytes| object.open_header(&key, &bytes));
                 second.ok().and_then(Result::ok).ok_or(first)?
             }
         };

@@ -12,11 +12,13 @@ use qsfs_zstor::id::{ClusterId, KeyId, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use text::Fields;
+use text::{Fields, ROTATED_KIT_VERSION};
 use zeroize::Zeroizing;
 
 /// Version of the format that is written.
 pub const KIT_VERSION: u32 = text::KIT_VERSION;
+/// Hexadecimal digits of one key.
+const KEY_DIGITS: usize = 64;
 /// Most bytes read of a kit file.
 pub const KIT_BYTES_MAX: u64 = 1 << 20;
 
@@ -49,7 +51,12 @@ pub enum KitError {
         /// What is wrong with it.
         reason: IdentityError,
     },
-    /// The kit belongs to another volume, or has an old key.
+    /// The kit does not have the present key.
+    #[error(
+        "the key was rotated after this recovery kit was written; use the kit that `qsfs key rotate` wrote"
+    )]
+    FormerKey,
+    /// The kit belongs to another volume.
     #[error("recovery kit is of volume {found}, not of {wanted}")]
     OtherVolume {
         /// Volume of the kit.
@@ -113,8 +120,18 @@ impl RecoveryKit {
     }
 
     fn fields(&self) -> Fields {
+        let former = self.key.generations().count() - 1;
+        let mut former_keys = String::with_capacity(former * KEY_DIGITS);
+        for key in self.key.generations().take(former) {
+            former_keys.push_str(&hex(key.expose()));
+        }
         Fields {
-            version: KIT_VERSION,
+            version: if former == 0 {
+                KIT_VERSION
+            } else {
+                ROTATED_KIT_VERSION
+            },
+            former_keys,
             volume: self.volume.to_string(),
             volume_id: self.volume_id.to_string(),
             key_id: self.key_id.to_string(),
@@ -164,13 +181,22 @@ impl RecoveryKit {
             reason,
         };
         let (mut fields, damaged) = text::read(bytes).map_err(malformed)?;
-        if fields.version != KIT_VERSION {
+        if !(KIT_VERSION..=ROTATED_KIT_VERSION).contains(&fields.version) {
             return Err(malformed(format!(
                 "version {} is not known; use a newer qsfs",
                 fields.version
             )));
         }
-        let key = unhex(&fields.key.0)
+        let secrets = fields
+            .former_keys
+            .as_bytes()
+            .chunks(KEY_DIGITS)
+            .chain([fields.key.0.as_bytes()]);
+        let secrets: Option<Vec<_>> = secrets
+            .map(|digits| Some(VolumeKey::from_bytes(*unhex(digits)?)))
+            .collect();
+        let key = secrets
+            .and_then(|secrets| secrets.into_iter().reduce(|key, next| key.rotated(&next)))
             .ok_or_else(|| malformed("the key is not 64 hexadecimal digits".to_owned()))?;
         let id = |error: qsfs_zstor::id::IdError| malformed(error.to_string());
         let pem = IdentityPem {
@@ -186,7 +212,7 @@ impl RecoveryKit {
             volume: fields.volume.parse().map_err(id)?,
             volume_id: fields.volume_id.parse().map_err(id)?,
             key_id: fields.key_id.parse().map_err(id)?,
-            key: VolumeKey::from_bytes(*key),
+            key,
             cluster: fields.cluster.parse().map_err(id)?,
             endpoints: std::mem::take(&mut fields.endpoints),
             identity,
@@ -211,8 +237,11 @@ impl RecoveryKit {
 
     /// Checks that the kit belongs to this volume and has its current key.
     pub fn verify(&self, volume: &Volume) -> Result<(), KitError> {
-        if self.volume_id == volume.id && self.key_id == volume.key_id {
+        if self.volume_id == volume.id && self.key.includes(self.key_id, volume.key_id) {
             return Ok(());
+        }
+        if self.volume_id == volume.id {
+            return Err(KitError::FormerKey);
         }
         let name =
             |name: &VolumeName, id: VolumeId, key: KeyId| format!("{name} (id {id}, key {key})");
@@ -220,6 +249,22 @@ impl RecoveryKit {
             found: name(&self.volume, self.volume_id, self.key_id),
             wanted: name(&volume.name, volume.id, volume.key_id),
         })
+    }
+
+    /// The same kit with a new key. It keeps the former keys.
+    #[must_use]
+    pub fn rotated(&self) -> Self {
+        let key = self.key.rotated(&VolumeKey::generate(&mut rand::rng()));
+        Self {
+            key_id: key.id_after(self.key_id),
+            key,
+            ..self.clone()
+        }
+    }
+
+    /// Whether this kit has the key of the other one, or a later rotation of it.
+    pub fn has_key_of(&self, other: &Self) -> bool {
+        self.volume_id == other.volume_id && self.key.includes(self.key_id, other.key_id)
     }
 
     /// Cluster and identity from the kit, for a machine without a cluster file.
@@ -238,9 +283,8 @@ fn hex(key: &[u8; 32]) -> Zeroizing<String> {
     text
 }
 
-fn unhex(text: &str) -> Option<Zeroizing<[u8; 32]>> {
-    let digits = text.as_bytes();
-    if digits.len() != 64 {
+fn unhex(digits: &[u8]) -> Option<Zeroizing<[u8; 32]>> {
+    if digits.len() != KEY_DIGITS {
         return None;
     }
     let mut key = Zeroizing::new([0; 32]);
@@ -399,7 +443,7 @@ mod tests {
             .replacen("# dmVy", "# dmVz", 1);
         assert!(refused(&both).contains("checksum"));
         let mut newer = kit.fields();
-        newer.version = 2;
+        newer.version = ROTATED_KIT_VERSION + 1;
         assert!(refused(&newer.to_text()).contains("newer qsfs"));
     }
 

@@ -6,6 +6,7 @@
 //! ```
 
 mod control_handler;
+mod report;
 
 use crate::backends::ZdbConnector;
 use crate::certificate::{self, KitIdentityStore};
@@ -25,6 +26,7 @@ use qsfs_proto::context::Context;
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_proto::renewal::{ClusterFile, Home, Renewal};
 use qsfs_zstor::id::{ClientId, Epoch, VolumeName};
+use report::MountReporter;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -134,7 +136,7 @@ pub async fn run_unmounted<T>(
     command: impl AsyncFnOnce(&Session) -> T,
 ) -> Result<T, MountError> {
     let (dir, _held) = lock_state(&options).await?;
-    let (parts, _) = prepare(&options, &dir).await?;
+    let (parts, ..) = prepare(&options, &dir).await?;
     let session = Session::begin(parts).await?;
     let done = command(&session).await;
     session
@@ -168,7 +170,7 @@ pub async fn run(
 ) -> Result<(), MountError> {
     let mountpoint = fuse::check_mount_point(&options.mountpoint)?.path;
     let (dir, _held) = lock_state(&options).await?;
-    let (parts, renewal) = prepare(&options, &dir).await?;
+    let (parts, renewal, reporter) = prepare(&options, &dir).await?;
     let session = tokio::select! {
         session = Session::begin(parts) => Arc::new(session?),
         () = shutdown.cancelled() => return Ok(()),
@@ -192,6 +194,11 @@ pub async fn run(
         shut_down(&options, &session, &handle).await?;
         return Err(error);
     }
+    tokio::spawn(
+        stop.clone()
+            .run_until_cancelled_owned(reporter.run(Arc::clone(&session))),
+    );
+    qsfs_proto::process::notify_ready();
     let _ = ready.send(Mounted {
         mountpoint: handle.mount_point().to_owned(),
         control_socket: dir.control_socket(),
@@ -212,7 +219,7 @@ pub async fn run(
 async fn prepare(
     options: &MountOptions,
     dir: &StateDir,
-) -> Result<(SessionParts, Renewal), MountError> {
+) -> Result<(SessionParts, Renewal, MountReporter), MountError> {
     let kit = newest_kit(load_kit(options, dir)?, dir);
     let context = options.context.clone().unwrap_or_else(|| kit.context());
     let context = if kit.identity.supersedes(context.identity()) {
@@ -238,6 +245,10 @@ async fn prepare(
     let metad = MetadClient::new(context.endpoints().to_vec(), &identity, client)
         .map_err(MountError::metad("connect to metad"))?;
     let signer = Arc::new(metad.clone());
+    let reporter = MountReporter {
+        metad: metad.clone(),
+        kit: kit.identity.client_name().unwrap_or_default(),
+    };
     let cluster: Arc<dyn Cluster> = Arc::new(metad);
     let volume = cluster
         .volume(&options.volume)
@@ -278,7 +289,7 @@ async fn prepare(
         snapshot: options.snapshot.clone(),
         hide_snapshots: options.hide_snapshots,
     };
-    Ok((parts, renewal))
+    Ok((parts, renewal, reporter))
 }
 
 /// Whether the state directory belongs to a deleted volume whose name was used again. If so, its contents are moved to
@@ -306,10 +317,11 @@ async fn belongs_to_deleted_volume(
     Ok(true)
 }
 
-/// Returns the kit with the newest certificate. An earlier mount may have renewed it in the state directory's copy of
-/// the kit.
+/// Returns the kit with the newest key and certificate. An earlier mount may have replaced them in the state
+/// directory's copy of the kit.
 fn newest_kit(kit: RecoveryKit, dir: &StateDir) -> RecoveryKit {
     match RecoveryKit::load(&dir.kit()) {
+        Ok(kept) if kept.key_id != kit.key_id && kept.has_key_of(&kit) => kept,
         Ok(kept) if kept.identity.supersedes(&kit.identity) => RecoveryKit {
             identity: kept.identity,
             ..kit

@@ -13,6 +13,7 @@ mod event_loop;
 mod follower;
 mod info;
 mod inputs;
+mod keys;
 mod lost;
 mod mount;
 mod quotas;
@@ -121,6 +122,8 @@ pub struct Session {
     volume: Volume,
     tasks: CancellationToken,
     pushing: CancellationToken,
+    /// Held while the key is replaced.
+    rotating: tokio::sync::Mutex<()>,
 }
 
 impl std::fmt::Debug for Session {
@@ -190,6 +193,9 @@ impl Session {
             tasks: tasks.clone(),
             armed: true,
         };
+        if let Some(lease) = &lease {
+            keys::announce(parts.cluster.as_ref(), lease, &parts.dir, &parts.key).await?;
+        }
         let inputs = MountInputs::gather(&mut parts, lease.as_ref()).await?;
         let session = Self::assemble(parts, inputs, lease, renewal, tasks).await?;
         undo.armed = false;
@@ -296,6 +302,7 @@ impl Session {
             volume,
             tasks,
             pushing,
+            rotating: tokio::sync::Mutex::default(),
         };
         if read_only && session.mount.gap.is_none() {
             tokio::spawn(session.following().run(session.tasks.clone()));
@@ -328,6 +335,8 @@ impl Session {
                 // Without an answer the old settings apply.
                 if let Ok(volume) = context.cluster.volume_by_id(context.volume).await {
                     store.set_quota(volume.settings.quota_bytes);
+                    store.set_geometry(volume.policy.geometry);
+                    *context.policy.lock() = volume.policy;
                     context
                         .store
                         .set_settings(fitted_settings(&volume, &context.backends));
@@ -541,8 +550,8 @@ fn transfer_context(
         cluster: Arc::clone(&parts.cluster),
         backends: Arc::clone(backends),
         volume: volume.id,
-        policy: volume.policy,
-        key: parts.key.clone(),
+        policy: Arc::new(volume.policy.into()),
+        key: Arc::new(parts.key.clone().into()),
         epoch: lease.map_or_else(|| HeldEpoch::new(volume.epoch), |lease| lease.epoch.clone()),
         saved_records: Arc::new(SavedRecords::default()),
         stored_bytes: Arc::new(AtomicU64::new(0)),

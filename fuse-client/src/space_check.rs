@@ -8,6 +8,7 @@ use crate::backends::Backends;
 use crate::store::LocalStore;
 use parking_lot::Mutex;
 use qsfs_zstor::policy::Geometry;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Time for which a calculated free space is used.
@@ -37,6 +38,27 @@ struct RemainingSpace {
 #[derive(Debug, Default)]
 pub struct SpaceCheck {
     free_space: Mutex<Option<RemainingSpace>>,
+    /// Bytes of the [`SpaceClaim`] of compaction.
+    claimed_bytes: AtomicU64,
+}
+
+/// Space that writes leave to the copies that compaction has planned. If both took it, the backends could become so full that the
+/// journal that releases dead data is never pushed.
+#[derive(Debug)]
+pub(crate) struct SpaceClaim<'a>(&'a AtomicU64);
+
+impl SpaceClaim<'_> {
+    /// Gives up the space of a copy that was written, and now counts as data that is not pushed.
+    pub(crate) fn used(&mut self, bytes: u64) {
+        let left = self.0.load(Ordering::Acquire).saturating_sub(bytes);
+        self.0.store(left, Ordering::Release);
+    }
+}
+
+impl Drop for SpaceClaim<'_> {
+    fn drop(&mut self) {
+        self.used(u64::MAX);
+    }
 }
 
 /// Space of a volume for file contents, as plaintext. Data that is not pushed yet counts as used.
@@ -87,10 +109,10 @@ pub fn volume_space(
     local: &LocalStore,
     geometry: Geometry,
 ) -> Option<VolumeSpace> {
+    // In this order, so that data that is pushed meanwhile is not missed.
+    let unpushed_bytes = local.unpushed_bytes();
     let known = backends.plain_room(geometry)?;
-    let taken = local
-        .unpushed_bytes()
-        .saturating_add(known.reserve_bytes(local.settings().datafile_bytes));
+    let taken = unpushed_bytes.saturating_add(known.reserve_bytes(local.settings().datafile_bytes));
     Some(VolumeSpace {
         left_bytes: known.left_bytes.saturating_sub(taken),
         ..known
@@ -98,6 +120,16 @@ pub fn volume_space(
 }
 
 impl SpaceCheck {
+    /// Claims space, if `room` has it. There is one claim at a time.
+    pub(crate) fn claim(&self, bytes: u64, room: impl FnOnce() -> u64) -> Option<SpaceClaim<'_>> {
+        let mut known = self.free_space.lock();
+        *known = None;
+        (bytes <= room()).then(|| {
+            self.claimed_bytes.store(bytes, Ordering::Release);
+            SpaceClaim(&self.claimed_bytes)
+        })
+    }
+
     /// Subtracts `bytes` from the free space and returns true, or returns false if they do not fit. `count` calculates
     /// the free space again. If it returns `None`, every write is accepted: a client that knows no backends yet writes
     /// locally.
@@ -110,7 +142,8 @@ impl SpaceCheck {
             fresh.left_bytes -= bytes;
             return true;
         }
-        let Some(left_bytes) = count() else {
+        let claimed_bytes = self.claimed_bytes.load(Ordering::Acquire);
+        let Some(left_bytes) = count().map(|left| left.saturating_sub(claimed_bytes)) else {
             return true;
         };
         let fits = left_bytes >= bytes;
@@ -144,5 +177,20 @@ mod tests {
         assert!(check.admit(30, count(30)), "space was freed");
         assert_eq!(counted.get(), 3);
         assert!(check.admit(u64::MAX, || None), "no backend is known");
+    }
+
+    /// A fast writer and compaction both took the same free space. The backends filled up, and the volume never recovered.
+    #[test]
+    fn writes_leave_the_claimed_space_to_compaction() {
+        let check = SpaceCheck::default();
+        assert!(check.admit(10, || Some(100)));
+        assert!(check.claim(91, || 90).is_none());
+        let mut claim = check.claim(60, || 90).expect("it fits");
+        assert!(!check.admit(31, || Some(90)));
+        claim.used(20);
+        assert!(!check.admit(31, || Some(70)));
+        assert!(check.admit(30, || Some(70)));
+        drop(claim);
+        assert!(check.admit(40, || Some(40)));
     }
 }

@@ -72,6 +72,11 @@ impl ClientFile {
         (self.volume == volume.name.as_str() && known != volume.id).then_some(known)
     }
 
+    /// Whether this is the state of that volume.
+    pub fn is_of(&self, volume: VolumeId) -> bool {
+        self.volume_id == volume.to_string()
+    }
+
     /// Id of the cluster.
     pub fn cluster(&self) -> &str {
         &self.cluster

@@ -5,7 +5,7 @@ use crate::cache::Cache;
 use crate::fetch::Fetcher;
 use crate::namespace::Namespace;
 use crate::push::committed_data::{CommittedData, DatafileSize};
-use crate::space_check::{self, SpaceCheck, VolumeSpace, reserve_bytes, scale};
+use crate::space_check::{self, SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
 use crate::store::LocalStore;
 use crate::store_api::{Capacity, DataExtent, Quota, Store, StoreError};
 use bytes::Bytes;
@@ -33,7 +33,7 @@ pub struct VolumeStore {
     cache: Arc<Cache>,
     fetcher: Arc<Fetcher>,
     backends: Arc<Backends>,
-    geometry: Geometry,
+    geometry: parking_lot::Mutex<Geometry>,
     /// 0 if there is no quota.
     quota_bytes: AtomicU64,
     /// What the volume stores, to tell files from dead data.
@@ -99,7 +99,7 @@ impl VolumeStore {
             cache,
             fetcher,
             backends,
-            geometry,
+            geometry: geometry.into(),
             quota_bytes: AtomicU64::new(quota_bytes),
             contents: OnceLock::new(),
             runtime,
@@ -110,7 +110,7 @@ impl VolumeStore {
 
     /// The space on the backends; `None` while no backend is known.
     pub fn space(&self) -> Option<VolumeSpace> {
-        space_check::volume_space(&self.backends, &self.local, self.geometry)
+        space_check::volume_space(&self.backends, &self.local, self.geometry())
     }
 
     /// The space when these dead bytes are released, and the backends have deleted all that is released. Blocking.
@@ -118,22 +118,37 @@ impl VolumeStore {
         self.runtime
             .block_on(self.backends.refresh(Duration::ZERO))
             .ok()?;
-        let (deleting_bytes, _) = self.backends.returning_room(self.geometry);
+        let (deleting_bytes, _) = self.backends.returning_room(self.geometry());
         self.space().map(|space| VolumeSpace {
             left_bytes: space.left_bytes + deleting_bytes + dead_bytes,
             ..space
         })
     }
 
-    /// How much compaction may copy at once. Some space must be left for journals: without them, nothing can be released.
+    /// How much compaction may copy at once.
     pub fn copy_bytes_max(&self) -> u64 {
-        let Some(known) = self.backends.plain_room(self.geometry) else {
-            return 0;
+        let (left_bytes, reserve) = self.room_for_copies();
+        left_bytes.min(reserve.max(left_bytes / COPIED_PART))
+    }
+
+    /// Keeps space for copies from writes; `None` if they have taken it.
+    pub(crate) fn claim_for_copies(&self, bytes: u64) -> Option<SpaceClaim<'_>> {
+        self.space_check.claim(bytes, || self.room_for_copies().0)
+    }
+
+    /// The space that copies may take, and the reserve of the volume. Some of it is left for journals: without them, nothing can be released.
+    fn room_for_copies(&self) -> (u64, u64) {
+        let unpushed_bytes = self.local.unpushed_bytes();
+        let Some(known) = self.backends.plain_room(self.geometry()) else {
+            return (0, 0);
         };
         let reserve = known.reserve_bytes(self.local.settings().datafile_bytes);
-        let taken = self.local.unpushed_bytes() + reserve / JOURNAL_PART;
-        let left_bytes = known.left_bytes.saturating_sub(taken);
-        left_bytes.min(reserve.max(left_bytes / COPIED_PART))
+        (
+            known
+                .left_bytes
+                .saturating_sub(unpushed_bytes + reserve / JOURNAL_PART),
+            reserve,
+        )
     }
 
     /// Sets, once, what counts towards the quota and `statfs`.
@@ -148,7 +163,7 @@ impl VolumeStore {
     /// Space that the backends give back when it is needed: what waits for deletion there, dead data that is not released
     /// yet, and what only scheduled snapshots have.
     fn returning_bytes(&self) -> u64 {
-        let (deleting, answer) = self.backends.returning_room(self.geometry);
+        let (deleting, answer) = self.backends.returning_room(self.geometry());
         let dead = self.dead_since.lock().most(answer, self.dead_bytes());
         deleting.saturating_add(dead)
     }
@@ -168,6 +183,15 @@ impl VolumeStore {
         };
         let live = namespace.file_bytes().saturating_add(kept);
         dead_bytes(committed.total(), self.local.at_risk().bytes, live)
+    }
+
+    fn geometry(&self) -> Geometry {
+        *self.geometry.lock()
+    }
+
+    /// Follows a change of the volume's policy.
+    pub(crate) fn set_geometry(&self, geometry: Geometry) {
+        *self.geometry.lock() = geometry;
     }
 
     /// Applies a new quota at once; 0 removes it.

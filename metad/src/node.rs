@@ -18,6 +18,7 @@ mod former_names;
 mod former_paths;
 pub mod log_compaction;
 pub mod membership;
+mod metrics;
 pub mod peers;
 pub mod planning;
 pub mod service;
@@ -45,6 +46,7 @@ use peers::inbound::Inbound;
 use peers::node_info::NodeInfo;
 use peers::staleness::{self, Staleness};
 use planning::leader_memory::LeaderMemory;
+use planning::reencode::Reencoder;
 use planning::{agent_probe, leader};
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::{Identity, LiveIdentity};
@@ -103,8 +105,12 @@ async fn run_node(
     let stop = shutdown.child_token();
     let started_ms = core.machine.environment().clock.now_ms();
     let program = core.machine.environment().program;
-    core.network
-        .update_own_info(|info| *info = NodeInfo::of(program, started_ms));
+    core.network.update_own_info(|info| {
+        *info = NodeInfo {
+            process: qsfs_proto::process::report(),
+            ..NodeInfo::of(program, started_ms)
+        }
+    });
     let renewal_task =
         start_certificate_renewal(&dir, &identity, &authority, (&core, &node), &stop).await?;
     let network = core.network.clone();
@@ -253,12 +259,12 @@ async fn serve(
 ) -> Result<(), NodeError> {
     let stop = shutdown.child_token();
     let NodeTasks {
+        consensus,
         memory,
         leader,
         compaction,
         service,
         inbound,
-        ..
     } = NodeTasks::start(core, authority, &stop);
     // Ends with `stop`; nothing waits for it.
     tokio::spawn(agent_probe::run(
@@ -266,8 +272,20 @@ async fn serve(
         identity.clone(),
         stop.clone(),
     ));
+    let reencoder = Reencoder {
+        consensus,
+        memory: Arc::clone(&memory),
+    };
+    tokio::spawn(stop.clone().run_until_cancelled_owned(reencoder.run()));
+    let gauges = metrics::run(
+        Arc::clone(&service),
+        core.network.clone(),
+        identity.peer().clone(),
+    );
+    tokio::spawn(stop.clone().run_until_cancelled_owned(gauges));
     let leader_contact = inbound.elections().leader_contact().clone();
     tracing::info!(metad = %node.id, name = %node.name, listen = %node.listen, "metad serves");
+    qsfs_proto::process::notify_ready();
     let serving = qsfs_proto::server::serve(listener, identity, service, inbound, stop.clone());
     let ended = tokio::select! {
         served = serving => served.map_err(NodeError::from),

@@ -126,6 +126,17 @@ impl CertificateAuthority {
         subject: &str,
         life: Duration,
     ) -> Result<String, CaError> {
+        self.sign_named(csr_pem, (role, subject), None, life)
+    }
+
+    /// [`Self::sign`] for a client that has a [name](fn@crate::identity::client_name).
+    pub fn sign_named(
+        &self,
+        csr_pem: &str,
+        (role, subject): (Role, &str),
+        name: Option<&str>,
+        life: Duration,
+    ) -> Result<String, CaError> {
         if csr_pem.len() > PEM_BYTES_MAX {
             return Err(IdentityError::malformed("signing request", "it is too long").into());
         }
@@ -136,6 +147,11 @@ impl CertificateAuthority {
         params
             .distinguished_name
             .push(DnType::CommonName, format!("{role} {subject}"));
+        if let Some(name) = name {
+            params
+                .distinguished_name
+                .push(DnType::OrganizationalUnitName, name);
+        }
         params.subject_alt_names = vec![SanType::URI(peer.to_string().try_into()?)];
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

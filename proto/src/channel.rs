@@ -85,5 +85,10 @@ pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
         }
         cause = inner.source();
     }
-    texts.join(": ")
+    let text = texts.join(": ");
+    // HTTP/2 keeps only the text of the TLS alert, which is also sent for a certificate that is not valid yet.
+    if text.contains("alert: CertificateExpired") {
+        return "by the clock of that node, the certificate of this machine has expired or is not valid yet; compare both clocks, and see `qsfs certificate show`".to_owned();
+    }
+    text
 }

@@ -18,7 +18,8 @@ pub use {self::ObservedFreshness as Observed, watch::WatchStream as Watching};
 
 use crate::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
-    Member, MetadError, Mutation, PlacementAnswer, RemovedVolumes, TokenInfo, Volume,
+    KnownClient, Member, MetadError, Mutation, PlacementAnswer, ProcessReport, RemovedVolumes,
+    Secret, TokenInfo, Volume,
 };
 use crate::channel::endpoint_of;
 use crate::dial::{Dial, TlsDial};
@@ -488,6 +489,38 @@ impl MetadClient {
     pub async fn removed_volumes(&self) -> Result<RemovedVolumes, MetadError> {
         match self.ask(Query::RemovedVolumes).await? {
             Answer::RemovedVolumes(removed) => Ok(removed),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Reports on this process. An agent gets the names of the fenced clients.
+    pub async fn report(&self, report: ProcessReport) -> Result<Vec<String>, MetadError> {
+        match self.ask(Query::Report(Box::new(report))).await? {
+            Answer::FencedClients(found) => Ok(found),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Reads the recent reports of all processes.
+    pub async fn processes(&self) -> Result<Vec<ProcessReport>, MetadError> {
+        match self.ask(Query::Processes).await? {
+            Answer::Processes(found) => Ok(found),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Lists the certificates of clients, admins and kits. Admins only.
+    pub async fn clients(&self) -> Result<Vec<KnownClient>, MetadError> {
+        match self.ask(Query::Clients).await? {
+            Answer::Clients(found) => Ok(found),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Gets the ticket for a login link to the web page.
+    pub async fn web_ticket(&self) -> Result<Secret, MetadError> {
+        match self.ask(Query::WebTicket).await? {
+            Answer::WebTicket(found) => Ok(found),
             _ => Err(wrong_answer()),
         }
     }

@@ -36,7 +36,7 @@ pub const CONTEXT_BYTES_MAX: u64 = 1 << 20;
 pub enum ContextError {
     /// There is no file at any of the known paths.
     #[error(
-        "no cluster file: give --cluster FILE, set {CONTEXT_VARIABLE}, or put one at {}; `qsfs metad bootstrap` and `qsfs dev` write one",
+        "no cluster file: give --cluster FILE, set {CONTEXT_VARIABLE}, or put one at {}; `qsfs client join TOKEN` writes one for an existing cluster, `qsfs metad bootstrap` and `qsfs dev` for a new one. To mount a volume, its recovery kit is enough: --kit FILE",
         .0.join(" or ")
     )]
     NotFound(Vec<String>),
@@ -114,7 +114,7 @@ impl Context {
             explicit,
             env::var_os(CONTEXT_VARIABLE).map(PathBuf::from),
             env::var_os("XDG_CONFIG_HOME").map(PathBuf::from),
-            env::var_os("HOME").map(PathBuf::from),
+            env::home_dir(),
             Path::is_file,
         )
     }

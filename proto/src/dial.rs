@@ -4,6 +4,7 @@ use crate::identity::LiveIdentity;
 use crate::tls::{
     AGENT_SERVER_NAME, METAD_SERVER_NAME, TlsError, grpc_client_config, peer_identity,
 };
+use crate::units::seconds;
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -78,7 +79,7 @@ impl Dial for TlsDial {
                 connector
                     .connect(name, stream)
                     .await
-                    .map_err(explain_unknown_issuer)
+                    .map_err(explain_certificate)
             }
         };
         let targets = lookup_host(address).await?;
@@ -142,13 +143,27 @@ async fn first_of<T, F: Future<Output = io::Result<T>>>(
     }
 }
 
-/// Replaces the TLS error of an unknown CA by its probable cause: a wrong cluster file.
-fn explain_unknown_issuer(error: io::Error) -> io::Error {
+/// Replaces the TLS error about a certificate by its probable cause: a wrong cluster file, or a wrong clock.
+fn explain_certificate(error: io::Error) -> io::Error {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     match cause {
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             io::Error::other("the node there belongs to another cluster, or the cluster file does")
         }
+        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
+            time,
+            not_before,
+        })) => io::Error::other(format!(
+            "the clock of this machine is at least {} behind that of the cluster; set it, best by NTP",
+            seconds(not_before.as_secs().saturating_sub(time.as_secs()))
+        )),
+        Some(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
+            time,
+            not_after,
+        })) => io::Error::other(format!(
+            "by the clock of this machine, the certificate of that node expired {} ago; set the clock if it is wrong, otherwise restart that node",
+            seconds(time.as_secs().saturating_sub(not_after.as_secs()))
+        )),
         _ => error,
     }
 }

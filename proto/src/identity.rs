@@ -13,9 +13,11 @@
 //!
 //! [`LiveIdentity`] is the identity of a running process. It changes when the certificate is renewed ([`crate::renewal`]).
 
+mod client_name;
 mod files;
 mod live;
 
+pub use client_name::{METAD_CLIENT_NAME, client_name, client_name_of_pem, new_client_name};
 pub use files::{CA_FILE, CERT_FILE, KEY_FILE, NEXT_KEY_FILE, write_private};
 pub use live::LiveIdentity;
 

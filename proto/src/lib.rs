@@ -9,6 +9,7 @@
 //! - [`renewal`]: automatic renewal of a process's certificate
 //! - [`context`]: `cluster.toml`, with the addresses of the cluster and a certificate
 //! - [`text`]: decodes text files that editors or mail programs have changed
+//! - [`process`]: what a daemon reports about itself; [`ticket`]: logins to the web page
 //! - [`dial`]: opens connections; simulations replace it
 //! - [`client`]: calls the leader, and retries without applying a mutation twice; [`join`]: joins a cluster with a token
 //! - [`server`]: serves a [`server::MetadService`] with TLS, limits and authorization; [`raft`]: calls between metad nodes
@@ -21,14 +22,16 @@ pub mod context;
 pub mod dial;
 pub mod identity;
 pub mod join;
+pub mod process;
 pub mod raft;
 pub mod renewal;
 pub mod server;
 pub mod text;
+pub mod ticket;
 pub mod tls;
 pub mod token;
 
-pub use qsfs_types::{api, status, watch};
+pub use qsfs_types::{api, status, units, watch};
 
 mod call_stream;
 mod channel;

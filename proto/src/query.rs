@@ -1,8 +1,8 @@
 //! Reads and idempotent operations as one enum, so that authorization and encoding match over all of them.
 
 use crate::api::{
-    Agent, Backend, BackendFacts, ClusterSettings, Member, PlacementAnswer, RemovedVolumes,
-    TokenInfo, Volume,
+    Agent, Backend, BackendFacts, ClusterSettings, KnownClient, Member, PlacementAnswer,
+    ProcessReport, RemovedVolumes, Secret, TokenInfo, Volume,
 };
 use crate::status::Status;
 use qsfs_zstor::id::{BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
@@ -57,6 +57,44 @@ pub(crate) enum Query {
     RenewCertificate(String),
     CertificateLife,
     RemovedVolumes,
+    Report(Box<ProcessReport>),
+    Processes,
+    Clients,
+    WebTicket,
+}
+
+impl Query {
+    /// Name of the operation in metrics.
+    pub(crate) const fn operation(&self) -> &'static str {
+        match self {
+            Self::Volume(_) => "volume",
+            Self::VolumeById(_) => "volume_by_id",
+            Self::Volumes => "volumes",
+            Self::Records { .. } => "records",
+            Self::ReleasedRecord { .. } => "released_record",
+            Self::ListRecords { .. } => "list_records",
+            Self::Backends => "backends",
+            Self::BackendFacts => "backend_facts",
+            Self::Agents => "agents",
+            Self::BackendShards { .. } => "backend_shards",
+            Self::Placement { .. } => "placement",
+            Self::Status => "status",
+            Self::Members => "members",
+            Self::Settings => "settings",
+            Self::Tokens => "tokens",
+            Self::IssueClientCertificate { .. } => "issue_client_certificate",
+            Self::Scrub { .. } => "scrub",
+            Self::RemoveMember(_) => "remove_member",
+            Self::TransferLeader(_) => "transfer_leader",
+            Self::RenewCertificate(_) => "renew_certificate",
+            Self::CertificateLife => "certificate_life",
+            Self::RemovedVolumes => "removed_volumes",
+            Self::Report(_) => "report",
+            Self::Processes => "processes",
+            Self::Clients => "clients",
+            Self::WebTicket => "web_ticket",
+        }
+    }
 }
 
 /// The answer to a [`Query`].
@@ -78,5 +116,9 @@ pub(crate) enum Answer {
     /// Lifetime in ms.
     CertificateLife(u64),
     RemovedVolumes(RemovedVolumes),
+    FencedClients(Vec<String>),
+    Processes(Vec<ProcessReport>),
+    Clients(Vec<KnownClient>),
+    WebTicket(Secret),
     Done,
 }

@@ -4,6 +4,7 @@
 //! before the service gets it; a slow or hostile connection takes at most one of the [`ConnectionSlots`], and ends after a deadline.
 
 mod accept;
+mod answer;
 mod authorization;
 mod connection_slots;
 mod grpc;
@@ -21,8 +22,8 @@ pub use limits::{
 
 use crate::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
-    JoinGrant, JoinRequest, Member, MetadError, Mutation, PlacementAnswer, RemovedVolumes,
-    TokenInfo, Volume,
+    JoinGrant, JoinRequest, KnownClient, Member, MetadError, Mutation, PlacementAnswer,
+    ProcessReport, RemovedVolumes, Secret, TokenInfo, Volume,
 };
 use crate::dial::ByteStream;
 use crate::identity::{LiveIdentity, PeerIdentity};
@@ -248,6 +249,11 @@ pub trait MetadService: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// The requests that need the name of a client. `None` if the service does not know clients.
+    fn directory(&self) -> Option<&dyn Directory> {
+        None
+    }
+
     /// Called when a process connects, with the expiry of its certificate in ms since the epoch.
     fn heard_certificate(&self, caller: &PeerIdentity, expires_ms: u64);
 
@@ -282,6 +288,39 @@ pub trait MetadService: Send + Sync + 'static {
         agent: AgentId,
         reports: mpsc::Receiver<AgentReport>,
     ) -> Result<mpsc::Receiver<AgentOrder>, CallError>;
+}
+
+/// The clients and running processes of a cluster. `name` is the [name](fn@crate::identity::client_name) of the caller's certificate.
+#[async_trait]
+pub trait Directory: Send + Sync {
+    /// Refuses a fenced client. Called before each of its requests.
+    fn check(&self, name: &str) -> Result<(), CallError>;
+
+    /// Notes that a client exists, without waiting.
+    fn seen(&self, caller: &PeerIdentity, name: &str);
+
+    /// Notes that a client has got this certificate for a recovery kit.
+    async fn issued(&self, caller: &PeerIdentity, name: &str, volume: Option<VolumeId>, pem: &str);
+
+    /// [`MetadService::renew_certificate`] for a client, which keeps its name.
+    fn renew(&self, caller: &PeerIdentity, name: &str, csr_pem: &str) -> Result<String, CallError>;
+
+    /// Takes the report of a process. Returns the names of the fenced clients to an agent.
+    async fn report(
+        &self,
+        caller: &PeerIdentity,
+        name: &str,
+        report: ProcessReport,
+    ) -> Result<Vec<String>, CallError>;
+
+    /// Reads the recent reports of all processes.
+    fn processes(&self, caller: &PeerIdentity) -> Result<Vec<ProcessReport>, CallError>;
+
+    /// Reads all known clients.
+    fn clients(&self) -> Result<Vec<KnownClient>, CallError>;
+
+    /// Signs the ticket for a login link.
+    fn web_ticket(&self, caller: &PeerIdentity, name: &str) -> Secret;
 }
 
 /// An open watch.

@@ -89,6 +89,11 @@ pub fn peer_identity(connection: &CommonState) -> Option<Result<PeerIdentity, Id
         .map(PeerIdentity::from_certificate)
 }
 
+/// The [name](fn@crate::identity::client_name) of the verified certificate of the peer.
+pub fn peer_client_name(connection: &CommonState) -> Option<String> {
+    crate::identity::client_name(connection.peer_certificates()?.first()?)
+}
+
 /// Expiry of the peer's certificate in ms since the epoch; `None` when it sent no certificate.
 pub(crate) fn peer_expires_ms(connection: &CommonState) -> Option<u64> {
     let certificate = connection.peer_certificates()?.first()?;

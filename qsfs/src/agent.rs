@@ -1,12 +1,18 @@
 //! `qsfs agent`: run the storage agent of a node.
 
+use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::shutdown_signals;
+use crate::table::print_plan;
 use crate::token::TokenArgument;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
+use qsfs_agent::control::{self, AgentChange};
 use qsfs_agent::{AttachSpec, BackendSpec, JoinOptions, ServeOptions};
 use qsfs_zstor::id::{LocationName, NodeName};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+
+/// Data directory of the agent that the service runs.
+pub(crate) const DATA_DIR: &str = "/var/lib/qsfs/agent";
 
 /// Connections that the server of an agent's backends accepts.
 const CONNECTIONS: u64 = 1_024;
@@ -31,7 +37,7 @@ pub(crate) enum AgentCommand {
         #[arg(long, value_name = "HOST:PORT")]
         advertise: Option<String>,
         /// Data directory for identity and configuration; shards are stored in the backends
-        #[arg(long, default_value = "/var/lib/qsfs/agent")]
+        #[arg(long, default_value = DATA_DIR)]
         data: PathBuf,
         /// Directory to use as a backend, and how much it may store, such as /srv/qsfs=4TiB; may be repeated
         #[arg(long = "backend", value_name = "DIR=SIZE")]
@@ -40,11 +46,16 @@ pub(crate) enum AgentCommand {
         /// repeated
         #[arg(long, value_name = "zdb://HOST:PORT/NS?password-file=FILE")]
         attach: Vec<AttachSpec>,
+        /// End after joining, so that a service can run the agent
+        #[arg(long)]
+        no_serve: bool,
+        #[command(flatten)]
+        metrics: MetricsArgument,
     },
     /// Serve the backends of an agent that has joined
     Serve {
         /// Data directory given to `qsfs agent join`
-        #[arg(long, default_value = "/var/lib/qsfs/agent")]
+        #[arg(long, default_value = DATA_DIR)]
         data: PathBuf,
         /// New address to serve the backends on, from now on
         #[arg(long, value_name = "ADDRESS:PORT")]
@@ -52,21 +63,67 @@ pub(crate) enum AgentCommand {
         /// New address at which others reach the backends, from now on
         #[arg(long, value_name = "HOST:PORT")]
         advertise: Option<String>,
+        #[command(flatten)]
+        metrics: MetricsArgument,
     },
+    /// Change the address of the running agent of this machine
+    SetAddress {
+        /// Address at which others reach it from now on
+        #[arg(value_name = "HOST:PORT", value_parser = crate::address::parse_endpoint)]
+        advertise: String,
+        /// Address to listen on [default: follows the new address]
+        #[arg(long, value_name = "ADDRESS:PORT")]
+        listen: Option<SocketAddr>,
+        #[command(flatten)]
+        agent: RunningAgent,
+    },
+}
+
+/// Options of the commands that change the running agent of this machine.
+#[derive(Debug, Args)]
+pub(crate) struct RunningAgent {
+    /// Data directory of the agent
+    #[arg(long, default_value = DATA_DIR)]
+    data: PathBuf,
+    /// Carry out the plan; without this option it is only printed
+    #[arg(long)]
+    apply: bool,
+}
+
+impl RunningAgent {
+    pub(crate) async fn change(&self, change: AgentChange) -> anyhow::Result<()> {
+        print_plan(
+            &control::ask(&self.data, change, self.apply).await?,
+            self.apply,
+        )
+    }
 }
 
 /// Runs a subcommand of `qsfs agent`.
 pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
-    let options = match command {
+    let (options, metrics) = match command {
+        AgentCommand::SetAddress {
+            advertise,
+            listen,
+            agent,
+        } => {
+            return agent
+                .change(AgentChange::SetAddress { advertise, listen })
+                .await;
+        }
         AgentCommand::Serve {
             data,
             listen,
             advertise,
-        } => ServeOptions {
-            data,
-            listen,
-            advertise,
-        },
+            metrics,
+        } => (
+            ServeOptions {
+                data,
+                listen,
+                advertise,
+            },
+            metrics,
+        ),
         AgentCommand::Join {
             token,
             location,
@@ -76,13 +133,17 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
             data,
             backends,
             attach,
+            no_serve,
+            metrics,
         } => {
+            let token = token.read()?;
+            let advertise = advertise.or_else(|| crate::address::advertised(listen, Some(&token)));
             let name = match name {
                 Some(name) => name,
                 None => crate::client::host_name().parse()?,
             };
             let joined = qsfs_agent::join(JoinOptions {
-                token: token.read()?,
+                token,
                 name,
                 location,
                 listen,
@@ -93,12 +154,19 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
             })
             .await?;
             tracing::info!(agent = %joined.agent, endpoint = joined.endpoint, "joined");
-            ServeOptions {
-                data,
-                ..ServeOptions::default()
+            if no_serve {
+                return crate::daemon::print_how_to_start("agent", &data);
             }
+            (
+                ServeOptions {
+                    data,
+                    ..ServeOptions::default()
+                },
+                metrics,
+            )
         }
     };
+    metrics.serve(DaemonRole::Agent).await?;
     crate::daemon::raise_open_file_limit(CONNECTIONS);
     qsfs_agent::serve(options, shutdown_signals::token()?).await?;
     Ok(())

@@ -1,11 +1,16 @@
-//! `qsfs backend`: list, drain and retire backends.
+//! `qsfs backend`: list, add, change and remove backends.
 
+use crate::agent::RunningAgent;
 use crate::connection::ClusterConnection;
 use crate::exit::{self, CommandError};
-use crate::table::{TextTable, print, print_json};
+use crate::table::{TextTable, print, print_json, print_plan};
 use crate::units;
 use clap::Subcommand;
-use qsfs_proto::api::{Intent, Mutation};
+use qsfs_agent::BackendSpec;
+use qsfs_agent::control::AgentChange;
+use qsfs_agent::options::parse_capacity;
+use qsfs_metad::placement::check_leaving;
+use qsfs_proto::api::{Intent, MetadError, Mutation};
 use qsfs_proto::status::{BackendStatus, Status};
 use qsfs_zstor::id::BackendId;
 use std::path::Path;
@@ -20,6 +25,43 @@ pub(crate) enum BackendCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Add a disk to the running agent of this machine
+    #[command(visible_alias = "add")]
+    Attach {
+        /// Directory of the new disk, and how much it may store, such as /disks/c=4TiB
+        #[arg(value_name = "DIR=SIZE")]
+        disk: BackendSpec,
+        #[command(flatten)]
+        agent: RunningAgent,
+    },
+    /// Put a new disk in the place of a dead or working one, on the machine of its agent
+    Replace {
+        /// Backend id, as shown by `qsfs backend list`
+        id: u64,
+        /// Directory of the new disk, and how much it may store, such as /disks/c=4TiB
+        #[arg(value_name = "DIR=SIZE")]
+        disk: BackendSpec,
+        #[command(flatten)]
+        agent: RunningAgent,
+    },
+    /// Change how much a backend may store, on the machine of its agent
+    Resize {
+        /// Backend id, as shown by `qsfs backend list`
+        id: u64,
+        /// New size
+        #[arg(value_parser = parse_capacity)]
+        size: u64,
+        #[command(flatten)]
+        agent: RunningAgent,
+    },
+    /// Rebuild the shards of a backend that is down now, without waiting for its return
+    GiveUp {
+        /// Backend id, as shown by `qsfs backend list`
+        id: u64,
+        /// Carry out the plan; without this option it is only printed
+        #[arg(long)]
+        apply: bool,
+    },
     /// Move all shards off a backend; refused if the other backends cannot meet the policies
     Drain {
         /// Backend id, as shown by `qsfs backend list`
@@ -31,7 +73,7 @@ pub(crate) enum BackendCommand {
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
         wait: Option<Duration>,
     },
-    /// Remove a backend that is empty or lost from the cluster
+    /// Remove a backend that is empty from the cluster
     Retire {
         /// Backend id, as shown by `qsfs backend list`
         id: u64,
@@ -43,12 +85,76 @@ pub(crate) enum BackendCommand {
 
 /// Runs a subcommand of `qsfs backend`.
 pub(crate) async fn run(command: &BackendCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+    // The machine of an agent needs no cluster file.
+    let connect = || ClusterConnection::open(cluster);
     match command {
-        BackendCommand::List { json } => list(&connection, *json).await,
-        BackendCommand::Drain { id, apply, wait } => drain(&connection, *id, *apply, *wait).await,
-        BackendCommand::Retire { id, apply } => retire(&connection, *id, *apply).await,
+        BackendCommand::List { json } => list(&connect()?, *json).await,
+        BackendCommand::Attach { disk, agent } => agent.change(attach(disk, None)?).await,
+        BackendCommand::Replace { id, disk, agent } => {
+            agent.change(attach(disk, Some(BackendId(*id)))?).await
+        }
+        BackendCommand::Resize { id, size, agent } => {
+            agent
+                .change(AgentChange::Resize {
+                    backend: BackendId(*id),
+                    capacity_bytes: *size,
+                })
+                .await
+        }
+        BackendCommand::GiveUp { id, apply } => give_up(&connect()?, *id, *apply).await,
+        BackendCommand::Drain { id, apply, wait } => drain(&connect()?, *id, *apply, *wait).await,
+        BackendCommand::Retire { id, apply } => retire(&connect()?, *id, *apply).await,
     }
+}
+
+fn attach(disk: &BackendSpec, replaces: Option<BackendId>) -> std::io::Result<AgentChange> {
+    Ok(AgentChange::Attach {
+        dir: std::path::absolute(&disk.dir)?,
+        capacity_bytes: disk.capacity_bytes,
+        replaces,
+    })
+}
+
+async fn give_up(connection: &ClusterConnection, id: u64, apply: bool) -> anyhow::Result<()> {
+    let status = connection.client().status().await?;
+    let BackendStatus {
+        state,
+        shards,
+        location,
+        node,
+        ..
+    } = find(&status, id)?;
+    if !matches!(state.as_str(), "down" | "lost") {
+        anyhow::bail!(
+            "backend {id} is {state}, not down; to empty a working one, use `qsfs backend drain {id}`"
+        );
+    }
+    if apply {
+        connection
+            .apply(Mutation::GiveUpBackend {
+                backend: BackendId(id),
+                drain: false,
+            })
+            .await?;
+    }
+    print_plan(
+        &format!(
+            "rebuild the {shards} shards of backend {id} at {location}/{node} on other backends now"
+        ),
+        apply,
+    )
+}
+
+/// Fails as metad would, so that no plan is printed that cannot be carried out.
+async fn check_policies_without(connection: &ClusterConnection, id: u64) -> Result<(), MetadError> {
+    let client = connection.client();
+    let mut volumes = client.volumes().await?;
+    // An older metad has no removed volumes.
+    if let Ok(removed) = client.removed_volumes().await {
+        volumes.extend(removed.volumes.into_iter().map(|removed| removed.volume));
+    }
+    check_leaving(BackendId(id), &volumes, &client.backends().await?)
+        .map_err(MetadError::PolicyUnmet)
 }
 
 async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> {
@@ -104,6 +210,7 @@ async fn drain(
     let backend = find(&status, id)?;
     let (shards, used) = (backend.shards, units::bytes(backend.used_bytes));
     if !apply {
+        check_policies_without(connection, id).await?;
         return print(&format!(
             "would move {shards} shards ({used}) off backend {id} at {}/{}; run this again with --apply to carry it out\n",
             backend.location, backend.node
@@ -146,13 +253,20 @@ async fn wait_empty(
 async fn retire(connection: &ClusterConnection, id: u64, apply: bool) -> anyhow::Result<()> {
     let status = connection.client().status().await?;
     let backend = find(&status, id)?;
-    if backend.shards > 0 && backend.state != "lost" {
+    if backend.shards > 0 && matches!(backend.state.as_str(), "lost" | "draining") {
+        anyhow::bail!(
+            "backend {id} still holds {} shards, which are being rebuilt elsewhere; wait for that: `qsfs heal status`",
+            backend.shards
+        );
+    }
+    if backend.shards > 0 {
         anyhow::bail!(
             "backend {id} still holds {} shards; move them off first with `qsfs backend drain {id} --apply`",
             backend.shards
         );
     }
     if !apply {
+        check_policies_without(connection, id).await?;
         return print(&format!(
             "would remove backend {id} ({}) from the cluster; run this again with --apply to carry it out\n",
             backend.state

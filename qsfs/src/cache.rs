@@ -8,7 +8,7 @@ use crate::umount::control_error;
 use crate::units;
 use anyhow::bail;
 use clap::Subcommand;
-use qsfs_fuse_client::control::{Answer, Client, Request};
+use qsfs_fuse_client::control::{Answer, CacheStatus, Client, Evicted, Request};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -55,17 +55,13 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
             if !state_dir.is_dir() {
                 bail!("{} is not a state directory", state_dir.display());
             }
-            status(json!({}), state_dir, *json)
+            status(None, state_dir, *json)
         }
         CacheCommand::Status { dir, json, .. } => {
             let client = Client::find(dir).map_err(control_error)?;
             let answer = client.ask(&Request::Report, |_| {}).await;
             match answer.map_err(control_error)? {
-                Answer::Report(report) => status(
-                    serde_json::to_value(&report.cache)?,
-                    &report.state_dir,
-                    *json,
-                ),
+                Answer::Report(report) => status(Some(&report.cache), &report.state_dir, *json),
                 _ => bail!("unexpected answer from the mount"),
             }
         }
@@ -77,7 +73,7 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
             let answer = client.ask(&Request::Evict, |_| {}).await;
             match answer.map_err(control_error)? {
                 Answer::Evicted(evicted) if *json => print_json("evicted", &evicted),
-                Answer::Evicted(evicted) => print(&fields(&serde_json::to_value(&evicted)?)),
+                Answer::Evicted(evicted) => print(&describe_eviction(&evicted)),
                 _ => bail!("unexpected answer from the mount"),
             }
         }
@@ -85,24 +81,45 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
 }
 
 /// Prints the cache report of a mount, and the data that a takeover left in its state directory.
-fn status(mut cache: serde_json::Value, state_dir: &Path, json: bool) -> anyhow::Result<()> {
+fn status(cache: Option<&CacheStatus>, state_dir: &Path, json: bool) -> anyhow::Result<()> {
     let kept = fenced_data::list(state_dir)?;
     if json {
+        let mut cache = cache.map_or(json!({}), |cache| json!(cache));
         cache["kept_aside"] = serde_json::to_value(&kept)?;
         return print_json("cache", &cache);
     }
-    print(&(fields(&cache) + &fenced_data::render(&kept, state_dir)))
+    print(&(cache.map(describe).unwrap_or_default() + &fenced_data::render(&kept, state_dir)))
 }
 
-/// Formats a flat JSON object as one line per field, with readable sizes.
-fn fields(value: &serde_json::Value) -> String {
-    let mut text = String::new();
-    for (name, value) in value.as_object().into_iter().flatten() {
-        let shown = match (name.ends_with("bytes"), value.as_u64()) {
-            (true, Some(count)) => units::bytes(count),
-            _ => value.to_string(),
-        };
-        text.push_str(&format!("{}: {shown}\n", name.replace('_', " ")));
+fn describe(cache: &CacheStatus) -> String {
+    let mut text = format!(
+        "on the local disk: {} of at most {}\n  not pushed yet: {}\n  copies of pushed data, which can be evicted: {}\n  names and directories: {}\n",
+        units::bytes(cache.local_bytes),
+        units::bytes(cache.limit_bytes),
+        units::bytes(cache.uncommitted_bytes),
+        units::bytes(cache.evictable_bytes),
+        units::bytes(cache.meta_bytes)
+    );
+    if cache.damaged_dropped > 0 {
+        text.push_str(&format!(
+            "{} damaged local copies were dropped; check this disk\n",
+            cache.damaged_dropped
+        ));
     }
     text
+}
+
+fn describe_eviction(evicted: &Evicted) -> String {
+    let kept: Vec<_> = evicted
+        .kept
+        .iter()
+        .map(|reason| format!("kept: {reason}\n"))
+        .collect();
+    format!(
+        "evicted {} in {} datafiles, and the cached pages of {} files\n{}",
+        units::bytes(evicted.bytes),
+        evicted.datafiles,
+        evicted.kernel_files,
+        kept.concat()
+    )
 }

@@ -1,9 +1,10 @@
 //! The command tree: arguments and help texts of all commands.
 
+use crate::mount::helper::HelperArguments;
 use crate::{
-    agent, backend, cache, certificate, client, dev, exit, explain, gc, heal, health, info, key,
-    location, metad, mount, quota, scrub, snapshot, status, sync, table, token, umount, volume,
-    zdb,
+    agent, backend, cache, certificate, client, dev, doctor, exit, explain, gc, heal, health, info,
+    key, location, metad, mount, quota, scrub, snapshot, status, support_bundle, sync, table,
+    token, top, umount, version, volume, web, zdb,
 };
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
@@ -35,6 +36,15 @@ impl Cli {
     /// table; the helper mount.fuse3 then runs `qsfs qsfs:NAME DIR -o OPTIONS`, which is parsed as `qsfs mount
     /// NAME DIR -o OPTIONS`.
     pub(crate) fn from_environment() -> Self {
+        let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+        if program.ends_with("mount.qsfs") {
+            let helper = HelperArguments::parse();
+            let parsed = Self::parse_from(helper.command_line());
+            if helper.fake {
+                std::process::exit(exit::OK.into());
+            }
+            return parsed;
+        }
         Self::parse_from(Self::expand_fstab_source(std::env::args_os().collect()))
     }
 
@@ -65,7 +75,7 @@ pub(crate) enum QsfsCommand {
     /// Show or renew the certificate of this machine
     #[command(subcommand)]
     Certificate(certificate::CertificateCommand),
-    /// Make this machine a client of a cluster
+    /// Join as a client; list and fence clients
     #[command(subcommand)]
     Client(client::ClientCommand),
     /// Create, list, change and delete volumes
@@ -89,6 +99,22 @@ pub(crate) enum QsfsCommand {
     Status(status::StatusArguments),
     /// Print cluster health in one line, for monitoring; exit code: 0 ok, 1 warning, 2 critical, 3 unknown
     Health,
+    /// Show live throughput by client and operation
+    Top(top::TopArguments),
+    /// Print a login link to the web page of the cluster
+    Web {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Check this machine and its connections to the cluster, and say what to fix; exit code 3 if there are problems
+    Doctor {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Collect logs and state, without secrets, in an archive for a bug report
+    SupportBundle(support_bundle::BundleArguments),
     /// Explain a finding of `qsfs status` and how to fix it
     Explain {
         /// Name of the finding [default: list all names]
@@ -96,7 +122,7 @@ pub(crate) enum QsfsCommand {
     },
     /// Show which datafiles, shards and backends hold a file
     Info(info::InfoArguments),
-    /// List, drain and retire backends
+    /// List, add, change and remove backends
     #[command(subcommand)]
     Backend(backend::BackendCommand),
     /// List locations
@@ -111,7 +137,7 @@ pub(crate) enum QsfsCommand {
     /// Inspect, evict and export the local data of a mount
     #[command(subcommand)]
     Cache(cache::CacheCommand),
-    /// Export and verify recovery kits
+    /// Rotate keys; export, verify and split recovery kits
     #[command(subcommand)]
     Key(key::KeyCommand),
     /// Run a standalone 0-db, or copy one
@@ -122,8 +148,18 @@ pub(crate) enum QsfsCommand {
         /// Shell to print them for
         shell: Shell,
     },
+    /// Write the manual pages into a directory
+    #[command(hide = true)]
+    ManPages { dir: PathBuf },
     /// Print the version
-    Version,
+    Version {
+        /// List the version and the address of the metrics of every process in the cluster
+        #[arg(long)]
+        all: bool,
+        /// Print JSON
+        #[arg(long, requires = "all")]
+        json: bool,
+    },
 }
 
 impl QsfsCommand {
@@ -152,6 +188,8 @@ impl QsfsCommand {
             | Self::Volume(_)
             | Self::Status(_)
             | Self::Health
+            | Self::Top(_)
+            | Self::Web { .. }
             | Self::Backend(_)
             | Self::Location(_)
             | Self::Heal(_)
@@ -197,7 +235,20 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
             clap_complete::generate(shell, &mut Cli::command(), "qsfs", &mut script);
             table::print(&String::from_utf8_lossy(&script))?;
         }
-        QsfsCommand::Version => table::print(concat!("qsfs ", env!("CARGO_PKG_VERSION"), "\n"))?,
+        QsfsCommand::Top(arguments) => top::run(&arguments, cluster).await?,
+        QsfsCommand::Web { json } => web::run(json, cluster).await?,
+        QsfsCommand::Doctor { json } => return doctor::run(json, cluster).await,
+        QsfsCommand::SupportBundle(arguments) => support_bundle::run(&arguments, cluster).await?,
+        QsfsCommand::ManPages { dir } => {
+            clap_mangen::generate_to(Cli::command(), &dir)?;
+            clap_mangen::Man::new(HelperArguments::command())
+                .section("8")
+                .generate_to(&dir)?;
+        }
+        QsfsCommand::Version { all: true, json } => version::list(json, cluster).await?,
+        QsfsCommand::Version { .. } => {
+            table::print(concat!("qsfs ", env!("CARGO_PKG_VERSION"), "\n"))?
+        }
     }
     Ok(exit::OK)
 }

@@ -1,4 +1,6 @@
-//! `qsfs client`: make this machine a client of a cluster.
+//! `qsfs client`: make this machine a client of a cluster; list and fence clients.
+
+mod fence;
 
 use crate::table::print;
 use crate::token::TokenArgument;
@@ -21,11 +23,36 @@ pub(crate) enum ClientCommand {
         #[arg(long)]
         name: Option<String>,
     },
+    /// List the certificates of clients, admins and recovery kits
+    List {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Shut a client out for good, such as a stolen laptop
+    Fence {
+        /// Name as in `qsfs client list`; the digits at its end may be left out
+        name: String,
+        /// Do not fence the certificates in the recovery kits that it has
+        #[arg(long)]
+        keep_kits: bool,
+        /// Carry out the plan; without this option it is only printed
+        #[arg(long)]
+        apply: bool,
+    },
 }
 
 /// Runs a subcommand of `qsfs client`.
 pub(crate) async fn run(command: &ClientCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let ClientCommand::Join { token, name } = command;
+    let (token, name) = match command {
+        ClientCommand::Join { token, name } => (token, name),
+        ClientCommand::List { json } => return fence::list(*json, cluster).await,
+        ClientCommand::Fence {
+            name,
+            keep_kits,
+            apply,
+        } => return fence::run(name, *keep_kits, *apply, cluster).await,
+    };
     let target = match cluster {
         Some(path) => path.to_owned(),
         None => user_context_path()?,
@@ -59,7 +86,7 @@ pub(crate) fn user_context_path() -> anyhow::Result<PathBuf> {
     let config = std::env::var_os("XDG_CONFIG_HOME")
         .map(PathBuf::from)
         .filter(|dir| dir.is_absolute())
-        .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config")))
+        .or_else(|| std::env::home_dir().map(|home| home.join(".config")))
         .context("HOME is not set; give the cluster file with --cluster FILE")?;
     Ok(config.join("qsfs/cluster.toml"))
 }

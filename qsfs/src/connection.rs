@@ -6,8 +6,9 @@ use anyhow::Context as _;
 use qsfs_proto::api::{Member, Mutation, Volume};
 use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::context::Context;
+use qsfs_proto::identity::{Identity, KeyRequest};
 use qsfs_proto::renewal::{ClusterFile, Home, Situation, Step, plan, request};
-use qsfs_zstor::id::{ClientId, VolumeName};
+use qsfs_zstor::id::{ClientId, VolumeId, VolumeName};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,9 +23,16 @@ const SINGLE_NODE_DEADLINE: Duration = Duration::from_secs(1);
 /// monitoring systems usually give up after ten seconds.
 const STATUS_DEADLINE: Duration = Duration::from_secs(8);
 
+fn status_timing() -> Timing {
+    Timing {
+        read: STATUS_DEADLINE,
+        ..Timing::default()
+    }
+}
+
 /// An opened cluster file with a metad client.
 pub(crate) struct ClusterConnection {
-    path: PathBuf,
+    path: Option<PathBuf>,
     context: Context,
     client: MetadClient,
 }
@@ -38,11 +46,7 @@ impl ClusterConnection {
     /// Like [`Self::open`], for commands that fall back to the stale answer of one node if no majority answers
     /// in time.
     pub(crate) fn open_for_status(cluster: Option<&Path>) -> anyhow::Result<Self> {
-        let timing = Timing {
-            read: STATUS_DEADLINE,
-            ..Timing::default()
-        };
-        Self::with_timing(cluster, timing)
+        Self::with_timing(cluster, status_timing())
     }
 
     fn with_timing(cluster: Option<&Path>, timing: Timing) -> anyhow::Result<Self> {
@@ -52,6 +56,10 @@ impl ClusterConnection {
             .identity()
             .check_not_ended(units::now_ms(), crate::certificate::ADVICE)
             .with_context(|| format!("cluster file {}", path.display()))?;
+        Self::of(Some(path), context, timing)
+    }
+
+    fn of(path: Option<PathBuf>, context: Context, timing: Timing) -> anyhow::Result<Self> {
         // metad needs a client id to apply each request exactly once. It is only used for this run.
         let own = ClientId::random(&mut rand::rng());
         let endpoints = context.endpoints().to_vec();
@@ -61,6 +69,32 @@ impl ClusterConnection {
             context,
             client,
         })
+    }
+
+    /// The same connection with one more address of a metadata node.
+    pub(crate) fn also_at(self, address: &str) -> anyhow::Result<Self> {
+        let endpoints = [self.context.endpoints(), &[address.to_owned()]].concat();
+        let client = self
+            .context
+            .clone()
+            .with_endpoints(endpoints)
+            .client(ClientId::random(&mut rand::rng()))?;
+        Ok(Self { client, ..self })
+    }
+
+    /// A new certificate for a recovery kit of a volume. Admins only.
+    pub(crate) async fn kit_identity(&self, volume: VolumeId) -> anyhow::Result<Identity> {
+        let request = KeyRequest::new()?;
+        let certificate = self
+            .client
+            .issue_client_certificate(request.csr_pem(), Some(volume))
+            .await?;
+        Ok(request.finish(certificate, self.context.identity().ca_pem().to_owned())?)
+    }
+
+    /// Like [`Self::open_for_status`], for a process that has an identity but no cluster file.
+    pub(crate) fn without_file(context: Context) -> anyhow::Result<Self> {
+        Self::of(None, context, status_timing())
     }
 
     /// The cluster file.
@@ -82,8 +116,10 @@ impl ClusterConnection {
             .map(|member| member.address.clone())
             .collect();
         endpoints.sort_unstable();
-        if endpoints != self.context.endpoints() {
-            let kept = Context::update(&self.path, |context| context.with_endpoints(endpoints));
+        if endpoints != self.context.endpoints()
+            && let Some(path) = &self.path
+        {
+            let kept = Context::update(path, |context| context.with_endpoints(endpoints));
             // The command still works if only root may write the file.
             if let Err(error) = kept {
                 tracing::debug!(%error, "cannot save the addresses of the metadata nodes");
@@ -180,7 +216,7 @@ pub(crate) fn state_dir(context: &Context) -> anyhow::Result<PathBuf> {
     let base = std::env::var_os("XDG_STATE_HOME")
         .map(PathBuf::from)
         .filter(|dir| dir.is_absolute())
-        .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/state")))
+        .or_else(|| std::env::home_dir().map(|home| home.join(".local/state")))
         .context("neither HOME nor XDG_STATE_HOME is set; give the directory with --state-dir")?;
     Ok(base.join("qsfs").join(context.cluster().to_string()))
 }

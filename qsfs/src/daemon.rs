@@ -8,6 +8,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
+use std::path::Path;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, SubscriberExt};
@@ -31,6 +32,18 @@ pub(crate) fn raise_open_file_limit(connections: u64) {
             "the limit of open files is low: connections may be refused and datafiles may fail to open; raise it with `ulimit -n`"
         );
     }
+}
+
+/// Says how to run a node that was just set up. `role` is `metad` or `agent`.
+pub(crate) fn print_how_to_start(role: &str, data: &Path) -> anyhow::Result<()> {
+    let by_hand = format!("qsfs {role} serve --data {}", data.display());
+    crate::table::print(&if data == Path::new("/var/lib/qsfs").join(role) {
+        format!(
+            "this node is set up; start it: systemctl enable --now qsfs-{role}\nor without systemd: {by_hand}\n"
+        )
+    } else {
+        format!("this node is set up; start it: {by_hand}\n")
+    })
 }
 
 /// Result of starting a process in the background. The child writes it as one line of JSON to its standard

@@ -11,17 +11,18 @@
 
 mod layout;
 mod process;
-mod requirements;
+pub(crate) mod requirements;
+mod running;
 mod start;
 mod stop;
 
 use crate::table::{TextTable, print, print_json};
 use crate::units::parse_duration;
+use crate::units::parse_size;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use layout::{DevLayout, DevMember, MemberKind};
 use process::DevProcess;
-use qsfs_agent::options::parse_size;
 use qsfs_zstor::policy::Geometry;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -84,9 +85,9 @@ pub(crate) enum DevCommand {
 /// Selects a dev cluster.
 #[derive(Debug, Args)]
 pub(crate) struct DataDirectory {
-    /// Data directory of the cluster, as printed when it started
+    /// Data directory of the cluster, as printed when it started [default: that of $QSFS_CLUSTER, or of the only running cluster]
     #[arg(long, value_name = "D")]
-    data_dir: PathBuf,
+    data_dir: Option<PathBuf>,
 }
 
 /// Arguments of `qsfs dev up`.
@@ -122,16 +123,16 @@ pub(crate) struct DevClusterOptions {
     #[arg(long, default_value = "4+4", value_name = "K+M")]
     policy: Geometry,
     /// Capacity of each backend
-    #[arg(long, default_value = "16GiB", value_parser = size, value_name = "SIZE")]
+    #[arg(long, default_value = "16GiB", value_parser = parse_size, value_name = "SIZE")]
     capacity: u64,
     /// Maximum time until written data is pushed
     #[arg(long, default_value = "15s", value_parser = parse_duration)]
     push_interval: Duration,
     /// Size at which a datafile is sealed and pushed
-    #[arg(long, default_value = "64MiB", value_parser = size, value_name = "SIZE")]
+    #[arg(long, default_value = "64MiB", value_parser = parse_size, value_name = "SIZE")]
     datafile_size: u64,
     /// Size of the local store above which committed datafiles are evicted
-    #[arg(long, value_parser = size, value_name = "SIZE")]
+    #[arg(long, value_parser = parse_size, value_name = "SIZE")]
     cache_limit: Option<u64>,
     /// Interval between heartbeats of an agent
     #[arg(long, default_value = "500ms", value_parser = parse_duration)]
@@ -153,10 +154,6 @@ pub(crate) struct DevClusterOptions {
     lease_ttl: Duration,
 }
 
-fn size(text: &str) -> Result<u64, String> {
-    parse_size(text).map_err(|error| error.to_string())
-}
-
 /// Runs a subcommand of `qsfs dev`.
 pub(crate) async fn run(arguments: DevArguments) -> anyhow::Result<()> {
     let command = arguments.command.unwrap_or(DevCommand::Up(arguments.up));
@@ -171,7 +168,10 @@ pub(crate) async fn run(arguments: DevArguments) -> anyhow::Result<()> {
 
 impl DataDirectory {
     fn open(&self) -> anyhow::Result<DevLayout> {
-        DevLayout::load(&self.data_dir)
+        match &self.data_dir {
+            Some(dir) => DevLayout::load(dir),
+            None => running::find(),
+        }
     }
 }
 

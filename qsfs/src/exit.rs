@@ -10,6 +10,8 @@ pub(crate) const OK: u8 = 0;
 pub(crate) const ERROR: u8 = 1;
 /// Done, but findings remain.
 pub(crate) const FINDINGS: u8 = 3;
+/// Another client writes the volume.
+pub(crate) const HELD: u8 = 11;
 /// The key or kit does not belong to the volume.
 pub(crate) const WRONG_KEY: u8 = 12;
 /// No majority of the metadata nodes answers.

@@ -8,20 +8,20 @@ pub(crate) const FINDINGS: &[(&str, &str, &str)] = &[
         "LOCATION_DOWN",
         "No backend of a location answers. Data stays readable as long as the loss budget allows; new data is stored at the \
          other locations, below policy.",
-        "Start the agents of that location (`qsfs agent serve --data DIR`). Repairs then return all data to policy by \
+        "Start the agents of that location (`systemctl start qsfs-agent`, or `qsfs agent serve`). Repairs then return all data to policy by \
          themselves. If the location stays down for lost-after, its shards are rebuilt elsewhere.",
     ),
     (
         "NODE_DOWN",
         "No backend of one node answers, while others of its location do.",
-        "Start its agent (`qsfs agent serve --data DIR`), or repair the machine. After lost-after, its shards are rebuilt \
+        "Start its agent (`systemctl start qsfs-agent`, or `qsfs agent serve`), or repair the machine. After lost-after, its shards are rebuilt \
          elsewhere.",
     ),
     (
         "BACKEND_DOWN",
         "A backend does not answer, or its agent reports that its directory or disk fails.",
         "Mount or repair its disk. The agent uses it again within a minute, even if its shards were rebuilt elsewhere. If the \
-         disk is lost for good, do nothing.",
+         disk is dead, `qsfs backend replace` puts a new one in its place, and `qsfs backend give-up` rebuilds its shards now.",
     ),
     (
         "AGENT_UNREACHABLE",

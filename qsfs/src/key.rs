@@ -1,6 +1,8 @@
-//! `qsfs key`: export and verify recovery kits.
+//! `qsfs key`: rotate keys; export, verify and split recovery kits.
 
 pub(crate) mod endpoints;
+mod rotate;
+mod split;
 
 use crate::connection::{self, ClusterConnection};
 use crate::exit::{self, CommandError};
@@ -17,6 +19,14 @@ use std::path::{Path, PathBuf};
 /// Subcommands of `qsfs key`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyCommand {
+    /// Encrypt new data of a volume with a new key, and write a new recovery kit; run it on the machine of the writer
+    Rotate(rotate::RotateArguments),
+    /// Rewrite all data of a volume that still has a former key
+    Reencrypt(crate::snapshot::VolumeAccess),
+    /// Split a recovery kit into parts, some of which suffice to restore it
+    Split(split::SplitArguments),
+    /// Restore a recovery kit from its parts
+    Combine(split::CombineArguments),
     /// Check that a recovery kit is intact, has the key of its volume, and still finds the cluster
     VerifyKit {
         /// Recovery kit to check
@@ -37,18 +47,28 @@ pub(crate) enum KeyCommand {
 /// Runs a subcommand of `qsfs key`.
 pub(crate) async fn run(command: &KeyCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
+        KeyCommand::Rotate(arguments) => rotate::run(arguments, cluster).await,
+        KeyCommand::Reencrypt(volume) => rotate::reencrypt(volume, cluster).await,
+        KeyCommand::Split(arguments) => split::split(arguments),
+        KeyCommand::Combine(arguments) => split::combine(arguments),
         KeyCommand::VerifyKit { kit } => verify(kit, cluster).await,
         KeyCommand::ExportKit { volume, kit } => export(volume, kit, cluster).await,
     }
 }
 
-async fn export(volume: &VolumeName, path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
+/// Refuses to overwrite a file, which may be the only copy of a key.
+fn check_new(path: &Path, option: &str) -> anyhow::Result<()> {
     if path.exists() {
         bail!(
-            "{} already exists; give another file with --kit",
+            "{} already exists; give another file with {option}",
             path.display()
         );
     }
+    Ok(())
+}
+
+async fn export(volume: &VolumeName, path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
+    check_new(path, "--kit")?;
     let connection = ClusterConnection::open(cluster)?;
     let kept = saved_kit(&connection.state_dir()?, volume)?;
     let endpoints = endpoints::for_kit(&connection, Some(&kept)).await;
@@ -56,19 +76,29 @@ async fn export(volume: &VolumeName, path: &Path, cluster: Option<&Path>) -> any
     print(&format!("recovery kit: {}\n", path.display()))
 }
 
-/// Loads the copy of the kit that `volume create` saved on this machine, or else the one of a mount.
+/// Loads the copy of the kit that `volume create` saved on this machine, or the one of a mount if its key is newer.
 fn saved_kit(state_dir: &Path, volume: &VolumeName) -> anyhow::Result<RecoveryKit> {
     let created = connection::kit_path(state_dir, volume);
     let mounted = StateDir::new(connection::mount_state_dir(state_dir, volume)).kit();
-    let mut refused = None;
+    let (mut newest, mut refused): (Option<RecoveryKit>, _) = (None, None);
     for path in [&created, &mounted]
         .into_iter()
         .filter(|path| path.exists())
     {
         match RecoveryKit::load(path) {
-            Ok(kit) => return Ok(kit),
+            Ok(kit)
+                if newest
+                    .as_ref()
+                    .is_none_or(|first| kit.key_id != first.key_id && kit.has_key_of(first)) =>
+            {
+                newest = Some(kit)
+            }
+            Ok(_) => {}
             Err(error) => refused = refused.or(Some(error)),
         }
+    }
+    if let Some(kit) = newest {
+        return Ok(kit);
     }
     match refused {
         Some(error) => Err(error.into()),

@@ -21,14 +21,15 @@ pub(crate) enum LocationCommand {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct LocationRow {
-    name: String,
-    nodes: usize,
-    backends: usize,
-    backends_up: usize,
-    used_bytes: u64,
-    capacity_bytes: u64,
-    shards: u64,
+pub(crate) struct LocationRow {
+    pub(crate) name: String,
+    pub(crate) nodes: usize,
+    pub(crate) backends: usize,
+    pub(crate) backends_up: usize,
+    pub(crate) used_bytes: u64,
+    pub(crate) capacity_bytes: u64,
+    pub(crate) shards: u64,
+    pub(crate) free_bytes: u64,
 }
 
 /// Runs a subcommand of `qsfs location`.
@@ -60,7 +61,8 @@ pub(crate) async fn run(command: &LocationCommand, cluster: Option<&Path>) -> an
     table.print()
 }
 
-fn sum(status: &Status) -> Vec<LocationRow> {
+/// Sums the backends of each location, without retired ones.
+pub(crate) fn sum(status: &Status) -> Vec<LocationRow> {
     let mut locations = BTreeMap::<&str, (LocationRow, Vec<&str>)>::new();
     for backend in status.backends.iter().filter(|b| b.state != "retired") {
         let (row, nodes) = locations.entry(&backend.location).or_default();
@@ -69,6 +71,7 @@ fn sum(status: &Status) -> Vec<LocationRow> {
         row.used_bytes += backend.used_bytes;
         row.capacity_bytes += backend.capacity_bytes;
         row.shards += backend.shards;
+        row.free_bytes += backend.free_bytes;
         nodes.push(&backend.node);
     }
     locations

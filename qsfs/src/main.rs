@@ -1,6 +1,7 @@
 //! `qsfs`: the command line of QSFS, with one module per command. Decisions are made in the libraries of the
 //! daemons.
 
+mod address;
 mod agent;
 mod allocator;
 mod backend;
@@ -11,15 +12,18 @@ mod client;
 mod connection;
 mod daemon;
 mod dev;
+mod doctor;
 mod exit;
 mod explain;
 mod gc;
 mod heal;
 mod health;
+mod http;
 mod info;
 mod key;
 mod location;
 mod metad;
+mod metrics;
 mod mount;
 mod progress;
 mod quota;
@@ -27,12 +31,16 @@ mod scrub;
 mod shutdown_signals;
 mod snapshot;
 mod status;
+mod support_bundle;
 mod sync;
 mod table;
 mod token;
+mod top;
 mod umount;
 mod units;
+mod version;
 mod volume;
+mod web;
 mod zdb;
 
 use std::io::Write;

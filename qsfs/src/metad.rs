@@ -2,9 +2,12 @@
 
 mod backup;
 mod members;
+mod set_address;
 mod watch;
 
 use crate::connection::ClusterConnection;
+use crate::http::HttpAddress;
+use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::table::{TextTable, print, print_json};
 use crate::token::TokenArgument;
 use crate::{shutdown_signals, units};
@@ -14,7 +17,7 @@ use qsfs_metad::node::datadir::DataDir;
 use qsfs_metad::state::settings::{check, check_certificate_life};
 use qsfs_metad::{BootstrapOptions, Bootstrapped, JoinOptions, NodeError, ServeOptions};
 use qsfs_proto::api::{ClusterSettings, MetadError, Mutation};
-use qsfs_proto::context::CONTEXT_VARIABLE;
+use qsfs_proto::context::{CONTEXT_VARIABLE, Context};
 use qsfs_zstor::id::{LocationName, NodeName};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
@@ -25,6 +28,9 @@ use tokio::net::TcpListener;
 /// Start of the output line with the path of the cluster file. Scripts rely on it.
 pub(crate) const CLUSTER_FILE_LABEL: &str = "cluster file: ";
 
+/// Data directory of the node that the service runs.
+pub(crate) const DATA_DIR: &str = "/var/lib/qsfs/metad";
+
 /// Name of the cluster file in a data directory.
 const CLUSTER_FILE: &str = "cluster.toml";
 
@@ -34,25 +40,34 @@ const AGENT_TOKENS: usize = 4;
 /// Subcommands of `qsfs metad`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MetadCommand {
-    /// Create a cluster with this node as its first member, print join tokens, and serve
+    /// Create a cluster with this node as its first member, and print join tokens
     Bootstrap {
         #[command(flatten)]
         node: NodeArguments,
         #[command(flatten)]
         settings: ClusterSettingArguments,
+        #[command(flatten)]
+        then: AfterSetup,
     },
-    /// Join a cluster as another metadata node, and serve
+    /// Join a cluster as another metadata node
     Join {
         #[command(flatten)]
         token: TokenArgument,
         #[command(flatten)]
         node: NodeArguments,
+        #[command(flatten)]
+        then: AfterSetup,
     },
     /// Serve as a node that has bootstrapped or joined a cluster
     Serve {
         /// Data directory
-        #[arg(long)]
+        #[arg(long, default_value = DATA_DIR)]
         data: PathBuf,
+        /// New address to listen on, from now on; `qsfs metad set-address` tells the cluster
+        #[arg(long, value_name = "ADDRESS:PORT")]
+        listen: Option<SocketAddr>,
+        #[command(flatten)]
+        http: HttpArguments,
     },
     #[command(flatten)]
     Backup(backup::BackupCommand),
@@ -83,21 +98,75 @@ impl MetadCommand {
 /// Name, location and addresses of a metadata node.
 #[derive(Debug, Args)]
 pub(crate) struct NodeArguments {
-    /// Name of this node, unique in the cluster
-    #[arg(long)]
+    /// Name of this node, unique in the cluster [default: host name]
+    #[arg(long, default_value = host_name(), hide_default_value = true)]
     name: NodeName,
     /// Location of this node: the failure domain above it, such as a datacenter
     #[arg(long)]
     location: LocationName,
     /// Address to listen on
-    #[arg(long, value_name = "ADDRESS:PORT")]
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "0.0.0.0:7400")]
     listen: SocketAddr,
     /// Address at which others reach this node, if it differs from --listen
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// Data directory
+    /// Data directory [default: that of the service, /var/lib/qsfs/metad]
     #[arg(long)]
-    data: PathBuf,
+    data: Option<PathBuf>,
+}
+
+fn host_name() -> &'static str {
+    crate::client::host_name().leak()
+}
+
+impl NodeArguments {
+    fn data(&self) -> PathBuf {
+        self.data.clone().unwrap_or_else(|| DATA_DIR.into())
+    }
+
+    fn advertise(&self, token: Option<&str>) -> Option<String> {
+        self.advertise
+            .clone()
+            .or_else(|| crate::address::advertised(self.listen, token))
+    }
+}
+
+/// What a node does when it is set up.
+#[derive(Debug, Args)]
+pub(crate) struct AfterSetup {
+    /// End when the node is set up, so that a service can run it [default without --data]
+    #[arg(long)]
+    no_serve: bool,
+    /// Serve in the foreground when the node is set up [default with --data]
+    #[arg(short, long, conflicts_with = "no_serve")]
+    foreground: bool,
+    #[command(flatten)]
+    http: HttpArguments,
+}
+
+impl AfterSetup {
+    async fn run(&self, node: &NodeArguments, listener: TcpListener) -> anyhow::Result<()> {
+        if self.foreground || (node.data.is_some() && !self.no_serve) {
+            serve(node.data(), Some(listener), self.http).await
+        } else {
+            crate::daemon::print_how_to_start("metad", &node.data())
+        }
+    }
+}
+
+/// Addresses of the metrics and the web page of a node.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct HttpArguments {
+    #[command(flatten)]
+    metrics: MetricsArgument,
+    /// Address of the web page, or off; auto is the address of the node with the first free port from 7480
+    #[arg(
+        long,
+        env = "QSFS_WEB",
+        value_name = "ADDRESS:PORT",
+        default_value = "auto"
+    )]
+    web: HttpAddress,
 }
 
 /// Options for the settings of the cluster.
@@ -157,23 +226,44 @@ impl ClusterSettingArguments {
 /// Runs a subcommand of `qsfs metad`.
 pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
-        MetadCommand::Bootstrap { node, settings } => bootstrap(node, &settings, cluster).await,
-        MetadCommand::Join { token, node } => {
-            let data = node.data.clone();
+        MetadCommand::Bootstrap {
+            node,
+            settings,
+            then,
+        } => {
+            then.run(&node, bootstrap(&node, &settings, cluster).await?)
+                .await
+        }
+        MetadCommand::Join { token, node, then } => {
             // Listen first, so that the token is not used up for a node that cannot serve.
             let listener = listen(node.listen).await?;
+            let token = token.read()?;
             qsfs_metad::join(JoinOptions {
-                token: token.read()?,
-                name: node.name,
-                location: node.location,
+                advertise: node.advertise(Some(&token)),
+                token,
+                name: node.name.clone(),
+                location: node.location.clone(),
                 listen: node.listen.to_string(),
-                advertise: node.advertise,
-                data: node.data,
+                data: node.data(),
             })
             .await?;
-            serve(data, Some(listener)).await
+            then.run(&node, listener).await
         }
-        MetadCommand::Serve { data } => serve(data, None).await,
+        MetadCommand::Serve {
+            data,
+            listen: None,
+            http,
+        } => serve(data, None, http).await,
+        MetadCommand::Serve {
+            data,
+            listen: Some(address),
+            http,
+        } => {
+            let (locked, listener) = (DataDir::lock_node(&data)?, listen(address).await?);
+            DataDir::set_addresses(&data, Some(address.to_string()), None)?;
+            drop(locked);
+            serve(data, Some(listener), http).await
+        }
         MetadCommand::Backup(command) => backup::run(command, cluster).await,
         MetadCommand::Members(command) => members::run(&command, cluster).await,
         MetadCommand::Watch(arguments) => {
@@ -192,8 +282,14 @@ async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
 }
 
 /// Serves on `listener`, or on the address of the node if it is `None`.
-async fn serve(data: PathBuf, listener: Option<TcpListener>) -> anyhow::Result<()> {
+async fn serve(
+    data: PathBuf,
+    listener: Option<TcpListener>,
+    http: HttpArguments,
+) -> anyhow::Result<()> {
     let shutdown = shutdown_signals::token()?;
+    http.metrics.serve(DaemonRole::Metad).await?;
+    crate::web::server::start(&data, http.web).await?;
     let options = ServeOptions { data: data.clone() };
     let ended = match listener {
         Some(listener) => qsfs_metad::serve_on(options, listener, shutdown.clone()).await,
@@ -201,7 +297,7 @@ async fn serve(data: PathBuf, listener: Option<TcpListener>) -> anyhow::Result<(
     };
     match ended {
         Err(NodeError::Full { .. } | NodeError::Rotten { .. }) if !shutdown.is_cancelled() => {
-            Err(restart_process(&data))
+            Err(restart_process(&data, http))
         }
         ended => Ok(ended?),
     }
@@ -209,7 +305,7 @@ async fn serve(data: PathBuf, listener: Option<TcpListener>) -> anyhow::Result<(
 
 /// Replaces this process by a new `qsfs metad serve`, which keeps only the pid, the standard streams and the
 /// environment. Returns only if that fails.
-fn restart_process(data: &Path) -> anyhow::Error {
+fn restart_process(data: &Path, http: HttpArguments) -> anyhow::Error {
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(error) => return anyhow::Error::new(error).context("finding this program"),
@@ -230,6 +326,10 @@ fn restart_process(data: &Path) -> anyhow::Error {
             .filter(|argument| argument.starts_with("--log-level=")),
     );
     command.args(["metad", "serve", "--data"]).arg(data);
+    command.args([
+        format!("--metrics={}", http.metrics.metrics),
+        format!("--web={}", http.web),
+    ]);
     anyhow::Error::new(command.exec()).context("starting this metad again")
 }
 
@@ -260,12 +360,13 @@ fn check_writable(file: &Path, data: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Creates the cluster, and returns the listener on which its node can serve.
 async fn bootstrap(
-    node: NodeArguments,
+    node: &NodeArguments,
     settings: &ClusterSettingArguments,
     cluster: Option<&Path>,
-) -> anyhow::Result<()> {
-    let data = node.data.clone();
+) -> anyhow::Result<TcpListener> {
+    let data = node.data();
     let file = cluster_file(cluster, &data);
     if file.exists() {
         anyhow::bail!(
@@ -277,11 +378,11 @@ async fn bootstrap(
     let listener = listen(node.listen).await?;
     check_writable(&file, &data)?;
     let done = qsfs_metad::bootstrap(BootstrapOptions {
-        name: node.name,
-        location: node.location,
+        name: node.name.clone(),
+        location: node.location.clone(),
         listen: node.listen.to_string(),
-        advertise: node.advertise,
-        data: node.data,
+        advertise: node.advertise(None),
+        data: node.data(),
         settings: settings.apply_to(ClusterSettings::default()),
         certificate_life: settings.certificate_life,
         volume_grace: settings.volume_grace,
@@ -297,11 +398,11 @@ async fn bootstrap(
     }
     let mut text = bootstrap_summary(&done);
     if cluster.is_none() && file == data.join(CLUSTER_FILE) {
-        text.push_str(&save_user_copy(&done));
+        text.push_str(&save_user_copy(&done.context));
     }
     text.push_str(&format!("{CLUSTER_FILE_LABEL}{}\n", file.display()));
     print(&text)?;
-    serve(data, Some(listener)).await
+    Ok(listener)
 }
 
 /// Output of a bootstrap: join tokens and advice.
@@ -317,15 +418,15 @@ fn bootstrap_summary(done: &Bootstrapped) -> String {
     text
 }
 
-/// Saves a copy of the cluster file at the default path, unless one exists. A failure is only logged.
-fn save_user_copy(done: &Bootstrapped) -> String {
+/// Saves a copy of the cluster file at the default path, unless that of another cluster is there. A failure is only logged.
+fn save_user_copy(context: &Context) -> String {
     let Ok(own) = crate::client::user_context_path() else {
         return String::new();
     };
-    if own.exists() {
+    if own.exists() && !Context::load(&own).is_ok_and(|old| old.cluster() == context.cluster()) {
         return String::new();
     }
-    match done.context.save(&own) {
+    match context.save(&own) {
         Ok(()) => format!("your own cluster file: {}\n", own.display()),
         Err(error) => {
             tracing::warn!(%error, "cannot write your own cluster file");

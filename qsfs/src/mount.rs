@@ -1,6 +1,7 @@
 //! `qsfs mount`: mount a volume. Unless `--foreground` is given, this starts the same binary again in the
 //! background and waits until the volume is mounted or the mount has failed.
 
+pub(crate) mod helper;
 mod options;
 mod remount;
 mod source;
@@ -9,11 +10,12 @@ use crate::cache::fenced_data;
 use crate::daemon::StartReport;
 use crate::exit::{self, CommandError};
 use crate::key::endpoints;
+use crate::metrics::{DaemonRole, MetricsArgument};
+use crate::units::parse_size;
 use crate::{connection, shutdown_signals};
 use anyhow::{Context as _, bail};
 use clap::Args;
 use options::ParsedOptions;
-use qsfs_agent::options::parse_size;
 use qsfs_fuse_client::control::{Answer, Client, Request};
 use qsfs_fuse_client::error::MountError;
 use qsfs_fuse_client::fuse::{MountFlags, check_mount_point};
@@ -33,7 +35,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 /// Arguments of `qsfs mount`.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct MountArguments {
     /// Name of the volume, or VOLUME@SNAPSHOT for a snapshot
     #[arg(value_name = "VOLUME")]
@@ -55,10 +57,10 @@ pub(crate) struct MountArguments {
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',', value_parser = options::check)]
     options: Vec<String>,
     /// Size of the local store above which committed datafiles are evicted
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     cache_limit: Option<u64>,
     /// Maximum time in seconds for unmounting and the last push together, after a signal to stop
-    #[arg(long, value_name = "S", default_value_t = SHUTDOWN_TIMEOUT.as_secs())]
+    #[arg(long, value_name = "S", value_parser = crate::units::parse_seconds, default_value_t = SHUTDOWN_TIMEOUT.as_secs())]
     shutdown_timeout: u64,
     /// Run in the foreground
     #[arg(short, long)]
@@ -66,10 +68,11 @@ pub(crate) struct MountArguments {
     /// Report a successful start to the parent process on standard output
     #[arg(long, hide = true)]
     report_start: bool,
-}
-
-fn size(text: &str) -> Result<u64, String> {
-    parse_size(text).map_err(|error| error.to_string())
+    /// Behave as mount(8) expects: succeed if the volume is mounted there, and wait for a cluster that is starting
+    #[arg(long, hide = true)]
+    as_helper: bool,
+    #[command(flatten)]
+    metrics: MetricsArgument,
 }
 
 /// Runs `qsfs mount`. A mount in the background gets the global options `cluster` and `log_level` too.
@@ -80,6 +83,23 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     if parsed_options(&arguments).remount {
         return remount::run(&arguments).await;
+    }
+    if arguments.as_helper {
+        return helper::run(&arguments, cluster, log_level).await;
+    }
+    start(arguments, cluster, log_level).await
+}
+
+async fn start(
+    arguments: MountArguments,
+    cluster: Option<&Path>,
+    log_level: Option<&str>,
+) -> anyhow::Result<()> {
+    if arguments.state_dir.is_none()
+        && arguments.source.snapshot.is_none()
+        && let Some(context) = options(&arguments, cluster)?.context
+    {
+        crate::volume::rename::follow(&context, &arguments.source.volume).await?;
     }
     if arguments.foreground {
         let report = arguments.report_start;
@@ -159,6 +179,10 @@ pub(crate) fn unmounted_options(
         shutdown_timeout: SHUTDOWN_TIMEOUT.as_secs(),
         foreground: true,
         report_start: false,
+        as_helper: false,
+        metrics: MetricsArgument {
+            metrics: crate::http::HttpAddress::Off,
+        },
     };
     options(&arguments, cluster)
 }
@@ -193,6 +217,7 @@ fn saved_kit(context: &Context, arguments: &MountArguments) -> Option<PathBuf> {
 async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let options = options(&arguments, cluster)?;
     check_volume(&options).await?;
+    arguments.metrics.serve(DaemonRole::Mount).await?;
     let message = format!(
         "{} is mounted at {}",
         arguments.source,
@@ -399,6 +424,7 @@ fn foreground_command(
         "--shutdown-timeout",
         &arguments.shutdown_timeout.to_string(),
     ]);
+    command.arg(format!("--metrics={}", arguments.metrics.metrics));
     if let Some(bytes) = arguments.cache_limit {
         command.args(["--cache-limit", &bytes.to_string()]);
     }

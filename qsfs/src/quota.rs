@@ -3,9 +3,9 @@
 use crate::table::{TextTable, print, print_json};
 use crate::umount::control_error;
 use crate::units;
+use crate::units::parse_size;
 use anyhow::bail;
 use clap::Subcommand;
-use qsfs_agent::options::parse_size;
 use qsfs_fuse_client::control::{Answer, Client, QuotaChange, QuotaStatus, Request, find};
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ pub(crate) enum QuotaCommand {
         /// Directory in a mounted volume
         dir: PathBuf,
         /// Maximum size of all files together; 0 for no limit [default: as before]
-        #[arg(value_parser = size, required_unless_present = "files")]
+        #[arg(value_parser = parse_size, required_unless_present = "files")]
         size: Option<u64>,
         /// Maximum number of files and directories; 0 for no limit [default: as before]
         #[arg(long, value_name = "N")]
@@ -36,10 +36,6 @@ pub(crate) enum QuotaCommand {
         /// Directory in a mounted volume
         dir: PathBuf,
     },
-}
-
-fn size(text: &str) -> Result<u64, String> {
-    parse_size(text).map_err(|error| error.to_string())
 }
 
 /// Runs a subcommand of `qsfs quota`.

@@ -177,17 +177,36 @@ impl VolumeAccess {
         self.volume.to_string_lossy()
     }
 
+    /// The control socket of its mount on this machine, if there is one.
+    pub(crate) async fn mount(&self, cluster: Option<&Path>) -> anyhow::Result<Option<Client>> {
+        mount_of(&self.volume, cluster).await
+    }
+
     /// Opens the volume without a mount.
+    pub(crate) async fn session<T>(
+        &self,
+        cluster: Option<&Path>,
+        read_only: bool,
+        command: impl AsyncFnOnce(&Session) -> T,
+    ) -> anyhow::Result<T> {
+        let (kit, state_dir) = (self.kit.as_deref(), self.state_dir.as_deref());
+        let options = || unmounted_options(&self.name(), kit, state_dir, cluster, read_only);
+        let found = options()?;
+        if let (None, Some(context)) = (state_dir, &found.context) {
+            crate::volume::rename::follow(context, &found.volume).await?;
+        }
+        let done = run_unmounted(options()?, command).await;
+        Ok(done.map_err(|error| CommandError::new(error.exit_code(), error.to_string()))?)
+    }
+
+    /// [`Self::session`] for a command on snapshots.
     async fn open<T>(
         &self,
         cluster: Option<&Path>,
         read_only: bool,
         command: impl AsyncFnOnce(&Session) -> Result<T, FsError>,
     ) -> anyhow::Result<T> {
-        let (kit, state_dir) = (self.kit.as_deref(), self.state_dir.as_deref());
-        let options = unmounted_options(&self.name(), kit, state_dir, cluster, read_only)?;
-        let done = run_unmounted(options, command).await;
-        let done = done.map_err(|error| CommandError::new(error.exit_code(), error.to_string()))?;
+        let done = self.session(cluster, read_only, command).await?;
         done.map_err(|error| anyhow::Error::msg(snapshot_error(&error)))
     }
 

@@ -1,9 +1,11 @@
 //! `qsfs status`: show the health of the cluster on one screen, starting with the verdict.
 
+mod screen;
+
 use crate::backend::backends_table;
 use crate::connection::ClusterConnection;
 use crate::exit::{CommandError, NO_QUORUM, code_of, message};
-use crate::table::{print, print_value};
+use crate::table::{print, print_value, printable};
 use crate::units;
 use clap::Args;
 use qsfs_proto::api::{Freshness, MetadError};
@@ -28,6 +30,9 @@ pub(crate) struct StatusArguments {
     /// Refresh every second until interrupted
     #[arg(long)]
     watch: bool,
+    /// Show everything in full, also each backend and retired ones
+    #[arg(long)]
+    all: bool,
 }
 
 /// Runs `qsfs status`. Without a quorum, it prints what is known and then fails, like every command that needs
@@ -55,7 +60,11 @@ pub(crate) async fn run(arguments: &StatusArguments, cluster: Option<&Path>) -> 
             if arguments.watch && std::io::stdout().is_terminal() {
                 print("\x1b[2J\x1b[H")?;
             }
-            print(&render(&status, stale))?;
+            print(&if arguments.all {
+                render(&status, stale)
+            } else {
+                screen::render(&status, stale, units::now_ms())
+            })?;
         }
         if !arguments.watch {
             return error.map_or(Ok(()), Err);
@@ -149,6 +158,7 @@ fn unknown_status(error: &anyhow::Error) -> StatusAnswer {
         resilver: ResilverStatus::default(),
         rot: RotStatus::default(),
         backends: Vec::new(),
+        last_backup_ms: 0,
     };
     StatusAnswer {
         status,
@@ -159,18 +169,12 @@ fn unknown_status(error: &anyhow::Error) -> StatusAnswer {
 fn render(status: &Status, stale: Option<Freshness>) -> String {
     let mut text = String::new();
     let mut line = |what: String| {
-        text.push_str(&what);
+        let lines: Vec<_> = what.lines().map(printable).collect();
+        text.push_str(&lines.join("\n"));
         text.push('\n');
     };
     if let Some(fresh) = stale {
-        line(format!(
-            "NO QUORUM: this status is what one metadata node knows, {} (applied {})",
-            match fresh.age_ms {
-                Some(age_ms) => format!("at most {} old", units::seconds(age_ms.div_ceil(1_000))),
-                None => "of unknown age".into(),
-            },
-            fresh.applied
-        ));
+        line(format!("{} (applied {})", stale_line(fresh), fresh.applied));
     }
     line(verdict(status));
     for finding in &status.findings {
@@ -186,18 +190,22 @@ fn render(status: &Status, stale: Option<Freshness>) -> String {
     line(String::new());
     line(crate::heal::line(&status.resilver));
     line(crate::scrub::bad_shards_line(status));
-    let quorum = &status.quorum;
-    let leader = match quorum.leader.as_str() {
-        "" => "none",
-        leader => leader,
-    };
     line(format!(
-        "quorum: {} of {} voters healthy, leader {leader}, term {}, applied {}",
-        quorum.healthy, quorum.voters, quorum.term, quorum.applied
+        "{}; term {}, applied {}",
+        metadata_line(status),
+        status.quorum.term,
+        status.quorum.applied
     ));
     line(String::new());
     text.push_str(&backends_table(&status.backends).render());
     text
+}
+
+fn stale_line(fresh: Freshness) -> String {
+    let age = fresh.age_ms.map_or("of unknown age".to_owned(), |age_ms| {
+        format!("at most {} old", units::seconds(age_ms.div_ceil(1_000)))
+    });
+    format!("NO QUORUM: this status is what one metadata node knows, {age}")
 }
 
 fn verdict(status: &Status) -> String {
@@ -210,6 +218,37 @@ fn verdict(status: &Status) -> String {
         0 => format!("{word}: nothing to do"),
         1 => format!("{word}: 1 finding (`qsfs explain NAME` for details)"),
         many => format!("{word}: {many} findings (`qsfs explain NAME` for details)"),
+    }
+}
+
+/// The metadata nodes and their newest backup in one line.
+pub(crate) fn metadata_line(status: &Status) -> String {
+    let QuorumStatus {
+        healthy,
+        voters,
+        leader,
+        ..
+    } = &status.quorum;
+    let leader = if leader.is_empty() { "none" } else { leader };
+    let backup = match status.last_backup_ms {
+        0 => "none known".to_owned(),
+        at_ms => units::since(at_ms),
+    };
+    format!("quorum: {healthy} of {voters} voters healthy, leader {leader}; last backup: {backup}")
+}
+
+/// The largest kind of loss that a volume still survives.
+pub(crate) fn may_still_fail(volume: &VolumeStatus) -> String {
+    let budget = volume.loss_budget;
+    let kinds = [
+        (budget.locations, "location"),
+        (budget.nodes, "node"),
+        (budget.backends, "backend"),
+    ];
+    match kinds.into_iter().find(|(count, _)| *count > 0) {
+        Some((1, kind)) => format!("1 {kind}"),
+        Some((count, kind)) => format!("{count} {kind}s"),
+        None => "nothing".to_owned(),
     }
 }
 
@@ -233,6 +272,9 @@ fn volume_lines(volume: &VolumeStatus) -> String {
         budget.backends,
         at_risk(volume)
     );
+    if volume.to_reencode > 0 {
+        let _ = write!(text, "\n  to re-encode: {} datafiles", volume.to_reencode);
+    }
     if volume.below_policy > 0 || volume.unreadable > 0 {
         let _ = write!(
             text,
@@ -243,7 +285,7 @@ fn volume_lines(volume: &VolumeStatus) -> String {
     text
 }
 
-fn at_risk(volume: &VolumeStatus) -> String {
+pub(crate) fn at_risk(volume: &VolumeStatus) -> String {
     let amount = match volume.at_risk_bytes {
         0 if volume.at_risk_unknown => {
             return "unknown, because the writer has not reported lately".to_owned();

@@ -19,7 +19,7 @@ pub(crate) struct SyncArguments {
     #[arg(long)]
     allow_degraded: bool,
     /// Maximum time to wait, in seconds
-    #[arg(long, value_name = "S", default_value = "600")]
+    #[arg(long, value_name = "S", value_parser = crate::units::parse_seconds, default_value = "600")]
     timeout: u64,
 }
 

@@ -21,7 +21,8 @@ impl TextTable {
 
     /// Appends a row.
     pub(crate) fn row(&mut self, cells: Vec<String>) {
-        self.rows.push(cells);
+        self.rows
+            .push(cells.into_iter().map(|cell| printable(&cell)).collect());
     }
 
     /// Formats the table, with two spaces between columns.
@@ -57,6 +58,21 @@ pub(crate) fn print(text: &str) -> anyhow::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         other => other.context("writing to standard output"),
     }
+}
+
+/// Prints what a command does, and whether that has happened or is only a plan.
+pub(crate) fn print_plan(plan: &str, applied: bool) -> anyhow::Result<()> {
+    let end = if applied {
+        "done"
+    } else {
+        "nothing was changed; run this again with --apply to carry it out"
+    };
+    print(&format!("plan: {plan}\n{end}\n"))
+}
+
+/// Replaces control characters. Texts that other machines have reported must not steer the terminal.
+pub(crate) fn printable(text: &str) -> String {
+    text.replace(char::is_control, "?")
 }
 
 /// Prints `{"schema_version": 1, NAME: what}`.

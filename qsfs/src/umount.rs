@@ -25,7 +25,7 @@ pub(crate) struct UmountArguments {
     /// Directory the volume is mounted at
     dir: PathBuf,
     /// Maximum time for pushing data at risk, in seconds
-    #[arg(long, default_value = "600", value_name = "S")]
+    #[arg(long, default_value = "600", value_name = "S", value_parser = crate::units::parse_seconds)]
     timeout: u64,
 }
 

@@ -1,60 +1,39 @@
 //! Parses and formats durations, sizes and dates.
 
+pub(crate) use qsfs_proto::units::{bytes, seconds};
 use std::time::Duration;
 
-/// Parses a duration such as `250ms`, `3s`, `15m`, `2h` or `7d`.
+/// Parses a duration such as `250ms`, `15 min` or `1h30m`. A number alone means seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let bad = || format!("{text:?} is not a duration: write 250ms, 3s, 15m, 2h or 7d");
-    let digits = text
-        .find(|letter: char| !letter.is_ascii_digit())
-        .ok_or_else(bad)?;
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| bad())?;
-    let unit_ms: u64 = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" | "min" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(bad()),
-    };
-    number
-        .checked_mul(unit_ms)
-        .map(Duration::from_millis)
-        .ok_or_else(bad)
+    // The library would read `15M` as months.
+    let mut lower = text.trim().to_lowercase();
+    if lower
+        .chars()
+        .all(|char| char.is_ascii_digit() || char == '.')
+    {
+        lower.push('s');
+    }
+    let parsed = humantime::parse_duration(&lower)
+        .ok()
+        .filter(|time| u64::try_from(time.as_millis()).is_ok());
+    parsed
+        .ok_or_else(|| format!("{text:?} is not a duration: write 250ms, 90, 15 min, 1h30m or 7d"))
+}
+
+/// [`parse_duration`] in whole seconds, rounded up.
+pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
+    text.parse()
+        .or_else(|_| Ok(millis(parse_duration(text)?).div_ceil(1_000)))
+}
+
+/// Parses a size such as `4TiB` or `1.5G`.
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
+    qsfs_agent::options::parse_size(text).map_err(|error| error.to_string())
 }
 
 /// Converts to whole milliseconds; saturates.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Formats a size, such as `4.2 GiB`.
-pub(crate) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut unit = 0;
-    let mut scaled = count;
-    let mut tenths = 0;
-    while scaled >= 1024 && unit + 1 < UNITS.len() {
-        tenths = scaled % 1024 * 10 / 1024;
-        scaled /= 1024;
-        unit += 1;
-    }
-    if unit == 0 || scaled >= 100 {
-        format!("{scaled} {}", UNITS[unit])
-    } else {
-        format!("{scaled}.{tenths} {}", UNITS[unit])
-    }
-}
-
-/// Formats a duration in seconds, such as `2 h 5 min` or `40 s`.
-pub(crate) fn seconds(count: u64) -> String {
-    match count {
-        0..60 => format!("{count} s"),
-        60..3_600 => format!("{} min {} s", count / 60, count % 60),
-        3_600..86_400 => format!("{} h {} min", count / 3_600, count % 3_600 / 60),
-        _ => format!("{} d {} h", count / 86_400, count % 86_400 / 3_600),
-    }
 }
 
 /// Current time in milliseconds since the Unix epoch.
@@ -107,8 +86,38 @@ mod tests {
         assert_eq!(parse_duration("3s"), Ok(Duration::from_secs(3)));
         assert_eq!(parse_duration("15m"), Ok(Duration::from_secs(900)));
         assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
-        for bad in ["", "3", "s", "-3s", "3 s", "3w", "99999999999999999999s"] {
+        for (text, seconds) in [
+            ("90", 90),
+            ("15 min", 900),
+            (" 15M ", 900),
+            ("1h30m", 5_400),
+            ("1.5h", 5_400),
+            ("2 Days", 172_800),
+        ] {
+            assert_eq!(
+                parse_duration(text),
+                Ok(Duration::from_secs(seconds)),
+                "{text:?}"
+            );
+        }
+        for bad in ["", "s", "-3s", "3x", "1h30", "99999999999999999999s"] {
             assert!(parse_duration(bad).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn sizes_are_read_as_people_type_them() {
+        for (text, bytes) in [
+            ("90", 90),
+            ("1.5G", 3 << 29),
+            (" 2 tib ", 2 << 40),
+            ("500 GB", 500_000_000_000),
+            ("4k", 4_096),
+        ] {
+            assert_eq!(parse_size(text), Ok(bytes), "{text:?}");
+        }
+        for bad in ["", "KiB", "-1", "1,5G", "1 parsec", "99999999999999TiB"] {
+            assert!(parse_size(bad).is_err(), "{bad:?}");
         }
     }
 

@@ -1,23 +1,24 @@
 //! `qsfs volume`: create, list, change and delete volumes.
 
 mod removed;
+pub(crate) mod rename;
 
 use crate::connection::{self, ClusterConnection};
 use crate::exit::{self, CommandError};
 use crate::key::endpoints;
-use crate::table::{TextTable, print, print_json};
+use crate::table::{TextTable, print, print_json, print_plan};
 use crate::units;
+use crate::units::parse_size;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use qsfs_agent::options::parse_size;
 use qsfs_fuse_client::kit::create_kit;
 use qsfs_proto::api::{Applied, Intent, Mutation, Verdict, Volume, VolumeSettings};
-use qsfs_proto::identity::KeyRequest;
+
 use qsfs_zstor::id::{BackendId, KeyId, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::{Candidate, Survive, best_survival, smallest_geometry, strictly_meets};
 use qsfs_zstor::policy::{Geometry, Policy};
-use serde::Serialize;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -46,12 +47,24 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Change the settings of a volume; a running mount uses them within seconds
+    /// Change the settings or the policy of a volume; a running mount uses them within seconds
     Set {
         /// Name of the volume
         name: VolumeName,
         #[command(flatten)]
         settings: VolumeSettingArguments,
+        #[command(flatten)]
+        policy: PolicyChange,
+    },
+    /// Give a volume another name; its mounts and recovery kits keep working
+    Rename {
+        /// Name of the volume
+        name: VolumeName,
+        /// Its new name
+        new_name: VolumeName,
+        /// Carry out the plan; without this option it is only printed
+        #[arg(long)]
+        apply: bool,
     },
     /// Delete a volume with all its data; it can be brought back for some days
     Rm {
@@ -94,6 +107,20 @@ pub(crate) struct CreateArguments {
     settings: VolumeSettingArguments,
 }
 
+/// Options that change the policy of a volume.
+#[derive(Debug, Args)]
+pub(crate) struct PolicyChange {
+    /// New number of data and parity shards; the agents re-encode existing data in the background
+    #[arg(long, value_name = "K+M")]
+    policy: Option<Geometry>,
+    /// Failures that data must survive from now on, as for `volume create`
+    #[arg(long, value_name = "location=N,node=N", value_parser = parse_survive)]
+    survive: Option<Survive>,
+    /// Carry out a change of the policy; without this option its plan is only printed
+    #[arg(long)]
+    apply: bool,
+}
+
 /// Options for the settings of a volume.
 #[derive(Debug, Args)]
 pub(crate) struct VolumeSettingArguments {
@@ -101,10 +128,10 @@ pub(crate) struct VolumeSettingArguments {
     #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
     push_interval: Option<Duration>,
     /// Size at which a datafile is sealed and pushed [new volume: 64MiB]
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     datafile_size: Option<u64>,
     /// Maximum size of all files of the volume together; 0 is unlimited [new volume: 0]
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     quota: Option<u64>,
 }
 
@@ -118,10 +145,6 @@ impl VolumeSettingArguments {
             quota_bytes: self.quota.unwrap_or(settings.quota_bytes),
         }
     }
-}
-
-fn size(text: &str) -> Result<u64, String> {
-    parse_size(text).map_err(|error| error.to_string())
 }
 
 fn parse_survive(text: &str) -> Result<Survive, String> {
@@ -150,7 +173,16 @@ pub(crate) async fn run(command: &VolumeCommand, cluster: Option<&Path>) -> anyh
         } => removed::list(&connection, *json).await,
         VolumeCommand::List { json, .. } => list(&connection, *json).await,
         VolumeCommand::Info { name, json } => info(&connection, name, *json).await,
-        VolumeCommand::Set { name, settings } => set(&connection, name, settings).await,
+        VolumeCommand::Set {
+            name,
+            settings,
+            policy,
+        } => set(&connection, name, settings, policy).await,
+        VolumeCommand::Rename {
+            name,
+            new_name,
+            apply,
+        } => rename::run(&connection, name, new_name, *apply).await,
         VolumeCommand::Rm { name, now, apply } => {
             let (now, apply) = (*now, *apply);
             removed::remove(&connection, name, Removal { now, apply }).await
@@ -189,7 +221,7 @@ pub(crate) async fn create(
             new.kit.display()
         );
     }
-    let policy = choose_policy(connection, &new).await?;
+    let policy = choose_policy(connection, new.geometry, new.survive).await?;
     let key_id = KeyId::random(&mut rand::rng());
     let created = connection
         .client()
@@ -222,13 +254,7 @@ async fn write_kit(
     path: &Path,
     keep_copy: bool,
 ) -> anyhow::Result<()> {
-    let client = connection.client();
-    let request = KeyRequest::new()?;
-    let certificate = client
-        .issue_client_certificate(request.csr_pem(), Some(volume.id))
-        .await?;
-    let ca = connection.context().identity().ca_pem().to_owned();
-    let identity = request.finish(certificate, ca)?;
+    let identity = connection.kit_identity(volume.id).await?;
     let endpoints = endpoints::for_kit(connection, None).await;
     let key = VolumeKey::generate(&mut rand::rng());
     let kit = create_kit(volume, key, endpoints, identity);
@@ -243,7 +269,11 @@ async fn write_kit(
     Ok(())
 }
 
-async fn choose_policy(connection: &ClusterConnection, new: &NewVolume) -> anyhow::Result<Policy> {
+async fn choose_policy(
+    connection: &ClusterConnection,
+    geometry: Option<Geometry>,
+    survive: Option<Survive>,
+) -> anyhow::Result<Policy> {
     let candidates = candidates(connection).await?;
     let unmet = |missing: String| {
         CommandError::new(
@@ -251,7 +281,7 @@ async fn choose_policy(connection: &ClusterConnection, new: &NewVolume) -> anyho
             format!("policy cannot be met: {missing}"),
         )
     };
-    let policy = match (new.geometry, new.survive) {
+    let policy = match (geometry, survive) {
         (Some(geometry), None) => best_survival(geometry, &candidates),
         (Some(geometry), Some(survive)) => strictly_meets(geometry, survive, &candidates),
         (None, survive) => smallest_geometry(survive.unwrap_or_default(), &candidates),
@@ -317,18 +347,21 @@ fn policy_summary(policy: &Policy) -> String {
         "policy {}, survives the loss of any {} locations and of any {} nodes; {:.2} bytes stored per byte",
         policy.geometry,
         policy.survive_locations,
-        policy.survive_nodes,
+        // A location has at least one node.
+        policy.survive_nodes.max(policy.survive_locations),
         total as f64 / data as f64
     )
 }
 
-/// A volume as `volume list --json` shows it.
-#[derive(Serialize)]
-struct ListedVolume<'a> {
-    #[serde(flatten)]
-    volume: &'a Volume,
-    /// Bytes of its datafiles before compression and parity. `None` if it was created a moment ago.
-    bytes: Option<u64>,
+/// A volume as JSON, with ids in hexadecimal as everywhere else.
+fn to_json(volume: &Volume) -> Value {
+    let mut shown = json!(volume);
+    shown["id"] = volume.id.to_string().into();
+    shown["key_id"] = volume.key_id.to_string().into();
+    if let Some(lease) = &volume.lease {
+        shown["lease"]["client"] = lease.client.to_string().into();
+    }
+    shown
 }
 
 async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> {
@@ -338,10 +371,9 @@ async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> 
         let listed = volumes.iter().map(|volume| {
             let name = volume.name.to_string();
             let status = status.volumes.iter().find(|status| status.name == name);
-            ListedVolume {
-                volume,
-                bytes: status.map(|status| status.bytes),
-            }
+            let mut shown = to_json(volume);
+            shown["bytes"] = status.map(|status| status.bytes).into();
+            shown
         });
         return print_json("volumes", &listed.collect::<Vec<_>>());
     }
@@ -365,7 +397,7 @@ async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> 
 async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> anyhow::Result<()> {
     let volume = connection.volume(name).await?;
     if json {
-        return print_json("volume", &volume);
+        return print_json("volume", &to_json(&volume));
     }
     let settings = &volume.settings;
     let writer = volume.lease.as_ref().map_or("none".to_owned(), |lease| {
@@ -397,9 +429,16 @@ async fn set(
     connection: &ClusterConnection,
     name: &VolumeName,
     settings: &VolumeSettingArguments,
+    change: &PolicyChange,
 ) -> anyhow::Result<()> {
     let volume = connection.volume(name).await?;
     let settings = settings.apply_to(volume.settings.clone());
+    if change.policy.is_some() || change.survive.is_some() {
+        set_policy(connection, &volume, change).await?;
+        if !change.apply || settings == volume.settings {
+            return Ok(());
+        }
+    }
     if settings == volume.settings {
         return print("nothing to change\n");
     }
@@ -408,4 +447,42 @@ async fn set(
         .apply(Mutation::AlterVolume { volume, settings })
         .await?;
     print("changed; a running mount uses the new settings within seconds\n")
+}
+
+async fn set_policy(
+    connection: &ClusterConnection,
+    volume: &Volume,
+    change: &PolicyChange,
+) -> anyhow::Result<()> {
+    let (old, policy) = (
+        volume.policy,
+        choose_policy(connection, change.policy, change.survive).await?,
+    );
+    let mut plan = format!(
+        "change volume {}\nfrom {}\nto   {}",
+        volume.name,
+        policy_summary(&old),
+        policy_summary(&policy)
+    );
+    if policy.survive_locations < old.survive_locations || policy.survive_nodes < old.survive_nodes
+    {
+        plan.push_str("\nwarning: the volume will survive fewer losses than now");
+    }
+    if policy.geometry != old.geometry {
+        let volumes = connection.client().status().await?.volumes;
+        let stored = volumes
+            .into_iter()
+            .find(|stored| stored.name == volume.name.as_str())
+            .unwrap_or_default();
+        plan.push_str(&format!("\nthe agents re-encode {} in {} datafiles in the background; `qsfs status` shows the progress\nbackups of the metadata from before its end do not find the re-encoded data: copy a new one then", units::bytes(stored.bytes), stored.datafiles));
+    }
+    if change.apply {
+        connection
+            .apply(Mutation::SetPolicy {
+                volume: volume.id,
+                policy,
+            })
+            .await?;
+    }
+    print_plan(&plan, change.apply)
 }

@@ -3,8 +3,10 @@
 mod data_dir;
 mod import;
 
+use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::shutdown_signals;
 use crate::table::print;
+use crate::units::parse_size;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use qsfs_zdb::client::Password;
@@ -82,6 +84,8 @@ impl std::fmt::Display for ListenArgument {
 /// Arguments of `qsfs zdb serve`.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArguments {
+    #[command(flatten)]
+    metrics: MetricsArgument,
     /// Data directory; created if missing
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
@@ -112,7 +116,7 @@ pub(crate) struct ServeArguments {
     #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = datafile_size)]
     datasize: u64,
     /// Maximum size of live data in the default namespace [default: unchanged; unlimited if new]
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     maxsize: Option<u64>,
     /// Maximum number of connections
     #[arg(long, value_name = "N", default_value_t = 1024, value_parser = clap::value_parser!(u16).range(1..))]
@@ -126,25 +130,6 @@ pub(crate) struct ServeArguments {
     /// PEM file with the private key of --tls-cert
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-}
-
-/// Parses a size such as `4096`, `512KiB`, `256MiB`, `1GiB` or `2TiB`.
-fn size(text: &str) -> Result<u64, String> {
-    let bad = || format!("{text:?} is not a size: write 4096, 512KiB, 256MiB, 1GiB or 2TiB");
-    let end = text
-        .find(|letter: char| !letter.is_ascii_digit())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
-    let shift = match unit {
-        "" | "B" => 0,
-        "KiB" => 10,
-        "MiB" => 20,
-        "GiB" => 30,
-        "TiB" => 40,
-        _ => return Err(bad()),
-    };
-    let number: u64 = number.parse().map_err(|_| bad())?;
-    number.checked_mul(1 << shift).ok_or_else(bad)
 }
 
 /// Parses a sync mode. `interval` alone is once per second.
@@ -166,7 +151,7 @@ fn sync_policy(text: &str) -> Result<SyncPolicy, String> {
 }
 
 fn datafile_size(text: &str) -> Result<u64, String> {
-    let bytes = size(text)?;
+    let bytes = parse_size(text)?;
     if DATAFILE_BYTES.contains(&bytes) {
         Ok(bytes)
     } else {
@@ -188,6 +173,7 @@ async fn run_server(arguments: ServeArguments) -> anyhow::Result<()> {
     let config = config(&arguments)?;
     crate::daemon::raise_open_file_limit(u64::from(arguments.connections));
     data_dir::prepare(&arguments.data)?;
+    arguments.metrics.serve(DaemonRole::Zdb).await?;
     let engine = open(&arguments, config.mode).await?;
     let mut listeners = Vec::new();
     for place in &arguments.listen {
@@ -349,12 +335,6 @@ mod tests {
 
     #[test]
     fn valid_sizes_are_parsed_and_others_refused() {
-        assert_eq!(size("4096"), Ok(4096));
-        assert_eq!(size("512KiB"), Ok(512 << 10));
-        assert_eq!(size("2TiB"), Ok(2 << 40));
-        for bad in ["", "KiB", "1 MiB", "-1", "1MB", "99999999999999TiB"] {
-            assert!(size(bad).is_err(), "{bad:?}");
-        }
         assert_eq!(sync_policy("always"), Ok(SyncPolicy::Always));
         assert_eq!(
             sync_policy("interval=50"),

@@ -54,7 +54,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use authorization::Rights;
+pub use authorization::{Revocation, Rights};
 
 /// Memory budgets are counted in units of this many bytes.
 const BUDGET_UNIT: usize = 256;
@@ -102,6 +102,8 @@ pub struct ServerConfig {
     /// Maps a client certificate to its rights. Connections for which it returns `None` are closed.
     /// If this field is `None`, rights depend on passwords only.
     pub rights: Option<fn(&CertificateDer<'_>) -> Option<Rights>>,
+    /// Certificates that are no longer accepted.
+    pub revocation: Option<Revocation>,
     /// Who may manage namespaces.
     pub admin: Admin,
     /// Without the admin password, the default namespace is read-only.
@@ -134,6 +136,7 @@ impl Default for ServerConfig {
         Self {
             tls: None,
             rights: None,
+            revocation: None,
             admin: Admin::Everyone,
             protect: false,
             mode: RunningMode::Mixed,
@@ -267,6 +270,8 @@ pub async fn serve_all(
     config: ServerConfig,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
+    qsfs_metrics::disk_errors("read", 0);
+    qsfs_metrics::disk_errors("write", 0);
     let slots = Arc::new(Semaphore::new(config.connections_max));
     let server = Arc::new(Server {
         engine,

@@ -6,7 +6,7 @@
 //! Invariants: [`VolumeKey`] implements neither `Debug` nor `Display` nor `Serialize`; keys are zeroized when dropped, and
 //! so is the expanded AES key inside AWS-LC.
 
-use crate::id::{DatafileId, Epoch, Salt, Stream, VolumeId};
+use crate::id::{DatafileId, Epoch, KeyId, Salt, Stream, VolumeId};
 use zeroize::Zeroizing;
 
 /// Context of the AES-256-GCM key of one encoding attempt. It must never be used for anything else.
@@ -14,42 +14,80 @@ pub(crate) const CHUNK_KEY_CONTEXT: &str = "QSFS 2026-11-23 v1 chunk AES-256-GCM
 /// Context of the object header's MAC key.
 pub(crate) const HEADER_MAC_CONTEXT: &str = "QSFS 2026-11-23 v1 object header BLAKE3 MAC key";
 
+/// Context of the id of a rotated key.
+const KEY_ID_CONTEXT: &str = "QSFS 2026-12-25 v1 id of a rotated key";
+
 /// Length of a volume key in bytes.
 pub const VOLUME_KEY_BYTES: usize = 32;
 
 /// The secret of a volume. The key and the shards together suffice to read the volume; neither does alone.
-pub struct VolumeKey(Zeroizing<[u8; VOLUME_KEY_BYTES]>);
+///
+/// After a rotation it also holds the former secrets, which open what was stored before.
+#[derive(Clone)]
+pub struct VolumeKey {
+    current: Zeroizing<[u8; VOLUME_KEY_BYTES]>,
+    /// The oldest first.
+    former: Zeroizing<Vec<[u8; VOLUME_KEY_BYTES]>>,
+}
 
 impl VolumeKey {
     /// Draws a new key.
     pub fn generate(rng: &mut impl rand::CryptoRng) -> Self {
-        let mut bytes = Zeroizing::new([0; VOLUME_KEY_BYTES]);
-        rng.fill_bytes(bytes.as_mut());
-        Self(bytes)
+        let mut key = Self::from_bytes([0; VOLUME_KEY_BYTES]);
+        rng.fill_bytes(key.current.as_mut());
+        key
     }
 
     /// Wraps a key that was read from a recovery kit. The caller zeroizes its own copy.
     pub fn from_bytes(bytes: [u8; VOLUME_KEY_BYTES]) -> Self {
-        Self(Zeroizing::new(bytes))
+        Self {
+            current: Zeroizing::new(bytes),
+            former: Zeroizing::default(),
+        }
     }
 
     /// The raw key. Only the recovery kit may contain it.
     pub fn expose(&self) -> &[u8; VOLUME_KEY_BYTES] {
-        &self.0
+        &self.current
+    }
+
+    /// The key after a rotation to the secret of `next`.
+    #[must_use]
+    pub fn rotated(&self, next: &Self) -> Self {
+        let former = [&self.former[..], std::slice::from_ref(self.expose())].concat();
+        Self {
+            current: next.current.clone(),
+            former: Zeroizing::new(former),
+        }
+    }
+
+    /// Each secret as a key of its own, from the oldest to the current one.
+    pub fn generations(&self) -> impl DoubleEndedIterator<Item = Self> + '_ {
+        let secrets = self.former.iter().chain([self.expose()]);
+        secrets.map(|secret| Self::from_bytes(*secret))
+    }
+
+    /// The id of this key if it replaces the key with the id `former`. Because ids form a chain, a kit need not list the former ones.
+    pub fn id_after(&self, former: KeyId) -> KeyId {
+        let mut hasher = blake3::Hasher::new_derive_key(KEY_ID_CONTEXT);
+        hasher.update(self.expose()).update(former.as_bytes());
+        KeyId::from_bytes(crate::piece::array(hasher.finalize().as_bytes(), 0))
+    }
+
+    /// Whether this key, whose id is `own`, is the key with the id `other` or a later rotation of it.
+    pub fn includes(&self, own: KeyId, other: KeyId) -> bool {
+        (0..=self.former.len()).any(|generation| {
+            let later = self.generations().skip(generation + 1);
+            later.fold(other, |id, key| key.id_after(id)) == own
+        })
     }
 
     /// Derives the 32-byte key for one use (`context`) in one encoding attempt (`ids`).
     pub(crate) fn derive(&self, context: &str, ids: &ObjectIds) -> Zeroizing<[u8; 32]> {
         let mut hasher = blake3::Hasher::new_derive_key(context);
-        hasher.update(self.0.as_ref());
+        hasher.update(self.expose());
         hasher.update(&ids.to_bytes());
         Zeroizing::new(*hasher.finalize().as_bytes())
-    }
-}
-
-impl Clone for VolumeKey {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
     }
 }
 
@@ -146,5 +184,24 @@ mod tests {
             *base,
             *VolumeKey::from_bytes([8; 32]).derive(CHUNK_KEY_CONTEXT, &ids)
         );
+    }
+
+    #[test]
+    fn a_rotated_key_includes_its_former_keys_and_no_others() {
+        let secret = |byte| VolumeKey::from_bytes([byte; 32]);
+        let mut keys = vec![(secret(0), KeyId::from_bytes([7; 16]))];
+        for byte in 1..4 {
+            let (key, id) = &keys[keys.len() - 1];
+            let next = key.rotated(&secret(byte));
+            let id = next.id_after(*id);
+            keys.push((next, id));
+        }
+        let other_rotation = secret(9).id_after(keys[0].1);
+        for (position, (key, own)) in keys.iter().enumerate() {
+            for (other_position, (_, other)) in keys.iter().enumerate() {
+                assert_eq!(key.includes(*own, *other), other_position <= position);
+            }
+            assert!(!key.includes(*own, other_rotation));
+        }
     }
 }

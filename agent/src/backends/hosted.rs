@@ -6,7 +6,7 @@
 //! DIR/qsfs-probe            written periodically to test whether the disk accepts writes
 //! ```
 //!
-//! Invariant: only `join` creates directories and namespaces. If the directory of a registered backend is missing, the backend is
+//! Invariant: only `join` and `backend attach` create directories and namespaces. If the directory of a registered backend is missing, the backend is
 //! unhealthy. It is never created again: an empty backend would answer that its pieces do not exist.
 
 use crate::AgentError;
@@ -14,7 +14,7 @@ use crate::backends::store::{
     BackendStore, BackendStoreError, DamagedPiece, StoredKey, StoredKeyPage,
 };
 use crate::backends::{BackendUsage, HealthProbe};
-use crate::config::{AgentConfig, HostedConfig};
+use crate::config::{AgentConfig, HostedConfig, LOST_AND_FOUND};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -94,9 +94,18 @@ pub(crate) fn check_dir(config: &AgentConfig, backend: &HostedConfig) -> Result<
             path: dir.clone(),
             owner: format!("{}/{} ({})", marker.location, marker.node, marker.namespace),
         }),
-        None if entries.next().is_none() => Ok(()),
+        None if entries
+            .all(|entry| entry.is_ok_and(|entry| entry.file_name() == LOST_AND_FOUND)) =>
+        {
+            Ok(())
+        }
         None => Err(AgentError::BackendNotEmpty(dir.clone())),
     }
+}
+
+/// The namespace that the marker of a directory names, if it has one.
+pub(crate) fn marked_namespace(dir: &Path) -> Option<String> {
+    Some(BackendMarker::read(dir).ok()??.namespace)
 }
 
 /// Creates the directory, its marker and its namespace, as far as they do not exist.

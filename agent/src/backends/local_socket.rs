@@ -44,7 +44,8 @@ pub(crate) async fn serve(dir: &Path, engine: Arc<Engine>, stop: CancellationTok
     drop(fs::remove_file(&path));
 }
 
-fn bind(path: &Path) -> io::Result<UnixListener> {
+/// Binds a socket in the locked data directory.
+pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         // The socket was left by an agent that was killed, or there was none.

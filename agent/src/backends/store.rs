@@ -145,6 +145,11 @@ impl BackendStores {
         self.own.lock().insert(backend, store);
     }
 
+    /// Removes a backend of this agent.
+    pub(crate) fn forget(&self, backend: BackendId) {
+        self.own.lock().remove(&backend);
+    }
+
     /// The store of a backend of this agent.
     pub fn own(&self, backend: BackendId) -> Option<Arc<dyn BackendStore>> {
         self.own.lock().get(&backend).cloned()

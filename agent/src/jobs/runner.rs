@@ -1,11 +1,13 @@
 //! Runs the jobs that metad orders: passes orders to the job queue, starts what it says, and sends the results back.
 
 use crate::jobs::rebuild::Rebuilder;
+use crate::jobs::reencode;
 use crate::jobs::{JobAction, JobEvent, JobId, JobLimits, JobOutcome, JobQueue, ShardJob};
 use crate::metad::session::SessionEvent;
 use qsfs_proto::api::{AgentOrder, AgentReport, ClusterSettings};
 use qsfs_zstor::id::BackendId;
 use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -19,6 +21,8 @@ pub(crate) struct JobRunner {
     pub(crate) settings: watch::Sender<Option<ClusterSettings>>,
     /// Starts the scrub of a backend. Each channel holds one order, because several pending orders would have the effect of one.
     pub(crate) scrub_orders: BTreeMap<BackendId, mpsc::Sender<()>>,
+    /// Directory for temporary files.
+    pub(crate) spool_dir: PathBuf,
     pub(crate) shutdown: CancellationToken,
 }
 
@@ -26,8 +30,10 @@ impl JobRunner {
     /// Runs until shutdown. Running jobs are then dropped, with the same result as a crash.
     pub(crate) async fn run(mut self, limits: JobLimits) {
         let mut queue = JobQueue::new(limits);
+        qsfs_metrics::gauges::AGENT_JOBS.set([], 0);
         let mut running = JoinSet::new();
         let mut cancels = BTreeMap::new();
+        let mut reencoding = JoinSet::new();
         // Unsent answers. None may be lost when the channel is full, because metad waits for it. There are at most as many as orders in a
         // session.
         let mut answers = VecDeque::new();
@@ -42,17 +48,22 @@ impl JobRunner {
                     continue;
                 }
                 event = self.events.recv() => match event {
-                    Some(SessionEvent::Order(order)) => match self.handle_order(order) {
+                    Some(SessionEvent::Order(order)) => match self.handle_order(order, &mut reencoding) {
                         Some(job) => JobEvent::Ordered(job),
                         None => continue,
                     },
                     Some(SessionEvent::Lost) => {
                         // Nobody waits for the answers any more; the next leader orders again.
                         answers.clear();
+                        reencoding.abort_all();
                         JobEvent::SessionLost
                     }
                     None => return,
                 },
+                Some(ended) = reencoding.join_next() => {
+                    answers.extend(ended.ok());
+                    continue;
+                }
                 Some(ended) = running.join_next() => {
                     let (ticket, outcome): (JobId, JobOutcome) = ended.expect("a run does not panic");
                     cancels.remove(&ticket);
@@ -60,6 +71,8 @@ impl JobRunner {
                 }
             };
             let mut actions: VecDeque<JobAction> = queue.step(event).into();
+            let jobs = queue.len();
+            qsfs_metrics::gauges::AGENT_JOBS.set([], (jobs.0 + jobs.1) as u64);
             while let Some(action) = actions.pop_front() {
                 match action {
                     JobAction::Start {
@@ -86,8 +99,19 @@ impl JobRunner {
     }
 
     /// Handles an order. Returns the job if it needs one.
-    fn handle_order(&self, order: AgentOrder) -> Option<ShardJob> {
+    fn handle_order(
+        &self,
+        order: AgentOrder,
+        reencoding: &mut JoinSet<AgentReport>,
+    ) -> Option<ShardJob> {
         match order {
+            AgentOrder::Reencode { from, to } => {
+                // metad orders one at a time, so it has given up an earlier one.
+                reencoding.abort_all();
+                let (stores, dir) = (Arc::clone(&self.rebuilder.stores), self.spool_dir.clone());
+                reencoding.spawn(async move { reencode::run(&stores, &dir, &from, &to).await });
+                None
+            }
             AgentOrder::Rebuild(job) => {
                 tracing::debug!(volume = %job.record.volume, datafile = %job.record.datafile, shard = job.shard, backend = %job.to, "received a rebuild order");
                 Some(ShardJob::Rebuild(job))

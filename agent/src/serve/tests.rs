@@ -73,7 +73,9 @@ impl Node {
         let stores = Arc::new(BackendStores::new(Box::new(|_| {
             unreachable!("all are hosted here")
         })));
-        let backends = Arc::new(open_backends(&engine, &self.config, &stores));
+        let mut backends = Vec::new();
+        open_backends(&engine, &self.config, &stores, &mut backends);
+        let backends = Arc::new(backends);
         let (mut tasks, stop) = (JoinSet::new(), CancellationToken::new());
         let data = self.home.path().join("data");
         spawn_tasks(

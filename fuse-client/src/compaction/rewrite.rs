@@ -7,7 +7,7 @@ use super::copies::PlannedCopy;
 use super::{Compaction, CompactionError, pause_after};
 use crate::filesystem::Relocation;
 use crate::fuse::now;
-use crate::space_check::VolumeSpace;
+use crate::space_check::{SpaceClaim, VolumeSpace};
 use crate::store::copies::CopyWriter;
 use crate::store_api::{DataExtent, StoreError};
 use bytes::Bytes;
@@ -29,6 +29,7 @@ const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
 /// The state of one rewrite.
 struct Rewrite<'a> {
     cancelled: &'a CancellationToken,
+    claim: SpaceClaim<'a>,
     /// Bytes that programs had written when it began, and those that it has copied since.
     keeps_up_with_bytes: u64,
     /// End of the last pause.
@@ -47,12 +48,14 @@ impl Compaction {
     pub(super) fn rewrite(
         &self,
         copies: Vec<PlannedCopy>,
+        claim: SpaceClaim<'_>,
         deadline: Instant,
         cancelled: &CancellationToken,
     ) -> Result<(), CompactionError> {
         let datafile_bytes = self.local.settings().datafile_bytes;
         let mut rewrite = Rewrite {
             cancelled,
+            claim,
             keeps_up_with_bytes: self.written_bytes(),
             working_since: Instant::now(),
         };
@@ -132,6 +135,7 @@ impl Compaction {
                 }
             };
             let written = target.append(&data)?;
+            rewrite.claim.used(u64::from(bytes));
             crc.update(&data);
             whole
                 .get_or_insert(DataExtent {

@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 struct OpenedHeader {
     header: ObjectHeader,
     opener: ChunkOpener,
+    /// The one secret that opens the object.
+    key: VolumeKey,
     /// Index after the last chunk read, to recognise sequential reads.
     next: AtomicU32,
 }
@@ -42,12 +44,27 @@ impl Object {
 
     /// Returns the object with the header decoded from these bytes.
     pub(super) fn open_header(&self, key: &VolumeKey, bytes: &[u8]) -> Result<Self, ObjectError> {
-        let (ids, stripe) = (self.stripe.ids(), &self.stripe);
-        let header =
-            ObjectHeader::decode(key, ids, stripe.chunk_bytes(), stripe.plain_bytes(), bytes)?;
+        let stripe = &self.stripe;
+        let ids = ObjectHeader::encryption_ids(stripe.ids(), bytes);
+        let mut found = Err(ObjectError::Unauthentic);
+        for key in key.generations().rev() {
+            let header = ObjectHeader::decode(
+                &key,
+                &ids,
+                stripe.chunk_bytes(),
+                stripe.plain_bytes(),
+                bytes,
+            );
+            found = header.map(|header| (header, key));
+            if !matches!(found, Err(ObjectError::Unauthentic)) {
+                break;
+            }
+        }
+        let (header, key) = found?;
         let opened = OpenedHeader {
             header,
-            opener: ChunkOpener::new(key, ids),
+            opener: ChunkOpener::new(&key, &ids),
+            key,
             next: AtomicU32::new(0),
         };
         Ok(Self {
@@ -56,11 +73,16 @@ impl Object {
         })
     }
 
-    /// Returns the same object with a newer record. If the stripe differs, it was encoded again, and the header is
-    /// dropped.
+    /// Returns the same object with a newer record. The header is dropped if a writer has encrypted the datafile again,
+    /// and kept if agents have re-encoded the object.
     pub(super) fn with_record(&self, record: EncodingRecord) -> Result<Self, StripeError> {
         let stripe = Stripe::of(&record)?;
-        let opened = self.opened.clone().filter(|_| stripe == self.stripe);
+        let reencoded = record.version.max(self.record.version) > 0
+            && self.stripe.reencoded(record.geometry, record.salt) == Ok(stripe);
+        let opened = self
+            .opened
+            .clone()
+            .filter(|_| stripe == self.stripe || reencoded);
         Ok(Self {
             record: Arc::new(record),
             stripe,
@@ -92,6 +114,11 @@ impl Object {
     /// Its header.
     pub fn header(&self) -> &ObjectHeader {
         &self.opened().header
+    }
+
+    /// Whether it is encrypted with the current secret of this key.
+    pub(crate) fn has_key(&self, key: &VolumeKey) -> bool {
+        self.opened().key.expose() == key.expose()
     }
 
     /// Decrypts and decompresses a chunk.

@@ -236,6 +236,7 @@ impl Fetcher {
         let begun = Instant::now();
         let value = match client.get(&key).await {
             Ok(Some(value)) => {
+                qsfs_metrics::transferred("shards", "read", value.len());
                 tracing::debug!(piece = piece.piece, elapsed = ?begun.elapsed(), "piece read");
                 value
             }

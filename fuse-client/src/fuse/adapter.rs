@@ -21,12 +21,13 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
     Request, TimeOrNow, WriteFlags,
 };
+use qsfs_metrics::Histogram;
 use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -122,11 +123,13 @@ impl Adapter {
     }
 }
 
-/// Notes that the mount is in use, and creates the span of a request. While the debug level is disabled, that costs one comparison.
+/// Notes that the mount is in use, enters the span of a request and starts its timer. A request that is answered later takes the timer along.
 macro_rules! begin_request {
     ($adapter:ident, $op:literal, $inode:expr $(, $field:ident = $value:expr)*) => {{
         $adapter.filesystem.store().note_request();
-        tracing::debug_span!("fuse", op = $op, ino = $inode.0 $(, $field = $value)*)
+        static DURATIONS: LazyLock<Histogram> = LazyLock::new(|| qsfs_metrics::requests("fuse", $op));
+        let span = tracing::debug_span!("fuse", op = $op, ino = $inode.0 $(, $field = $value)*);
+        (span.entered(), DURATIONS.start_timer())
     }};
 }
 
@@ -172,7 +175,7 @@ impl Filesystem for Adapter {
     }
 
     fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let _span = begin_request!(self, "lookup", parent).entered();
+        let _begun = begin_request!(self, "lookup", parent);
         match self.filesystem.lookup(ino(parent), name.as_bytes()) {
             Ok(Some(found)) => reply.entry(&self.name_ttl(parent), &self.attr(&found), GENERATION),
             Ok(None) if self.exclusive && !ino(parent).is_snapshot_list() => {
@@ -184,7 +187,7 @@ impl Filesystem for Adapter {
     }
 
     fn forget(&self, _request: &Request, file: INodeNo, _lookups: u64) {
-        let _span = begin_request!(self, "forget", file).entered();
+        let _begun = begin_request!(self, "forget", file);
         // The kernel always forgets all lookups of an inode at once. If it needs the inode again, it opens it again.
         self.opened.forget(file.0);
         self.filesystem.forget(ino(file));
@@ -197,7 +200,7 @@ impl Filesystem for Adapter {
         _handle: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        let _span = begin_request!(self, "getattr", file).entered();
+        let _begun = begin_request!(self, "getattr", file);
         self.reply_attr("getattr", self.filesystem.getattr(ino(file)), reply);
     }
 
@@ -219,7 +222,7 @@ impl Filesystem for Adapter {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let _span = begin_request!(self, "setattr", file).entered();
+        let _begun = begin_request!(self, "setattr", file);
         let change = AttributeChange {
             mode,
             uid,
@@ -237,7 +240,7 @@ impl Filesystem for Adapter {
     }
 
     fn readlink(&self, _request: &Request, file: INodeNo, reply: ReplyData) {
-        let _span = begin_request!(self, "readlink", file).entered();
+        let _begun = begin_request!(self, "readlink", file);
         match self.filesystem.readlink(ino(file)) {
             Ok(target) => reply.data(&target),
             Err(error) => reply.error(answer("readlink", &error)),
@@ -254,7 +257,7 @@ impl Filesystem for Adapter {
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let _span = begin_request!(self, "mknod", parent).entered();
+        let _begun = begin_request!(self, "mknod", parent);
         let caller = caller(request);
         let made = self.filesystem.mknod(
             ino(parent),
@@ -275,7 +278,7 @@ impl Filesystem for Adapter {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        let _span = begin_request!(self, "mkdir", parent).entered();
+        let _begun = begin_request!(self, "mkdir", parent);
         let caller = caller(request);
         let made = self.filesystem.mkdir(
             ino(parent),
@@ -287,14 +290,14 @@ impl Filesystem for Adapter {
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _span = begin_request!(self, "unlink", parent).entered();
+        let _begun = begin_request!(self, "unlink", parent);
         let caller = caller(request);
         let outcome = self.filesystem.unlink(ino(parent), name.as_bytes(), caller);
         reply_empty("unlink", outcome, reply);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _span = begin_request!(self, "rmdir", parent).entered();
+        let _begun = begin_request!(self, "rmdir", parent);
         let caller = caller(request);
         let outcome = self.filesystem.rmdir(ino(parent), name.as_bytes(), caller);
         reply_empty("rmdir", outcome, reply);
@@ -308,7 +311,7 @@ impl Filesystem for Adapter {
         target: &Path,
         reply: ReplyEntry,
     ) {
-        let _span = begin_request!(self, "symlink", parent).entered();
+        let _begun = begin_request!(self, "symlink", parent);
         let made = self.filesystem.symlink(
             ino(parent),
             name.as_bytes(),
@@ -328,7 +331,7 @@ impl Filesystem for Adapter {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let _span = begin_request!(self, "rename", parent).entered();
+        let _begun = begin_request!(self, "rename", parent);
         let whiteout = flags.contains(RenameFlags::RENAME_WHITEOUT);
         let flags = flags - RenameFlags::RENAME_WHITEOUT;
         let mode = if flags.is_empty() {
@@ -359,7 +362,7 @@ impl Filesystem for Adapter {
         name: &OsStr,
         reply: ReplyEntry,
     ) {
-        let _span = begin_request!(self, "link", file).entered();
+        let _begun = begin_request!(self, "link", file);
         let made = self
             .filesystem
             .link(ino(file), ino(parent), name.as_bytes(), caller(request));
@@ -367,7 +370,7 @@ impl Filesystem for Adapter {
     }
 
     fn open(&self, _request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _span = begin_request!(self, "open", file).entered();
+        let _begun = begin_request!(self, "open", file);
         let checked = self.filesystem.check_open(ino(file), flags.0);
         if let Err(error) = checked.and_then(|()| self.filesystem.open(ino(file))) {
             return reply.error(answer("open", &error));
@@ -390,7 +393,7 @@ impl Filesystem for Adapter {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let _span = begin_request!(self, "create", parent).entered();
+        let _begun = begin_request!(self, "create", parent);
         let caller = caller(request);
         match self.filesystem.create(
             ino(parent),
@@ -424,15 +427,22 @@ impl Filesystem for Adapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let _span = begin_request!(self, "read", file, offset = offset, length = size).entered();
+        let (_span, timer) = begin_request!(self, "read", file, offset = offset, length = size);
         READ_BUFFER.with_borrow_mut(|buffer| {
             let size = size as usize;
             if buffer.len() < size {
                 buffer.resize(size, 0);
             }
-            match self.filesystem.read(ino(file), offset, &mut buffer[..size]) {
+            let outcome = self.filesystem.read(ino(file), offset, &mut buffer[..size]);
+            if let Ok(read) = &outcome {
+                qsfs_metrics::cache_read(read.missing.is_empty());
+                qsfs_metrics::transferred("fuse", "read", read.bytes);
+            }
+            match outcome {
                 Ok(read) if read.missing.is_empty() => reply.data(&buffer[..read.bytes]),
-                Ok(read) => self.read_remote((file, offset), std::mem::take(buffer), read, reply),
+                Ok(read) => {
+                    self.read_remote((file, offset), std::mem::take(buffer), read, (reply, timer))
+                }
                 Err(error) => reply.error(answer("read", &error)),
             }
         });
@@ -450,9 +460,10 @@ impl Filesystem for Adapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let _span =
-            begin_request!(self, "write", file, offset = offset, length = data.len()).entered();
+        let (_span, timer) =
+            begin_request!(self, "write", file, offset = offset, length = data.len());
         let request = WriteRequest {
+            _timer: timer,
             filesystem: Arc::clone(&self.filesystem),
             notifier: Arc::clone(&self.notifier),
             file,
@@ -497,7 +508,7 @@ impl Filesystem for Adapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let _span = begin_request!(self, "release", file).entered();
+        let _begun = begin_request!(self, "release", file);
         if self.mappable.released(file.0, flags.0) {
             self.forget_blocks(file);
         }
@@ -512,12 +523,12 @@ impl Filesystem for Adapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _span = begin_request!(self, "fsync", file).entered();
-        self.syncer.sync(reply);
+        let (_span, timer) = begin_request!(self, "fsync", file);
+        self.syncer.sync(reply, timer);
     }
 
     fn opendir(&self, _request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _span = begin_request!(self, "opendir", file).entered();
+        let _begun = begin_request!(self, "opendir", file);
         self.note_access(file, flags);
         match self.filesystem.opendir(ino(file)) {
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
@@ -533,7 +544,7 @@ impl Filesystem for Adapter {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let _span = begin_request!(self, "readdir", file).entered();
+        let _begun = begin_request!(self, "readdir", file);
         let outcome = self
             .filesystem
             .readdir(ino(file), handle.0, offset, false, &mut |line| {
@@ -564,7 +575,7 @@ impl Filesystem for Adapter {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let _span = begin_request!(self, "readdirplus", file).entered();
+        let _begun = begin_request!(self, "readdirplus", file);
         let outcome = self
             .filesystem
             .readdir(ino(file), handle.0, offset, true, &mut |line| {
@@ -606,7 +617,7 @@ impl Filesystem for Adapter {
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        let _span = begin_request!(self, "releasedir", file).entered();
+        let _begun = begin_request!(self, "releasedir", file);
         self.filesystem.releasedir(handle.0);
         reply.ok();
     }
@@ -619,12 +630,12 @@ impl Filesystem for Adapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _span = begin_request!(self, "fsyncdir", file).entered();
-        self.syncer.sync(reply);
+        let (_span, timer) = begin_request!(self, "fsyncdir", file);
+        self.syncer.sync(reply, timer);
     }
 
     fn statfs(&self, _request: &Request, file: INodeNo, reply: ReplyStatfs) {
-        let _span = begin_request!(self, "statfs", file).entered();
+        let _begun = begin_request!(self, "statfs", file);
         let (capacity, inodes, free_inodes) = self.filesystem.statfs_of(ino(file));
         let block = u64::from(STATFS_BLOCK_BYTES);
         let free = capacity.free_bytes / block;
@@ -650,7 +661,7 @@ impl Filesystem for Adapter {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let _span = begin_request!(self, "setxattr", file).entered();
+        let _begun = begin_request!(self, "setxattr", file);
         let mode = match flags {
             libc::XATTR_CREATE => XattrMode::Create,
             libc::XATTR_REPLACE => XattrMode::Replace,
@@ -676,20 +687,20 @@ impl Filesystem for Adapter {
         size: u32,
         reply: ReplyXattr,
     ) {
-        let _span = begin_request!(self, "getxattr", file).entered();
+        let _begun = begin_request!(self, "getxattr", file);
         let value = self.filesystem.getxattr(ino(file), name.as_bytes());
         reply_xattr("getxattr", value, size, reply);
     }
 
     fn listxattr(&self, request: &Request, file: INodeNo, size: u32, reply: ReplyXattr) {
-        let _span = begin_request!(self, "listxattr", file).entered();
+        let _begun = begin_request!(self, "listxattr", file);
         let names = self.filesystem.listxattr(ino(file));
         let names = names.map(|names| readable_xattrs(names, request));
         reply_xattr("listxattr", names, size, reply);
     }
 
     fn removexattr(&self, request: &Request, file: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _span = begin_request!(self, "removexattr", file).entered();
+        let _begun = begin_request!(self, "removexattr", file);
         let caller = caller(request);
         let outcome = self
             .filesystem
@@ -717,7 +728,7 @@ impl Filesystem for Adapter {
         _output_bytes: u32,
         reply: ReplyIoctl,
     ) {
-        let _span = begin_request!(self, "ioctl", file).entered();
+        let _begun = begin_request!(self, "ioctl", file);
         let asked = FlagsRequest::decode(command, input).filter(|_| self.checks_flags);
         let asked = match asked {
             Some(Ok(asked)) => asked,
@@ -754,7 +765,7 @@ impl Filesystem for Adapter {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let _span = begin_request!(self, "fallocate", file).entered();
+        let _begun = begin_request!(self, "fallocate", file);
         let caller = self.resizer(request, file);
         let outcome =
             self.filesystem
@@ -771,7 +782,7 @@ impl Filesystem for Adapter {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let _span = begin_request!(self, "lseek", file).entered();
+        let _begun = begin_request!(self, "lseek", file);
         let what = match whence {
             libc::SEEK_DATA => Seek::Data,
             libc::SEEK_HOLE => Seek::Hole,
@@ -808,7 +819,7 @@ impl Filesystem for Adapter {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let _span = begin_request!(self, "copy_file_range", to).entered();
+        let _begun = begin_request!(self, "copy_file_range", to);
         let set_id = self.sets_id(to);
         let caller = self.resizer(request, to);
         let clear = caller.uid != 0;

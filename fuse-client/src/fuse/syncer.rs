@@ -3,6 +3,7 @@
 use crate::filesystem::FileSystem;
 use crate::fuse::convert::answer;
 use fuser::ReplyEmpty;
+use qsfs_metrics::HistogramTimer;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use tracing::Span;
@@ -11,6 +12,7 @@ struct SyncRequest {
     reply: ReplyEmpty,
     /// Span of the request. A shared sync is logged in the span of its first request.
     span: Span,
+    _timer: HistogramTimer,
 }
 
 /// Sends fsync requests to the sync thread, which ends when this is dropped. The queue contains at most one request per
@@ -28,9 +30,13 @@ impl FsyncThread {
         Ok(Self { queue })
     }
 
-    pub(super) fn sync(&self, reply: ReplyEmpty) {
+    pub(super) fn sync(&self, reply: ReplyEmpty, _timer: HistogramTimer) {
         let span = Span::current();
-        if let Err(unsent) = self.queue.send(SyncRequest { reply, span }) {
+        if let Err(unsent) = self.queue.send(SyncRequest {
+            reply,
+            span,
+            _timer,
+        }) {
             unsent.0.reply.error(fuser::Errno::EIO);
         }
     }
@@ -38,15 +44,14 @@ impl FsyncThread {
 
 fn run(filesystem: &FileSystem, requests: &Receiver<SyncRequest>) {
     while let Ok(first) = requests.recv() {
-        let _span = first.span.entered();
-        let others = requests.try_iter().map(|request| request.reply);
-        let waiting: Vec<ReplyEmpty> = std::iter::once(first.reply).chain(others).collect();
+        let _span = first.span.clone().entered();
+        let waiting: Vec<SyncRequest> = std::iter::once(first).chain(requests.try_iter()).collect();
         match filesystem.sync() {
-            Ok(()) => waiting.into_iter().for_each(ReplyEmpty::ok),
+            Ok(()) => waiting.into_iter().for_each(|request| request.reply.ok()),
             Err(error) => {
                 let errno = answer("fsync", &error);
-                for reply in waiting {
-                    reply.error(errno);
+                for request in waiting {
+                    request.reply.error(errno);
                 }
             }
         }

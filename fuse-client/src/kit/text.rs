@@ -18,6 +18,8 @@ use zeroize::{Zeroize, Zeroizing};
 
 /// Version of the format that is written.
 pub(super) const KIT_VERSION: u32 = 1;
+/// Version of a kit that also has former keys.
+pub(super) const ROTATED_KIT_VERSION: u32 = 2;
 
 // The checksum covers these texts. Changing a word would make all edited kits unreadable.
 const HEADING: &str = "# QSFS recovery kit. Whoever has this file can read the volume; without it, nobody can.\n\
@@ -43,6 +45,9 @@ pub(super) struct Fields {
     pub(super) volume_id: String,
     pub(super) key_id: String,
     pub(super) key: Secret,
+    /// The keys before rotations, the oldest first, without separators.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) former_keys: String,
     pub(super) cluster: String,
     pub(super) endpoints: Vec<String>,
     pub(super) identity: IdentityPem,
@@ -51,6 +56,7 @@ pub(super) struct Fields {
 impl Drop for Fields {
     fn drop(&mut self) {
         self.key.0.zeroize();
+        self.former_keys.zeroize();
         self.identity.key.0.zeroize();
     }
 }
@@ -81,7 +87,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<(Fields, Vec<&'static str>), String> 
         let damaged = fields.differences(&copy);
         return Ok((copy, damaged));
     }
-    if fields.version > KIT_VERSION {
+    if fields.version > ROTATED_KIT_VERSION {
         return Err(format!(
             "version {} is not known; use a newer qsfs",
             fields.version
@@ -144,6 +150,7 @@ impl Fields {
             volume_id: digits("volume_id"),
             key_id: digits("key_id"),
             key: Secret(digits("key")),
+            former_keys: digits("former_keys"),
             cluster: digits("cluster"),
             endpoints,
             identity: IdentityPem {
@@ -232,6 +239,9 @@ impl Fields {
             .collect();
         if self.endpoints != right.endpoints {
             names.push("endpoints");
+        }
+        if self.former_keys != right.former_keys {
+            names.push("former_keys");
         }
         if self.version != right.version {
             names.push("version");

@@ -43,22 +43,17 @@ pub fn meets_policy(context: &TransferContext, record: &EncodingRecord) -> bool 
             .flatten()
     };
     let sites: Vec<_> = record.shards.iter().map(site).collect();
-    survival(record.geometry, &sites).is_some_and(|survival| holds(&context.policy, &survival))
+    survival(record.geometry, &sites).is_some_and(|survival| holds(&context.policy(), &survival))
 }
 
 /// Whether a datafile of full size could be placed at full policy on the backends that are up, as far as this client knows. If so, datafiles
 /// below policy are being re-silvered.
 pub fn can_meet_policy(context: &TransferContext) -> bool {
-    let geometry = context.policy.geometry;
+    let policy = context.policy();
+    let geometry = policy.geometry;
     let shard_bytes = context.store.settings().datafile_bytes / geometry.data() as u64;
     let candidates = context.backends.candidates(&BTreeSet::new());
     let nothing_kept = vec![None; geometry.total()];
-    choose(
-        &context.policy,
-        geometry,
-        shard_bytes,
-        &candidates,
-        &nothing_kept,
-    )
-    .is_ok_and(|placement| placement.full_policy)
+    choose(&policy, geometry, shard_bytes, &candidates, &nothing_kept)
+        .is_ok_and(|placement| placement.full_policy)
 }

@@ -93,10 +93,10 @@ pub struct TransferContext {
     pub backends: Arc<Backends>,
     /// Volume.
     pub volume: VolumeId,
-    /// Its policy.
-    pub policy: Policy,
-    /// Its key.
-    pub key: VolumeKey,
+    /// Its present policy.
+    pub policy: Arc<Mutex<Policy>>,
+    /// Its present key.
+    pub key: Arc<Mutex<VolumeKey>>,
     /// Epoch held.
     pub epoch: HeldEpoch,
     /// Saved records of committed datafiles.
@@ -106,9 +106,14 @@ pub struct TransferContext {
 }
 
 impl TransferContext {
+    /// The policy of the volume now.
+    pub fn policy(&self) -> Policy {
+        *self.policy.lock()
+    }
+
     /// Whether the push of this datafile may take its time now.
     fn may_pause(&self, file: &LocalFile) -> bool {
-        let space = || volume_space(&self.backends, &self.store, self.policy.geometry);
+        let space = || volume_space(&self.backends, &self.store, self.policy().geometry);
         file.copies
             && self.store.is_in_use()
             && self.store.queued_bytes() == 0
@@ -134,16 +139,19 @@ pub async fn transfer(
         let (context, file) = (context.clone(), Arc::clone(file));
         let span = Span::current();
         let encode = move || {
+            let key = context.key.lock().clone();
             let may_pause = || context.may_pause(&file);
-            span.in_scope(|| encode_paced(&context.store, &file, &context.key, &ids, &may_pause))
+            span.in_scope(|| encode_paced(&context.store, &file, &key, &ids, &may_pause))
         };
         tokio::task::spawn_blocking(encode).await??
     };
     encoded();
-    let stripe = Stripe::of_object(&header, context.policy.geometry, PIECE_BYTES)?;
+    let policy = context.policy();
+    let stripe = Stripe::of_object(&header, policy.geometry, PIECE_BYTES)?;
     drop(header);
     let upload = Upload {
         context,
+        policy,
         file,
         turn: tokio::sync::Mutex::default(),
         stripe,
@@ -162,6 +170,8 @@ pub async fn transfer(
 
 struct Upload<'a> {
     context: &'a TransferContext,
+    /// The policy when the stripe was made.
+    policy: Policy,
     file: &'a LocalFile,
     /// Held by the step that runs while the push takes its time.
     turn: tokio::sync::Mutex<()>,
@@ -252,10 +262,12 @@ impl Upload<'_> {
                 .cluster
                 .placement(context.volume, shard_bytes)
                 .await?;
-            if !answer
-                .backends
-                .iter()
-                .any(|backend| without.contains(backend) || unfit.contains(backend))
+            // metad may already place for a newer policy.
+            if answer.backends.len() == kept.len()
+                && !answer
+                    .backends
+                    .iter()
+                    .any(|backend| without.contains(backend) || unfit.contains(backend))
             {
                 let (backends, full_policy, missing) =
                     (answer.backends, answer.full_policy, answer.missing);
@@ -271,8 +283,8 @@ impl Upload<'_> {
         let choose_without = |without: &BTreeSet<BackendId>| {
             let candidates = context.backends.candidates(without);
             choose(
-                &context.policy,
-                context.policy.geometry,
+                &self.policy,
+                self.policy.geometry,
                 shard_bytes,
                 &candidates,
                 kept,
@@ -389,6 +401,7 @@ impl Upload<'_> {
                 Ok(()) => {
                     self.reached_backend.store(true, Ordering::Relaxed);
                     backends.note_ok(backend);
+                    qsfs_metrics::transferred("shards", "write", piece.value.len());
                     backends.note_stored(backend, piece.value.len() as u64);
                     return Ok(());
                 }

@@ -2,6 +2,7 @@
 
 use crate::control::server::{Handler, Refusal};
 use crate::control::{Answer, BUSY, Progress, Request};
+use crate::error::MountError;
 use crate::filesystem::FsError;
 use crate::fuse::{FuseError, MountHandle};
 use crate::namespace::ApplyError;
@@ -42,6 +43,18 @@ impl Handler for ControlHandler {
                 allow_degraded,
             } => self.sync(timeout_ms, allow_degraded, progress).await,
             Request::Evict => self.evict().await,
+            Request::UseKit { path } => self
+                .session
+                .use_kit(&path)
+                .await
+                .map(|()| Answer::KitInUse)
+                .map_err(|error| mount_refusal(&error)),
+            Request::Reencrypt => {
+                let tell = move |step| drop(progress.try_send(step));
+                let done = self.session.reencrypt(&tell).await;
+                done.map(|bytes| Answer::Reencrypted { bytes })
+                    .map_err(|error| mount_refusal(&error))
+            }
             Request::Info { path } => self.info(&path).await,
             Request::Report => {
                 let mut report = self.session.report();
@@ -157,6 +170,13 @@ fn snapshot_refusal(error: &FsError) -> Refusal {
         code,
         text: snapshot_error(error),
         exit_code: 1,
+    }
+}
+
+fn mount_refusal(error: &MountError) -> Refusal {
+    Refusal {
+        exit_code: error.exit_code(),
+        ..failed(error.to_string())
     }
 }
 

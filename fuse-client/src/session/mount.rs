@@ -83,16 +83,20 @@ impl Mount {
 
     fn free_space(&self, cancelled: &CancellationToken) -> Result<(), CompactionError> {
         if self.compaction.run(cancelled)? || self.dead_data_is_left() {
-            // The list of unused datafiles is committed with a journal, so there must be one.
-            if self.store.at_risk().bytes == 0 {
-                self.append_released(self.committed.take_released());
-            }
-            self.seal();
+            self.seal_journal();
         } else if self.namespace().snapshot_bytes() > 0 && self.compaction.stays_nearly_full()? {
             // As the last resort, because users may want these files back.
             self.remove_oldest_scheduled();
         }
         Ok(())
+    }
+
+    /// Seals a journal even if nothing was written, because the list of unused datafiles is committed with one. Blocking.
+    pub(super) fn seal_journal(&self) {
+        if self.store.at_risk().bytes == 0 {
+            self.append_released(self.committed.take_released());
+        }
+        self.seal();
     }
 
     /// Whether much dead data is listed, and no journal is on its way that carries the list.

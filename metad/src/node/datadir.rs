@@ -150,7 +150,7 @@ impl DataDir {
         let foreign = fs::read_dir(path)
             .map_err(io("list", path))?
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-            .find(|name| !OWN_NAMES.contains(&name.as_str()));
+            .find(|name| !OWN_NAMES.contains(&name.as_str()) && name != "lost+found");
         match foreign {
             Some(name) => Err(NodeError::NotEmpty {
                 path: path.to_owned(),
@@ -195,6 +195,31 @@ impl DataDir {
         self.write_private(CA_KEY_FILE, ca_key.0.as_bytes())?;
         let text = toml::to_string(node).expect("plain fields always encode");
         self.write_private(NODE_FILE, text.as_bytes())
+    }
+
+    /// Changes the addresses in the node file, as far as they are given. The caller must have locked the directory.
+    pub fn set_addresses(
+        dir: &Path,
+        listen: Option<String>,
+        advertise: Option<String>,
+    ) -> Result<(), NodeError> {
+        let Some(old) = Self::read_node_in(dir)? else {
+            return Ok(());
+        };
+        let new = NodeFile {
+            listen: listen.unwrap_or_else(|| old.listen.clone()),
+            advertise: advertise.unwrap_or_else(|| old.advertise.clone()),
+            ..old.clone()
+        };
+        if new == old {
+            return Ok(());
+        }
+        let (path, text) = (
+            dir.join(NODE_FILE),
+            toml::to_string(&new).expect("plain fields always encode"),
+        );
+        atomic_file::replace(&path, text.as_bytes(), FileMode::Private)
+            .map_err(|error| io("write", &path)(error.source))
     }
 
     /// Removes the node file of a node that never ran, so that another node can be created there.

@@ -9,3 +9,4 @@ pub(crate) mod agent_probe;
 pub mod agents;
 pub mod leader;
 pub mod leader_memory;
+pub(crate) mod reencode;

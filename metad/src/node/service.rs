@@ -2,6 +2,7 @@
 
 mod authorization;
 pub(crate) mod certificates;
+mod directory;
 pub mod leases;
 mod mutations;
 pub mod watch;
@@ -28,7 +29,7 @@ use qsfs_proto::api::{
 };
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::PeerIdentity;
-use qsfs_proto::server::{CallError, Consistency, MetadService, RequestId, Watch};
+use qsfs_proto::server::{CallError, Consistency, Directory, MetadService, RequestId, Watch};
 use qsfs_proto::status::Status;
 use qsfs_proto::watch::WatchRequest;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
@@ -54,6 +55,8 @@ pub(crate) struct Service {
     watchers: Arc<Watchers>,
     record_scans: status::RecordScans,
     expiries: CertificateExpiries,
+    /// Held while a client that has only read something is recorded.
+    recording: Arc<tokio::sync::Mutex<()>>,
 }
 
 fn unreadable_state(error: &KvError) -> CallError {
@@ -79,6 +82,7 @@ impl Service {
             watchers,
             record_scans: status::RecordScans::default(),
             expiries: CertificateExpiries::default(),
+            recording: Arc::default(),
         }
     }
 
@@ -146,7 +150,7 @@ impl Service {
 }
 
 /// Backends that may take a new shard, with their free space.
-fn candidates(memory: &LeaderMemory, backends: &[Backend]) -> Vec<Candidate> {
+pub(super) fn candidates(memory: &LeaderMemory, backends: &[Backend]) -> Vec<Candidate> {
     let serving = backends.iter().filter(|backend| {
         backend.intent == Intent::Serve && matches!(backend.verdict, Verdict::Up | Verdict::Suspect)
     });
@@ -176,6 +180,7 @@ impl MetadService for Service {
         mutation: Mutation,
     ) -> Result<Applied, CallError> {
         let span = mutations::span(&mutation);
+        let _timer = qsfs_metrics::requests("metad", mutations::operation(&mutation)).start_timer();
         let committed = async {
             let committed = self.commit(caller, id, mutation).await;
             committed.inspect_err(|error| tracing::debug!(?error, "not committed"))
@@ -367,7 +372,7 @@ impl MetadService for Service {
         caller: &PeerIdentity,
         csr_pem: &str,
     ) -> Result<String, CallError> {
-        certificates::renew(self, caller, csr_pem)
+        certificates::renew(self, caller, None, csr_pem)
     }
 
     async fn certificate_life_ms(&self, _: &PeerIdentity) -> Result<u64, CallError> {
@@ -381,6 +386,10 @@ impl MetadService for Service {
                 grace_ms: state.volume_grace_ms()?,
             })
         })
+    }
+
+    fn directory(&self) -> Option<&dyn Directory> {
+        Some(self)
     }
 
     fn began_anew(&self) -> Option<u64> {

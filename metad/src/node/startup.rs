@@ -49,25 +49,29 @@ pub(super) async fn open_or_rejoin(
     Ok((node, identity, core))
 }
 
-/// Keeps the addresses of the peers on disk, so that a node whose log and state are damaged can still find them.
+/// Keeps the addresses of this node and its peers on disk, so that it can rejoin them if its log and state are damaged.
 pub(super) async fn store_peers(raft: Raft, path: PathBuf, own: u64) {
     let mut metrics = raft.server_metrics();
-    let mut kept = Vec::new();
+    let mut kept = (Vec::new(), None);
     loop {
-        let peers: Vec<String> = {
-            let metrics = metrics.borrow_and_update();
-            let nodes = metrics.membership_config.nodes();
-            nodes
-                .filter(|(id, _)| **id != own)
-                .map(|(_, node)| node.addr.clone())
-                .collect()
-        };
-        if peers != kept {
-            let (path, stored) = (path.clone(), peers.clone());
-            let written =
-                tokio::task::spawn_blocking(move || DataDir::keep_peers(&path, &stored)).await;
-            match written {
-                Ok(Ok(())) => kept = peers,
+        let members = metrics.borrow_and_update().membership_config.clone();
+        let peers = members.nodes().filter(|(id, _)| **id != own);
+        let peers: Vec<String> = peers.map(|(_, node)| node.addr.clone()).collect();
+        let address = members
+            .membership()
+            .get_node(&own)
+            .map(|node| node.addr.clone());
+        let addresses = (peers.clone(), address.clone());
+        if addresses != kept {
+            let (path, peers_changed) = (path.clone(), peers != kept.0);
+            let written = tokio::task::spawn_blocking(move || {
+                if peers_changed {
+                    DataDir::keep_peers(&path, &peers)?;
+                }
+                DataDir::set_addresses(&path, None, address)
+            });
+            match written.await {
+                Ok(Ok(())) => kept = addresses,
                 Ok(Err(error)) => tracing::warn!(%error, "cannot store the addresses of the peers"),
                 Err(_) => return,
             }

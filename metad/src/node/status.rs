@@ -226,6 +226,12 @@ fn assemble(
         quorum,
         volumes: volumes.into_iter().map(|volume| volume.status).collect(),
         resilver: view.resilver.clone(),
+        last_backup_ms: nodes
+            .iter()
+            .flatten()
+            .map(|node| node.backup.newest_ms)
+            .max()
+            .unwrap_or(0),
         rot: state.rot.clone(),
         backends: state
             .backends
@@ -272,6 +278,7 @@ fn volume_inputs(
             datafiles: totals.datafiles,
             below_policy: health.below_policy,
             unreadable: health.unreadable,
+            to_reencode: health.to_reencode,
             bytes: totals.bytes,
             at_risk_bytes: said.at_risk_bytes,
             at_risk_age_s: said.at_risk_age_s,
@@ -317,6 +324,11 @@ fn backend_status(
         used_bytes: facts.map_or(load.bytes, |facts| facts.used_bytes),
         capacity_bytes: backend.capacity_bytes,
         shards: load.shards,
+        free_bytes: match (state, facts) {
+            ("up" | "suspect", Some(facts)) => facts.free_bytes,
+            ("up" | "suspect", None) => backend.capacity_bytes.saturating_sub(load.bytes),
+            _ => 0,
+        },
         last_scrub: scrubbed.map(time::rfc3339),
     }
 }

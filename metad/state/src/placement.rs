@@ -1,6 +1,6 @@
 //! All calls from metad to `zstor::placement`: for commits, new volumes, rebuilds and moves.
 
-use qsfs_types::api::{Backend, Intent, PlacementAnswer, Verdict};
+use qsfs_types::api::{Backend, Intent, PlacementAnswer, Verdict, Volume};
 use qsfs_types::status::LossBudget;
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::piece::PIECE_HEADER_BYTES;
@@ -113,6 +113,27 @@ pub fn check_creation(policy: &Policy, backends: &[Backend]) -> Result<(), Strin
         nodes: policy.survive_nodes,
     };
     placement::strictly_meets(policy.geometry, survive, &candidates).map(drop)
+}
+
+/// Checks that all policies that the backends can meet can also be met without the one that is `leaving`.
+pub fn check_leaving(
+    leaving: BackendId,
+    volumes: &[Volume],
+    all: &[Backend],
+) -> Result<(), String> {
+    let left = all.iter().filter(|backend| backend.id != leaving).cloned();
+    let left: Vec<Backend> = left.collect();
+    for volume in volumes {
+        if let Err(missing) = check_creation(&volume.policy, &left)
+            && check_creation(&volume.policy, all).is_ok()
+        {
+            return Err(format!(
+                "without backend {leaving} the policy of volume {} cannot be met: {missing}; add another backend first",
+                volume.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Chooses the backends for the shards of a new stripe. `candidates` are up or may soon be up again. The error says what is

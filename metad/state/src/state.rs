@@ -11,11 +11,12 @@
 //! Answers are stored for retries, and so are the texts of refusals. If two versions have different texts, their nodes store different
 //! bytes.
 //!
-//! One file per kind of object: [`volumes`], [`removed_volumes`], [`records`], [`backends`] (with agents), [`tokens`], [`members`], [`tombstones`],
+//! One file per kind of object: [`volumes`], [`removed_volumes`], [`records`], [`backends`] (with agents), [`tokens`], [`clients`], [`members`], [`tombstones`],
 //! [`sessions`] (so that retries are applied once), [`settings`] (with the cluster's identity, id counters and log time).
 
 pub mod backends;
 pub mod changes;
+pub mod clients;
 pub mod command;
 pub mod kv;
 pub mod members;
@@ -321,6 +322,14 @@ fn run<K: Kv>(
             let expired = removed_volumes::purge(state, *volume, now_ms)?;
             Ok(Reply::Applied(expired))
         }
+        Command::RecordClient(client) => clients::record(state, client).map(Reply::Applied),
+        Command::ReplaceStripe(record) => {
+            records::replace_stripe(state, record, now_ms).map(Reply::Applied)
+        }
+        Command::DiscardStripe(record) => {
+            records::discard(state, record, now_ms)?;
+            Ok(Reply::Applied(Applied::Done))
+        }
         Command::Group(_) => Err(MetadError::Invalid("a group within a group".into()).into()),
     }
 }
@@ -385,5 +394,19 @@ fn mutate<K: Kv>(
         }
         Mutation::PurgeVolume { volume } => removed_volumes::purge(state, *volume, u64::MAX),
         Mutation::SetVolumeGrace { grace_ms } => Ok(removed_volumes::set_grace(state, *grace_ms)),
+        Mutation::RenameVolume { volume, name } => volumes::rename(state, *volume, name),
+        Mutation::SetPolicy { volume, policy } => volumes::set_policy(state, *volume, *policy),
+        Mutation::RotateKey {
+            volume,
+            epoch,
+            key_id,
+        } => volumes::rotate_key(state, (*volume, *epoch), *key_id),
+        Mutation::GiveUpBackend { backend, drain } => {
+            backends::give_up(state, *backend, *drain, now_ms)
+        }
+        Mutation::SetMemberAddress { member, address } => {
+            members::set_address(state, *member, address)
+        }
+        Mutation::FenceClients { names } => clients::fence(state, names),
     }
 }

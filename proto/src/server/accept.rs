@@ -43,6 +43,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct ConnectedPeer {
     /// Identity of the client; `None` without a certificate.
     pub(super) peer: Option<PeerIdentity>,
+    /// Name of the certificate, if it is that of a client or an admin.
+    pub(super) name: Option<Arc<str>>,
     /// Expiry of its certificate in ms since the epoch.
     pub(super) expires_ms: Option<u64>,
     /// Limits shared by its calls; `None` for metad nodes and in simulations.
@@ -73,6 +75,7 @@ pub(super) fn authenticated(
         stream,
         peer: ConnectedPeer {
             peer,
+            name: None,
             expires_ms: None,
             limits: None,
             excess: None,
@@ -282,6 +285,7 @@ impl Acceptor {
             }
         };
         drop(handshake);
+        let name = tls::peer_client_name(stream.get_ref().1).map(Arc::from);
         let expires_ms = tls::peer_expires_ms(stream.get_ref().1);
         let taken = peer.as_ref().map(|peer| self.take_slots(peer));
         let (slots, excess) = match taken {
@@ -314,6 +318,7 @@ impl Acceptor {
             stream: Box::new(stream),
             peer: ConnectedPeer {
                 peer,
+                name,
                 expires_ms,
                 limits,
                 excess,

@@ -83,14 +83,20 @@ pub(super) fn permit_mutation(
         | Mutation::RemoveVolume { .. }
         | Mutation::UndeleteVolume { .. }
         | Mutation::PurgeVolume { .. }
+        | Mutation::RenameVolume { .. }
+        | Mutation::SetPolicy { .. }
+        | Mutation::SetMemberAddress { .. }
+        | Mutation::FenceClients { .. }
         | Mutation::SetVolumeGrace { .. } => Allowed::Admin,
         Mutation::AcquireLease { volume, .. }
         | Mutation::RenewLease { volume, .. }
         | Mutation::ReleaseLease { volume, .. }
         | Mutation::CommitDatafiles { volume, .. }
+        | Mutation::RotateKey { volume, .. }
         | Mutation::AbandonStripes { volume, .. }
         | Mutation::ReleaseDatafiles { volume, .. } => Allowed::Volume(*volume),
         Mutation::SwapShard { .. }
+        | Mutation::GiveUpBackend { .. }
         | Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. } => Allowed::Agent,
         Mutation::ReportShards { reports } => {
@@ -138,6 +144,9 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::Settings
         | Query::CertificateLife
         | Query::RemovedVolumes
+        | Query::Report(_)
+        | Query::Processes
+        | Query::WebTicket
         // The certificate is for the caller itself. metad nodes have the CA key and do not need this.
         | Query::RenewCertificate(_) => Allowed::Members,
         Query::VolumeById(volume)
@@ -150,6 +159,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         Query::Placement { volume, .. } => Allowed::Volume(*volume),
         Query::BackendShards { .. } => Allowed::Agent,
         Query::Tokens
+        | Query::Clients
         | Query::IssueClientCertificate { .. }
         | Query::Scrub { .. }
         | Query::RemoveMember(_)

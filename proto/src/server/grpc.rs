@@ -1,15 +1,13 @@
 //! The gRPC services: they parse requests, check authorization, call the [`MetadService`], and encode the answers.
 
 use super::accept::ConnectedPeer;
-use super::authorization::{
-    may_access_volume, permit_mutation, permit_query, permit_session, permit_watch,
-};
+use super::authorization::{permit_mutation, permit_query, permit_session, permit_watch};
 use super::limits::{CallAccount, ConnectionLimits, REPORT_BYTES_MAX};
 use super::{CallError, Consistency, MetadService, RaftTransport, SESSION_QUEUE_MAX, watch};
-use crate::api::{AgentReport, Freshness, MetadError, Mutation, Role};
+use crate::api::{AgentReport, MetadError, Mutation, Role};
 use crate::client::{MUTATIONS_IN_FLIGHT_MAX, PAGE_MAX, RECORDS_MAX};
 use crate::identity::PeerIdentity;
-use crate::query::{Answer, Query};
+use crate::query::Query;
 use crate::raft::RAFT_CALLS_IN_FLIGHT_MAX;
 use crate::wire::{PROTOCOL_KEY, Wire, WireError, check_protocol, failure_of, pb, status_of};
 use futures::StreamExt;
@@ -98,6 +96,16 @@ fn caller(extensions: &tonic::Extensions) -> Result<PeerIdentity, Status> {
             "no client certificate; join the cluster first".into(),
         ))),
     }
+}
+
+fn client_name(extensions: &tonic::Extensions) -> Option<Arc<str>> {
+    extensions.get::<ConnectedPeer>()?.name.clone()
+}
+
+/// Refuses a fenced client. This is checked for every message, because a connection may be older than the fence.
+fn check_fence(service: &dyn MetadService, name: Option<&str>) -> Result<(), CallError> {
+    let named = service.directory().zip(name);
+    named.map_or(Ok(()), |(directory, name)| directory.check(name))
 }
 
 fn limits_of(extensions: &tonic::Extensions) -> Option<Arc<ConnectionLimits>> {
@@ -243,7 +251,8 @@ impl pb::metad_server::Metad for GrpcService {
         request: Request<pb::MutateRequest>,
     ) -> Result<Response<pb::Applied>, Status> {
         let peer = caller(request.extensions())?;
-        let applied = mutate(&*self.service, &peer, request.into_inner())
+        let name = client_name(request.extensions());
+        let applied = mutate(&*self.service, &peer, name.as_deref(), request.into_inner())
             .await
             .map_err(|error| status_of(&error))?;
         Ok(Response::new(applied))
@@ -254,6 +263,7 @@ impl pb::metad_server::Metad for GrpcService {
         request: Request<Streaming<pb::MutateCall>>,
     ) -> Result<Response<Self::MutationsStream>, Status> {
         let peer = Arc::new(caller(request.extensions())?);
+        let name = client_name(request.extensions());
         let limits = limits_of(request.extensions());
         let slot = limits.map(|limits| limits.mutation_stream()).transpose()?;
         let slot = Arc::new(slot);
@@ -264,7 +274,7 @@ impl pb::metad_server::Metad for GrpcService {
             .into_inner()
             .take_until(self.shutdown.clone().cancelled_owned());
         let replies = calls.map(move |call| {
-            let (peer, service) = (peer.clone(), service.clone());
+            let (peer, name, service) = (peer.clone(), name.clone(), service.clone());
             let (account, slot) = (account.clone(), slot.clone());
             async move {
                 let _slot = slot;
@@ -272,7 +282,7 @@ impl pb::metad_server::Metad for GrpcService {
                 let _bytes = StreamMessage::of(account, &call);
                 let pb::MutateCall { call, request } = call;
                 let ended = match pb::MutateRequest::decode(request) {
-                    Ok(request) => mutate(&*service, &peer, request).await,
+                    Ok(request) => mutate(&*service, &peer, name.as_deref(), request).await,
                     Err(error) => Err(MetadError::Invalid(error.to_string()).into()),
                 };
                 let kind = match ended {
@@ -298,6 +308,7 @@ impl pb::metad_server::Metad for GrpcService {
         if let Some(account) = request.extensions().get::<Arc<CallAccount>>() {
             account.acquire_read_slot().await;
         }
+        let name = client_name(request.extensions());
         let message = request.into_inner();
         let query: Query = Wire::from_wire(message.query).map_err(invalid)?;
         check_query_size(&query).map_err(invalid)?;
@@ -308,10 +319,16 @@ impl pb::metad_server::Metad for GrpcService {
         } else {
             Consistency::Linearizable
         };
-        let (fresh, answer) = self
-            .answer(&peer, query, consistency)
-            .await
-            .map_err(|error| status_of(&error))?;
+        let _timer = qsfs_metrics::requests("metad", query.operation()).start_timer();
+        let answering = async {
+            let fresh = self.service.barrier(consistency).await?;
+            check_fence(&*self.service, name.as_deref())?;
+            if let Some((directory, name)) = self.service.directory().zip(name.as_deref()) {
+                directory.seen(&peer, name);
+            }
+            Ok((fresh, self.answer(&peer, name.as_deref(), query).await?))
+        };
+        let (fresh, answer) = answering.await.map_err(|error| status_of(&error))?;
         Ok(Response::new(pb::AskReply {
             applied: fresh.applied,
             answer: answer.to_wire(),
@@ -324,6 +341,10 @@ impl pb::metad_server::Metad for GrpcService {
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let peer = caller(request.extensions())?;
+        let (name, service) = (client_name(request.extensions()), self.service.clone());
+        let check =
+            move || check_fence(&*service, name.as_deref()).map_err(|error| status_of(&error));
+        check()?;
         let request = Wire::from_wire(request.into_inner()).map_err(invalid)?;
         let request = permit_watch(&peer, request).map_err(refuse)?;
         let watch = self
@@ -331,7 +352,8 @@ impl pb::metad_server::Metad for GrpcService {
             .watch(&peer, request)
             .await
             .map_err(|error| status_of(&error))?;
-        Ok(Response::new(watch::stream(peer, watch)))
+        let events = watch::stream(peer, watch).map(move |event| check().and(event));
+        Ok(Response::new(events.boxed()))
     }
 
     async fn agent_session(
@@ -422,6 +444,7 @@ async fn forward_reports(
 async fn mutate(
     service: &dyn MetadService,
     peer: &PeerIdentity,
+    name: Option<&str>,
     message: pb::MutateRequest,
 ) -> Result<pb::Applied, CallError> {
     let invalid = |error: WireError| CallError::from(MetadError::Invalid(error.to_string()));
@@ -429,6 +452,7 @@ async fn mutate(
     let mutation: Mutation = Wire::from_wire(message.mutation).map_err(invalid)?;
     check_mutation_size(&mutation).map_err(invalid)?;
     permit_mutation(peer, &mutation)?;
+    check_fence(service, name)?;
     Ok(service.mutate(peer, id, mutation).await?.to_wire())
 }
 
@@ -462,99 +486,5 @@ fn check_query_size(query: &Query) -> Result<(), WireError> {
             )))
         }
         _ => Ok(()),
-    }
-}
-
-impl GrpcService {
-    async fn answer(
-        &self,
-        peer: &PeerIdentity,
-        query: Query,
-        consistency: Consistency,
-    ) -> Result<(Freshness, Answer), CallError> {
-        let service = &self.service;
-        let fresh = service.barrier(consistency).await?;
-        let answer = match query {
-            Query::Volume(name) => {
-                let volume = service.volume(peer, &name).await?;
-                if !may_access_volume(peer, volume.id) {
-                    let text = format!("the certificate does not open volume {name}");
-                    return Err(MetadError::Denied(text).into());
-                }
-                Answer::Volume(Box::new(volume))
-            }
-            Query::VolumeById(id) => {
-                Answer::Volume(Box::new(service.volume_by_id(peer, id).await?))
-            }
-            Query::Volumes => {
-                let mut volumes = service.volumes(peer).await?;
-                volumes.retain(|volume| may_access_volume(peer, volume.id));
-                Answer::Volumes(volumes)
-            }
-            Query::RemovedVolumes => {
-                let mut removed = service.removed_volumes(peer).await?;
-                let volumes = &mut removed.volumes;
-                volumes.retain(|removed| may_access_volume(peer, removed.volume.id));
-                Answer::RemovedVolumes(removed)
-            }
-            Query::Records { volume, datafiles } => {
-                Answer::Records(service.records(peer, volume, &datafiles).await?)
-            }
-            Query::ReleasedRecord { volume, datafile } => {
-                let record = service.released_record(peer, volume, datafile).await?;
-                Answer::Records(record.into_iter().collect())
-            }
-            Query::ListRecords {
-                volume,
-                stream,
-                after,
-                limit,
-            } => {
-                let records = service.list_records(peer, volume, stream, after, limit);
-                Answer::Records(records.await?)
-            }
-            Query::Backends => Answer::Backends(service.backends(peer).await?),
-            Query::BackendFacts => Answer::BackendFacts(service.backend_facts(peer).await?),
-            Query::Agents => Answer::Agents(service.agents(peer).await?),
-            Query::BackendShards {
-                backend,
-                after,
-                limit,
-            } => {
-                let shards = service.backend_shards(peer, backend, after, limit);
-                Answer::BackendShards(shards.await?)
-            }
-            Query::Placement {
-                volume,
-                shard_bytes,
-            } => Answer::Placement(service.placement(peer, volume, shard_bytes).await?),
-            Query::Status => Answer::Status(Box::new(service.status(peer).await?)),
-            Query::Members => Answer::Members(service.members(peer).await?),
-            Query::Settings => Answer::Settings(service.settings(peer).await?),
-            Query::Tokens => Answer::Tokens(service.tokens(peer).await?),
-            Query::IssueClientCertificate { csr_pem, volume } => {
-                let pem = service.issue_client_certificate(peer, &csr_pem, volume);
-                Answer::Certificate(pem.await?)
-            }
-            Query::RenewCertificate(csr_pem) => {
-                Answer::Certificate(service.renew_certificate(peer, &csr_pem).await?)
-            }
-            Query::CertificateLife => {
-                Answer::CertificateLife(service.certificate_life_ms(peer).await?)
-            }
-            Query::Scrub { backend } => {
-                service.scrub(peer, backend).await?;
-                Answer::Done
-            }
-            Query::RemoveMember(member) => {
-                service.remove_member(peer, member).await?;
-                Answer::Done
-            }
-            Query::TransferLeader(to) => {
-                service.transfer_leader(peer, to).await?;
-                Answer::Done
-            }
-        };
-        Ok((fresh, answer))
     }
 }

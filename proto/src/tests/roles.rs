@@ -127,6 +127,15 @@ table!(mutations: Mutation;
         Mutation::UndeleteVolume { volume: own(), name: "v1".parse().unwrap() };
     Mutation::PurgeVolume { .. } => ADMIN, Mutation::PurgeVolume { volume: own() };
     Mutation::SetVolumeGrace { .. } => ADMIN, Mutation::SetVolumeGrace { grace_ms: 1 };
+    Mutation::RenameVolume { .. } => ADMIN,
+        Mutation::RenameVolume { volume: own(), name: "v2".parse().unwrap() };
+    Mutation::SetPolicy { .. } => ADMIN, Mutation::SetPolicy { volume: own(), policy: volume(1).policy };
+    Mutation::RotateKey { .. } => VOLUME,
+        Mutation::RotateKey { volume: own(), epoch: Epoch(1), key_id: KeyId::from_bytes([2; 16]) };
+    Mutation::GiveUpBackend { .. } => AGENTS, Mutation::GiveUpBackend { backend: BackendId(1), drain: true };
+    Mutation::SetMemberAddress { .. } => ADMIN,
+        Mutation::SetMemberAddress { member: MetadId(1), address: "h:1".into() };
+    Mutation::FenceClients { .. } => ADMIN, Mutation::FenceClients { names: vec![] };
 );
 
 table!(queries: Query;
@@ -159,6 +168,10 @@ table!(queries: Query;
         Query::RenewCertificate(KeyRequest::new().unwrap().csr_pem().to_owned());
     Query::CertificateLife => MEMBERS, Query::CertificateLife;
     Query::RemovedVolumes => MEMBERS, Query::RemovedVolumes;
+    Query::Report(_) => MEMBERS, Query::Report(Box::default());
+    Query::Processes => MEMBERS, Query::Processes;
+    Query::Clients => ADMIN, Query::Clients;
+    Query::WebTicket => MEMBERS, Query::WebTicket;
     Query::ReleasedRecord { .. } => DATA,
         Query::ReleasedRecord { volume: own(), datafile: DatafileId(1) };
 );

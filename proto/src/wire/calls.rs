@@ -74,6 +74,12 @@ wire_oneof!(Mutation in mutation;
         PurgeVolume = PurgeVolume { volume },
         SetVolumeGrace = SetVolumeGrace { grace_ms },
         AbandonStripes = AbandonStripes { volume, epoch, records },
+        RenameVolume = RenameVolume { volume, name },
+        SetPolicy = SetPolicy { volume, policy },
+        RotateKey = RotateKey { volume, epoch, key_id },
+        GiveUpBackend = GiveUpBackend { backend, drain },
+        SetMemberAddress = SetMemberAddress { member, address },
+        FenceClients = FenceClients { names },
     }
     values { SetSettings }
     units {}
@@ -95,10 +101,10 @@ wire_oneof!(Query in query;
         IssueClientCertificate = AskClientCertificate { csr_pem, volume },
         Scrub = AskScrub { backend },
     }
-    values { Volume, VolumeById, RemoveMember, TransferLeader, RenewCertificate }
+    values { Volume, VolumeById, RemoveMember, TransferLeader, RenewCertificate, Report }
     units {
         Volumes, Backends, BackendFacts, Agents, Status, Members, Settings, Tokens, CertificateLife,
-        RemovedVolumes,
+        RemovedVolumes, Processes, Clients, WebTicket,
     }
 );
 
@@ -106,7 +112,8 @@ wire_oneof!(Answer in answer;
     fields {}
     values {
         Volume, Volumes, Records, Backends, BackendFacts, Agents, BackendShards, Placement, Status,
-        Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes,
+        Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
+        Processes, Clients, WebTicket,
     }
     units { Done }
 );
@@ -115,6 +122,7 @@ wire_oneof!(AgentOrder in agent_order;
     fields {
         DeleteShard = DeleteShard { backend, record, shard },
         Scrub = ScrubBackend { backend },
+        Reencode = Reencode { from, to },
     }
     values { Rebuild, Settings, Backends }
     units {}
@@ -125,6 +133,7 @@ wire_oneof!(AgentReport in agent_report;
         Heartbeat = Heartbeat { facts, checks },
         RebuildDone = RebuildDone { volume, datafile, shard, bytes, error },
         ShardDeleted = ShardDeleted { backend, volume, datafile, salt, shard },
+        Reencoded = Reencoded { salt, hashes, error },
     }
     values {}
     units {}

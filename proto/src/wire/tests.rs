@@ -4,9 +4,10 @@
 use super::{Wire, error_of, pb, status_of};
 use crate::api::{
     AddressCheck, Agent, AgentOrder, AgentReport, Applied, Backend, BackendAddress, BackendFacts,
-    ClientReport, ClusterSettings, Head, Intent, JoinGrant, JoinRequest, Lease, Member, MetadError,
-    Mutation, PlacementAnswer, RebuildJob, RemovedVolume, RemovedVolumes, Role, Secret,
-    ShardReport, TokenInfo, Verdict, Volume, VolumeSettings,
+    ClientReport, ClusterSettings, Head, Intent, JoinGrant, JoinRequest, KnownClient, Lease,
+    Member, MetadError, Mutation, OperationTotal, PlacementAnswer, ProcessReport, RebuildJob,
+    RemovedVolume, RemovedVolumes, Role, Secret, ShardReport, TokenInfo, Verdict, Volume,
+    VolumeSettings,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -219,6 +220,37 @@ arb_struct!(RemovedVolume {
     removed_ms,
     delete_ms
 });
+arb_struct!(OperationTotal {
+    operation,
+    count,
+    bytes,
+    time_us
+});
+arb_struct!(ProcessReport {
+    role,
+    name,
+    host,
+    pid,
+    version,
+    clock_ms,
+    received_ms,
+    metrics_address,
+    web_address,
+    web_fingerprint,
+    volume,
+    kit,
+    fenced_clients,
+    warnings,
+    operations
+});
+arb_struct!(KnownClient {
+    name,
+    role,
+    subject,
+    since_ms,
+    fenced,
+    kits
+});
 arb_struct!(RemovedVolumes { volumes, grace_ms });
 arb_struct!(ClientReport {
     at_risk_bytes,
@@ -334,6 +366,7 @@ arb_struct!(LossBudget {
     backends
 });
 arb_struct!(VolumeStatus {
+    to_reencode,
     name,
     policy,
     epoch,
@@ -361,6 +394,7 @@ arb_struct!(RotStatus {
     repaired
 });
 arb_struct!(BackendStatus {
+    free_bytes,
     id,
     location,
     node,
@@ -371,6 +405,7 @@ arb_struct!(BackendStatus {
     last_scrub,
 });
 arb_struct!(Status {
+    last_backup_ms,
     schema_version,
     verdict,
     findings,
@@ -444,6 +479,12 @@ arb_enum!(Mutation:
     |r| Self::UndeleteVolume { volume: Arb::arb(r), name: Arb::arb(r) },
     |r| Self::PurgeVolume { volume: Arb::arb(r) },
     |r| Self::SetVolumeGrace { grace_ms: Arb::arb(r) },
+    |r| Self::RenameVolume { volume: Arb::arb(r), name: Arb::arb(r) },
+    |r| Self::SetPolicy { volume: Arb::arb(r), policy: Arb::arb(r) },
+    |r| Self::RotateKey { volume: Arb::arb(r), epoch: Arb::arb(r), key_id: Arb::arb(r) },
+    |r| Self::GiveUpBackend { backend: Arb::arb(r), drain: Arb::arb(r) },
+    |r| Self::SetMemberAddress { member: Arb::arb(r), address: Arb::arb(r) },
+    |r| Self::FenceClients { names: Arb::arb(r) },
     |r| Self::AbandonStripes { volume: Arb::arb(r), epoch: Arb::arb(r), records: Arb::arb(r) },
 );
 arb_enum!(Applied:
@@ -478,6 +519,10 @@ arb_enum!(Query:
     |r| Self::RenewCertificate(Arb::arb(r)),
     |_| Self::CertificateLife,
     |_| Self::RemovedVolumes,
+    |r| Self::Report(Arb::arb(r)),
+    |_| Self::Processes,
+    |_| Self::Clients,
+    |_| Self::WebTicket,
     |r| Self::ReleasedRecord { volume: Arb::arb(r), datafile: Arb::arb(r) },
 );
 arb_enum!(Answer:
@@ -496,6 +541,10 @@ arb_enum!(Answer:
     |r| Self::Certificate(Arb::arb(r)),
     |r| Self::CertificateLife(Arb::arb(r)),
     |r| Self::RemovedVolumes(Arb::arb(r)),
+    |r| Self::FencedClients(Arb::arb(r)),
+    |r| Self::Processes(Arb::arb(r)),
+    |r| Self::Clients(Arb::arb(r)),
+    |r| Self::WebTicket(Arb::arb(r)),
     |_| Self::Done,
 );
 arb_enum!(AgentOrder:
@@ -504,6 +553,7 @@ arb_enum!(AgentOrder:
         let (record, shard) = record_and_shard(r);
         Self::DeleteShard { backend: Arb::arb(r), record, shard }
     },
+    |r| Self::Reencode { from: Arb::arb(r), to: Arb::arb(r) },
     |r| Self::Scrub { backend: Arb::arb(r) },
     |r| Self::Settings(Arb::arb(r)),
     |r| Self::Backends(Arb::arb(r)),
@@ -513,6 +563,7 @@ arb_enum!(AgentReport:
     |r| Self::RebuildDone {
         volume: Arb::arb(r), datafile: Arb::arb(r), shard: Arb::arb(r), bytes: Arb::arb(r), error: Arb::arb(r),
     },
+    |r| Self::Reencoded { salt: Arb::arb(r), hashes: Arb::arb(r), error: Arb::arb(r) },
     |r| Self::ShardDeleted {
         backend: Arb::arb(r), volume: Arb::arb(r), datafile: Arb::arb(r), salt: Arb::arb(r), shard: Arb::arb(r),
     },

@@ -3,8 +3,8 @@
 use super::{Wire, WireError, pb, required, wire_enum, wire_list, wire_struct};
 use crate::api::{
     AddressCheck, Agent, Backend, BackendAddress, BackendFacts, ClientReport, ClusterSettings,
-    Head, Intent, Lease, Member, PlacementAnswer, RemovedVolume, RemovedVolumes, Role, ShardReport,
-    TokenInfo, Verdict, Volume, VolumeSettings,
+    Head, Intent, KnownClient, Lease, Member, OperationTotal, PlacementAnswer, ProcessReport,
+    RemovedVolume, RemovedVolumes, Role, ShardReport, TokenInfo, Verdict, Volume, VolumeSettings,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -243,6 +243,37 @@ wire_struct!(PlacementAnswer {
     full_policy,
     missing
 });
+wire_struct!(OperationTotal {
+    operation,
+    count,
+    bytes,
+    time_us
+});
+wire_struct!(ProcessReport {
+    role,
+    name,
+    host,
+    pid,
+    version,
+    clock_ms,
+    received_ms,
+    metrics_address,
+    web_address,
+    web_fingerprint,
+    volume,
+    kit,
+    fenced_clients,
+    warnings,
+    operations
+});
+wire_struct!(KnownClient {
+    name,
+    role,
+    subject,
+    since_ms,
+    fenced,
+    kits
+});
 wire_struct!(TokenInfo {
     prefix,
     role,
@@ -257,6 +288,9 @@ wire_list!(BackendFacts => BackendFactsList);
 wire_list!(Agent => AgentList);
 wire_list!((EncodingRecord, u32) => BackendShardList);
 wire_list!(Member => MemberList);
+wire_list!(ProcessReport => ProcessList);
+wire_list!(KnownClient => ClientList);
+wire_list!(String => NameList);
 wire_list!(TokenInfo => TokenList);
 
 wire_struct!(Finding {
@@ -291,6 +325,7 @@ wire_struct!(VolumeStatus {
     at_risk_age_s,
     at_risk_unknown,
     loss_budget,
+    to_reencode,
 });
 wire_struct!(ResilverStatus {
     pending_shards,
@@ -313,6 +348,7 @@ wire_struct!(BackendStatus {
     capacity_bytes,
     shards,
     last_scrub,
+    free_bytes,
 });
 wire_struct!(Status {
     schema_version,
@@ -323,4 +359,5 @@ wire_struct!(Status {
     resilver,
     rot,
     backends,
+    last_backup_ms,
 });

@@ -6,19 +6,21 @@ mod backend;
 mod error;
 mod member;
 mod mutation;
+mod process;
 mod request_id;
 mod settings;
 mod volume;
 
 pub use access::{
-    CA_VALIDITY, JoinGrant, JoinRequest, LEAF_VALIDITY, LEAF_VALIDITY_MIN, Role, Secret, TokenInfo,
-    UnknownRole,
+    CA_VALIDITY, JoinGrant, JoinRequest, KnownClient, LEAF_VALIDITY, LEAF_VALIDITY_MIN, Role,
+    Secret, TokenInfo, UnknownRole,
 };
 pub use agent::{AgentOrder, AgentReport, RebuildJob, ShardReport};
 pub use backend::{AddressCheck, Agent, Backend, BackendAddress, BackendFacts, Intent, Verdict};
 pub use error::MetadError;
 pub use member::{Member, VotersLeft};
 pub use mutation::{Applied, Mutation};
+pub use process::{OperationTotal, ProcessReport};
 pub use request_id::RequestId;
 pub use settings::{ClusterSettings, RESTORED_GRACE_MS, VolumeSettings};
 pub use volume::{

@@ -6,4 +6,5 @@
 
 pub mod api;
 pub mod status;
+pub mod units;
 pub mod watch;

@@ -17,6 +17,17 @@ pub enum StatusVerdict {
     Critical,
 }
 
+impl StatusVerdict {
+    /// The word for it, as in JSON.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
 /// A problem. `qsfs explain NAME` describes it and what to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
@@ -86,6 +97,9 @@ pub struct VolumeStatus {
     pub at_risk_unknown: bool,
     /// Further failures that the data of the volume survives.
     pub loss_budget: LossBudget,
+    /// Number of datafiles that still have the geometry of a former policy.
+    #[serde(default)]
+    pub to_reencode: u64,
 }
 
 /// Progress of re-silvering, which restores the policy of all datafiles.
@@ -133,6 +147,9 @@ pub struct BackendStatus {
     pub shards: u64,
     /// End of the last complete scrub in RFC 3339 format; null is never.
     pub last_scrub: Option<String>,
+    /// Bytes that it can still store; 0 if it takes no shards now.
+    #[serde(default)]
+    pub free_bytes: u64,
 }
 
 /// Status of the cluster.
@@ -154,4 +171,7 @@ pub struct Status {
     pub rot: RotStatus,
     /// All backends.
     pub backends: Vec<BackendStatus>,
+    /// Time of the newest backup of the metadata in ms since the epoch; 0 if none is known.
+    #[serde(default)]
+    pub last_backup_ms: u64,
 }

@@ -445,8 +445,8 @@ fn print_usage(layout: &DevLayout) -> anyhow::Result<()> {
          Try, in another terminal:\n  \
            export QSFS_CLUSTER={cluster}\n  \
            cp -r /etc/ssl {mount}/ && {binary} sync {mount} && {binary} status\n  \
-           {binary} dev kill loc1 --data-dir {dir}; {binary} status      # a location fails; all files stay readable\n  \
-           {binary} dev start loc1 --data-dir {dir}; {binary} status --watch      # watch the repair\n\n\
+           {binary} dev kill loc1; {binary} status      # a location fails; all files stay readable\n  \
+           {binary} dev start loc1; {binary} status --watch      # watch the repair\n\n\
          Press Ctrl-C to stop the cluster.\n",
         table = table(layout).render(),
         policy = layout.options().policy,

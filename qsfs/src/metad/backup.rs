@@ -134,14 +134,14 @@ async fn restore(arguments: RestoreArguments, cluster: Option<&Path>) -> anyhow:
         return print("nothing was changed; run this again with --apply to carry it out\n");
     }
     let node = arguments.node;
-    let data = node.data.clone();
+    let data = node.data();
     let restored = qsfs_metad::restore(RestoreOptions {
         backup: arguments.file,
-        name: node.name,
-        location: node.location,
+        name: node.name.clone(),
+        location: node.location.clone(),
         listen: node.listen.to_string(),
-        advertise: node.advertise,
-        data: node.data,
+        advertise: node.advertise(None),
+        data: node.data(),
     })
     .await?;
     begun(&restored, &data, cluster)
@@ -207,6 +207,9 @@ fn begun(restored: &Restored, data: &Path, cluster: Option<&Path>) -> anyhow::Re
         String::from("join tokens for the other metadata nodes, each valid for one use:\n");
     for token in &restored.tokens {
         text.push_str(&format!("{} {token}\n", token.role()));
+    }
+    if cluster.is_none() && file == data.join(super::CLUSTER_FILE) {
+        text.push_str(&super::save_user_copy(&restored.context));
     }
     text.push_str(&format!(
         "to start this node: qsfs metad serve --data {}\ncluster file: {}\n",

@@ -29,6 +29,17 @@ pub(crate) enum MembersCommand {
         /// Name of the new leader [default: any other voter that answers]
         name: Option<NodeName>,
     },
+    /// Tell the cluster the new address of a node, at which it already answers
+    SetAddress {
+        /// Name of the node
+        name: NodeName,
+        /// Address at which others reach it from now on
+        #[arg(value_name = "HOST:PORT", value_parser = crate::address::parse_endpoint)]
+        address: String,
+        /// Carry out the plan; without this option it is only printed
+        #[arg(long)]
+        apply: bool,
+    },
     /// Remove a node from the cluster permanently
     Remove {
         /// Name of the node
@@ -47,6 +58,11 @@ pub(super) async fn run(command: &MembersCommand, cluster: Option<&Path>) -> any
     };
     match command {
         MembersCommand::Members { json } => list(&connection, *json).await,
+        MembersCommand::SetAddress {
+            name,
+            address,
+            apply,
+        } => super::set_address::run(connection, name, address, *apply).await,
         MembersCommand::Transfer { name } => transfer(&connection, name.as_ref()).await,
         MembersCommand::Remove { name, apply } => remove(&connection, name, *apply).await,
     }

@@ -1,6 +1,7 @@
 //! Removed volumes: `qsfs volume rm`, `undelete` and `list --deleted`.
 
 use crate::connection::{self, ClusterConnection};
+use crate::exit::{self, CommandError};
 use crate::table::{TextTable, print, print_json};
 use crate::units;
 use anyhow::{Context as _, bail};
@@ -137,11 +138,12 @@ async fn remove_existing(
     if let Some(lease) = &volume.lease
         && lease.expires_ms > units::now_ms()
     {
-        return Err(MetadError::Held {
-            holder: lease.holder.clone(),
-            epoch: volume.epoch,
-        }
-        .into());
+        let text = format!(
+            "volume {name} is held by {}; run `qsfs umount` there first. If that machine is gone, its lease ends {}",
+            lease.holder,
+            units::until(lease.expires_ms)
+        );
+        return Err(CommandError::new(exit::HELD, text).into());
     }
     let status = connection.client().status().await?;
     let bytes = status
@@ -225,8 +227,12 @@ pub(super) fn set_aside_saved_kit(saved: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("renaming {} to {}", saved.display(), aside.display()))
 }
 
-/// Makes the saved kit of a volume that was brought back the one of its new name. Returns whether there is one.
-fn restore_saved_kit(state_dir: &Path, old: &Volume, name: &VolumeName) -> anyhow::Result<bool> {
+/// Makes the saved kit of a volume that was renamed or brought back the one of its new name. Returns whether there is one.
+pub(super) fn restore_saved_kit(
+    state_dir: &Path,
+    old: &Volume,
+    name: &VolumeName,
+) -> anyhow::Result<bool> {
     let wanted = connection::kit_path(state_dir, name);
     let former = connection::kit_path(state_dir, &old.name);
     let aside = set_aside_path(&former, old.id);

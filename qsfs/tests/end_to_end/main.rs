@@ -6,11 +6,14 @@
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod access;
 mod agents;
 mod busy_mount;
 mod certificates;
+mod cluster_changes;
 mod documentation;
 mod elections;
+mod filled_cluster;
 mod full_cluster;
 mod hardship;
 mod lifecycle;
@@ -21,6 +24,7 @@ mod metad_backup;
 mod metad_faults;
 mod metad_members;
 mod metad_operator;
+mod monitoring;
 mod recovery_kits;
 mod released_data;
 mod removed_volumes;

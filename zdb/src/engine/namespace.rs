@@ -144,6 +144,7 @@ impl Namespace {
             queue: CommitQueue::default(),
             pipeline: Pipeline::default(),
             closing: AtomicBool::new(false),
+            on_close: tokio::sync::Notify::new(),
             compaction: engine.compaction,
             shared_disk,
             maintenance: Maintenance::default(),
@@ -370,6 +371,14 @@ impl Namespace {
         self.shared.store.check_running()
     }
 
+    /// Wait until the namespace is closed.
+    pub async fn closed(&self) {
+        let notified = self.shared.on_close.notified();
+        if !self.is_closed() {
+            notified.await;
+        }
+    }
+
     /// True once the namespace was closed.
     pub fn is_closed(&self) -> bool {
         self.shared.is_closing()
@@ -425,6 +434,7 @@ impl Namespace {
     /// Answer all queued writes, then stop the threads. Can be called repeatedly.
     pub(super) fn close(&self) {
         self.shared.closing.store(true, Ordering::Release);
+        self.shared.on_close.notify_waiters();
         self.shared.queue.close();
         self.shared.maintenance.wake();
         if let Some(committer) = self.commit_thread.lock().take() {

@@ -48,6 +48,8 @@ pub(super) struct NamespaceInner {
     pub(super) queue: CommitQueue,
     pub(super) pipeline: Pipeline,
     pub(super) closing: AtomicBool,
+    /// Notified when `closing` is set.
+    pub(super) on_close: tokio::sync::Notify,
     pub(super) compaction: bool,
     pub(super) shared_disk: Arc<SharedDisk>,
     /// Held while datafiles other than the active one change.

@@ -6,6 +6,27 @@
 
 use super::command::ZdbCommand;
 use bytes::Bytes;
+use rustls::pki_types::CertificateDer;
+use std::collections::BTreeSet;
+use tokio::sync::watch;
+
+/// A changing list of revoked client certificates. Their open connections are closed, too.
+#[derive(Debug, Clone)]
+pub struct Revocation {
+    /// The name under which a certificate can be revoked.
+    pub name_of: fn(&CertificateDer<'_>) -> Option<String>,
+    /// The revoked names.
+    pub names: watch::Receiver<BTreeSet<String>>,
+}
+
+impl Revocation {
+    /// Returns `Some` as soon as the certificate is revoked, and `None` if it never will be.
+    pub(super) async fn until_revoked(mut self, certificate: &CertificateDer<'_>) -> Option<()> {
+        let name = (self.name_of)(certificate)?;
+        let revoked = self.names.wait_for(|names| names.contains(&name)).await;
+        revoked.ok().map(drop)
+    }
+}
 
 /// The rights of one connection.
 #[derive(Debug, Clone, PartialEq, Eq)]

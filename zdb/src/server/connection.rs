@@ -83,16 +83,23 @@ async fn serve_tls<S: AsyncRead + AsyncWrite + Unpin>(
         () = pending.evicted() => return Err(io::ErrorKind::TimedOut.into()),
     };
     drop(pending);
+    let shown = stream.get_ref().1.peer_certificates();
+    let shown = shown.and_then(<[_]>::first).cloned();
     let rights = match server.config.rights {
-        Some(rights_of) => {
-            let shown = stream.get_ref().1.peer_certificates();
-            let rights = shown.and_then(<[_]>::first).and_then(rights_of);
-            rights.ok_or(io::ErrorKind::PermissionDenied)?
-        }
+        Some(rights_of) => shown
+            .as_ref()
+            .and_then(rights_of)
+            .ok_or(io::ErrorKind::PermissionDenied)?,
         None => Rights::Passwords,
     };
+    let revocation = server.config.revocation.clone();
+    let revoked = async { revocation?.until_revoked(&shown?).await };
     let (read, write) = tokio::io::split(stream);
-    serve(server, read, write, (client, rights)).await
+    tokio::select! {
+        biased;
+        Some(()) = revoked => Err(io::ErrorKind::PermissionDenied.into()),
+        ended = serve(server, read, write, (client, rights)) => ended,
+    }
 }
 
 async fn serve<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(

@@ -36,3 +36,25 @@ pub(super) struct ServerCounters {
     pub(super) received_bytes: Counter,
     pub(super) sent_bytes: Counter,
 }
+
+impl ServerCounters {
+    /// Count the bytes of a value that was read; `None` if the disk failed.
+    pub(super) fn count_read(&self, bytes: Option<usize>) {
+        count("read", bytes, &self.read_bytes, &self.read_failed);
+    }
+
+    /// Count the bytes of a value that was written; `None` if the disk failed.
+    pub(super) fn count_write(&self, bytes: Option<usize>) {
+        count("write", bytes, &self.written_bytes, &self.write_failed);
+    }
+}
+
+fn count(direction: &str, bytes: Option<usize>, total: &Counter, failed: &Counter) {
+    if let Some(bytes) = bytes {
+        total.add(bytes);
+        qsfs_metrics::transferred("zdb", direction, bytes);
+    } else {
+        failed.add(1);
+        qsfs_metrics::disk_errors(direction, 1);
+    }
+}

@@ -13,8 +13,10 @@ use super::value_buffers;
 use super::value_commands::Values;
 use super::writer::{AnswerQueue, AnswerSource, QueuedAnswer, UnfinishedWrites};
 use super::{BUDGET_UNIT, Server};
+use crate::engine::Namespace;
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -118,10 +120,19 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
                 }
                 Ok(None) => {
                     let shutdown = self.server.shutdown.clone();
+                    // An idle connection would keep the files of a closed backend open, so that its disk could not be
+                    // unmounted. Clients of a plain 0-db expect an error for their next request instead.
+                    let backend = self
+                        .server
+                        .config
+                        .rights
+                        .and_then(|_| self.session.namespace.clone());
+                    let closed = OptionFuture::from(backend.as_deref().map(Namespace::closed));
                     let more = tokio::select! {
                         biased;
                         more = self.fill() => more?,
                         () = shutdown.cancelled() => false,
+                        Some(()) = closed => false,
                     };
                     if !more {
                         return Ok(ReadEnd::Done);
@@ -273,6 +284,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
             return Ok(true);
         };
         self.server.counters.executed.add(1);
+        let timer = qsfs_metrics::requests("zdb", command.name()).start_timer();
         if !command.may_overtake_writes() {
             self.unfinished_writes.wait().await;
         }
@@ -296,7 +308,8 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
         };
         let mut last = false;
         let outcome = match response {
-            CommandResponse::Write(write) => {
+            CommandResponse::Write(mut write) => {
+                write.timer = Some(timer);
                 self.unfinished_writes.begin();
                 AnswerSource::Write(write)
             }
@@ -326,8 +339,8 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
             let held = self.reserve_memory(values.answer_bytes(key)).await?;
             let read = values.read(key).await;
             match &read {
-                Ok(RespValue::Bulk(value)) => self.server.counters.read_bytes.add(value.len()),
-                Err(error) if error.is_fault() => self.server.counters.read_failed.add(1),
+                Ok(RespValue::Bulk(value)) => self.server.counters.count_read(Some(value.len())),
+                Err(error) if error.is_fault() => self.server.counters.count_read(None),
                 _ => {}
             }
             let reply = read.unwrap_or_else(|error| engine_error(&error));

@@ -15,6 +15,8 @@ pub(super) struct PendingWrite {
     pub(super) value_bytes: usize,
     /// The write failed because of the disk. Set together with the reply.
     pub(super) is_fault: bool,
+    /// Measures the request until the write is answered.
+    pub(super) timer: Option<qsfs_metrics::HistogramTimer>,
 }
 
 impl PendingWrite {
@@ -91,6 +93,7 @@ pub(super) fn set(
         delete: false,
         value_bytes: value.len(),
         is_fault: false,
+        timer: None,
     }))
 }
 
@@ -113,6 +116,7 @@ pub(super) fn delete(
         delete: true,
         value_bytes: 0,
         is_fault: false,
+        timer: None,
     }))
 }
 

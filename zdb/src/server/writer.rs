@@ -214,8 +214,8 @@ impl<W: AsyncWrite + Unpin> AnswerWriter<W> {
     fn record_outcome(&self, write: &PendingWrite, reply: &RespValue) {
         self.unfinished_writes.end();
         match reply {
-            RespValue::Bulk(_) => self.server.counters.written_bytes.add(write.value_bytes),
-            RespValue::Error(_) if write.is_fault => self.server.counters.write_failed.add(1),
+            RespValue::Bulk(_) => self.server.counters.count_write(Some(write.value_bytes)),
+            RespValue::Error(_) if write.is_fault => self.server.counters.count_write(None),
             _ => {}
         }
     }

@@ -11,6 +11,7 @@
 //! Invariants: limits are checked before anything is allocated; no field of a header is used before its MAC is verified.
 
 use crate::codec::chunk::{CHUNK_BYTES_MAX, ChunkEntry, TAG_BYTES};
+use crate::id::{Salt, VolumeId};
 use crate::key::{HEADER_MAC_CONTEXT, ObjectIds, VolumeKey};
 use crate::piece::array;
 use std::ops::Range;
@@ -22,6 +23,7 @@ pub const OBJECT_VERSION: u16 = 1;
 
 const MAGIC: [u8; 8] = *b"QSFSOBJ\0";
 const IDS_AT: usize = 32;
+const SALT_AT: usize = IDS_AT + VolumeId::LEN;
 const TABLE_AT: usize = IDS_AT + ObjectIds::BYTES;
 const ENTRY_BYTES: usize = 4;
 const MAC_BYTES: usize = 32;
@@ -212,6 +214,16 @@ impl ObjectHeader {
         let mac = mac(key, &self.ids, &out);
         out.extend_from_slice(mac.as_bytes());
         out
+    }
+
+    /// The ids under which the object of a stripe was encrypted, for [`Self::decode`], which authenticates them. A stripe that was
+    /// re-encoded has a new salt, and its object keeps the first one.
+    pub fn encryption_ids(stripe: &ObjectIds, bytes: &[u8]) -> ObjectIds {
+        let salt = bytes.get(SALT_AT..SALT_AT + Salt::LEN);
+        ObjectIds {
+            salt: salt.map_or(stripe.salt, |salt| Salt::from_bytes(array(salt, 0))),
+            ..*stripe
+        }
     }
 
     /// Decodes and authenticates a header. `ids`, `chunk_bytes` and `plain_bytes` come from the record or from a piece. `bytes` may

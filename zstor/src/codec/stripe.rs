@@ -118,6 +118,24 @@ impl Stripe {
         )
     }
 
+    /// The stripe of the same object in another geometry. The new salt gives its pieces other keys.
+    pub fn reencoded(
+        &self,
+        geometry: crate::policy::Geometry,
+        salt: crate::id::Salt,
+    ) -> Result<Self, StripeError> {
+        let layout = Layout::new(
+            geometry,
+            self.layout.object_bytes(),
+            self.layout.piece_bytes(),
+        )?;
+        Ok(Self {
+            ids: ObjectIds { salt, ..self.ids },
+            layout,
+            ..*self
+        })
+    }
+
     /// Ids of the encoding attempt.
     pub const fn ids(&self) -> &ObjectIds {
         &self.ids

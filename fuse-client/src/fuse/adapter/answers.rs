@@ -9,6 +9,7 @@ use fuser::{
     Errno, FileAttr, INodeNo, Notifier, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
     ReplyWrite, ReplyXattr, Request,
 };
+use qsfs_metrics::HistogramTimer;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -81,12 +82,13 @@ impl Adapter {
         (file, offset): (INodeNo, u64),
         buffer: Vec<u8>,
         read: ContentsRead,
-        reply: ReplyData,
+        (reply, timer): (ReplyData, HistogramTimer),
     ) {
         let filesystem = Arc::clone(&self.filesystem);
         let completion = filesystem.complete_read(ino(file), offset, buffer, read);
         let begun = Instant::now();
         let answering = async move {
+            let _timer = timer;
             match completion.await {
                 Ok(buffer) => {
                     reply.data(&buffer);
@@ -158,6 +160,7 @@ pub(super) struct WriteRequest {
     pub(super) offset: u64,
     pub(super) clear_privileges: bool,
     pub(super) caller: Caller,
+    pub(super) _timer: HistogramTimer,
 }
 
 impl WriteRequest {
@@ -174,6 +177,7 @@ impl WriteRequest {
     pub(super) fn answer(&self, bytes: usize, outcome: Result<bool, FsError>, reply: ReplyWrite) {
         match outcome {
             Ok(cleared) => {
+                qsfs_metrics::transferred("fuse", "write", bytes);
                 reply.written(u32::try_from(bytes).expect("a request is at most 1 MiB"));
                 if cleared {
                     forget_attributes(&self.notifier, self.file);

@@ -6,6 +6,7 @@
 use crate::node::service::Service;
 use crate::state::command::{Admission, Command, Reply};
 use qsfs_proto::api::{JoinGrant, JoinRequest, MetadError, Role, Secret};
+use qsfs_proto::identity::new_client_name;
 use qsfs_proto::server::CallError;
 use qsfs_proto::token::secret_hash;
 use qsfs_zstor::id::{IdError, LocationName, MetadId, NodeName};
@@ -64,8 +65,13 @@ pub(crate) async fn join(service: &Service, request: JoinRequest) -> Result<Join
             (certificate, None)
         }
         Role::Client => {
-            let certificate = sign("*")?;
+            let (who, name) = ((Role::Client, "*"), new_client_name(&request.name, &csr));
+            let certificate = service
+                .authority()
+                .sign_named(&request.csr_pem, who, Some(&name), life)
+                .map_err(invalid)?;
             consume(service, hash, request.role, csr).await?;
+            service.record_new_client(who, &name).await;
             (certificate, None)
         }
         Role::Admin => return Err(MetadError::Denied("nobody joins as admin".into()).into()),
@@ -98,7 +104,7 @@ fn binding(request: &JoinRequest) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
-fn check_address(address: &str) -> Result<(), CallError> {
+pub(crate) fn check_address(address: &str) -> Result<(), CallError> {
     let port = address
         .rsplit_once(':')
         .map(|(_, port)| port.parse::<u16>());

@@ -77,9 +77,14 @@ fn next_step(raft: &Raft, rows: &[MemberRow]) -> Option<ChangeMembers<u64, Basic
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let known: BTreeMap<u64, &BasicNode> = membership.nodes().map(|(id, n)| (*id, n)).collect();
     for row in rows {
-        if !known.contains_key(&row.id.0) {
-            let node = BasicNode::new(row.address.clone());
-            return Some(ChangeMembers::AddNodes(BTreeMap::from([(row.id.0, node)])));
+        let nodes = || BTreeMap::from([(row.id.0, BasicNode::new(row.address.clone()))]);
+        match known.get(&row.id.0) {
+            None => return Some(ChangeMembers::AddNodes(nodes())),
+            // A wrong address cannot make one node count as two, because a node refuses calls that are meant for another id.
+            Some(node) if node.addr != row.address => {
+                return Some(ChangeMembers::SetNodes(nodes()));
+            }
+            Some(_) => {}
         }
     }
     // A leader that has not applied its own row yet would remove everyone.

@@ -27,6 +27,8 @@ pub struct NodeInfo {
     pub certificate_life_ms: u64,
     /// Wall clock of the node when it reported.
     pub clock_ms: u64,
+    /// Host and addresses of the process.
+    pub process: qsfs_proto::api::ProcessReport,
     /// How far that clock was ahead of the leader's when the report arrived.
     #[serde(skip)]
     pub clock_ahead_ms: i64,

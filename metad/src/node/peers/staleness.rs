@@ -52,7 +52,10 @@ pub(crate) async fn run(
             let rows = consensus.machine().read(|state| state.members());
             let members = rows.unwrap_or_default();
             let levels = members.iter().map(|row| network.info_of(row.id));
-            let level = cluster_level(levels.map(|info| Some(info?.feature_level)));
+            // A member that is down must not block commands of a level that its log already needs.
+            let in_use = consensus.machine().read(|state| state.level_in_use()).ok();
+            let level =
+                cluster_level(levels.map(|info| info.map(|info| info.feature_level).or(in_use)));
             consensus.set_cluster_level(level);
         }
         if let Ok(Some(index)) = timeout(TIMEOUT, commit_index(&consensus, &network)).await {

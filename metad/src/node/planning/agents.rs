@@ -108,6 +108,10 @@ async fn handle_report(
                 memory.replan();
             }
         }
+        AgentReport::Reencoded { .. } => {
+            // An answer that nobody waits for belongs to an attempt that was given up.
+            memory.with_term(|term| term.reencoding.as_ref()?.try_send((agent, report)).ok());
+        }
         AgentReport::RebuildDone {
             volume,
             datafile,

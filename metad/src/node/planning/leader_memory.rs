@@ -7,7 +7,7 @@ use crate::plan::deleting_bytes::DeletingBytes;
 use crate::plan::facts::Facts;
 use crate::plan::index::Index;
 use parking_lot::Mutex;
-use qsfs_proto::api::{AgentOrder, ClientReport};
+use qsfs_proto::api::{AgentOrder, AgentReport, ClientReport, ProcessReport};
 use qsfs_zstor::id::{AgentId, Epoch, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::{Notify, mpsc};
@@ -55,6 +55,10 @@ pub struct LeaderTerm {
     pub holders: LeaseHolders,
     /// Lease requests that were refused without a proposal.
     pub refused: RefusedTakeovers,
+    /// Newest reports of agents, by `location/node`, and of mounts.
+    pub processes: BTreeMap<String, ProcessReport>,
+    /// Takes the answers of agents while a datafile is re-encoded.
+    pub reencoding: Option<mpsc::Sender<(AgentId, AgentReport)>>,
     /// The newest plan.
     pub plan: Plan,
     rebuilds: VecDeque<(u64, u64)>,

@@ -39,6 +39,12 @@ impl Service {
                 Err(MetadError::Denied(text).into())
             }
             Mutation::RegisterBackend { agent, .. } => self.check_agent(caller, *agent),
+            Mutation::GiveUpBackend { backend, .. } => {
+                match self.read(|state| state.backend(*backend))? {
+                    Some(backend) => self.check_agent(caller, backend.agent),
+                    None => Err(MetadError::NotFound(format!("backend {backend}")).into()),
+                }
+            }
             Mutation::SwapShard { to, .. } => match self.read(|state| state.backend(*to))? {
                 Some(backend) => {
                     self.check_agent(caller, backend.agent)?;

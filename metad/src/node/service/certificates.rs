@@ -45,10 +45,11 @@ impl CertificateExpiries {
 fn sign(
     authority: &CertificateAuthority,
     csr_pem: &str,
-    (role, subject): (Role, &str),
+    who: (Role, &str),
+    name: Option<&str>,
     life: Duration,
 ) -> Result<String, MetadError> {
-    let signed = authority.sign(csr_pem, role, subject, life);
+    let signed = authority.sign_named(csr_pem, who, name, life);
     signed.map_err(|error| MetadError::Invalid(error.to_string()))
 }
 
@@ -56,6 +57,7 @@ fn sign(
 pub(super) fn renew(
     service: &Service,
     caller: &PeerIdentity,
+    name: Option<&str>,
     csr_pem: &str,
 ) -> Result<String, CallError> {
     let gone = |what: String| -> CallError {
@@ -83,7 +85,7 @@ pub(super) fn renew(
     }
     let who = (caller.role, caller.subject.as_str());
     let life = service.certificate_life()?;
-    Ok(sign(service.authority(), csr_pem, who, life)?)
+    Ok(sign(service.authority(), csr_pem, who, name, life)?)
 }
 
 /// Signs the node's own certificate, with the certificate authority's key that every metad has.
@@ -112,6 +114,7 @@ impl Signer for OwnAuthority {
             &self.authority,
             csr_pem,
             (Role::Metad, &self.id.to_string()),
+            None,
             life,
         )
     }

@@ -4,7 +4,7 @@ use super::{Service, leases};
 use crate::node::planning::leader_memory::{LeaderTerm, WriterReport};
 use crate::placement;
 use crate::state::command::{Command, Reply};
-use qsfs_proto::api::{Applied, Backend, Intent, MetadError, Mutation};
+use qsfs_proto::api::{Applied, Intent, MetadError, Mutation};
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{CallError, RequestId};
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, VolumeId};
@@ -59,6 +59,10 @@ impl fmt::Display for Datafiles<'_> {
 fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
     let of_volume = |volume: &VolumeId| Ids {
         volume: Some(*volume),
+        ..Ids::default()
+    };
+    let of_backend = |backend: &BackendId| Ids {
+        backend: Some(*backend),
         ..Ids::default()
     };
     let of_writer = |volume: &VolumeId, epoch: &Epoch| Ids {
@@ -127,13 +131,7 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
             };
             ("register_backend", ids)
         }
-        Mutation::SetBackendIntent { backend, .. } => {
-            let ids = Ids {
-                backend: Some(*backend),
-                ..Ids::default()
-            };
-            ("set_backend_intent", ids)
-        }
+        Mutation::SetBackendIntent { backend, .. } => ("set_backend_intent", of_backend(backend)),
         Mutation::SetSettings(_) => ("set_settings", Ids::default()),
         Mutation::CreateToken { .. } => ("create_token", Ids::default()),
         Mutation::RevokeToken { .. } => ("revoke_token", Ids::default()),
@@ -142,7 +140,18 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::UndeleteVolume { volume, .. } => ("undelete_volume", of_volume(volume)),
         Mutation::PurgeVolume { volume } => ("purge_volume", of_volume(volume)),
         Mutation::SetVolumeGrace { .. } => ("set_volume_grace", Ids::default()),
+        Mutation::RenameVolume { volume, .. } => ("rename_volume", of_volume(volume)),
+        Mutation::SetPolicy { volume, .. } => ("set_policy", of_volume(volume)),
+        Mutation::RotateKey { volume, epoch, .. } => ("rotate_key", of_writer(volume, epoch)),
+        Mutation::GiveUpBackend { backend, .. } => ("give_up_backend", of_backend(backend)),
+        Mutation::SetMemberAddress { .. } => ("set_member_address", Ids::default()),
+        Mutation::FenceClients { .. } => ("fence_clients", Ids::default()),
     }
+}
+
+/// Name of the operation in metrics.
+pub(super) fn operation(mutation: &Mutation) -> &'static str {
+    describe(mutation).0
 }
 
 /// The span around a mutation, from its checks to the answer. Of several shard reports it names the first.
@@ -172,6 +181,9 @@ impl Service {
         }
         self.check_mutation(caller, &mutation)?;
         self.check_drain(&mutation)?;
+        if let Mutation::SetMemberAddress { address, .. } = &mutation {
+            super::join::check_address(address)?;
+        }
         let report = self.take_report(&mut mutation);
         self.check_lease(&mutation, &id).await?;
         let (asked, extended) = (Instant::now(), leases::lease_extended_by(&mutation));
@@ -210,25 +222,8 @@ impl Service {
             return Ok(());
         };
         let (volumes, all) = self.read(|state| Ok((state.kept_volumes()?, state.backends()?)))?;
-        let serves = |backend: &&Backend| backend.id == *leaving && backend.intent == Intent::Serve;
-        if !all.iter().any(|backend| serves(&backend)) {
-            return Ok(());
-        }
-        let left = all.iter().filter(|backend| backend.id != *leaving).cloned();
-        let left: Vec<Backend> = left.collect();
-        for volume in volumes {
-            let Err(missing) = placement::check_creation(&volume.policy, &left) else {
-                continue;
-            };
-            if placement::check_creation(&volume.policy, &all).is_ok() {
-                let text = format!(
-                    "without backend {leaving} the policy of volume {} cannot be met: {missing}; add another backend first",
-                    volume.name
-                );
-                return Err(MetadError::PolicyUnmet(text).into());
-            }
-        }
-        Ok(())
+        placement::check_leaving(*leaving, &volumes, &all)
+            .map_err(|text| MetadError::PolicyUnmet(text).into())
     }
 
     /// Refuses to take a lease from its holder before this leader has waited long enough, which the state cannot know ([`leases`]).

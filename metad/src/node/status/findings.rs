@@ -7,6 +7,7 @@ use crate::node::peers::node_info::NodeInfo;
 use crate::state::backends::BackendLoad;
 use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict};
 use qsfs_proto::status::{Finding, ResilverStatus, StatusVerdict, VolumeStatus};
+use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
 use std::collections::BTreeMap;
 
@@ -256,8 +257,12 @@ fn check_backends(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
         let least = (backend.capacity_bytes / 100 * FULL_BELOW_PERCENT).max(SHARD_ROOM_BYTES);
         if facts.healthy && backend.intent == Intent::Serve && facts.free_bytes < least {
             let text = format!(
-                "backend {} on {}/{} is full: {} bytes are free",
-                backend.id, backend.location, backend.node, facts.free_bytes
+                "backend {} on {}/{} is full: {} are free, less than the threshold of {}",
+                backend.id,
+                backend.location,
+                backend.node,
+                units::bytes(facts.free_bytes),
+                units::bytes(least)
             );
             found.push(finding(
                 "BACKEND_FULL",
@@ -305,8 +310,9 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
     let late_s = volume.push_interval_ms / 1_000 + PUSH_TIME_S;
     if status.at_risk_age_s > late_s {
         let text = format!(
-            "{} bytes of {name} exist only on the client's disk, the oldest for {} s",
-            status.at_risk_bytes, status.at_risk_age_s
+            "{} of {name} exist only on the client's disk, the oldest for {}",
+            units::bytes(status.at_risk_bytes),
+            units::seconds(status.at_risk_age_s)
         );
         found.push(finding("AT_RISK_AGE", name, StatusVerdict::Warning, text));
     }

@@ -68,6 +68,8 @@ pub struct Assessment {
     pub bad: u8,
     /// The policy would not be satisfied even if all shards were readable where they are. Moves may help.
     pub misplaced: bool,
+    /// It has the geometry of a former policy.
+    pub to_reencode: bool,
 }
 
 impl Assessment {
@@ -89,6 +91,7 @@ pub fn assess(record: &EncodingRecord, policy: &Policy, sites: &SiteMap) -> Asse
     let readable = count(ShardHealth::readable);
     let now = placement::survival(record, sites, |index| health[index].readable());
     let later = placement::survival(record, sites, |_| true);
+    let to_reencode = record.geometry != policy.geometry;
     Assessment {
         budget: placement::budget(now),
         spare: small(readable) - small(record.geometry.data()),
@@ -97,5 +100,6 @@ pub fn assess(record: &EncodingRecord, policy: &Policy, sites: &SiteMap) -> Asse
         to_rebuild: small(count(ShardHealth::needs_rebuild)).unsigned_abs(),
         bad: small(count(|h| h == ShardHealth::Bad)).unsigned_abs(),
         misplaced: !placement::holds(policy, later),
+        to_reencode,
     }
 }

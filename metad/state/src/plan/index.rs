@@ -33,6 +33,8 @@ pub struct VolumeHealth {
     pub below_policy: u64,
     /// Records with fewer than `k` readable shards.
     pub unreadable: u64,
+    /// Records with the geometry of a former policy.
+    pub to_reencode: u64,
     /// Number of records by how many lost locations they survive. The next two count nodes and backends.
     locations: BTreeMap<u32, u64>,
     nodes: BTreeMap<u32, u64>,
@@ -58,6 +60,7 @@ impl VolumeHealth {
         };
         step(&mut self.below_policy, one.below_policy);
         step(&mut self.unreadable, one.unreadable);
+        step(&mut self.to_reencode, one.to_reencode);
         let budget = one.budget;
         for (counts, value) in [
             (&mut self.locations, budget.locations),
@@ -296,13 +299,7 @@ impl Index {
         }
         if shards >= records / ROUND_SHARE {
             // Reading all records in their order is faster than reading a large part of them in the order of backends.
-            let at = self.round.and_then(|round| round.at);
-            self.round = Some(Round {
-                at,
-                until: at,
-                again: false,
-            });
-            self.rescans.clear();
+            self.begin_round();
             return Ok(());
         }
         for backend in backends {
@@ -313,6 +310,16 @@ impl Index {
         Ok(())
     }
 
+    fn begin_round(&mut self) {
+        let at = self.round.and_then(|round| round.at);
+        self.round = Some(Round {
+            at,
+            until: at,
+            again: false,
+        });
+        self.rescans.clear();
+    }
+
     fn reload_volumes<K: Kv>(&mut self, state: &State<K>) -> Result<(), KvError> {
         let volumes: BTreeMap<_, _> = state
             .kept_volumes()?
@@ -320,8 +327,11 @@ impl Index {
             .map(|v| (v.id, v))
             .collect();
         let known = std::mem::replace(&mut self.volumes, volumes);
-        for volume in known.into_keys() {
-            if self.volumes.contains_key(&volume) {
+        for (volume, before) in known {
+            if let Some(now) = self.volumes.get(&volume) {
+                if now.policy != before.policy {
+                    self.begin_round();
+                }
                 continue;
             }
             for (number, count) in self.assessments.remove_volume(volume) {

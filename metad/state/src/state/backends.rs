@@ -141,6 +141,25 @@ pub(super) fn set_intent<K: Kv>(
     Ok(Applied::Done)
 }
 
+/// Makes a backend that is down count as lost. If it returns, it is up again like any other.
+pub(super) fn give_up<K: Kv>(
+    state: &mut State<K>,
+    id: BackendId,
+    drain: bool,
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
+    let Some(backend) = state.backend(id)? else {
+        return Err(MetadError::NotFound(format!("backend {id}")).into());
+    };
+    if drain && backend.intent == Intent::Serve {
+        set_intent(state, id, Intent::Drain)?;
+    }
+    if backend.verdict == Verdict::Down {
+        set_verdicts(state, &[(id, Verdict::Lost)], now_ms)?;
+    }
+    Ok(Applied::Done)
+}
+
 pub(super) fn set_verdicts<K: Kv>(
     state: &mut State<K>,
     verdicts: &[(BackendId, Verdict)],

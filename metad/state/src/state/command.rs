@@ -5,8 +5,9 @@
 
 use super::Outcome;
 use super::tombstones::Place;
-use qsfs_types::api::{Applied, ClusterSettings, Mutation, RequestId, Role, Verdict};
+use qsfs_types::api::{Applied, ClusterSettings, KnownClient, Mutation, RequestId, Role, Verdict};
 use qsfs_zstor::id::{BackendId, ClusterId, LocationName, MetadId, NodeName, VolumeId};
+use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 
 // Former name, kept for programs that use it.
@@ -17,8 +18,8 @@ pub use qsfs_types::api::RequestId as Request;
 /// one. The leader proposes these only when every member has reached their level.
 ///
 /// Level 2: the lifetime of certificates is a setting. Level 3: shards may be deleted before they are due.
-/// Level 4: removed volumes can be brought back.
-pub const FEATURE_LEVEL: u32 = 4;
+/// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses can change.
+pub const FEATURE_LEVEL: u32 = 5;
 
 /// A proposal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +78,12 @@ pub enum Command {
     OrderEarlyDeletes(Vec<Place>),
     /// The grace of a removed volume is over.
     ExpireVolume(VolumeId),
+    /// A client was seen for the first time, or with further recovery kits.
+    RecordClient(KnownClient),
+    /// A re-encoded stripe replaces the present one, whose version it carries.
+    ReplaceStripe(Box<EncodingRecord>),
+    /// Deletes the shards of a re-encoded stripe, unless it has replaced the former one.
+    DiscardStripe(Box<EncodingRecord>),
 }
 
 impl Command {
@@ -93,6 +100,17 @@ impl Command {
                 | Mutation::AbandonStripes { .. }
                 | Mutation::SetVolumeGrace { .. },
             ) => 4,
+            Self::RecordClient(_)
+            | Self::ReplaceStripe(_)
+            | Self::DiscardStripe(_)
+            | Self::Mutation(
+                Mutation::RenameVolume { .. }
+                | Mutation::SetPolicy { .. }
+                | Mutation::RotateKey { .. }
+                | Mutation::GiveUpBackend { .. }
+                | Mutation::SetMemberAddress { .. }
+                | Mutation::FenceClients { .. },
+            ) => 5,
             Self::Group(entries) => {
                 let levels = entries.iter().map(|entry| entry.command.feature_level());
                 levels.max().unwrap_or(1)

@@ -71,6 +71,23 @@ pub(super) fn remove<K: Kv>(state: &mut State<K>, id: MetadId) -> Result<Reply, 
     Ok(Reply::Applied(Applied::Done))
 }
 
+pub(super) fn set_address<K: Kv>(
+    state: &mut State<K>,
+    id: MetadId,
+    address: &str,
+) -> Result<Applied, ApplyCommandError> {
+    let members = state.members()?;
+    if let Some(other) = members.iter().find(|m| m.address == address && m.id != id) {
+        return Err(MetadError::Exists(format!("a metad at {address} ({})", other.name)).into());
+    }
+    let Some(mut member) = members.into_iter().find(|member| member.id == id) else {
+        return Err(MetadError::NotFound(format!("metad {id}")).into());
+    };
+    member.address = address.to_owned();
+    put(state, &member);
+    Ok(Applied::Done)
+}
+
 impl<K: Kv> State<K> {
     /// Makes this state that of a new cluster with a single member, after the loss of a majority or from a backup.
     ///

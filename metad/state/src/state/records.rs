@@ -222,18 +222,58 @@ pub(super) fn abandon<K: Kv>(
     let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);
     for record in records {
         check_record(state, record, &volume)?;
-        let committed = state.record(id, record.datafile)?;
-        if committed.is_some_and(|committed| committed.salt == record.salt) {
-            continue;
-        }
-        // Nobody may take it for a released record, which can be read.
-        let mut record = record.clone();
-        for shard in &mut record.shards {
-            shard.state = ShardState::Missing;
-        }
-        delete_shards(state, &record, due_ms)?;
+        discard(state, record, due_ms)?;
     }
     Ok(Applied::Done)
+}
+
+/// Schedules the shards of a stripe for deletion, unless it was committed.
+pub(super) fn discard<K: Kv>(
+    state: &mut State<K>,
+    record: &EncodingRecord,
+    due_ms: u64,
+) -> Result<(), KvError> {
+    let committed = state.record(record.volume, record.datafile)?;
+    if committed.is_some_and(|committed| committed.salt == record.salt) {
+        return Ok(());
+    }
+    // Nobody may take it for a released record, which can be read.
+    let mut record = record.clone();
+    for shard in &mut record.shards {
+        shard.state = ShardState::Missing;
+    }
+    delete_shards(state, &record, due_ms)
+}
+
+/// Replaces the stripe of a datafile by one of the same object in another geometry, if the record has not changed meanwhile.
+pub(super) fn replace_stripe<K: Kv>(
+    state: &mut State<K>,
+    new: &EncodingRecord,
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
+    let volume = state.existing_volume(new.volume)?;
+    let Some(old) = state.record(new.volume, new.datafile)? else {
+        return Err(MetadError::NotFound(format!("datafile {}", new.datafile)).into());
+    };
+    let current = old.version;
+    let object = |of: &EncodingRecord| (of.epoch, of.stream, of.plain_bytes, of.object_bytes);
+    if current != new.version
+        || object(&old) != object(new)
+        || old.salt == new.salt
+        || state.tombstone_of(new)?.is_some()
+    {
+        return Err(MetadError::VersionConflict { current }.into());
+    }
+    let mut new = EncodingRecord {
+        version: 0,
+        ..new.clone()
+    };
+    check_record(state, &new, &volume)?;
+    new.version = current + 1;
+    state.replace(&old, &new)?;
+    let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);
+    delete_shards(state, &old, due_ms)?;
+    Ok(Applied::Version(new.version))
 }
 
 /// Changes the backend of a shard if the record's version is still the expected one. The copy on the old backend is scheduled

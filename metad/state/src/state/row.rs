@@ -29,6 +29,10 @@ pub enum Table {
     BackendLoad = b'B',
     /// Rows that exist once: settings, cluster, id counters, log time, rot counters.
     Single = b'c',
+    /// `name -> KnownClient`.
+    Client = b'C',
+    /// `name -> name`: the fenced clients.
+    FencedClient = b'F',
     /// `volume id -> ()`: deleted volumes that still have records.
     DeletingVolume = b'D',
     /// `client, session, sequence -> Outcome`.

@@ -6,7 +6,8 @@ use super::row::{Key, PAGE_ROWS, Table, decode};
 use super::{ApplyCommandError, State, records};
 use crate::placement;
 use qsfs_types::api::{Applied, Head, Lease, MetadError, Mutation, Volume, VolumeSettings};
-use qsfs_zstor::id::{ClientId, DatafileId, Epoch, VolumeId, VolumeName};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch, KeyId, VolumeId, VolumeName};
+use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 
@@ -118,6 +119,42 @@ pub(super) fn alter<K: Kv>(
     volume.settings = settings.clone();
     state.put_volume(&volume);
     Ok(Applied::Volume(Box::new(volume)))
+}
+
+pub(super) fn rename<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    name: &VolumeName,
+) -> Result<Applied, ApplyCommandError> {
+    let mut volume = state.existing_volume(id)?;
+    if state.volume_id(name)?.is_some() {
+        return Err(MetadError::Exists(format!("volume {name}")).into());
+    }
+    state.delete(name_key(&volume.name));
+    volume.name = name.clone();
+    add(state, &volume);
+    Ok(Applied::Done)
+}
+
+pub(super) fn set_policy<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    policy: Policy,
+) -> Result<Applied, ApplyCommandError> {
+    let volume = state.existing_volume(id)?;
+    placement::check_creation(&policy, &state.backends()?).map_err(MetadError::PolicyUnmet)?;
+    state.put_volume(&Volume { policy, ..volume });
+    Ok(Applied::Done)
+}
+
+pub(super) fn rotate_key<K: Kv>(
+    state: &mut State<K>,
+    (id, epoch): (VolumeId, Epoch),
+    key_id: KeyId,
+) -> Result<Applied, ApplyCommandError> {
+    let volume = state.volume_for_writer(id, epoch)?;
+    state.put_volume(&Volume { key_id, ..volume });
+    Ok(Applied::Done)
 }
 
 /// Adds a volume under its name, which must be free.

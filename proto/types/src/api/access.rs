@@ -113,3 +113,20 @@ pub struct JoinGrant {
     /// Key of the CA, for metadata nodes only: every one of them has a copy, so that it is never lost with a single node.
     pub ca_key_pem: Option<Secret>,
 }
+
+/// The certificate of a client, an admin or a recovery kit, with all its renewals.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownClient {
+    /// Unique name, such as `laptop-3fa9c1d2`.
+    pub name: String,
+    /// Role of the certificate.
+    pub role: Role,
+    /// Subject of the certificate.
+    pub subject: String,
+    /// When it was first seen, in ms since the epoch.
+    pub since_ms: u64,
+    /// Whether it is refused.
+    pub fenced: bool,
+    /// Names of the recovery kits that it has written or used.
+    pub kits: Vec<String>,
+}

@@ -1,7 +1,7 @@
 //! Orders of metad to agents, and reports of agents to metad.
 
 use super::{AddressCheck, Backend, BackendFacts, ClusterSettings};
-use qsfs_zstor::id::{BackendId, DatafileId, Salt, VolumeId};
+use qsfs_zstor::id::{BackendId, DatafileId, Salt, ShardHash, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +56,14 @@ pub enum AgentOrder {
     Settings(ClusterSettings),
     /// All backends of the cluster, from which the agent fetches surviving shards: sent first on every session, and when they change.
     Backends(Vec<Backend>),
+    /// Encode an object in another geometry, and store the shards that belong on the agent's backends. The answer is
+    /// [`AgentReport::Reencoded`].
+    Reencode {
+        /// The present record.
+        from: Box<EncodingRecord>,
+        /// The new record. Its hashes are not known yet.
+        to: Box<EncodingRecord>,
+    },
 }
 
 /// Report of an agent, sent on its session stream.
@@ -93,5 +101,14 @@ pub enum AgentReport {
         salt: Salt,
         /// Shard.
         shard: u32,
+    },
+    /// Re-encoding ended.
+    Reencoded {
+        /// Salt of the new stripe.
+        salt: Salt,
+        /// Hashes of all new shards, also those of other agents.
+        hashes: Vec<ShardHash>,
+        /// Why it failed; `None` when it succeeded.
+        error: Option<String>,
     },
 }

@@ -5,8 +5,8 @@ use super::{
     VolumeSettings,
 };
 use qsfs_zstor::id::{
-    AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, LocationName, NodeName, VolumeId,
-    VolumeName,
+    AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, LocationName, MetadId, NodeName,
+    VolumeId, VolumeName,
 };
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
@@ -183,6 +183,48 @@ pub enum Mutation {
         epoch: Epoch,
         /// Where shards may have been stored. Their hashes are not used.
         records: Vec<EncodingRecord>,
+    },
+    /// Admin: give a volume another name.
+    RenameVolume {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// Its name from now on.
+        name: VolumeName,
+    },
+    /// Admin: change the policy of a volume. Its datafiles are re-encoded if the geometry changes.
+    SetPolicy {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// Checked against the backends of the cluster.
+        policy: Policy,
+    },
+    /// Writer: announce that it encrypts with a new key.
+    RotateKey {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// Epoch of the writer.
+        epoch: Epoch,
+        /// Id of the new key.
+        key_id: KeyId,
+    },
+    /// Admin, or the agent of the backend: if it is down, rebuild its shards elsewhere without further waiting.
+    GiveUpBackend {
+        /// Id of the backend.
+        backend: BackendId,
+        /// Also move its shards away while it is up, because another backend replaces it.
+        drain: bool,
+    },
+    /// Admin: change the address of a metadata node.
+    SetMemberAddress {
+        /// Id of the node.
+        member: MetadId,
+        /// Its new `host:port`.
+        address: String,
+    },
+    /// Admin: refuse the certificates with these names for good.
+    FenceClients {
+        /// Names of known clients.
+        names: Vec<String>,
     },
 }
 

@@ -75,3 +75,53 @@ fn a_released_record_can_be_read_until_its_shards_are_deleted() {
     cluster.apply(&order).unwrap();
     assert_eq!(released(&cluster), None);
 }
+
+#[test]
+fn a_reencoded_stripe_replaces_only_the_record_that_it_was_made_from() {
+    let mut cluster = MemoryCluster::new();
+    let epoch = cluster.acquire(1, false).unwrap();
+    let old = record(1, Stream::Data, &[1, 2, 3, 4]);
+    cluster
+        .mutate(commit(epoch, vec![old.clone()], None))
+        .unwrap();
+    let [discarded, first, second] = [101, 102, 103].map(|salt| {
+        let mut new = Box::new(old.clone());
+        new.salt = qsfs_zstor::id::Salt::from_bytes([salt; 16]);
+        new.geometry = "2+1".parse().unwrap();
+        new.shards.pop();
+        new
+    });
+    cluster
+        .internal(Command::DiscardStripe(discarded.clone()))
+        .unwrap();
+    cluster
+        .internal(Command::ReplaceStripe(discarded))
+        .unwrap_err();
+    cluster
+        .internal(Command::ReplaceStripe(first.clone()))
+        .unwrap();
+    cluster
+        .internal(Command::ReplaceStripe(second))
+        .unwrap_err();
+    // A leader that does not learn the outcome discards the stripe, too.
+    cluster
+        .internal(Command::DiscardStripe(first.clone()))
+        .unwrap();
+    let now = cluster
+        .state()
+        .record(VOLUME, old.datafile)
+        .unwrap()
+        .unwrap();
+    assert_eq!((now.salt, now.version), (first.salt, 1));
+    let deleted = |salt| {
+        places(&cluster)
+            .iter()
+            .filter(|place| place.salt == salt)
+            .count()
+    };
+    assert_eq!((deleted(old.salt), deleted(first.salt)), (4, 0));
+    assert_eq!(
+        cluster.state().backend_load(BackendId(4)).unwrap().shards,
+        0
+    );
+}

@@ -1,0 +1,74 @@
+//! Reports this process to metad, whose answer names the fenced clients. They are saved, so that an agent also refuses them when it starts
+//! while metad cannot be reached.
+
+use crate::AgentError;
+use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_proto::api::ProcessReport;
+use qsfs_proto::client::MetadClient;
+use qsfs_proto::process::{self, REPORT_INTERVAL};
+use qsfs_zdb::server::Revocation;
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use tokio::sync::watch;
+
+/// The names of the fenced clients, and the file that has one of them in each line.
+pub(crate) struct FencedClients {
+    path: PathBuf,
+    names: watch::Sender<BTreeSet<String>>,
+}
+
+impl FencedClients {
+    pub(crate) fn load(data: &Path) -> Result<Self, AgentError> {
+        let path = data.join("fenced-clients");
+        let bytes = match std::fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(AgentError::io("read", &path))?,
+        };
+        let names = watch::Sender::new(
+            String::from_utf8_lossy(&bytes)
+                .lines()
+                .map(str::to_owned)
+                .collect(),
+        );
+        Ok(Self { path, names })
+    }
+
+    /// The list for the server of the backends.
+    pub(crate) fn revocation(&self) -> Revocation {
+        Revocation {
+            name_of: qsfs_proto::identity::client_name,
+            names: self.names.subscribe(),
+        }
+    }
+
+    /// Runs until it is dropped.
+    pub(crate) async fn follow(self, client: MetadClient) {
+        loop {
+            let fenced_clients = self.names.borrow().len() as u64;
+            // An older metad refuses the report.
+            if let Ok(listed) = client
+                .report(ProcessReport {
+                    fenced_clients,
+                    ..process::report()
+                })
+                .await
+            {
+                let names: BTreeSet<String> = listed.iter().cloned().collect();
+                if *self.names.borrow() != names {
+                    self.names.send_replace(names);
+                    if let Err(error) = atomic_file::replace(
+                        &self.path,
+                        listed.join("\n").as_bytes(),
+                        FileMode::Private,
+                    ) {
+                        tracing::warn!(%error, "cannot save the names of the fenced clients");
+                    }
+                    // Confirms them at once.
+                    continue;
+                }
+            }
+            tokio::time::sleep(REPORT_INTERVAL).await;
+        }
+    }
+}

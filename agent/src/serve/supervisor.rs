@@ -1,0 +1,162 @@
+//! Runs the tasks that depend on the configuration, and starts them anew when a command changes it. The backends are served meanwhile.
+
+use super::{open_backends, spawn_tasks};
+use crate::AgentError;
+use crate::backends::store::BackendStores;
+use crate::backends::{OwnBackend, disks};
+use crate::config::{AgentConfig, AgentDir};
+use crate::control::change::{self, PlannedChange};
+use crate::control::{ChangeRequest, ControlSocket};
+use crate::metad::endpoints::EndpointRefresh;
+use crate::metad::registration::keep_registered;
+use qsfs_proto::api::Intent;
+use qsfs_proto::client::MetadClient;
+use qsfs_proto::process;
+use qsfs_zdb::engine::Engine;
+use qsfs_zstor::id::{AgentId, BackendId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+/// Time between two looks for retired backends.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+/// What outlasts a change of the configuration.
+pub(super) struct Supervisor {
+    pub(super) agent: AgentId,
+    pub(super) config: AgentConfig,
+    pub(super) data: Arc<AgentDir>,
+    pub(super) engine: Arc<Engine>,
+    pub(super) client: MetadClient,
+    pub(super) stores: Arc<BackendStores>,
+    pub(super) backends: Vec<OwnBackend>,
+    pub(super) renewed: Arc<Notify>,
+}
+
+/// Why the tasks are stopped.
+enum Interruption {
+    Change(ChangeRequest, Box<PlannedChange>),
+    Retired(BackendId),
+    /// metad has assigned new ids, or the agent stops (`None`).
+    Registered(Option<Box<AgentConfig>>),
+}
+
+impl Supervisor {
+    /// Runs until `stop`, or cancels it and returns a configuration with which the server must start anew, too.
+    pub(super) async fn run(mut self, stop: &CancellationToken) -> Option<AgentConfig> {
+        let _stop_at_end = stop.clone().drop_guard();
+        let control = ControlSocket::bind(self.data.path());
+        let listen = self.config.listen;
+        process::notify_ready();
+        while self.config.listen == listen {
+            let pause = stop.child_token();
+            let mut tasks = self.start_tasks(&pause);
+            let registering =
+                keep_registered(self.client.clone(), self.config.clone(), stop.clone());
+            let next = tokio::select! {
+                change = self.next_change(&control) => change,
+                config = registering => Interruption::Registered(config.map(Box::new)),
+            };
+            pause.cancel();
+            while tasks.join_next().await.is_some() {}
+            match next {
+                Interruption::Change(request, planned) => {
+                    request.answer(self.adopt(*planned)).await
+                }
+                Interruption::Retired(id) => self.close(id),
+                Interruption::Registered(None) => return None,
+                Interruption::Registered(Some(registered)) => {
+                    tracing::warn!(
+                        "metad did not know this agent, probably because the cluster was restored from an older backup; the agent was registered again and has new ids"
+                    );
+                    return Some(*registered);
+                }
+            }
+        }
+        Some(self.config)
+    }
+
+    fn start_tasks(&self, stop: &CancellationToken) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        spawn_tasks(
+            &mut tasks,
+            (self.agent, Arc::clone(&self.renewed)),
+            Arc::new(self.client.clone()),
+            &Arc::new(self.backends.clone()),
+            Arc::clone(&self.stores),
+            self.data.path(),
+            stop,
+        );
+        let endpoint_refresh = EndpointRefresh {
+            client: self.client.clone(),
+            config: self.config.clone(),
+            data: Arc::clone(&self.data),
+            shutdown: stop.clone(),
+        };
+        tasks.spawn(endpoint_refresh.run());
+        let hosted = self.config.backend.clone();
+        // Nothing waits for this, because a disk may hang.
+        tokio::task::spawn_blocking(move || {
+            let warnings = disks::warnings(&hosted);
+            process::describe(|own| own.warnings = warnings);
+        });
+        tasks
+    }
+
+    /// Answers requests until one changes the configuration, or a backend is retired.
+    async fn next_change(&self, control: &ControlSocket) -> Interruption {
+        loop {
+            let request = tokio::select! {
+                request = control.next() => request,
+                id = self.next_retired() => return Interruption::Retired(id),
+            };
+            let (wanted, own) = ((&request.change, request.apply), (self.agent, &self.config));
+            match change::prepare(wanted, own, &self.engine, &self.client).await {
+                Ok(planned) if request.apply => {
+                    return Interruption::Change(request, Box::new(planned));
+                }
+                outcome => request.answer(outcome.map(|planned| planned.text)).await,
+            }
+        }
+    }
+
+    async fn next_retired(&self) -> BackendId {
+        loop {
+            let listed = self.stores.listed();
+            let mut retired = listed
+                .iter()
+                .filter(|backend| backend.intent == Intent::Retire)
+                .map(|backend| backend.id);
+            if let Some(id) = retired.find(|id| self.stores.own(*id).is_some()) {
+                return id;
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Closes a retired backend, so that its disk can be unmounted.
+    fn close(&mut self, id: BackendId) {
+        self.backends.retain(|backend| backend.id != id);
+        self.stores.forget(id);
+        crate::backends::clear_gauges();
+        let listed = self.stores.listed();
+        if let Some(backend) = listed.iter().find(|backend| backend.id == id) {
+            let (engine, namespace) = (Arc::clone(&self.engine), backend.address.namespace.clone());
+            // Its disk may hang, and that of a dead one is closed already.
+            tokio::task::spawn_blocking(move || engine.close_namespace(&namespace));
+        }
+    }
+
+    fn adopt(&mut self, mut planned: PlannedChange) -> Result<String, AgentError> {
+        if let Some(saved) = self.data.load()? {
+            planned.config.metad = saved.metad;
+        }
+        self.data.save(&planned.config)?;
+        self.config = planned.config;
+        open_backends(&self.engine, &self.config, &self.stores, &mut self.backends);
+        tracing::info!(change = planned.text, "the configuration has changed");
+        Ok(planned.text)
+    }
+}

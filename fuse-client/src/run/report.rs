@@ -1,0 +1,65 @@
+//! Sets the gauges of the mount, and reports its requests to metad for `qsfs top`.
+
+use crate::session::Session;
+use qsfs_metrics::gauges;
+use qsfs_proto::api::{OperationTotal, ProcessReport};
+use qsfs_proto::client::MetadClient;
+use qsfs_proto::process::{self, REPORT_INTERVAL};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The task.
+pub(super) struct MountReporter {
+    pub(super) metad: MetadClient,
+    /// Name of the certificate in the recovery kit.
+    pub(super) kit: String,
+}
+
+impl MountReporter {
+    /// Runs until it is dropped.
+    pub(super) async fn run(self, session: Arc<Session>) {
+        loop {
+            let session = Arc::clone(&session);
+            // It takes locks that are held while the disk is used.
+            let Ok(state) = tokio::task::spawn_blocking(move || session.report()).await else {
+                return;
+            };
+            let volume = [state.volume.as_str()];
+            gauges::MOUNT_AT_RISK_BYTES.set(volume, state.at_risk_bytes);
+            gauges::MOUNT_AT_RISK_AGE_SECONDS.set(volume, state.at_risk_age_s);
+            gauges::MOUNT_PUSH_QUEUE_DATAFILES.set(volume, state.datafiles_waiting);
+            gauges::MOUNT_LOCAL_BYTES.set(volume, state.cache.local_bytes);
+            let report = ProcessReport {
+                volume: state.volume,
+                kit: self.kit.clone(),
+                operations: operations(),
+                ..process::report()
+            };
+            // The lease renewal logs it if metad cannot be reached.
+            let _ = self.metad.report(report).await;
+            tokio::time::sleep(REPORT_INTERVAL).await;
+        }
+    }
+}
+
+fn operations() -> Vec<OperationTotal> {
+    let requests = qsfs_metrics::request_totals()
+        .into_iter()
+        .map(|(operation, count, seconds)| OperationTotal {
+            bytes: match operation.as_str() {
+                "read" | "write" => qsfs_metrics::transferred_total("fuse", &operation),
+                _ => 0,
+            },
+            time_us: u64::try_from(Duration::from_secs_f64(seconds).as_micros())
+                .unwrap_or(u64::MAX),
+            operation,
+            count,
+        });
+    let shards =
+        [("push", "write"), ("fetch", "read")].map(|(operation, direction)| OperationTotal {
+            operation: operation.to_owned(),
+            bytes: qsfs_metrics::transferred_total("shards", direction),
+            ..OperationTotal::default()
+        });
+    requests.chain(shards).collect()
+}

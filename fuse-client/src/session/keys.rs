@@ -1,0 +1,166 @@
+//! Rotation of the volume key.
+//!
+//! A new key is saved in the state directory, then announced to metad, and only then used. So whatever is committed can be read with a kit
+//! that metad accepts.
+
+use super::{Session, SyncError};
+use crate::cluster::Cluster;
+use crate::cluster::all_records;
+use crate::control::Progress;
+use crate::error::MountError;
+use crate::fetch::FetchError;
+use crate::kit::RecoveryKit;
+use crate::lease::{ACQUIRE_DEADLINE, HeldLease};
+use crate::store::layout::StateDir;
+use qsfs_proto::api::{Mutation, Volume};
+use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::record::EncodingRecord;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// Time between two looks at what is left to re-encrypt.
+const LOOK_EVERY: Duration = Duration::from_secs(3);
+/// Longest time in which no datafile is replaced.
+const STALL_MAX: Duration = Duration::from_secs(1_800);
+
+fn wrong_key(volume: &Volume, reason: impl ToString) -> MountError {
+    MountError::WrongKey {
+        volume: volume.name.to_string(),
+        reason: reason.to_string(),
+    }
+}
+
+/// Tells metad of the key in the state directory, if that is a later rotation than metad knows.
+pub(super) async fn announce(
+    cluster: &dyn Cluster,
+    lease: &HeldLease,
+    dir: &StateDir,
+    key: &VolumeKey,
+) -> Result<(), MountError> {
+    if key.generations().count() == 1 {
+        return Ok(());
+    }
+    let kit = RecoveryKit::load(&dir.kit())?;
+    let volume = cluster
+        .volume_by_id(lease.volume)
+        .await
+        .map_err(MountError::metad("look up the volume"))?;
+    kit.verify(&volume)
+        .map_err(|error| wrong_key(&volume, error))?;
+    if kit.key_id != volume.key_id {
+        let rotate = Mutation::RotateKey {
+            volume: volume.id,
+            epoch: lease.epoch.get(),
+            key_id: kit.key_id,
+        };
+        cluster
+            .mutate(rotate, ACQUIRE_DEADLINE)
+            .await
+            .map_err(MountError::metad("announce the new key"))?;
+    }
+    Ok(())
+}
+
+impl Session {
+    /// Encrypts with the key of this kit from now on. It must be a rotation of the present key.
+    pub async fn use_kit(&self, path: &Path) -> Result<(), MountError> {
+        let _one_at_a_time = self.rotating.lock().await;
+        let dir = self.local().dir();
+        let (kit, present) = (RecoveryKit::load(path)?, RecoveryKit::load(&dir.kit())?);
+        if !kit.has_key_of(&present) {
+            return Err(wrong_key(
+                &self.volume,
+                "the kit does not contain the key that this mount uses",
+            ));
+        }
+        kit.save(&dir.kit())?;
+        if let Some(lease) = &self.lease {
+            announce(self.context.cluster.as_ref(), lease, dir, &kit.key).await?;
+        }
+        self.fetcher.set_key(kit.key.clone());
+        *self.context.key.lock() = kit.key;
+        Ok(())
+    }
+
+    /// Rewrites all datafiles that have a former key, and waits until they are released. Returns their bytes.
+    pub async fn reencrypt(
+        &self,
+        progress: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<u64, MountError> {
+        let failed = |error: SyncError| MountError::Reencrypt(error.to_string());
+        let mut deadline = Instant::now() + STALL_MAX;
+        // A push that began before the rotation still has the former key.
+        self.sync(deadline, true, &|_| {}).await.map_err(failed)?;
+        let mut left = self.with_former_keys().await?;
+        let bytes = |records: &[EncodingRecord]| {
+            records.iter().map(|record| record.plain_bytes).sum::<u64>()
+        };
+        let total_bytes = bytes(&left);
+        self.mount
+            .compaction
+            .require(left.iter().map(|record| record.datafile).collect());
+        if left.iter().any(|record| record.stream == Stream::Meta) {
+            self.mount.checkpoint_wanted.store(true, Ordering::Release);
+        }
+        deadline = Instant::now() + STALL_MAX;
+        while !left.is_empty() {
+            progress(Progress {
+                done_bytes: total_bytes - bytes(&left),
+                total_bytes,
+                datafiles_waiting: left.len() as u64,
+                blocked: String::new(),
+            });
+            // A sealed journal starts checkpoint and compaction, and its commit releases what they have replaced.
+            let mount = Arc::clone(&self.mount);
+            let sealing = tokio::task::spawn_blocking(move || mount.seal_journal());
+            sealing
+                .await
+                .map_err(|error| MountError::Task(error.to_string()))?;
+            self.sync(deadline, true, &|_| {}).await.map_err(failed)?;
+            tokio::time::sleep(LOOK_EVERY).await;
+            let present: BTreeSet<DatafileId> = self
+                .records()
+                .await?
+                .iter()
+                .map(|record| record.datafile)
+                .collect();
+            let before = left.len();
+            left.retain(|record| present.contains(&record.datafile));
+            if left.len() < before {
+                deadline = Instant::now() + STALL_MAX;
+            } else if Instant::now() > deadline {
+                return Err(MountError::Reencrypt(format!(
+                    "{before} datafiles cannot be rewritten; see the log of the mount"
+                )));
+            }
+        }
+        Ok(total_bytes)
+    }
+
+    async fn records(&self) -> Result<Vec<EncodingRecord>, MountError> {
+        let records = all_records(self.context.cluster.as_ref(), self.volume.id, None).await;
+        records.map_err(MountError::metad("list the volume's records"))
+    }
+
+    async fn with_former_keys(&self) -> Result<Vec<EncodingRecord>, MountError> {
+        let key = self.context.key.lock().clone();
+        let mut found = Vec::new();
+        for record in self.records().await? {
+            match self.fetcher.object(record.datafile).await {
+                Ok(object) if !object.has_key(&key) => found.push(record),
+                Ok(_) | Err(FetchError::NoRecord(_)) => {}
+                Err(error) => {
+                    return Err(MountError::Reencrypt(format!(
+                        "datafile {}: {error}",
+                        record.datafile
+                    )));
+                }
+            }
+        }
+        Ok(found)
+    }
+}

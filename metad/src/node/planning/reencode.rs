@@ -1,0 +1,201 @@
+//! Brings the datafiles of a volume to the geometry of its new policy, one at a time.
+//!
+//! ```text
+//! place a new stripe -> each of its agents reads the object and stores its own shards -> all report the same hashes -> ReplaceStripe
+//! ```
+//!
+//! No key is needed, and no agent writes to the backends of another. The old stripe is in use until the new one is complete. If a leader
+//! stops in between, the next one begins this datafile again, and scrubs delete the unused shards.
+
+use super::agents;
+use super::leader_memory::{LeaderMemory, LeaderTerm};
+use crate::node::consensus::Consensus;
+use crate::node::service::candidates;
+use crate::placement;
+use crate::plan::index::PAGE;
+use crate::state::command::Command;
+use qsfs_proto::api::{AgentOrder, AgentReport, Backend, Volume};
+use qsfs_zstor::codec::Stripe;
+use qsfs_zstor::id::{AgentId, DatafileId, Salt, ShardHash, VolumeId};
+use qsfs_zstor::record::EncodingRecord;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Time between two looks for work, and for agents that have lost their session.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Longest time for one datafile.
+const DEADLINE: Duration = Duration::from_secs(3_600);
+/// Pause after a datafile could not be re-encoded.
+const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+/// Answers that may wait: more than a stripe has agents.
+const ANSWERS_MAX: usize = 256;
+
+/// Why a datafile is left for the next round.
+type ReencodeFailure = Box<dyn std::error::Error + Send + Sync>;
+
+/// The task. It works only while this node leads.
+pub(crate) struct Reencoder {
+    pub(crate) consensus: Consensus,
+    pub(crate) memory: Arc<LeaderMemory>,
+}
+
+impl Reencoder {
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self) {
+        loop {
+            sleep(LOOK_EVERY).await;
+            let volumes = self.memory.with_term(|term| {
+                let ids = term.index.volumes().map(|volume| volume.id);
+                ids.filter(|id| term.index.health(*id).to_reencode > 0)
+                    .collect::<Vec<_>>()
+            });
+            for volume in volumes.unwrap_or_default() {
+                self.reencode_volume(volume).await;
+            }
+        }
+    }
+
+    async fn reencode_volume(&self, id: VolumeId) {
+        let mut after = DatafileId(0);
+        while let Some(repairs) = self.memory.with_term(|term| term.facts.running.len()) {
+            if repairs > 0 {
+                sleep(LOOK_EVERY).await;
+                continue;
+            }
+            let machine = self.consensus.machine();
+            let Ok(Some(volume)) = machine.read(|state| state.volume(id)) else {
+                return;
+            };
+            let page = machine
+                .read(|state| state.records_after(id, after, PAGE))
+                .unwrap_or_default();
+            let outdated = page
+                .iter()
+                .find(|record| record.geometry != volume.policy.geometry);
+            let Some(reached) = outdated.or(page.last()) else {
+                return;
+            };
+            after = reached.datafile;
+            let begun = Instant::now();
+            if let Some(record) = outdated
+                && let Err(error) = self.reencode(&volume, record).await
+            {
+                tracing::warn!(volume = %volume.name, datafile = %after, %error, "a datafile was not re-encoded; it is tried again later");
+                sleep(FAILURE_PAUSE).await;
+            } else {
+                // Clients have disks and network for themselves half of the time.
+                sleep(begun.elapsed()).await;
+            }
+        }
+    }
+
+    async fn reencode(&self, volume: &Volume, old: &EncodingRecord) -> Result<(), ReencodeFailure> {
+        let mut backends = self.consensus.machine().read(|state| state.backends())?;
+        self.memory
+            .with_term(|term| backends.retain(|backend| can_reencode(term, backend)));
+        let stripe =
+            Stripe::of(old)?.reencoded(volume.policy.geometry, Salt::random(&mut rand::rng()))?;
+        let shard_bytes = stripe.layout().stored_shard_bytes();
+        let placed = placement::place_new(
+            &volume.policy,
+            shard_bytes,
+            &candidates(&self.memory, &backends),
+        )?;
+        if !placed.full_policy {
+            return Err(placed.missing.into());
+        }
+        let unknown = vec![ShardHash::from_bytes([0; 32]); placed.backends.len()];
+        let planned = stripe.record(&unknown, &placed.backends)?;
+        backends.retain(|backend| placed.backends.contains(&backend.id));
+        let replacing = async {
+            let hashes = timeout(DEADLINE, self.store(old, &planned, &backends)).await??;
+            let new = EncodingRecord {
+                version: old.version,
+                ..stripe.record(&hashes, &placed.backends)?
+            };
+            self.consensus
+                .propose_internal(Command::ReplaceStripe(Box::new(new)))
+                .await?;
+            Ok(())
+        };
+        let replaced = replacing.await;
+        if replaced.is_err() {
+            self.consensus
+                .propose_internal(Command::DiscardStripe(Box::new(planned)))
+                .await?;
+        }
+        replaced
+    }
+
+    /// Lets the agents of these backends store the new shards, and returns the hashes on which all of them agree.
+    async fn store(
+        &self,
+        from: &EncodingRecord,
+        to: &EncodingRecord,
+        backends: &[Backend],
+    ) -> Result<Vec<ShardHash>, ReencodeFailure> {
+        let (sender, mut answers) = mpsc::channel(ANSWERS_MAX);
+        let order = AgentOrder::Reencode {
+            from: Box::new(from.clone()),
+            to: Box::new(to.clone()),
+        };
+        let session = |term: &LeaderTerm, agent: AgentId| Some(term.sessions.get(&agent)?.serial);
+        let ordered = self.memory.with_term(|term| {
+            term.reencoding = Some(sender);
+            let sessions = backends
+                .iter()
+                .map(|backend| (backend.agent, session(term, backend.agent)));
+            let sessions: BTreeMap<_, _> = sessions.collect();
+            let sent = sessions
+                .keys()
+                .all(|agent| agents::send(term, *agent, order.clone()));
+            sent.then_some(sessions)
+        });
+        let mut waiting = ordered
+            .flatten()
+            .ok_or("an agent is not connected or is busy")?;
+        let mut agreed = None;
+        while !waiting.is_empty() {
+            let answer = timeout(LOOK_EVERY, answers.recv()).await;
+            if let Ok(Some((
+                agent,
+                AgentReport::Reencoded {
+                    salt,
+                    hashes,
+                    error,
+                },
+            ))) = answer
+                && salt == to.salt
+                && waiting.remove(&agent).is_some()
+            {
+                if let Some(error) = error {
+                    return Err(format!("agent {agent}: {error}").into());
+                }
+                if *agreed.get_or_insert_with(|| hashes.clone()) != hashes {
+                    return Err("the agents computed different shards".into());
+                }
+            }
+            let connected = self.memory.with_term(|term| {
+                term.reencoding.is_some()
+                    && waiting
+                        .iter()
+                        .all(|(agent, serial)| session(term, *agent) == *serial)
+            });
+            if connected != Some(true) {
+                return Err("an agent lost its session".into());
+            }
+        }
+        Ok(agreed.unwrap_or_default())
+    }
+}
+
+/// Whether the agent of a backend is connected and knows the order. Older programs, which do not, send no reports either.
+fn can_reencode(term: &LeaderTerm, backend: &Backend) -> bool {
+    term.sessions.contains_key(&backend.agent)
+        && term
+            .processes
+            .contains_key(&format!("{}/{}", backend.location, backend.node))
+}

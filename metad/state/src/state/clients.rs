@@ -1,0 +1,72 @@
+//! The certificates of clients, admins and recovery kits, and which of them are fenced. A fence is never lifted.
+
+use super::kv::{Kv, KvError, RowKey};
+use super::row::{Key, Table};
+use super::{ApplyCommandError, State};
+use qsfs_types::api::{Applied, KnownClient, MetadError};
+
+/// Most recovery kits that are remembered for one client.
+pub const KITS_MAX: usize = 4_096;
+
+fn key(table: Table, name: &str) -> RowKey {
+    Key::of(table).bytes(name.as_bytes()).done()
+}
+
+/// Adds a client, or adds its kits to those that are known.
+pub(super) fn record<K: Kv>(
+    state: &mut State<K>,
+    seen: &KnownClient,
+) -> Result<Applied, ApplyCommandError> {
+    let mut client = state.client(&seen.name)?.unwrap_or_else(|| seen.clone());
+    for kit in &seen.kits {
+        if !client.kits.contains(kit) && client.kits.len() < KITS_MAX {
+            client.kits.push(kit.clone());
+        }
+    }
+    state.put_row(key(Table::Client, &client.name), &client);
+    Ok(Applied::Done)
+}
+
+pub(super) fn fence<K: Kv>(
+    state: &mut State<K>,
+    names: &[String],
+) -> Result<Applied, ApplyCommandError> {
+    for name in names {
+        let Some(mut client) = state.client(name)? else {
+            return Err(MetadError::NotFound(format!("client {name}")).into());
+        };
+        client.fenced = true;
+        state.put_row(key(Table::Client, name), &client);
+        state.put_row(key(Table::FencedClient, name), name);
+    }
+    Ok(Applied::Done)
+}
+
+impl<K: Kv> State<K> {
+    /// The client with this name.
+    pub fn client(&self, name: &str) -> Result<Option<KnownClient>, KvError> {
+        self.row(&key(Table::Client, name))
+    }
+
+    /// All clients, by name.
+    pub fn clients(&self) -> Result<Vec<KnownClient>, KvError> {
+        self.rows(&Key::of(Table::Client).done())
+    }
+
+    /// A feature level that every member needs to follow the log at all: a client is recorded as soon as all of them have reached level 5.
+    pub fn level_in_use(&self) -> Result<u32, KvError> {
+        let prefix = Key::of(Table::Client).done();
+        let first = self.range(&prefix, &super::kv::prefix_end(&prefix), 1)?;
+        Ok(if first.is_empty() { 1 } else { 5 })
+    }
+
+    /// Whether a client is fenced.
+    pub fn is_fenced(&self, name: &str) -> Result<bool, KvError> {
+        self.has(&key(Table::FencedClient, name))
+    }
+
+    /// The names of the fenced clients.
+    pub fn fenced_clients(&self) -> Result<Vec<String>, KvError> {
+        self.rows(&Key::of(Table::FencedClient).done())
+    }
+}

@@ -1,0 +1,60 @@
+//! The name under which the certificate of a client, an admin or a recovery kit is listed and fenced.
+//!
+//! A certificate carries its name as organizational unit. One without it is named after its public key, so that those of all versions have a
+//! name. A renewal writes the name into the new certificate.
+
+use super::{Identity, PeerIdentity, VolumeScope, certificate_from_pem};
+use crate::api::Role;
+use rustls_pki_types::CertificateDer;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+/// Name under which a metadata node itself reads the status for its charts. It is not listed.
+pub const METAD_CLIENT_NAME: &str = "metad";
+/// Most characters of the part of a name that a user chooses.
+const LABEL_CHARS_MAX: usize = 40;
+
+/// Makes a name from a label, such as a host name, and bytes that only this client has.
+pub fn new_client_name(label: &str, unique: &[u8]) -> String {
+    let plain = |char: char| {
+        if char.is_ascii_alphanumeric() || "._".contains(char) {
+            char
+        } else {
+            '-'
+        }
+    };
+    let label: String = label.chars().map(plain).take(LABEL_CHARS_MAX).collect();
+    let label = match label.trim_matches('-') {
+        "" => "client",
+        label => label,
+    };
+    format!("{label}-{}", &blake3::hash(unique).to_hex()[..8])
+}
+
+/// The name of a certificate; `None` for those of metadata nodes and agents.
+pub fn client_name(der: &CertificateDer<'_>) -> Option<String> {
+    let peer = PeerIdentity::from_certificate(der).ok()?;
+    let label = match (peer.role, peer.volume_scope()) {
+        (Role::Metad | Role::Agent, _) => return None,
+        (Role::Admin, _) => "admin",
+        (Role::Client, Some(VolumeScope::One(_))) => "kit",
+        (Role::Client, _) => "client",
+    };
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    let unit = certificate.subject().iter_organizational_unit().next();
+    Some(match unit.and_then(|unit| unit.as_str().ok()) {
+        Some(name) => name.to_owned(),
+        None => new_client_name(label, certificate.public_key().raw),
+    })
+}
+
+/// [`client_name`] of a certificate in PEM.
+pub fn client_name_of_pem(pem: &str) -> Option<String> {
+    client_name(&certificate_from_pem("certificate", pem).ok()?)
+}
+
+impl Identity {
+    /// The [`client_name`] of the certificate.
+    pub fn client_name(&self) -> Option<String> {
+        client_name_of_pem(&self.pem.certificate)
+    }
+}

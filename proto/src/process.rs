@@ -1,0 +1,32 @@
+//! What this process tells the cluster and its service manager about itself.
+
+use crate::api::ProcessReport;
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::time::Duration;
+
+/// Time between two reports of an agent or a mount. An agent learns of fenced clients from the answer.
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+static OWN: LazyLock<Mutex<ProcessReport>> = LazyLock::new(Mutex::default);
+
+/// Sets facts that all further reports contain.
+pub fn describe(change: impl FnOnce(&mut ProcessReport)) {
+    change(&mut OWN.lock().unwrap_or_else(PoisonError::into_inner));
+}
+
+/// The part of a report that is the same for all roles.
+pub fn report() -> ProcessReport {
+    ProcessReport {
+        pid: std::process::id(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        clock_ms: crate::identity::unix_time_ms(),
+        ..OWN.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// Tells systemd that the process serves. Does nothing if systemd has not started it.
+pub fn notify_ready() {
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "cannot tell systemd that this process is ready");
+    }
+}

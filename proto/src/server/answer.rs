@@ -1,0 +1,123 @@
+//! Passes a permitted query to the service, and removes from the answer what the caller may not see.
+
+use super::authorization::may_access_volume;
+use super::grpc::GrpcService;
+use super::{CallError, Directory};
+use crate::api::MetadError;
+use crate::identity::PeerIdentity;
+use crate::query::{Answer, Query};
+
+impl GrpcService {
+    fn directory(&self) -> Result<&dyn Directory, MetadError> {
+        self.service
+            .directory()
+            .ok_or_else(|| MetadError::Invalid("this service does not know clients".into()))
+    }
+
+    /// `client` is the name of the caller, if it is a client or an admin.
+    pub(super) async fn answer(
+        &self,
+        peer: &PeerIdentity,
+        client: Option<&str>,
+        query: Query,
+    ) -> Result<Answer, CallError> {
+        let service = &self.service;
+        let (named, name) = (
+            service.directory().zip(client),
+            client.unwrap_or(&peer.subject),
+        );
+        let answer = match query {
+            Query::Report(report) => {
+                Answer::FencedClients(self.directory()?.report(peer, name, *report).await?)
+            }
+            Query::Processes => Answer::Processes(self.directory()?.processes(peer)?),
+            Query::Clients => Answer::Clients(self.directory()?.clients()?),
+            Query::WebTicket => Answer::WebTicket(self.directory()?.web_ticket(peer, name)),
+            Query::Volume(name) => {
+                let volume = service.volume(peer, &name).await?;
+                if !may_access_volume(peer, volume.id) {
+                    let text = format!("the certificate does not open volume {name}");
+                    return Err(MetadError::Denied(text).into());
+                }
+                Answer::Volume(Box::new(volume))
+            }
+            Query::VolumeById(id) => {
+                Answer::Volume(Box::new(service.volume_by_id(peer, id).await?))
+            }
+            Query::Volumes => {
+                let mut volumes = service.volumes(peer).await?;
+                volumes.retain(|volume| may_access_volume(peer, volume.id));
+                Answer::Volumes(volumes)
+            }
+            Query::RemovedVolumes => {
+                let mut removed = service.removed_volumes(peer).await?;
+                let volumes = &mut removed.volumes;
+                volumes.retain(|removed| may_access_volume(peer, removed.volume.id));
+                Answer::RemovedVolumes(removed)
+            }
+            Query::Records { volume, datafiles } => {
+                Answer::Records(service.records(peer, volume, &datafiles).await?)
+            }
+            Query::ReleasedRecord { volume, datafile } => {
+                let record = service.released_record(peer, volume, datafile).await?;
+                Answer::Records(record.into_iter().collect())
+            }
+            Query::ListRecords {
+                volume,
+                stream,
+                after,
+                limit,
+            } => {
+                let records = service.list_records(peer, volume, stream, after, limit);
+                Answer::Records(records.await?)
+            }
+            Query::Backends => Answer::Backends(service.backends(peer).await?),
+            Query::BackendFacts => Answer::BackendFacts(service.backend_facts(peer).await?),
+            Query::Agents => Answer::Agents(service.agents(peer).await?),
+            Query::BackendShards {
+                backend,
+                after,
+                limit,
+            } => {
+                let shards = service.backend_shards(peer, backend, after, limit);
+                Answer::BackendShards(shards.await?)
+            }
+            Query::Placement {
+                volume,
+                shard_bytes,
+            } => Answer::Placement(service.placement(peer, volume, shard_bytes).await?),
+            Query::Status => Answer::Status(Box::new(service.status(peer).await?)),
+            Query::Members => Answer::Members(service.members(peer).await?),
+            Query::Settings => Answer::Settings(service.settings(peer).await?),
+            Query::Tokens => Answer::Tokens(service.tokens(peer).await?),
+            Query::IssueClientCertificate { csr_pem, volume } => {
+                let pem = service.issue_client_certificate(peer, &csr_pem, volume);
+                let pem = pem.await?;
+                if let Some((directory, name)) = named {
+                    directory.issued(peer, name, volume, &pem).await;
+                }
+                Answer::Certificate(pem)
+            }
+            Query::RenewCertificate(csr_pem) => Answer::Certificate(match named {
+                Some((directory, name)) => directory.renew(peer, name, &csr_pem)?,
+                None => service.renew_certificate(peer, &csr_pem).await?,
+            }),
+            Query::CertificateLife => {
+                Answer::CertificateLife(service.certificate_life_ms(peer).await?)
+            }
+            Query::Scrub { backend } => {
+                service.scrub(peer, backend).await?;
+                Answer::Done
+            }
+            Query::RemoveMember(member) => {
+                service.remove_member(peer, member).await?;
+                Answer::Done
+            }
+            Query::TransferLeader(to) => {
+                service.transfer_leader(peer, to).await?;
+                Answer::Done
+            }
+        };
+        Ok(answer)
+    }
+}

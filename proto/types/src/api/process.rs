@@ -1,0 +1,52 @@
+//! What running processes report about themselves. It is shown to operators and is not replicated.
+
+use serde::{Deserialize, Serialize};
+
+/// The report of a metadata node, an agent or a mount. Texts that do not apply are empty.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProcessReport {
+    /// `metad`, `agent` or `mount`. metad takes it from the certificate.
+    pub role: String,
+    /// Name of the node, agent or client. metad takes it from the certificate.
+    pub name: String,
+    /// Host name of its machine.
+    pub host: String,
+    /// Process id.
+    pub pid: u32,
+    /// Version of the program.
+    pub version: String,
+    /// Its clock when it reported, in ms since the epoch.
+    pub clock_ms: u64,
+    /// The leader's clock when the report arrived.
+    pub received_ms: u64,
+    /// `host:port` of its metrics.
+    pub metrics_address: String,
+    /// `host:port` of the web page of a metadata node.
+    pub web_address: String,
+    /// SHA-256 fingerprint of the certificate of that page.
+    pub web_fingerprint: String,
+    /// Name of the mounted volume.
+    pub volume: String,
+    /// Name of the certificate in the recovery kit of a mount.
+    pub kit: String,
+    /// Number of fenced clients that an agent refuses.
+    pub fenced_clients: u64,
+    /// Problems of its setup, each with what to do.
+    pub warnings: Vec<String>,
+    /// Requests of programs to a mount since it began.
+    pub operations: Vec<OperationTotal>,
+}
+
+/// Sums over all requests of one kind.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct OperationTotal {
+    /// Kind of request, such as `read`.
+    pub operation: String,
+    /// Number of requests.
+    pub count: u64,
+    /// Bytes that they read or wrote.
+    pub bytes: u64,
+    /// Time that they took, in microseconds.
+    pub time_us: u64,
+}

@@ -1,0 +1,203 @@
+//! `qsfs doctor`: check this machine and its connections to the cluster.
+
+use crate::connection::ClusterConnection;
+use crate::table::{print, print_json, printable};
+use crate::{exit, units};
+use console::style;
+use futures::{StreamExt as _, stream};
+use qsfs_proto::api::{Intent, ProcessReport};
+use qsfs_proto::dial::reach_agent;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+/// Largest difference between two clocks that is no problem, as for the finding `METAD_CLOCK`.
+const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;
+/// Least free space on a disk that QSFS works on.
+const FREE_BYTES_MIN: u64 = 1 << 30;
+const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
+const CONNECTS_AT_ONCE: usize = 64;
+
+/// The outcome of one check.
+#[derive(Debug, Serialize)]
+struct DoctorCheck {
+    name: &'static str,
+    /// Each with what to do. Empty if the check has passed.
+    problems: Vec<String>,
+}
+
+fn check(name: &'static str, problems: impl IntoIterator<Item = String>) -> DoctorCheck {
+    DoctorCheck {
+        name,
+        problems: problems.into_iter().collect(),
+    }
+}
+
+/// Runs `qsfs doctor` and returns its exit code.
+pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<u8> {
+    let text = |error: anyhow::Error| exit::message(&error);
+    let connection = ClusterConnection::open_for_status(cluster);
+    let state_dir = connection
+        .as_ref()
+        .ok()
+        .and_then(|connection| connection.state_dir().ok());
+    let dirs = [crate::metad::DATA_DIR, crate::agent::DATA_DIR]
+        .map(Path::new)
+        .into_iter()
+        .chain(state_dir.as_deref());
+    let mut checks = vec![
+        check("FUSE", crate::dev::requirements::check().err().map(text)),
+        check("local disk space", dirs.filter_map(short_of_space)),
+    ];
+    let asked = async { check_cluster(&connection?, &mut checks).await }.await;
+    checks.push(check("access to the cluster", asked.err().map(text)));
+    if json {
+        print_json("checks", &checks)?;
+    } else {
+        for DoctorCheck { name, problems } in &checks {
+            let word = if problems.is_empty() {
+                style("ok     ").green()
+            } else {
+                style("PROBLEM").red()
+            };
+            print(&format!("{word}  {name}\n"))?;
+            for problem in problems {
+                print(&format!("         - {}\n", printable(problem)))?;
+            }
+        }
+    }
+    let passed = checks.iter().all(|check| check.problems.is_empty());
+    Ok(if passed { exit::OK } else { exit::FINDINGS })
+}
+
+fn short_of_space(dir: &Path) -> Option<String> {
+    let space = nix::sys::statvfs::statvfs(dir).ok()?;
+    let free_bytes = space.blocks_available() * space.fragment_size();
+    (free_bytes < FREE_BYTES_MIN).then(|| {
+        format!(
+            "only {} are free for {}; make room on that disk",
+            units::bytes(free_bytes),
+            dir.display()
+        )
+    })
+}
+
+async fn check_cluster(
+    connection: &ClusterConnection,
+    checks: &mut Vec<DoctorCheck>,
+) -> anyhow::Result<()> {
+    checks.push(check(
+        "network from this machine to all nodes",
+        unreachable(connection).await?,
+    ));
+    // Agents check each other's addresses all the time, and the leader those of the other metadata nodes.
+    let findings = connection.client().status().await?.findings.into_iter();
+    let silent = findings.filter(|finding| {
+        [
+            "AGENT_UNREACHABLE",
+            "METAD_DOWN",
+            "NODE_DOWN",
+            "LOCATION_DOWN",
+        ]
+        .contains(&finding.name.as_str())
+    });
+    checks.push(check(
+        "network between the nodes",
+        silent.map(|finding| format!("{}; see `qsfs explain {}`", finding.text, finding.name)),
+    ));
+    let mut processes = crate::version::processes(connection).await?;
+    let leader_ms = processes
+        .iter()
+        .map(|process| process.received_ms)
+        .max()
+        .unwrap_or(0);
+    processes.push(ProcessReport {
+        role: "this".to_owned(),
+        name: "machine".to_owned(),
+        received_ms: leader_ms,
+        ..qsfs_proto::process::report()
+    });
+    checks.push(check("clocks", processes.iter().filter_map(wrong_clock)));
+    checks.push(check(
+        "versions",
+        processes.iter().filter_map(other_version),
+    ));
+    let warnings = processes.iter().flat_map(|process| {
+        process
+            .warnings
+            .iter()
+            .map(|warning| format!("{}: {warning}", process.name))
+    });
+    checks.push(check("disks of the agents", warnings));
+    Ok(())
+}
+
+fn wrong_clock(process: &ProcessReport) -> Option<String> {
+    let difference_ms = process.clock_ms.abs_diff(process.received_ms);
+    (difference_ms > CLOCK_DIFFERENCE_MAX_MS).then(|| format!("the clock of {} {} differs from that of the leader by {}; set the wrong one: timedatectl set-ntp true", process.role, process.name, units::seconds(difference_ms / 1_000)))
+}
+
+fn other_version(process: &ProcessReport) -> Option<String> {
+    let ProcessReport {
+        role,
+        name,
+        version,
+        ..
+    } = process;
+    match version.as_str() {
+        env!("CARGO_PKG_VERSION") => None,
+        "" => Some(format!(
+            "{role} {name} does not report its version; start or upgrade it"
+        )),
+        _ => Some(format!(
+            "{role} {name} has version {version}, this machine {}; finish the upgrade",
+            env!("CARGO_PKG_VERSION")
+        )),
+    }
+}
+
+async fn unreachable(connection: &ClusterConnection) -> anyhow::Result<Vec<String>> {
+    const ADVICE: &str = "start it, or open that port";
+    // Stale reads also work without a majority.
+    let client = connection.client().stale();
+    let members = client.members().await?;
+    let silent = connection.unreachable_members(&members).await.into_iter();
+    let mut problems: Vec<_> = silent
+        .map(|member| {
+            format!(
+                "metad {} does not answer at {}; {ADVICE}",
+                member.name, member.address
+            )
+        })
+        .collect();
+    let hosted = client
+        .backends()
+        .await?
+        .into_iter()
+        .filter(|backend| backend.address.tls && backend.intent != Intent::Retire);
+    let agents: BTreeMap<_, _> = hosted
+        .map(|backend| ((backend.location, backend.node), backend.address.endpoint))
+        .collect();
+    let tls = qsfs_proto::tls::client_config(connection.context().identity())?;
+    let tried = stream::iter(&agents).map(async |(place, address)| {
+        let reached =
+            tokio::time::timeout(CONNECT_DEADLINE, reach_agent(address, &tls, place)).await;
+        let error = reached
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .err()?;
+        Some(format!(
+            "agent {}/{} does not answer at {address} ({error}); {ADVICE}",
+            place.0, place.1
+        ))
+    });
+    problems.extend(
+        tried
+            .buffered(CONNECTS_AT_ONCE)
+            .collect::<Vec<_>>()
+            .await
+            .into_iter()
+            .flatten(),
+    );
+    Ok(problems)
+}

@@ -1,0 +1,144 @@
+//! `qsfs key rotate` and `qsfs key reencrypt`.
+
+use super::{check_new, endpoints};
+use crate::connection::{self, ClusterConnection};
+use crate::snapshot::VolumeAccess;
+use crate::table::{print, print_plan};
+use crate::umount::{ask_with_progress, control_error};
+use crate::{progress, units};
+use anyhow::{Context as _, bail};
+use clap::Args;
+use qsfs_fuse_client::control::{Answer, Progress, Request};
+use qsfs_fuse_client::kit::RecoveryKit;
+use qsfs_fuse_client::session::Session;
+use qsfs_fuse_client::store::layout::StateDir;
+use qsfs_proto::api::Role;
+use std::path::{Path, PathBuf};
+
+/// Arguments of `qsfs key rotate`.
+#[derive(Debug, Args)]
+pub(crate) struct RotateArguments {
+    #[command(flatten)]
+    volume: VolumeAccess,
+    /// File to write the new recovery kit to [default: ./VOLUME-2.kit for the second key, and so on]
+    #[arg(long, value_name = "FILE")]
+    new_kit: Option<PathBuf>,
+    /// Carry out the plan; without this option it is only printed
+    #[arg(long)]
+    apply: bool,
+}
+
+pub(super) async fn run(arguments: &RotateArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+    let Some(mount) = arguments.volume.mount(cluster).await? else {
+        let command = async |session: &Session| {
+            rotate(arguments, session.local().dir(), cluster, async |path| {
+                Ok(session.use_kit(&path).await?)
+            })
+            .await
+        };
+        return arguments
+            .volume
+            .session(cluster, !arguments.apply, command)
+            .await?;
+    };
+    let Answer::Report(report) = mount
+        .ask(&Request::Report, |_| {})
+        .await
+        .map_err(control_error)?
+    else {
+        bail!("unexpected answer from the mount")
+    };
+    if report.read_only {
+        bail!(
+            "{} is mounted read-only here; run this on the machine of its writer",
+            report.volume
+        );
+    }
+    let use_kit = async |path| {
+        mount
+            .ask(&Request::UseKit { path }, |_| {})
+            .await
+            .map_err(control_error)?;
+        Ok(())
+    };
+    rotate(
+        arguments,
+        &StateDir::new(report.state_dir),
+        cluster,
+        use_kit,
+    )
+    .await
+}
+
+/// Writes the new kit before anything is encrypted with its key.
+async fn rotate(
+    arguments: &RotateArguments,
+    state_dir: &StateDir,
+    cluster: Option<&Path>,
+    use_kit: impl AsyncFnOnce(PathBuf) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut kit = RecoveryKit::load(&state_dir.kit())?.rotated();
+    // A kit alone is enough, so there may be no cluster file.
+    let connection = ClusterConnection::open(cluster)
+        .ok()
+        .filter(|connection| connection.context().cluster() == kit.cluster);
+    if let Some(connection) = &connection {
+        kit.volume = connection.client().volume_by_id(kit.volume_id).await?.name;
+        kit.endpoints = endpoints::for_kit(connection, Some(&kit)).await;
+        // The certificate of the old kit may be fenced.
+        if arguments.apply && connection.context().identity().role() == Role::Admin {
+            kit.identity = connection.kit_identity(kit.volume_id).await?;
+        }
+    }
+    let default = format!("{}-{}.kit", kit.volume, kit.key.generations().count());
+    let path = std::path::absolute(arguments.new_kit.as_deref().unwrap_or(default.as_ref()))?;
+    check_new(&path, "--new-kit")?;
+    if arguments.apply {
+        kit.save(&path)?;
+        use_kit(path.clone()).await.with_context(|| format!("the rotation may or may not take effect; keep {}, which opens the volume in both cases", path.display()))?;
+        if let Some(connection) = &connection {
+            let copy = connection::kit_path(&connection.state_dir()?, &kit.volume);
+            if RecoveryKit::load(&copy).is_ok_and(|old| kit.has_key_of(&old)) {
+                kit.save(&copy)?;
+            }
+        }
+    }
+    let plan = format!(
+        "encrypt new data of {0} with a new key, and write the recovery kit {1}\n\
+         ONLY THE NEW KIT opens the volume then: copy it to a safe place at once, and mount with it on other machines\n\
+         old data gets the new key when it is compacted, or with `qsfs key reencrypt {0}`",
+        kit.volume,
+        path.display()
+    );
+    print_plan(&plan, arguments.apply)
+}
+
+pub(super) async fn reencrypt(volume: &VolumeAccess, cluster: Option<&Path>) -> anyhow::Result<()> {
+    const VERB: &str = "re-encrypting";
+    let bytes = if let Some(mount) = volume.mount(cluster).await? {
+        match ask_with_progress(VERB, &mount, &Request::Reencrypt)
+            .await
+            .map_err(control_error)?
+        {
+            Answer::Reencrypted { bytes } => bytes,
+            _ => bail!("unexpected answer from the mount"),
+        }
+    } else {
+        let bar = progress::bytes(VERB);
+        let show = |step: Progress| {
+            bar.set_length(step.total_bytes);
+            bar.set_position(step.done_bytes);
+        };
+        let done = volume
+            .session(cluster, false, async |session| {
+                session.reencrypt(&show).await
+            })
+            .await;
+        bar.finish_and_clear();
+        done??
+    };
+    print(&format!(
+        "re-encrypted {}; all data has the newest key, and the former shards are deleted after the tombstone grace\n",
+        units::bytes(bytes)
+    ))
+}

@@ -1,0 +1,74 @@
+//! Serves `/metrics` of a daemon.
+
+use crate::http::{self, DEFAULT_PORTS, HttpAddress};
+use clap::Args;
+use hyper::StatusCode;
+use qsfs_proto::process;
+use std::net::Ipv4Addr;
+
+/// The first default port. Each role has its own range of ports.
+const FIRST_PORT: u16 = 17_400;
+
+/// Kind of a daemon.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum DaemonRole {
+    Metad,
+    Agent,
+    Mount,
+    Zdb,
+}
+
+/// The option of all daemons for their metrics.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct MetricsArgument {
+    /// Address for Prometheus, or off; auto is 127.0.0.1 with the first free port from 17400 (metad), 17600 (agent), 17800 (mount) or
+    /// 18000 (zdb)
+    #[arg(
+        long,
+        env = "QSFS_METRICS",
+        value_name = "ADDRESS:PORT",
+        default_value = "auto"
+    )]
+    pub(crate) metrics: HttpAddress,
+}
+
+impl MetricsArgument {
+    /// Serves the metrics for as long as the process runs.
+    pub(crate) async fn serve(self, role: DaemonRole) -> anyhow::Result<()> {
+        process::describe(|own| own.host = crate::client::host_name());
+        let default = (
+            Ipv4Addr::LOCALHOST,
+            FIRST_PORT + role as u16 * DEFAULT_PORTS,
+        );
+        let Some(listener) = self.metrics.bind(default.into(), "--metrics").await? else {
+            return Ok(());
+        };
+        let address = listener.local_addr()?;
+        process::describe(|own| own.metrics_address = address.to_string());
+        qsfs_metrics::gauges::BUILD_INFO.set(
+            [
+                &format!("{role:?}").to_lowercase(),
+                env!("CARGO_PKG_VERSION"),
+            ],
+            1,
+        );
+        tracing::info!("metrics are at http://{address}/metrics");
+        tokio::spawn(http::accept(listener, |stream| {
+            http::answer(stream, |request| async move {
+                match request.uri().path() {
+                    "/metrics" => http::response(
+                        StatusCode::OK,
+                        qsfs_metrics::TEXT_FORMAT,
+                        qsfs_metrics::render(),
+                    ),
+                    _ => http::response(
+                        StatusCode::NOT_FOUND,
+                        "text/plain",
+                        "the metrics are at /metrics\n",
+                    ),
+                }
+            })
+        }));
+        Ok(())
+    }
+}

@@ -1,0 +1,211 @@
+//! The status on one screen of 80 columns and 24 lines. If not everything fits, what needs attention comes first.
+
+use crate::table::{TextTable, printable};
+use crate::units;
+use console::{style, truncate_str};
+use qsfs_proto::api::Freshness;
+use qsfs_proto::status::{Finding, Status, StatusVerdict, VolumeStatus};
+use std::cmp::Reverse;
+
+const COLUMNS: usize = 80;
+/// One line is left for the prompt.
+const LINES: usize = 23;
+/// Lines that the tables keep however many findings there are.
+const TABLE_LINES_MIN: usize = 8;
+/// Most characters of a name in a table.
+const NAME_COLUMNS: usize = 16;
+
+fn cut(text: &str, columns: usize) -> String {
+    truncate_str(&printable(text), columns, "…").into_owned()
+}
+
+fn coloured(line: &str, severity: StatusVerdict) -> String {
+    let line = style(line);
+    match severity {
+        StatusVerdict::Ok => line.green(),
+        StatusVerdict::Warning => line.yellow(),
+        StatusVerdict::Critical => line.red(),
+    }
+    .to_string()
+}
+
+/// Keeps at most so many lines. The last one then says how many are left out.
+fn limit(mut lines: Vec<String>, most: usize) -> Vec<String> {
+    if lines.len() > most {
+        let more = lines.split_off(most - 1).len();
+        lines.push(format!("… and {more} more: qsfs status --all"));
+    }
+    lines
+}
+
+pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> String {
+    let verdict = format!("{:<56}{}", super::verdict(status), units::date(now_ms));
+    let mut summary = vec![
+        at_risk(&status.volumes),
+        crate::heal::line(&status.resilver),
+        super::metadata_line(status),
+    ];
+    let to_reencode: u64 = status.volumes.iter().map(|volume| volume.to_reencode).sum();
+    if to_reencode > 0 {
+        summary.push(format!(
+            "new policy: {to_reencode} datafiles left to re-encode"
+        ));
+    }
+    summary.extend(stale.map(super::stale_line));
+    let (volumes, locations) = (volumes(status), locations(status));
+    // Without the verdict and two empty lines.
+    let mut room = LINES - summary.len() - 3;
+    let findings = findings(
+        &status.findings,
+        room - (volumes.len() + locations.len()).min(TABLE_LINES_MIN),
+    );
+    room -= findings.len();
+    let volumes = limit(volumes, room.saturating_sub(locations.len()).max(room / 2));
+    let locations = limit(locations, room - volumes.len());
+    let mut lines = vec![coloured(&cut(&verdict, COLUMNS), status.verdict)];
+    lines.extend(findings);
+    lines.extend(
+        [summary, volumes, locations]
+            .join(&String::new())
+            .iter()
+            .map(|line| cut(line, COLUMNS)),
+    );
+    lines.join("\n") + "\n"
+}
+
+fn findings(findings: &[Finding], room: usize) -> Vec<String> {
+    let each = (room / findings.len().max(1)).max(1);
+    let lines = findings.iter().flat_map(|finding| {
+        let mut lines = vec![format!("  {} {}:", finding.name, finding.subject)];
+        for word in finding.text.split(' ') {
+            let is_last = lines.len() == each;
+            match lines.last_mut() {
+                Some(line) if is_last || line.len() + word.len() < COLUMNS => {
+                    line.extend([" ", word])
+                }
+                _ => lines.push(format!("    {word}")),
+            }
+        }
+        lines
+            .into_iter()
+            .map(|line| coloured(&cut(&line, COLUMNS), finding.severity))
+    });
+    limit(lines.collect(), room)
+}
+
+fn at_risk(volumes: &[VolumeStatus]) -> String {
+    let mut all = VolumeStatus::default();
+    for volume in volumes {
+        all.at_risk_bytes = all.at_risk_bytes.saturating_add(volume.at_risk_bytes);
+        all.at_risk_age_s = all.at_risk_age_s.max(volume.at_risk_age_s);
+        all.at_risk_unknown |= volume.at_risk_unknown;
+    }
+    format!("at risk: {}", super::at_risk(&all))
+}
+
+fn volumes(status: &Status) -> Vec<String> {
+    let mut volumes: Vec<_> = status.volumes.iter().collect();
+    volumes.sort_by_key(|volume| {
+        (
+            Reverse((volume.unreadable > 0, volume.below_policy > 0)),
+            &volume.name,
+        )
+    });
+    let mut table = TextTable::new(&[
+        "VOLUME",
+        "POLICY",
+        "SIZE",
+        "AT RISK",
+        "MAY STILL FAIL",
+        "WRITER",
+    ]);
+    for volume in volumes {
+        let at_risk = if volume.at_risk_unknown {
+            "unknown".to_owned()
+        } else {
+            units::bytes(volume.at_risk_bytes)
+        };
+        table.row(vec![
+            cut(&volume.name, NAME_COLUMNS),
+            volume.policy.clone(),
+            units::bytes(volume.bytes),
+            at_risk,
+            super::may_still_fail(volume),
+            volume.writer.as_deref().unwrap_or("none").to_owned(),
+        ]);
+    }
+    table.render().lines().map(str::to_owned).collect()
+}
+
+fn locations(status: &Status) -> Vec<String> {
+    let mut locations = crate::location::sum(status);
+    locations.sort_by_key(|location| location.backends_up == location.backends);
+    let mut table = TextTable::new(&["LOCATION", "NODES", "BACKENDS UP", "USED", "FREE", "TOTAL"]);
+    for location in locations {
+        table.row(vec![
+            cut(&location.name, NAME_COLUMNS),
+            location.nodes.to_string(),
+            format!("{} of {}", location.backends_up, location.backends),
+            units::bytes(location.used_bytes),
+            units::bytes(location.free_bytes),
+            units::bytes(location.capacity_bytes),
+        ]);
+    }
+    table.render().lines().map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use qsfs_proto::status::BackendStatus;
+
+    #[test]
+    fn any_cluster_fits_the_screen() {
+        let long = "a long \x1b[2J text\n".repeat(40);
+        let first = crate::status::unknown_status(&anyhow::anyhow!("{long}")).status;
+        let counts = [0, 1, 2, 5, 12, 50];
+        for findings in counts {
+            for volumes in counts {
+                for locations in counts {
+                    let volume = VolumeStatus {
+                        name: long.clone(),
+                        writer: Some(long.clone()),
+                        to_reencode: 1,
+                        ..VolumeStatus::default()
+                    };
+                    let backend = |number: usize| BackendStatus {
+                        location: number.to_string(),
+                        ..BackendStatus::default()
+                    };
+                    let status = Status {
+                        findings: vec![first.findings[0].clone(); findings],
+                        volumes: vec![volume; volumes],
+                        backends: (0..locations).map(backend).collect(),
+                        ..first.clone()
+                    };
+                    let text = render(
+                        &status,
+                        Some(Freshness {
+                            applied: 1,
+                            age_ms: None,
+                        }),
+                        0,
+                    );
+                    assert!(
+                        text.lines().count() <= LINES && !text.contains("\x1b[2J"),
+                        "{text}"
+                    );
+                    assert!(
+                        text.lines()
+                            .all(|line| console::measure_text_width(line) <= COLUMNS),
+                        "{text}"
+                    );
+                    assert!(
+                        text.contains("VOLUME") && text.contains("LOCATION"),
+                        "{text}"
+                    );
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! `qsfs top`: throughput by client and operation, from the differences between the reports of the mounts.
+
+use crate::connection::ClusterConnection;
+use crate::table::{TextTable, print, print_json};
+use crate::units;
+use clap::Args;
+use qsfs_proto::api::ProcessReport;
+use qsfs_proto::process::REPORT_INTERVAL;
+use serde::Serialize;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// Arguments of `qsfs top`.
+#[derive(Debug, Args)]
+pub(crate) struct TopArguments {
+    /// Print one measurement and end
+    #[arg(long)]
+    once: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// One operation of one mount.
+#[derive(Debug, Serialize)]
+struct OperationRate {
+    client: String,
+    host: String,
+    volume: String,
+    operation: String,
+    requests_per_s: f64,
+    bytes_per_s: u64,
+    mean_us: Option<u64>,
+}
+
+fn rates(before: &ProcessReport, now: &ProcessReport) -> Vec<OperationRate> {
+    let elapsed_ms = now.received_ms.saturating_sub(before.received_ms).max(1);
+    let rates = now.operations.iter().filter_map(|total| {
+        let old = before
+            .operations
+            .iter()
+            .find(|old| old.operation == total.operation)
+            .cloned()
+            .unwrap_or_default();
+        let (count, bytes) = (
+            total.count.saturating_sub(old.count),
+            total.bytes.saturating_sub(old.bytes),
+        );
+        (count > 0 || bytes > 0).then(|| OperationRate {
+            client: now.name.clone(),
+            host: now.host.clone(),
+            volume: now.volume.clone(),
+            operation: total.operation.clone(),
+            requests_per_s: count as f64 * 1_000.0 / elapsed_ms as f64,
+            bytes_per_s: bytes.saturating_mul(1_000) / elapsed_ms,
+            mean_us: total.time_us.saturating_sub(old.time_us).checked_div(count),
+        })
+    });
+    rates.collect()
+}
+
+/// Runs `qsfs top`.
+pub(crate) async fn run(arguments: &TopArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+    let connection = ClusterConnection::open(cluster)?;
+    let mounts = async || {
+        let mounts = connection
+            .client()
+            .processes()
+            .await?
+            .into_iter()
+            .filter(|process| process.role == "mount");
+        anyhow::Ok(
+            mounts
+                .map(|mount| ((mount.name.clone(), mount.host.clone(), mount.pid), mount))
+                .collect::<BTreeMap<_, _>>(),
+        )
+    };
+    let mut before = mounts().await?;
+    loop {
+        // Long enough for a new report of every mount.
+        tokio::time::sleep(REPORT_INTERVAL * 3 / 2).await;
+        let now = mounts().await?;
+        let mut rows: Vec<_> = now
+            .iter()
+            .filter_map(|(key, mount)| Some(rates(before.get(key)?, mount)))
+            .flatten()
+            .collect();
+        rows.sort_by(|a, b| b.requests_per_s.total_cmp(&a.requests_per_s));
+        rows.sort_by_key(|row| Reverse(row.bytes_per_s));
+        if arguments.json {
+            print_json("rates", &rows)?;
+        } else {
+            show(rows, now.len(), arguments.once)?;
+        }
+        if arguments.once {
+            return Ok(());
+        }
+        before = now;
+    }
+}
+
+fn show(mut rows: Vec<OperationRate>, mounts: usize, once: bool) -> anyhow::Result<()> {
+    let terminal = console::Term::stdout();
+    if !once && terminal.is_term() {
+        terminal.clear_screen()?;
+        rows.truncate(usize::from(terminal.size().0).saturating_sub(3));
+    }
+    let idle = if rows.is_empty() { ", all idle" } else { "" };
+    print(&format!(
+        "{}, mounts: {mounts}{idle}\n",
+        units::date(units::now_ms())
+    ))?;
+    let mut table = TextTable::new(&[
+        "CLIENT",
+        "HOST",
+        "VOLUME",
+        "OPERATION",
+        "CALLS/S",
+        "BYTES/S",
+        "MEAN",
+    ]);
+    for row in rows {
+        let mean = row
+            .mean_us
+            .map(|us| format!("{:.2} ms", us as f64 / 1_000.0));
+        table.row(vec![
+            row.client,
+            row.host,
+            row.volume,
+            row.operation,
+            format!("{:.1}", row.requests_per_s),
+            units::bytes(row.bytes_per_s),
+            mean.unwrap_or_default(),
+        ]);
+    }
+    table.print()
+}

@@ -1,0 +1,47 @@
+//! The web page that every metadata node serves, and `qsfs web`, which prints a login link to it.
+
+mod history;
+mod page;
+pub(crate) mod server;
+
+use crate::connection::ClusterConnection;
+use crate::table::{print, print_json};
+use qsfs_proto::ticket::LINK_LIFE_MS;
+use serde_json::json;
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// Runs `qsfs web`.
+pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<()> {
+    let connection = ClusterConnection::open(cluster)?;
+    // The page is wanted most when there is no majority.
+    let client = connection.client().stale();
+    let (members, processes) = (client.members().await?, client.processes().await?);
+    let page = members
+        .iter()
+        .filter(|member| member.healthy)
+        .find_map(|member| {
+            let node = processes
+                .iter()
+                .find(|process| process.role == "metad" && process.name == member.name.as_str())?;
+            let listen: SocketAddr = node.web_address.parse().ok()?;
+            let address = match listen.ip().is_unspecified() {
+                true => format!("{}:{}", member.address.rsplit_once(':')?.0, listen.port()),
+                false => listen.to_string(),
+            };
+            Some((address, &node.web_fingerprint))
+        });
+    let Some((address, fingerprint)) = page else {
+        anyhow::bail!(
+            "the metadata node that answers serves no web page; see its log, and start it without --web off"
+        )
+    };
+    let link = format!("https://{address}/login?{}", client.web_ticket().await?.0);
+    if json {
+        return print_json("web", &json!({ "link": link, "fingerprint": fingerprint }));
+    }
+    print(&format!(
+        "{link}\n\nOpen this link within {} minutes. If the browser warns of the certificate, compare its SHA-256 fingerprint:\n{fingerprint}\n",
+        LINK_LIFE_MS / 60_000
+    ))
+}

@@ -1,0 +1,294 @@
+//! Metrics in a real Prometheus, the web page in a real browser, and the commands that show how a cluster is.
+
+use crate::filled_cluster::{FilledCluster, assert_has};
+use qsfs_jepsen_tests::binary::tool;
+use qsfs_jepsen_tests::daemons::{Daemons, free_address};
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::wait_for;
+use qsfs_proto::api::Mutation;
+use qsfs_proto::context::Context;
+use qsfs_zstor::id::ClientId;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+const ALERTS: &str = include_str!("../../../packaging/monitoring/alerts.yml");
+const DASHBOARD: &str = include_str!("../../../packaging/monitoring/dashboard.json");
+const MANUAL: &str = include_str!("../../../docs/monitoring.md");
+
+/// Starts a cluster if these programs are installed. In CI they must be.
+fn start_with(programs: &[&str]) -> Option<FilledCluster> {
+    for program in programs {
+        if Command::new(program).arg("--version").output().is_err() {
+            assert!(std::env::var_os("CI").is_none(), "{program} is missing");
+            eprintln!("skipped: {program} is missing");
+            return None;
+        }
+    }
+    FilledCluster::start()
+}
+
+fn curl(test: &FilledCluster, arguments: &[&str]) -> String {
+    tool(
+        test.cluster.base(),
+        "curl",
+        &[&["--silent", "--insecure", "--noproxy", "*"], arguments].concat(),
+    )
+    .stdout
+}
+
+#[test]
+fn prometheus_loads_the_rules_and_finds_every_metric() {
+    let Some(test) = start_with(&["prometheus", "curl"]) else {
+        return;
+    };
+    test.check_file();
+    let targets = wait_for("the reports of all processes", || {
+        let listed = test.json("version --all");
+        let addresses = listed["processes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter_map(|process| process["metrics_address"].as_str());
+        let addresses: Vec<_> = addresses
+            .filter(|address| address.starts_with("127.0.0.1:"))
+            .map(str::to_owned)
+            .collect();
+        holds(addresses.len() == 8, &listed).map(|()| addresses)
+    });
+    for target in &targets {
+        fs::write(
+            test.cluster.base().join("metrics"),
+            curl(&test, &[&format!("{target}/metrics")]),
+        )
+        .unwrap();
+        test.shell("grep qsfs_build_info metrics && promtool check metrics < metrics");
+    }
+    let (mut prometheus, address) = (Daemons::new(Path::new("prometheus")), free_address());
+    let config = json!({
+        "global": { "scrape_interval": "2s", "evaluation_interval": "1s" },
+        "rule_files": ["alerts.yml"],
+        "scrape_configs": [{ "job_name": "qsfs", "static_configs": [{ "targets": targets }] }],
+    });
+    let (file, data) = (prometheus.path("config.yml"), prometheus.path("data"));
+    fs::write(&file, config.to_string()).unwrap();
+    fs::write(prometheus.path("alerts.yml"), ALERTS).unwrap();
+    prometheus.start(
+        "prometheus",
+        &[
+            "--config.file",
+            &file,
+            "--storage.tsdb.path",
+            &data,
+            "--web.listen-address",
+            &address,
+        ],
+    );
+    test.cluster.kill(&["agent-loc2-2"]);
+
+    let all = [ALERTS, DASHBOARD, MANUAL].concat();
+    let words = all.split(|char: char| !char.is_ascii_alphanumeric() && char != '_');
+    let mut queries: BTreeSet<_> = words
+        .filter(|word| word.starts_with("qsfs_") && !word.ends_with('_'))
+        .collect();
+    assert!(queries.len() >= 30, "{queries:?}");
+    let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
+    queries.extend(
+        dashboard["panels"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|panel| panel["targets"][0]["expr"].as_str().unwrap()),
+    );
+    queries.extend([
+        r#"ALERTS{alertname="QsfsWarning",name="NODE_DOWN"}"#,
+        r#"qsfs_transferred_bytes_total{service="fuse",direction="write"} == 9000001"#,
+    ]);
+    for query in queries {
+        wait_for(query, || {
+            let answer = curl(
+                &test,
+                &[
+                    &format!("{address}/api/v1/query"),
+                    "--data-urlencode",
+                    &format!("query={query}"),
+                ],
+            );
+            holds(answer.contains(r#""result":[{"#), answer)
+        });
+    }
+    let rules = curl(&test, &[&format!("{address}/api/v1/rules")]);
+    assert_eq!(
+        rules.matches(r#""health":"ok""#).count(),
+        ALERTS.matches("- alert:").count(),
+        "{rules}"
+    );
+}
+
+/// The document as a new Chromium profile has loaded it.
+fn browse(test: &FilledCluster, link: &str) -> String {
+    let profile = tempfile::tempdir_in(test.cluster.base()).unwrap();
+    let profile = format!("--user-data-dir={}", profile.path().display());
+    let mut arguments = vec![
+        "--headless",
+        "--disable-gpu",
+        "--no-first-run",
+        "--no-proxy-server",
+        "--disable-background-networking",
+        "--disable-component-update",
+        "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+        "--ignore-certificate-errors",
+        "--dump-dom",
+        &profile,
+        link,
+    ];
+    if nix::unistd::geteuid().is_root() {
+        arguments.push("--no-sandbox");
+    }
+    tool(test.cluster.base(), "chromium", &arguments)
+        .ok()
+        .stdout
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_web_page_needs_a_login_and_shows_text_as_text() {
+    let Some(test) = start_with(&["chromium", "curl"]) else {
+        return;
+    };
+    test.output("volume create second --policy 2+2 --kit ~/second.kit");
+    let admin = Context::load(&test.cluster.data().join("cluster.toml")).unwrap();
+    let client = ClientId::random(&mut rand::rng());
+    let metad = admin.client(client).unwrap();
+    let volume = metad.volume(&"second".parse().unwrap()).await.unwrap().id;
+    metad
+        .mutate(Mutation::AcquireLease {
+            volume,
+            client,
+            holder: "<i>host</i>".to_owned(),
+            takeover: false,
+        })
+        .await
+        .unwrap();
+    test.cluster.kill(&["agent-loc2-2"]);
+    test.cluster.wait_finding("NODE_DOWN");
+
+    let link = test.json("web")["web"]["link"].as_str().unwrap().to_owned();
+    let (site, _) = link.split_once("login?").unwrap();
+    let page = browse(&test, &link);
+    assert_has(
+        &page,
+        &[
+            "NODE_DOWN",
+            "What to do",
+            "agent-loc1-1",
+            "At risk",
+            "<svg",
+            "&lt;i&gt;host",
+            "<h3>dev",
+        ],
+    );
+    assert!(!page.contains("<i>") && !page.contains("://"), "{page}");
+    assert_has(&browse(&test, site), &["not logged in"]);
+    assert_has(
+        &curl(&test, &["--include", &link[..link.len() - 4]]),
+        &["403", "default-src 'none'"],
+    );
+
+    // The certificate of a kit shows its own volume, until it is fenced.
+    let kit =
+        qsfs_fuse_client::kit::RecoveryKit::load(&test.cluster.base().join("second.kit")).unwrap();
+    let pem = kit.identity.to_pem();
+    fs::write(
+        test.cluster.base().join("kit.pem"),
+        pem.certificate + &pem.key.0,
+    )
+    .unwrap();
+    let page = curl(&test, &["--cert", "kit.pem", site]);
+    assert!(
+        page.contains("<h3>second") && !page.contains("<h3>dev"),
+        "{page}"
+    );
+    metad
+        .mutate(Mutation::FenceClients {
+            names: vec![kit.identity.client_name().unwrap()],
+        })
+        .await
+        .unwrap();
+    assert_has(
+        &curl(&test, &["--include", "--cert", "kit.pem", site]),
+        &["403", "fenced"],
+    );
+}
+
+#[test]
+fn top_doctor_and_the_support_bundle_show_what_happens() {
+    let Some(test) = start_with(&["faketime"]) else {
+        return;
+    };
+    wait_for("writes in top", || {
+        std::thread::scope(|scope| {
+            let top = scope.spawn(|| test.output("top --once"));
+            while !top.is_finished() {
+                test.shell("echo line >> mnt/log; sleep 0.1");
+            }
+            let top = top.join().unwrap();
+            holds(
+                top.lines()
+                    .any(|line| line.starts_with("admin-") && line.contains(" write ")),
+                top,
+            )
+        })
+    });
+
+    let with_clock = |offset: &str| {
+        let program = test.cluster.binary().path().to_str().unwrap();
+        tool(
+            test.cluster.base(),
+            "faketime",
+            &[
+                "--exclude-monotonic",
+                "-f",
+                offset,
+                program,
+                "--cluster",
+                "dev/cluster.toml",
+                "doctor",
+            ],
+        )
+        .code_is(3)
+        .stdout
+    };
+    assert_has(&with_clock("-1h"), &["the clock of this machine differs"]);
+    assert_has(
+        &with_clock("-9d"),
+        &["the clock of this machine is at least 7 d"],
+    );
+    test.output("dev kill agent-loc2-2");
+    assert_has(
+        &test.run("doctor").code_is(3).stdout,
+        &[
+            "ok       FUSE",
+            "ok       clocks",
+            "agent loc2/agent-loc2-2 does not answer",
+        ],
+    );
+
+    let token = test.output("token create --role agent");
+    fs::write(
+        test.cluster.base().join("setup.log"),
+        format!("agent {token}"),
+    )
+    .unwrap();
+    test.output("support-bundle ~/bundle.tar --log ~/setup.log --log ~/dev/agent-loc1-1/log --log ~/dev/volume.kit");
+    let bundle = test.shell("tar -xOf bundle.tar");
+    assert_has(
+        &bundle,
+        &["\"verdict\"", "serving backends", "agent [token]"],
+    );
+    let secrets = test.shell("grep -ohE '[0-9a-f]{64}' dev/volume.kit dev/agent-*/data/agent.toml");
+    for secret in secrets.lines().chain([token.trim(), "PRIVATE KEY"]) {
+        assert!(!bundle.contains(secret), "the bundle has a secret");
+    }
+}
