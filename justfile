@@ -43,3 +43,11 @@ soak MINUTES="10":
 # Simulate a metadata cluster under faults from a seed, such as `just sim 7 --faults partition,crash --trace`
 sim SEED="1" *ARGS:
     cargo run --quiet --package qsfs-jepsen-tests --bin qsfs-sim -- {{SEED}} {{ARGS}}
+
+# Build the Debian package target/debian/qsfs.deb
+deb:
+    packaging/build-deb
+
+# Test that package in a container image and on six machines with systemd; needs root
+test-deb:
+    packaging/test/run
