@@ -34,6 +34,10 @@ jepsen *ARGS:
 soak-volume *ARGS:
     cargo build -p qsfs && cargo run -p qsfs-jepsen-tests --bin qsfs-soak -- {{ARGS}}
 
+# Make writers fail under load, check their standbys and print the times; needs root; --help lists ARGS
+failover *ARGS:
+    cargo build --release && cargo run -p qsfs-jepsen-tests --bin qsfs-failover -- --program target/release/qsfs {{ARGS}}
+
 # Run three tests for longer than `just test` does, MINUTES each: a mounted volume, simulated metadata nodes, and real ones under faults
 soak MINUTES="10":
     just soak-volume --seconds $(({{MINUTES}} * 60))

@@ -28,6 +28,7 @@ pub mod metad;
 pub mod options;
 pub mod scrub;
 mod serve;
+mod tails;
 #[cfg(test)]
 mod testing;
 

@@ -52,6 +52,13 @@ pub trait PieceStore: Send + Sync + 'static {
     async fn set(&self, key: &[u8], value: Bytes) -> Result<(), ClientError>;
     /// Deletes a key; returns false if it did not exist.
     async fn delete(&self, key: &[u8]) -> Result<bool, ClientError>;
+    /// Sends a request about a tail. Only backends that an agent hosts know them.
+    async fn tail(&self, _key: &[u8], _request: &[u8]) -> Result<Bytes, ClientError> {
+        Err(ClientError::Refused {
+            endpoint: String::new(),
+            text: "it stores no tails".to_owned(),
+        })
+    }
 }
 
 #[async_trait]
@@ -66,6 +73,10 @@ impl PieceStore for ZdbClient {
 
     async fn delete(&self, key: &[u8]) -> Result<bool, ClientError> {
         Self::delete(self, key).await
+    }
+
+    async fn tail(&self, key: &[u8], request: &[u8]) -> Result<Bytes, ClientError> {
+        Self::tail(self, key, request).await
     }
 }
 
@@ -333,6 +344,15 @@ impl Backends {
                     .and_then(FreeSpaceEstimate::free_bytes)
                     .unwrap_or(backend.capacity_bytes),
             })
+            .collect()
+    }
+
+    /// The backends in service that agents host, reachable or not. An attached 0-db cannot store tails.
+    pub(crate) fn hosted(&self) -> Vec<BackendId> {
+        let known = self.known.read();
+        let all = known.values().map(|known| &known.backend);
+        all.filter(|backend| backend.address.tls && backend.intent == Intent::Serve)
+            .map(|backend| backend.id)
             .collect()
     }
 

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use qsfs_proto::api::{
     Applied, Backend, BackendFacts, ClusterSettings, MetadError, Mutation, PlacementAnswer,
-    RESTORED_GRACE_MS, Volume,
+    RESTORED_GRACE_MS, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::status::Finding;
@@ -54,6 +54,10 @@ pub trait Cluster: Send + Sync + 'static {
         after: DatafileId,
         limit: u32,
     ) -> Result<Vec<EncodingRecord>, MetadError>;
+    /// The tail of a volume. It is empty if metad is of a version without tails.
+    async fn tail(&self, _volume: VolumeId) -> Result<VolumeTail, MetadError> {
+        Ok(VolumeTail::default())
+    }
     /// Lists all backends.
     async fn backends(&self) -> Result<Vec<Backend>, MetadError>;
     /// Newest measurements of the backends, such as free space.
@@ -81,6 +85,10 @@ pub trait Cluster: Send + Sync + 'static {
 
 #[async_trait]
 impl Cluster for MetadClient {
+    async fn tail(&self, volume: VolumeId) -> Result<VolumeTail, MetadError> {
+        Ok(Self::tail(self, volume).await?.unwrap_or_default())
+    }
+
     async fn volume(&self, name: &VolumeName) -> Result<Volume, MetadError> {
         Self::volume(self, name).await
     }
@@ -179,8 +187,17 @@ pub async fn all_records(
     volume: VolumeId,
     stream: Option<Stream>,
 ) -> Result<Vec<EncodingRecord>, MetadError> {
+    records_after(cluster, volume, stream, DatafileId(0)).await
+}
+
+/// The same for the datafiles after this one.
+pub(crate) async fn records_after(
+    cluster: &dyn Cluster,
+    volume: VolumeId,
+    stream: Option<Stream>,
+    mut after: DatafileId,
+) -> Result<Vec<EncodingRecord>, MetadError> {
     let mut all = Vec::new();
-    let mut after = DatafileId(0);
     loop {
         let page = cluster
             .list_records(volume, stream, after, RECORDS_PAGE)

@@ -1,7 +1,7 @@
 //! Compaction: gives back the space of overwritten and deleted data.
 //!
 //! ```text
-//! choose datafiles with many dead bytes -> scan all files for what refers to them -> copy the live bytes
+//! choose datafiles with many dead bytes -> scan all files for what refers to them -> copy and push the live bytes
 //!     -> Relocate in the journal: the files refer to the copies -> a second scan finds the old datafiles unused
 //!     -> the next journal that is committed releases them
 //! ```
@@ -107,6 +107,8 @@ pub struct Compaction {
     committed: Arc<CommittedData>,
     volume_store: Arc<VolumeStore>,
     runtime: Handle,
+    /// Held during a compaction: two at once would share `copying_after`.
+    running: Mutex<()>,
     pace: Mutex<Pace>,
     /// Copies above this id may not be named by the journal yet.
     copying_after: Mutex<Option<DatafileId>>,
@@ -138,6 +140,7 @@ impl Compaction {
             volume_store,
             committed,
             runtime: Handle::current(),
+            running: Mutex::default(),
             pace: Mutex::default(),
             copying_after: Mutex::default(),
             unreadable: Mutex::default(),
@@ -167,6 +170,7 @@ impl Compaction {
     /// Rewrites datafiles if that is due, and confirms which are unused. Returns whether enough can be released to seal
     /// the journal for it. Blocking.
     pub fn run(&self, cancelled: &CancellationToken) -> Result<bool, CompactionError> {
+        let _running = self.running.lock();
         let pressure = self.pressure();
         self.audit_if_due(cancelled)?;
         let copy_bytes_max = self.volume_store.copy_bytes_max();

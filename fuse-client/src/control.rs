@@ -11,6 +11,7 @@ pub mod server;
 pub use crate::cache::{CacheStatus, Evicted};
 pub use crate::namespace::KeepRule;
 pub use client::{Client, ControlError, Found, MountLocation, find};
+use qsfs_proto::api::{FollowerReport, TailReport};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -279,6 +280,10 @@ pub struct Report {
     pub reconstructed: u64,
     /// Shards reported to metad as missing or corrupt.
     pub shards_reported: u64,
+    /// State of the tail, if the mount sends one.
+    pub tail: Option<TailReport>,
+    /// Set if the mount is not the writer.
+    pub follower: Option<FollowerReport>,
 }
 
 /// A contiguous part of a file.

@@ -7,6 +7,7 @@ use crate::push::SettleError;
 use crate::store::open::OpenError;
 use crate::store_api::StoreError;
 use qsfs_proto::api::MetadError;
+use qsfs_tail::TailError;
 use std::path::PathBuf;
 
 /// See the module.
@@ -108,6 +109,17 @@ pub enum MountError {
         /// Why.
         reason: String,
     },
+    /// The tail cannot be followed or adopted.
+    #[error("tail: {0}")]
+    Tail(#[from] TailError),
+    /// A takeover would lose changes of the former writer.
+    #[error(
+        "the last changes of the former writer cannot be read from its tail ({0}); start the agents that have it, or mount with --discard-tail to continue without these changes"
+    )]
+    TailUnreadable(TailError),
+    /// A standby cannot become the writer.
+    #[error("{0}; unmount this standby and mount it again")]
+    StandbyOutdated(&'static str),
     /// The kernel refused the mount.
     #[error(transparent)]
     Fuse(#[from] crate::fuse::MountError),
@@ -136,7 +148,10 @@ impl MountError {
     /// The exit code of a mount that ends with this error, as listed in `docs/commands.md`.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Metad { reason, .. } => metad_exit_code(reason),
+            Self::TailUnreadable(_) => 14,
+            Self::Metad { reason, .. } | Self::Tail(TailError::Metad(reason)) => {
+                metad_exit_code(reason)
+            }
             Self::WrongKey { .. } => 12,
             Self::Settle(SettleError::Fenced(_)) | Self::Store(StoreError::Fenced(_)) => 11,
             Self::Fetch { reason, .. } => match reason {

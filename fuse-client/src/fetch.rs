@@ -190,6 +190,7 @@ impl Fetcher {
     pub fn clear(&self) {
         self.chunks.lock().clear();
         self.pieces.lock().clear();
+        self.objects.lock().known.clear();
     }
 
     /// Size of the cached chunks and pieces.

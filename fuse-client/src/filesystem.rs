@@ -20,6 +20,7 @@ mod names;
 mod open_files;
 mod quotas;
 mod removed_inodes;
+mod role;
 pub mod snapshots;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -168,6 +169,7 @@ pub struct FileSystem {
     open_files: OpenFiles,
     removed: RemovedInodes,
     fenced: AtomicBool,
+    role: role::WriteRole,
     /// Locked for reading from storing data until the journal names it.
     writes: RwLock<()>,
 }
@@ -191,6 +193,7 @@ impl FileSystem {
         founder: Caller,
     ) -> Result<Self, FsError> {
         let filesystem = Self {
+            role: role::WriteRole::default(),
             namespace,
             store,
             options,
@@ -200,10 +203,7 @@ impl FileSystem {
             writes: RwLock::default(),
         };
         if !filesystem.options.read_only {
-            if filesystem.namespace.applied_sequence() == 0 {
-                filesystem.init_root(founder)?;
-            }
-            filesystem.finish_restore(founder.now)?;
+            filesystem.start_writing(founder)?;
         }
         Ok(filesystem)
     }
@@ -233,11 +233,6 @@ impl FileSystem {
         &self.store
     }
 
-    /// Whether the filesystem was opened read-only.
-    pub fn is_read_only(&self) -> bool {
-        self.options.read_only
-    }
-
     /// Makes every further change fail with EROFS, because another writer took over. Reads still work.
     pub fn fence(&self) {
         self.fenced.store(true, Ordering::Release);
@@ -248,9 +243,9 @@ impl FileSystem {
         (self.store.capacity(), self.namespace.inodes())
     }
 
-    /// Blocks until all changes so far are durable on the local disk.
+    /// Blocks until all changes so far are durable.
     pub fn sync(&self) -> Result<(), FsError> {
-        if self.options.read_only {
+        if self.is_read_only() {
             return Ok(());
         }
         Ok(self.store.sync()?)
@@ -295,7 +290,7 @@ impl FileSystem {
     }
 
     fn writable(&self) -> Result<(), FsError> {
-        if self.options.read_only {
+        if self.write_period().is_none() {
             Err(FsError::ReadOnly("mounted as a follower"))
         } else if self.fenced.load(Ordering::Acquire) {
             Err(FsError::ReadOnly("another writer took over"))
@@ -314,6 +309,8 @@ impl FileSystem {
         self.namespace.execute(
             now,
             |found| {
+                // Once more in the lock, because a handover may have begun.
+                self.writable()?;
                 let together: ActionGroup = plan(found)?.into();
                 for action in std::iter::once(&together.0).chain(&together.1) {
                     flags::check(found, action)?;

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! No worker thread waits for the network or for a disk to sync. A writer has the volume for itself, so the kernel may
-//! cache names, attributes and pages without limit. On a follower, it may do so for a second.
+//! cache names, attributes and pages without limit. On a follower or standby, it may do so for half a second.
 //!
 //! Every request runs in a tracing span `fuse` of level debug, also in the threads and tasks that continue it.
 
@@ -48,7 +48,7 @@ const READ_AHEAD_KIB: u32 = 4096;
 /// Time for which the kernel caches names and attributes if the mount is the only writer.
 const WRITER_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The same for a follower, because the writer changes its files.
-const FOLLOWER_TTL: Duration = Duration::from_secs(1);
+pub(crate) const FOLLOWER_TTL: Duration = Duration::from_millis(500);
 
 /// Pause between checks whether the worker threads have ended.
 const JOIN_LOOK_EVERY: Duration = Duration::from_millis(5);
@@ -190,7 +190,11 @@ pub fn mount(
     let (ended_sender, ended) = watch::channel(false);
     let opened = Arc::new(OpenedInodes::default());
     let read_only = filesystem.is_read_only();
-    let ttl = if read_only { FOLLOWER_TTL } else { WRITER_TTL };
+    let ttl = if filesystem.is_exclusive() {
+        WRITER_TTL
+    } else {
+        FOLLOWER_TTL
+    };
     let io = |step: &'static str| {
         let path = mount_point.clone();
         move |source: std::io::Error| FuseError::Io { step, path, source }

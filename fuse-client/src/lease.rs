@@ -120,6 +120,21 @@ pub async fn acquire(
     })
 }
 
+/// Acquires the lease; `None` if another client holds it.
+pub(crate) async fn acquire_if_free(
+    cluster: &dyn Cluster,
+    volume: VolumeId,
+    client: ClientId,
+) -> Result<Option<HeldLease>, MountError> {
+    match acquire(cluster, volume, client, false).await {
+        Err(MountError::Metad {
+            reason: MetadError::Held { .. },
+            ..
+        }) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
 /// Consequence of a refused epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {

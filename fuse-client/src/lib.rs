@@ -26,6 +26,7 @@ pub mod space_check;
 pub mod state;
 pub mod store;
 pub mod store_api;
+pub mod tail;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod unpushed;

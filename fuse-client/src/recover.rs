@@ -88,6 +88,18 @@ pub struct Recovered {
 
 /// Recovers a volume from its state directory and the cluster.
 pub async fn recover(from: RecoverFrom) -> Result<Recovered, MountError> {
+    recover_as(from, false).await
+}
+
+/// As [`recover`]. If `superseded`, what was not pushed is set aside even if no other writer has moved the head yet.
+pub(crate) async fn recover_as(
+    from: RecoverFrom,
+    superseded: bool,
+) -> Result<Recovered, MountError> {
+    if from.media.exists(&from.dir.received()) {
+        Namespace::reset(&from.dir.names())?;
+        crate::store::received::remove_all(from.media.as_ref(), &from.dir)?;
+    }
     let mut report = RecoveryReport::default();
     let by_id: BTreeMap<DatafileId, &EncodingRecord> = from
         .records
@@ -98,7 +110,7 @@ pub async fn recover(from: RecoverFrom) -> Result<Recovered, MountError> {
     let written_by = by_id
         .get(&head.datafile)
         .map_or(Epoch(0), |record| record.epoch);
-    if written_by > from.last_epoch {
+    if superseded || written_by > from.last_epoch {
         report.set_aside = keep_superseded(&from, &by_id)?;
     }
     adopt_committed(&from, &by_id)?;
@@ -155,7 +167,7 @@ fn keep_superseded(
     for path in &moved {
         tracing::error!(
             path = %path.display(),
-            "another writer took this volume over before this datafile was pushed: it is not part of the volume and is kept aside"
+            "another writer took this volume over before this datafile was pushed; it is kept aside"
         );
     }
     Namespace::reset(&from.dir.names())?;

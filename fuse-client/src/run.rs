@@ -18,6 +18,7 @@ use crate::kit::{KitError, RecoveryKit};
 use crate::session::{Session, SessionParts};
 use crate::state::{ClientFile, StateLock, lock, set_aside_deleted};
 use crate::store::layout::StateDir;
+use crate::tail::TailOptions;
 use control_handler::ControlHandler;
 use qsfs_disk::media::DiskMedia;
 use qsfs_proto::api::{MetadError, Volume};
@@ -66,6 +67,8 @@ pub struct MountOptions {
     pub snapshot: Option<String>,
     /// Directories have no hidden entry `.snapshots`.
     pub hide_snapshots: bool,
+    /// Options for tail and failover.
+    pub tail: TailOptions,
     /// Options of mount(8).
     pub flags: MountFlags,
     /// Most bytes of local datafiles; a default if `None`.
@@ -106,6 +109,7 @@ impl MountOptions {
             read_only: false,
             snapshot: None,
             hide_snapshots: false,
+            tail: TailOptions::default(),
             flags: MountFlags::default(),
             cache_limit_bytes: None,
             shutdown_timeout: SHUTDOWN_TIMEOUT,
@@ -172,7 +176,7 @@ pub async fn run(
     let (dir, _held) = lock_state(&options).await?;
     let (parts, renewal, reporter) = prepare(&options, &dir).await?;
     let session = tokio::select! {
-        session = Session::begin(parts) => Arc::new(session?),
+        session = Session::begin_with(parts, options.tail) => Arc::new(session?),
         () = shutdown.cancelled() => return Ok(()),
     };
     let mounted = mount(&options, mountpoint, &session).await;
@@ -205,10 +209,17 @@ pub async fn run(
         epoch: session.epoch(),
         set_aside: session.recovery.set_aside.clone(),
     });
-    tokio::select! {
-        () = stop.cancelled() => {}
-        () = handle.ended() => {}
-    }
+    let ending = stop.child_token();
+    let serving = async {
+        ending.run_until_cancelled(handle.ended()).await;
+        ending.cancel();
+    };
+    let write_back = || {
+        if let Err(error) = handle.drop_kernel_pages() {
+            tracing::warn!(%error, "changes through mappings may miss the handover");
+        }
+    };
+    tokio::join!(serving, session.change_roles(write_back, &ending));
     let outcome = shut_down(&options, &session, &handle).await;
     stop.cancel();
     let _ = std::fs::remove_file(dir.control_socket());

@@ -1,7 +1,7 @@
 //! A session: everything that a mounted volume needs besides the kernel's mount.
 //!
 //! ```text
-//! begin: acquire the lease -> read the records -> recover -> start cache, filesystem, push    (then `run` mounts the filesystem)
+//! begin: acquire the lease -> read the records -> recover -> take over the tail -> start push    (then `run` mounts the filesystem)
 //! end:   push what is at risk -> stop -> set aside what is left if fenced -> release the lease
 //! ```
 //!
@@ -10,6 +10,7 @@
 
 mod comparison;
 mod event_loop;
+mod failover;
 mod follower;
 mod info;
 mod inputs;
@@ -18,12 +19,15 @@ mod lost;
 mod mount;
 mod quotas;
 mod renewal;
+mod roles;
 mod snapshot_schedule;
 mod snapshots;
 mod space_report;
 mod sync;
+mod task;
 #[cfg(test)]
 mod tests;
+mod view;
 
 use crate::backends::{Backends, Connector};
 use crate::cache::{Cache, Evicted};
@@ -34,42 +38,39 @@ use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::filesystem::{Caller, FileSystem, FileSystemOptions};
 use crate::lease::{self, HeldEpoch, HeldLease};
-use crate::namespace::Namespace;
 use crate::push::Pusher;
 use crate::push::committed_data::CommittedData;
-use crate::push::policy::meets_policy;
 use crate::push::saved_records::SavedRecords;
 use crate::push::transfer::TransferContext;
 use crate::recover::{Recovered, RecoveryReport};
 use crate::state::ClientFile;
 use crate::store::layout::StateDir;
-use crate::store::{LocalStore, StoreSettings};
+use crate::store::{LocalStore, StoreEvents, StoreSettings};
 use crate::store_api::Store;
+use crate::tail::TailOptions;
 use crate::volume_store::VolumeStore;
-use comparison::Comparison;
-use event_loop::EventLoop;
-use inputs::{MountInputs, save_records};
-use lost::LostContents;
+use follower::{Follower, FollowerAge};
+use inputs::MountInputs;
 use mount::{Mount, report_gap};
 use parking_lot::Mutex;
 use qsfs_disk::media::Media;
 use qsfs_proto::api::{Volume, VolumeSettings};
-use qsfs_zstor::id::{ClientId, DatafileId, Epoch};
+use qsfs_zstor::id::{ClientId, Epoch};
 use qsfs_zstor::key::VolumeKey;
-use qsfs_zstor::record::EncodingRecord;
-use renewal::LeaseRenewal;
+use renewal::KeptLease;
+use roles::RoleTasks;
 pub use snapshots::snapshot_error;
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 pub use sync::SyncError;
-use tokio::task::JoinHandle;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use view::VolumeView;
 
-/// Time between reads of the volume's settings, and so the longest time until a new quota applies.
-const SETTINGS_EVERY: Duration = Duration::from_secs(3);
+/// Longest wait of a new follower for the tail. It reads the rest while it is mounted.
+const FIRST_LOOK_MAX: Duration = Duration::from_secs(5);
 /// Time that a session that ends waits for jobs on the local disk.
 const JOBS_END_MAX: Duration = Duration::from_secs(10);
 
@@ -115,13 +116,18 @@ pub struct Session {
     store: Arc<VolumeStore>,
     fetcher: Arc<Fetcher>,
     mount: Arc<Mount>,
-    renewal: Arc<LeaseRenewal>,
-    push_task: Mutex<Option<JoinHandle<()>>>,
-    event_loop: Mutex<Option<JoinHandle<()>>>,
-    lease: Option<HeldLease>,
     volume: Volume,
+    client: ClientId,
+    client_file: Arc<Mutex<ClientFile>>,
+    options: TailOptions,
+    /// Set while this is the writer.
+    kept: Mutex<Option<KeptLease>>,
+    follower: Arc<tokio::sync::Mutex<Follower>>,
+    age: watch::Sender<FollowerAge>,
+    views: watch::Sender<VolumeView>,
+    running: Mutex<RoleTasks>,
+    /// Ends the task that reads the views.
     tasks: CancellationToken,
-    pushing: CancellationToken,
     /// Held while the key is replaced.
     rotating: tokio::sync::Mutex<()>,
 }
@@ -155,14 +161,6 @@ fn fitted_settings(volume: &Volume, backends: &Backends) -> StoreSettings {
     settings
 }
 
-fn filesystem_options(parts: &SessionParts, read_only: bool) -> FileSystemOptions {
-    FileSystemOptions {
-        read_only,
-        control_socket: Some(parts.dir.control_socket()),
-        hide_snapshots: parts.hide_snapshots || parts.snapshot.is_some(),
-    }
-}
-
 /// Whether journals are missing whose operations this machine has.
 fn must_close_gap(report: &RecoveryReport) -> bool {
     if report.gap.is_some() {
@@ -173,121 +171,130 @@ fn must_close_gap(report: &RecoveryReport) -> bool {
 
 impl Session {
     /// Acquires the lease, recovers the volume and starts all tasks. Must be called within a multi-thread runtime.
-    pub async fn begin(mut parts: SessionParts) -> Result<Self, MountError> {
-        let tasks = CancellationToken::new();
-        let cluster = Arc::clone(&parts.cluster);
+    pub async fn begin(parts: SessionParts) -> Result<Self, MountError> {
+        Self::begin_with(parts, TailOptions::default()).await
+    }
+
+    /// As [`Self::begin`], with these options. A standby must also run [`Self::change_roles`].
+    pub async fn begin_with(
+        mut parts: SessionParts,
+        options: TailOptions,
+    ) -> Result<Self, MountError> {
+        let (cluster, volume, client) = (Arc::clone(&parts.cluster), parts.volume.id, parts.client);
         let lease = if parts.read_only {
             None
+        } else if options.standby && !parts.takeover {
+            lease::acquire_if_free(cluster.as_ref(), volume, client).await?
         } else {
-            let (volume, client) = (parts.volume.id, parts.client);
             Some(lease::acquire(cluster.as_ref(), volume, client, parts.takeover).await?)
         };
-        let renewal = Arc::new(LeaseRenewal::new(Arc::clone(&cluster)));
+        let kept = lease.clone().map(|lease| KeptLease::start(&cluster, lease));
         if let Some(lease) = &lease {
-            start_renewal(&cluster, lease.clone(), &renewal, &tasks);
+            keys::announce(cluster.as_ref(), lease, &parts.dir, &parts.key).await?;
         }
-        // Releases the lease if anything below fails.
-        let mut undo = Undo {
-            cluster,
-            lease: lease.clone(),
-            tasks: tasks.clone(),
-            armed: true,
-        };
-        if let Some(lease) = &lease {
-            keys::announce(parts.cluster.as_ref(), lease, &parts.dir, &parts.key).await?;
+        let mut inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
+        let (view, records) = (inputs.view.clone(), std::mem::take(&mut inputs.records));
+        let (session, events) = Self::assemble(&parts, options, inputs, lease.as_ref())?;
+        let mount = &session.mount;
+        mount.committed.replace(&records);
+        // Operations after a gap cannot be read, and must not be overwritten.
+        match (&kept, &mount.gap) {
+            (Some(kept), None) => {
+                session.start_pushing(kept, &view, records).await?;
+                mount
+                    .checkpoint_wanted
+                    .store(must_close_gap(&session.recovery), Ordering::Release);
+                tokio::task::block_in_place(|| session.filesystem.start_writing(parts.founder))?;
+            }
+            (Some(kept), Some(_)) => kept.renewal.attach(Arc::clone(mount), None),
+            (None, None) => {
+                let mut age = session.age.subscribe();
+                session.start_following();
+                let _ = tokio::time::timeout(FIRST_LOOK_MAX, age.changed()).await;
+            }
+            (None, Some(_)) => {}
         }
-        let inputs = MountInputs::gather(&mut parts, lease.as_ref()).await?;
-        let session = Self::assemble(parts, inputs, lease, renewal, tasks).await?;
-        undo.armed = false;
-        session.follow_settings();
+        *session.kept.lock() = kept.map(KeptLease::confirmed);
+        session.start_event_loop(events);
+        session.watch_volume(parts.snapshot.is_some());
         Ok(session)
     }
 
-    async fn assemble(
-        parts: SessionParts,
+    /// Makes a session that is read-only and runs nothing yet.
+    fn assemble(
+        parts: &SessionParts,
+        options: TailOptions,
         inputs: MountInputs,
-        lease: Option<HeldLease>,
-        renewal: Arc<LeaseRenewal>,
-        tasks: CancellationToken,
-    ) -> Result<Self, MountError> {
+        lease: Option<&HeldLease>,
+    ) -> Result<(Self, StoreEvents), MountError> {
         let MountInputs {
-            volume,
-            mut records,
-            began_anew,
+            view,
             backends,
             fetcher,
-            recovered,
+            ..
         } = inputs;
         let Recovered {
             opened,
             namespace,
             report,
-        } = recovered;
-        let local = opened.store;
-        let context = transfer_context(&parts, &volume, lease.as_ref(), &local, &backends);
-        let mut lost = LostContents::default();
-        // Operations after a gap cannot be read, and must not be overwritten.
-        let gap = report.gap.filter(|gap| !gap.known_here);
-        let read_only = parts.read_only || gap.is_some();
-        if read_only {
-            local.set_read_only();
-        } else {
-            let epoch = context.epoch.get();
-            lost = comparison::complete(&context, epoch, &mut records, &namespace).await?;
-            save_records(&context, &mut records).await?;
-        }
+        } = inputs.recovered;
+        let (local, volume) = (opened.store, view.volume.clone());
+        local.set_read_only();
+        let context = transfer_context(parts, &volume, lease, &local, &backends);
         let cache = Arc::new(Cache::new(
             Arc::clone(&local),
             Arc::clone(&context.cluster),
             parts.cache_limit_bytes,
         ));
-        cache.compared(began_anew);
+        cache.compared(inputs.began_anew);
         let store = Arc::new(VolumeStore::new(
             Arc::clone(&local),
             Arc::clone(&cache),
             Arc::clone(&fetcher),
-            Arc::clone(&backends),
+            backends,
             volume.policy.geometry,
             volume.settings.quota_bytes,
             tokio::runtime::Handle::current(),
         ));
-        let committed = Arc::new(CommittedData::new(Arc::clone(&namespace), &records));
+        store
+            .tail
+            .with(|tail| tail.mode = options.fsync.unwrap_or(view.tail.fsync));
+        let committed = Arc::new(CommittedData::new(Arc::clone(&namespace), []));
         store.count_contents(&namespace, &committed);
-        let gap = gap.map(|gap| report_gap(gap, &namespace));
-        let options = filesystem_options(&parts, read_only);
-        let filesystem = make_filesystem(namespace, &store, options, parts.founder).await?;
-        let pushing = CancellationToken::new();
-        let push = (!read_only).then(|| {
-            let (context, committed) = (context.clone(), Arc::clone(&committed));
-            let below = below_now(&context, &records);
-            Pusher::start(context, volume.head, below, committed, pushing.clone())
-        });
-        let (pusher, push_task) = push.unzip();
-        let checkpoint_wanted = !read_only && must_close_gap(&report);
+        let gap = report
+            .gap
+            .filter(|gap| !gap.known_here)
+            .map(|gap| report_gap(gap, &namespace));
+        let follower = Follower::new(&context, &fetcher, &namespace, volume.head.datafile);
+        let shown = FileSystemOptions {
+            read_only: true,
+            control_socket: Some(parts.dir.control_socket()),
+            hide_snapshots: parts.hide_snapshots || parts.snapshot.is_some(),
+        };
+        let filesystem = Arc::new(FileSystem::new(
+            namespace,
+            Arc::clone(&store) as Arc<dyn Store>,
+            shown,
+            parts.founder,
+        )?);
+        if options.standby {
+            filesystem.set_standby();
+        }
         let (files, data) = (Arc::clone(&filesystem), Arc::clone(&committed));
-        let compaction = Compaction::new(files, Arc::clone(&store), data);
         let mount = Arc::new(Mount {
-            compaction,
+            compaction: Compaction::new(files, Arc::clone(&store), data),
             volume: volume.id,
             created_ms: volume.created_ms,
             store: local,
             filesystem: Arc::clone(&filesystem),
             cache,
             committed,
-            pusher: pusher.clone(),
-            lost: Mutex::new(lost),
+            pusher: Mutex::default(),
+            tail: Arc::clone(&store.tail),
+            lost: Mutex::default(),
             gap,
-            checkpoint_wanted: AtomicBool::new(checkpoint_wanted),
+            checkpoint_wanted: AtomicBool::default(),
         });
-        let comparison = pusher.map(|pusher| Comparison {
-            context: context.clone(),
-            client: parts.client,
-            client_file: Mutex::new(parts.client_file),
-            mount: Arc::clone(&mount),
-            pusher,
-        });
-        renewal.attach(Arc::clone(&mount), comparison);
-        let event_loop = EventLoop::new(&mount, &context, opened.events).run(tasks.clone());
         let session = Self {
             filesystem,
             recovery: report,
@@ -295,54 +302,27 @@ impl Session {
             store,
             fetcher,
             mount,
-            renewal,
-            push_task: Mutex::new(push_task),
-            event_loop: Mutex::new(Some(tokio::spawn(event_loop))),
-            lease,
             volume,
-            tasks,
-            pushing,
+            client: parts.client,
+            client_file: Arc::new(parts.client_file.clone().into()),
+            options,
+            kept: Mutex::default(),
+            follower: Arc::new(follower.into()),
+            age: watch::Sender::new(FollowerAge {
+                current_at: view.asked,
+                problem: String::new(),
+            }),
+            views: watch::Sender::new(view),
+            running: Mutex::default(),
+            tasks: CancellationToken::new(),
             rotating: tokio::sync::Mutex::default(),
         };
-        if read_only && session.mount.gap.is_none() {
-            tokio::spawn(session.following().run(session.tasks.clone()));
-        }
-        Ok(session)
+        Ok((session, opened.events))
     }
 
-    fn following(&self) -> follower::Follower {
-        follower::Follower {
-            context: self.context.clone(),
-            fetcher: Arc::clone(&self.fetcher),
-            namespace: Arc::clone(self.filesystem.namespace()),
-            volume: self.volume.clone(),
-        }
-    }
-
-    /// Applies changes of the volume's settings.
-    fn follow_settings(&self) {
-        let (context, store, cancelled) = (
-            self.context.clone(),
-            Arc::clone(&self.store),
-            self.tasks.clone(),
-        );
-        tokio::spawn(async move {
-            loop {
-                tokio::select! {
-                    () = cancelled.cancelled() => return,
-                    () = tokio::time::sleep(SETTINGS_EVERY) => {}
-                }
-                // Without an answer the old settings apply.
-                if let Ok(volume) = context.cluster.volume_by_id(context.volume).await {
-                    store.set_quota(volume.settings.quota_bytes);
-                    store.set_geometry(volume.policy.geometry);
-                    *context.policy.lock() = volume.policy;
-                    context
-                        .store
-                        .set_settings(fitted_settings(&volume, &context.backends));
-                }
-            }
-        });
+    /// The lease, while this is the writer.
+    fn lease(&self) -> Option<HeldLease> {
+        self.kept.lock().as_ref().map(|kept| kept.lease.clone())
     }
 
     /// The epoch held; for a follower, that of the volume.
@@ -367,7 +347,15 @@ impl Session {
 
     /// Completes when another writer took over and all writes are stopped.
     pub async fn fenced(&self) -> Epoch {
-        self.renewal.until_fenced().await
+        let renewal = self
+            .kept
+            .lock()
+            .as_ref()
+            .map(|kept| Arc::clone(&kept.renewal));
+        match renewal {
+            Some(renewal) => renewal.until_fenced().await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Evicts all local datafiles that may be evicted, and clears what is cached in memory. Blocking.
@@ -383,8 +371,8 @@ impl Session {
 
     /// The state of the mount, without the mount point.
     pub fn report(&self) -> Report {
-        let pusher = self.mount.pusher.as_ref();
-        let status = pusher.map(Pusher::status).unwrap_or_default();
+        let pusher = self.mount.pusher();
+        let status = pusher.as_ref().map(Pusher::status).unwrap_or_default();
         let client = self.mount.client_report();
         let counters = self.fetcher.counters();
         Report {
@@ -392,7 +380,9 @@ impl Session {
             mountpoint: PathBuf::new(),
             state_dir: self.local().dir().root().to_owned(),
             pid: std::process::id(),
-            read_only: pusher.is_none(),
+            read_only: self.filesystem.write_period().is_none(),
+            tail: client.tail,
+            follower: self.follower_report(),
             epoch: self.epoch().0,
             fenced_by: self.local().fenced().map(|epoch| epoch.0),
             head: status.head.datafile.0,
@@ -422,6 +412,7 @@ impl Session {
             Err(SyncError::Settle(error)) => Err(MountError::Settle(error)),
             Err(error) => Err(MountError::Task(error.to_string())),
         };
+        self.stop_pushing(pushed.is_ok()).await;
         self.stop().await;
         if let Err(error) = &pushed {
             let risk = self.local().at_risk();
@@ -429,7 +420,7 @@ impl Session {
         }
         if let Some(epoch) = self.local().fenced() {
             self.set_aside(epoch);
-        } else if let Some(lease) = &self.lease {
+        } else if let Some(lease) = &self.lease() {
             lease::release(self.context.cluster.as_ref(), lease).await;
         }
         pushed
@@ -438,29 +429,28 @@ impl Session {
     /// Stops all tasks without pushing.
     pub async fn stop(&self) {
         self.tasks.cancel();
-        self.pushing.cancel();
-        let task = self.push_task.lock().take();
-        if let Some(task) = task {
-            let _ = task.await;
+        if let Some(kept) = &*self.kept.lock() {
+            kept.stop_renewing();
         }
+        self.stop_following().await;
+        self.stop_pushing(false).await;
         let (local, filesystem) = (Arc::clone(self.local()), Arc::clone(&self.filesystem));
         let stopped = tokio::task::spawn_blocking(move || {
             local.stop();
             filesystem.namespace().flush()
         });
-        match stopped.await {
+        // The next mount may begin as soon as this one has ended: nothing of it may work in the state directory then.
+        let (stopped, jobs) = tokio::join!(
+            stopped,
+            tokio::time::timeout(JOBS_END_MAX, self.stop_event_loop())
+        );
+        match stopped {
             Ok(Ok(())) => {}
             // The next mount replays the journal.
             Ok(Err(error)) => tracing::warn!(%error, "the namespace could not be flushed"),
             Err(error) => tracing::warn!(%error, "the local store could not be stopped"),
         }
-        // The next mount may begin as soon as this one has ended: nothing of it may work in the state directory then.
-        let event_loop = self.event_loop.lock().take();
-        if let Some(event_loop) = event_loop
-            && tokio::time::timeout(JOBS_END_MAX, event_loop)
-                .await
-                .is_err()
-        {
+        if jobs.is_err() {
             tracing::warn!("the local disk does not answer; the mount ends without waiting for it");
         }
     }
@@ -485,57 +475,9 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.tasks.cancel();
-        self.pushing.cancel();
+        *self.running.lock() = RoleTasks::default();
         self.store.local().stop();
     }
-}
-
-/// Releases the lease if [`Session::begin`] fails.
-struct Undo {
-    cluster: Arc<dyn Cluster>,
-    lease: Option<HeldLease>,
-    tasks: CancellationToken,
-    armed: bool,
-}
-
-impl Drop for Undo {
-    fn drop(&mut self) {
-        if !self.armed {
-            return;
-        }
-        self.tasks.cancel();
-        if let (Some(lease), Ok(runtime)) =
-            (self.lease.take(), tokio::runtime::Handle::try_current())
-        {
-            let cluster = Arc::clone(&self.cluster);
-            runtime.spawn(async move { lease::release(cluster.as_ref(), &lease).await });
-        }
-    }
-}
-
-fn start_renewal(
-    cluster: &Arc<dyn Cluster>,
-    lease: HeldLease,
-    renewal: &Arc<LeaseRenewal>,
-    tasks: &CancellationToken,
-) {
-    let (reported, refusing, outdated) = (
-        Arc::clone(renewal),
-        Arc::clone(renewal),
-        Arc::clone(renewal),
-    );
-    let refused = move |current| {
-        let refusing = Arc::clone(&refusing);
-        async move { refusing.refused(current).await }
-    };
-    tokio::spawn(lease::keep(
-        Arc::clone(cluster),
-        lease,
-        move || reported.client_report(),
-        move || outdated.is_outdated(),
-        refused,
-        tasks.clone(),
-    ));
 }
 
 fn transfer_context(
@@ -556,26 +498,4 @@ fn transfer_context(
         saved_records: Arc::new(SavedRecords::default()),
         stored_bytes: Arc::new(AtomicU64::new(0)),
     }
-}
-
-async fn make_filesystem(
-    namespace: Arc<Namespace>,
-    store: &Arc<VolumeStore>,
-    options: FileSystemOptions,
-    founder: Caller,
-) -> Result<Arc<FileSystem>, MountError> {
-    let store = Arc::clone(store) as Arc<dyn Store>;
-    let make = move || FileSystem::new(namespace, store, options, founder);
-    let made = tokio::task::spawn_blocking(make).await;
-    let made = made.map_err(|error| MountError::Task(error.to_string()))?;
-    Ok(Arc::new(made?))
-}
-
-/// Committed datafiles that do not meet the policy now.
-fn below_now(context: &TransferContext, records: &[EncodingRecord]) -> BTreeSet<DatafileId> {
-    records
-        .iter()
-        .filter(|record| !meets_policy(context, record))
-        .map(|record| record.datafile)
-        .collect()
 }

@@ -24,12 +24,14 @@ pub mod handles;
 pub mod layout;
 pub mod open;
 pub mod pages;
+pub(crate) mod received;
 mod resume;
 mod sealer;
 mod sync;
 pub mod synced_point;
 #[cfg(test)]
 mod tests;
+mod unpushed;
 mod unreadable;
 
 use crate::store_api::StoreError;
@@ -101,6 +103,8 @@ pub struct LocalStore {
     checkpoint_gate: CheckpointGate,
     /// Data datafiles that are open or closing, for reads and syncs.
     open_data: RwLock<BTreeMap<DatafileId, Arc<OpenData>>>,
+    /// Data from the tail of another writer.
+    received: RwLock<BTreeMap<DatafileId, Arc<OpenData>>>,
     catalog: Catalog,
     handles: DatafileHandles,
     sealer: Sealer,
@@ -147,6 +151,7 @@ impl LocalStore {
             active: Active::default(),
             checkpoint_gate: CheckpointGate::default(),
             open_data: RwLock::default(),
+            received: RwLock::default(),
             catalog,
             sealer: Sealer::default(),
             rounds: sync::Rounds::default(),
@@ -328,7 +333,8 @@ impl LocalStore {
         offset: u64,
         buf: &mut [u8],
     ) -> Result<bool, StoreError> {
-        if let Some(open) = self.open_data.read().get(&id).cloned() {
+        let received = self.received_up_to(id, offset + buf.len() as u64);
+        if let Some(open) = received.or_else(|| self.open_data.read().get(&id).cloned()) {
             return open
                 .read(offset, buf)
                 .map(|()| true)
@@ -553,7 +559,7 @@ fn datafile_error(step: &'static str, path: &Path, error: DatafileError) -> Stor
     }
 }
 
-fn now_ms() -> u64 {
+pub(crate) fn now_ms() -> u64 {
     let since = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap_or_default();

@@ -8,10 +8,14 @@ use crate::cluster::Cluster;
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use qsfs_disk::media::SimMedia;
+use qsfs_proto::api::VolumeTail;
 use qsfs_proto::api::{
     Applied, Backend, BackendAddress, BackendFacts, ClusterSettings, Head, Intent, Lease,
     MetadError, Mutation, PlacementAnswer, ShardReport, Verdict, Volume, VolumeSettings,
 };
+use qsfs_tail::protocol;
+use qsfs_tail::replica::{ReplicaLimits, ReplicaStore};
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, KeyId, Stream, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
@@ -30,7 +34,7 @@ pub(crate) enum Trouble {
     Down,
     /// Refuses to store anything.
     Full,
-    /// Never answers.
+    /// Does not answer until the fault ends.
     Hangs,
     /// Stops answering after this number of further values was stored.
     DiesAfter(usize),
@@ -53,6 +57,8 @@ pub(crate) struct World {
     pub(crate) refuse_commits: bool,
     pub(crate) commits: usize,
     pub(crate) began_anew: u64,
+    pub(crate) tail: VolumeTail,
+    pub(crate) replicas: BTreeMap<BackendId, ReplicaStore>,
 }
 
 /// The volume's records in metad at the time of a backup.
@@ -125,6 +131,20 @@ impl FakeCluster {
             backends,
             ..World::default()
         })))
+    }
+
+    /// Makes the backends hosted ones, which store tails. Those that they had are lost.
+    pub(crate) fn host_tails(&self) {
+        let world = &mut *self.0.lock();
+        for backend in &mut world.backends {
+            backend.address.tls = true;
+            let store = ReplicaStore::open(
+                Arc::new(SimMedia::new()),
+                "/tails".into(),
+                ReplicaLimits::default(),
+            );
+            world.replicas.insert(backend.id, store.unwrap());
+        }
     }
 
     pub(crate) fn key() -> VolumeKey {
@@ -337,6 +357,10 @@ impl FakeCluster {
                 }
                 Ok(Applied::Done)
             }
+            Mutation::SetTailLog { log, .. } => Self::check_epoch(world, log.epoch).map(|()| {
+                world.tail.log = log;
+                Applied::Done
+            }),
             Mutation::ReportShards { reports } => {
                 world.reports.extend(reports);
                 Ok(Applied::Done)
@@ -357,6 +381,10 @@ impl FakeCluster {
 
 #[async_trait]
 impl Cluster for FakeCluster {
+    async fn tail(&self, _: VolumeId) -> Result<VolumeTail, MetadError> {
+        Ok(self.reachable()?.tail.clone())
+    }
+
     async fn volume(&self, _: &VolumeName) -> Result<Volume, MetadError> {
         Ok(self.reachable()?.volume.clone().unwrap())
     }
@@ -500,13 +528,27 @@ impl FakeBackend {
                 endpoint: endpoint.clone(),
             }),
             Some(Trouble::Down | Trouble::DiesAfter(_)) => Err(dead()),
-            Some(Trouble::Hangs) => std::future::pending().await,
+            Some(Trouble::Hangs) => {
+                while self.world.lock().trouble.contains_key(&self.id) {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+                Err(dead())
+            }
         }
     }
 }
 
 #[async_trait]
 impl PieceStore for FakeBackend {
+    async fn tail(&self, _: &[u8], request: &[u8]) -> Result<Bytes, ClientError> {
+        self.admit(true).await?;
+        let world = self.world.lock();
+        let volume = world.volume.as_ref().unwrap().id;
+        Ok(protocol::encode(
+            &world.replicas[&self.id].handle(volume, protocol::decode(request).unwrap()),
+        ))
+    }
+
     async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
         self.admit(false).await?;
         Ok(self

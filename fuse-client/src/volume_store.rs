@@ -8,6 +8,7 @@ use crate::push::committed_data::{CommittedData, DatafileSize};
 use crate::space_check::{self, SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
 use crate::store::LocalStore;
 use crate::store_api::{Capacity, DataExtent, Quota, Store, StoreError};
+use crate::tail::progress::TailProgress;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -41,6 +42,7 @@ pub struct VolumeStore {
     runtime: Handle,
     space_check: SpaceCheck,
     dead_since: Mutex<DeadBytes>,
+    pub(crate) tail: Arc<TailProgress>,
 }
 
 /// The most dead data since metad last said what waits for deletion. Data that is released meanwhile is no longer dead, and
@@ -105,6 +107,7 @@ impl VolumeStore {
             runtime,
             space_check: SpaceCheck::default(),
             dead_since: Mutex::default(),
+            tail: Arc::default(),
         }
     }
 
@@ -233,7 +236,10 @@ impl Store for VolumeStore {
     }
 
     fn sync(&self) -> Result<(), StoreError> {
-        self.local.sync()
+        let contents = self.contents.get();
+        let sequence = contents.map_or(0, |contents| contents.namespace.applied_sequence());
+        self.local.sync()?;
+        self.tail.wait(sequence, &self.local)
     }
 
     fn read_local(

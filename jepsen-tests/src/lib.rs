@@ -17,6 +17,7 @@
 //! - [`crash_consistency`]: checks what a crash left of a sequence of operations
 //! - [`sim`]: a metad cluster in virtual time, reproducible from a seed
 //! - [`soak`]: a long test of a mounted volume
+//! - [`failover`]: makes writers fail under load, and checks what their standbys have
 //! - [`process`]: finds running processes by their pid files
 //! - [`metad`]: histories of metad clients and their checkers
 
@@ -24,6 +25,7 @@ pub mod binary;
 pub mod crash_consistency;
 pub mod daemons;
 pub mod dev_cluster;
+pub mod failover;
 pub mod metad;
 pub mod process;
 pub mod sim;

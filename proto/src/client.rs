@@ -19,7 +19,7 @@ pub use {self::ObservedFreshness as Observed, watch::WatchStream as Watching};
 use crate::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
     KnownClient, Member, MetadError, Mutation, PlacementAnswer, ProcessReport, RemovedVolumes,
-    Secret, TokenInfo, Volume,
+    Secret, TokenInfo, Volume, VolumeTail,
 };
 use crate::channel::endpoint_of;
 use crate::dial::{Dial, TlsDial};
@@ -482,6 +482,16 @@ impl MetadClient {
         match self.ask(Query::CertificateLife).await? {
             Answer::CertificateLife(life_ms) => Ok(life_ms),
             _ => Err(wrong_answer()),
+        }
+    }
+
+    /// The tail of a volume; `None` if the metadata nodes are of a version without tails.
+    pub async fn tail(&self, volume: VolumeId) -> Result<Option<VolumeTail>, MetadError> {
+        match self.ask(Query::Tail(volume)).await {
+            Ok(Answer::Tail(tail)) => Ok(Some(tail)),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::api::{
     Agent, Backend, BackendFacts, ClusterSettings, KnownClient, Member, PlacementAnswer,
-    ProcessReport, RemovedVolumes, Secret, TokenInfo, Volume,
+    ProcessReport, RemovedVolumes, Secret, TokenInfo, Volume, VolumeTail,
 };
 use crate::status::Status;
 use qsfs_zstor::id::{BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
@@ -61,6 +61,7 @@ pub(crate) enum Query {
     Processes,
     Clients,
     WebTicket,
+    Tail(VolumeId),
 }
 
 impl Query {
@@ -93,6 +94,7 @@ impl Query {
             Self::Processes => "processes",
             Self::Clients => "clients",
             Self::WebTicket => "web_ticket",
+            Self::Tail(_) => "tail",
         }
     }
 }
@@ -120,5 +122,6 @@ pub(crate) enum Answer {
     Processes(Vec<ProcessReport>),
     Clients(Vec<KnownClient>),
     WebTicket(Secret),
+    Tail(VolumeTail),
     Done,
 }

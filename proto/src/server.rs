@@ -23,7 +23,7 @@ pub use limits::{
 use crate::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
     JoinGrant, JoinRequest, KnownClient, Member, MetadError, Mutation, PlacementAnswer,
-    ProcessReport, RemovedVolumes, Secret, TokenInfo, Volume,
+    ProcessReport, RemovedVolumes, Secret, TokenInfo, Volume, VolumeTail,
 };
 use crate::dial::ByteStream;
 use crate::identity::{LiveIdentity, PeerIdentity};
@@ -230,6 +230,11 @@ pub trait MetadService: Send + Sync + 'static {
 
     /// Lifetime of new certificates in ms.
     async fn certificate_life_ms(&self, caller: &PeerIdentity) -> Result<u64, CallError>;
+
+    /// The tail of a volume, also of a removed one. It is empty if there is no such volume.
+    async fn tail(&self, _volume: VolumeId) -> Result<VolumeTail, CallError> {
+        Ok(VolumeTail::default())
+    }
 
     /// The removed volumes that can be brought back.
     async fn removed_volumes(&self, _caller: &PeerIdentity) -> Result<RemovedVolumes, CallError> {

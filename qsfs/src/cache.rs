@@ -3,12 +3,13 @@
 mod export;
 pub(crate) mod fenced_data;
 
+use crate::status::tail;
 use crate::table::{print, print_json};
 use crate::umount::control_error;
 use crate::units;
 use anyhow::bail;
 use clap::Subcommand;
-use qsfs_fuse_client::control::{Answer, CacheStatus, Client, Evicted, Request};
+use qsfs_fuse_client::control::{Answer, Client, Evicted, Report, Request};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -61,7 +62,7 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
             let client = Client::find(dir).map_err(control_error)?;
             let answer = client.ask(&Request::Report, |_| {}).await;
             match answer.map_err(control_error)? {
-                Answer::Report(report) => status(Some(&report.cache), &report.state_dir, *json),
+                Answer::Report(report) => status(Some(&report), &report.state_dir, *json),
                 _ => bail!("unexpected answer from the mount"),
             }
         }
@@ -81,17 +82,23 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
 }
 
 /// Prints the cache report of a mount, and the data that a takeover left in its state directory.
-fn status(cache: Option<&CacheStatus>, state_dir: &Path, json: bool) -> anyhow::Result<()> {
+fn status(report: Option<&Report>, state_dir: &Path, json: bool) -> anyhow::Result<()> {
     let kept = fenced_data::list(state_dir)?;
     if json {
-        let mut cache = cache.map_or(json!({}), |cache| json!(cache));
+        let mut cache = report.map_or(json!({}), |report| json!(report.cache));
+        if let Some(report) = report {
+            cache["tail"] = json!(report.tail);
+            cache["follower"] = json!(report.follower);
+            cache["fenced_by"] = json!(report.fenced_by);
+        }
         cache["kept_aside"] = serde_json::to_value(&kept)?;
         return print_json("cache", &cache);
     }
-    print(&(cache.map(describe).unwrap_or_default() + &fenced_data::render(&kept, state_dir)))
+    print(&(report.map(describe).unwrap_or_default() + &fenced_data::render(&kept, state_dir)))
 }
 
-fn describe(cache: &CacheStatus) -> String {
+fn describe(report: &Report) -> String {
+    let cache = &report.cache;
     let mut text = format!(
         "on the local disk: {} of at most {}\n  not pushed yet: {}\n  copies of pushed data, which can be evicted: {}\n  names and directories: {}\n",
         units::bytes(cache.local_bytes),
@@ -100,6 +107,19 @@ fn describe(cache: &CacheStatus) -> String {
         units::bytes(cache.evictable_bytes),
         units::bytes(cache.meta_bytes)
     );
+    if let Some(sent) = &report.tail {
+        text.push_str(&format!(
+            "at risk: {}\n{}\n",
+            tail::window(sent),
+            tail::tail_line(sent)
+        ));
+    }
+    if let Some(follower) = &report.follower {
+        text.push_str(&format!("{}\n", tail::follower_line(follower)));
+    }
+    if report.fenced_by.is_some() {
+        text.push_str(&format!("another client took this volume over, and this mount is read-only. To get back what the tail did not have:\n  umount {}\n  qsfs cache export --state-dir {}\n", report.mountpoint.display(), report.state_dir.display()));
+    }
     if cache.damaged_dropped > 0 {
         text.push_str(&format!(
             "{} damaged local copies were dropped; check this disk\n",

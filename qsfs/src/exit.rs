@@ -8,6 +8,8 @@ use qsfs_proto::api::MetadError;
 pub(crate) const OK: u8 = 0;
 /// General error.
 pub(crate) const ERROR: u8 = 1;
+/// The arguments contradict each other.
+pub(crate) const USAGE: u8 = 2;
 /// Done, but findings remain.
 pub(crate) const FINDINGS: u8 = 3;
 /// Another client writes the volume.

@@ -56,10 +56,27 @@ pub(crate) const FINDINGS: &[(&str, &str, &str)] = &[
     ),
     (
         "AT_RISK_AGE",
-        "Data older than the push interval exists only on the machine that mounts the volume. If that machine is lost, so is \
-         this data.",
+        "Data older than the push interval is not pushed yet. It exists only on the machine that mounts the volume, and in its tail.",
         "Find out why the client does not push: check its log and the state of the backends. `qsfs sync DIR --allow-degraded` \
          pushes now.",
+    ),
+    (
+        "TAIL_BEHIND",
+        "The writer has not copied its changes to the agents for more than five seconds. If its machine is lost, so are these \
+         changes.",
+        "This ends by itself after a burst of writes. Otherwise check the agents and the connection, or raise --tail-rate. A \
+         backend needs 1 GiB of free disk space to take a tail.",
+    ),
+    (
+        "FSYNC_DEGRADED",
+        "The volume is mounted with `--fsync remote,degrade=…`, and the tail could not be stored at two locations in that time. \
+         For now, fsync waits only for the disk of the client.",
+        "Bring the agents of a second location back. The mount returns to remote fsync as soon as its tail has caught up.",
+    ),
+    (
+        "FOLLOWER_BEHIND",
+        "A read-only mount or a standby shows a state that is more than 30 seconds old.",
+        "The text gives the reason. Check its connection to the agents, or unmount it and mount it again.",
     ),
     (
         "PUSH_BLOCKED",

@@ -5,6 +5,7 @@ pub(crate) mod helper;
 mod options;
 mod remount;
 mod source;
+pub(crate) mod tail;
 
 use crate::cache::fenced_data;
 use crate::daemon::StartReport;
@@ -52,6 +53,8 @@ pub(crate) struct MountArguments {
     /// Become the writer even if another client holds the volume
     #[arg(long)]
     takeover: bool,
+    #[command(flatten)]
+    tail: tail::TailArguments,
     /// Mount options as for mount(8): ro (follow the writer), relatime, allow_other, allow_root, nodev, nosuid,
     /// noexec, sync, nosnapdir (hide .snapshots), remount, …
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',', value_parser = options::check)]
@@ -140,12 +143,21 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
         None => saved_kit(&context, arguments),
     };
     let parsed = parsed_options(arguments);
+    let read_only = parsed.read_only == Some(true) || arguments.source.snapshot.is_some();
+    if read_only && arguments.tail.standby {
+        return Err(CommandError::new(
+            exit::USAGE,
+            "a standby becomes writable, so it cannot be combined with -o ro or a snapshot",
+        )
+        .into());
+    }
     Ok(MountOptions {
         context: Some(context),
         cluster_file,
         kit,
         takeover: arguments.takeover,
-        read_only: parsed.read_only == Some(true) || arguments.source.snapshot.is_some(),
+        read_only,
+        tail: arguments.tail.options(),
         snapshot: arguments.source.snapshot.clone(),
         hide_snapshots: parsed.hide_snapshots,
         flags: parsed.flags,
@@ -170,6 +182,7 @@ pub(crate) fn unmounted_options(
         kit: kit.map(Path::to_owned),
         state_dir: state_dir.map(Path::to_owned),
         takeover: false,
+        tail: tail::TailArguments::default(),
         options: if read_only {
             vec!["ro".to_owned()]
         } else {
@@ -414,6 +427,7 @@ fn foreground_command(
     if let Some(kit) = &arguments.kit {
         command.arg("--kit").arg(kit);
     }
+    command.args(arguments.tail.command_line());
     if arguments.takeover {
         command.arg("--takeover");
     }

@@ -1,6 +1,7 @@
 //! `qsfs status`: show the health of the cluster on one screen, starting with the verdict.
 
 mod screen;
+pub(crate) mod tail;
 
 use crate::backend::backends_table;
 use crate::connection::ClusterConnection;
@@ -272,6 +273,10 @@ fn volume_lines(volume: &VolumeStatus) -> String {
         budget.backends,
         at_risk(volume)
     );
+    let followers = volume.followers.iter().map(tail::follower_line);
+    for line in volume.tail.iter().map(tail::tail_line).chain(followers) {
+        let _ = write!(text, "\n  {line}");
+    }
     if volume.to_reencode > 0 {
         let _ = write!(text, "\n  to re-encode: {} datafiles", volume.to_reencode);
     }
@@ -293,6 +298,13 @@ pub(crate) fn at_risk(volume: &VolumeStatus) -> String {
         0 => return "nothing".to_owned(),
         bytes => units::bytes(bytes),
     };
+    if let Some(report) = &volume.tail {
+        return format!(
+            "{}; {amount} not pushed yet, {} in the tail",
+            tail::window(report),
+            units::bytes(report.stored_bytes)
+        );
+    }
     let lately = if volume.at_risk_unknown {
         " at the writer's last report"
     } else {

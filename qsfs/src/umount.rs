@@ -119,7 +119,7 @@ async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
         let then = match report.fenced_by {
             // The unpushed data is based on a head that the volume has moved past.
             Some(_) => {
-                "another client took over the volume, so they are not part of it; `qsfs cache export` restores them as files"
+                "another client took over the volume, which has only what had reached the tail; `qsfs cache export` restores them as files"
             }
             None => "the next mount with this state directory pushes them",
         };

@@ -1,5 +1,6 @@
 //! `qsfs volume`: create, list, change and delete volumes.
 
+mod handover;
 mod removed;
 pub(crate) mod rename;
 
@@ -12,6 +13,7 @@ use crate::units::parse_size;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use qsfs_fuse_client::kit::create_kit;
+use qsfs_proto::api::FsyncMode;
 use qsfs_proto::api::{Applied, Intent, Mutation, Verdict, Volume, VolumeSettings};
 
 use qsfs_zstor::id::{BackendId, KeyId, VolumeId, VolumeName};
@@ -55,6 +57,16 @@ pub(crate) enum VolumeCommand {
         settings: VolumeSettingArguments,
         #[command(flatten)]
         policy: PolicyChange,
+    },
+    /// Make a standby the writer, without losing anything
+    Handover {
+        /// Name of the volume
+        name: VolumeName,
+        /// HOST or HOST:PID of the standby, as `qsfs status` shows it [default: the most current one]
+        client: Option<String>,
+        /// Time after which the request is withdrawn
+        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::parse_duration)]
+        timeout: Duration,
     },
     /// Give a volume another name; its mounts and recovery kits keep working
     Rename {
@@ -133,9 +145,23 @@ pub(crate) struct VolumeSettingArguments {
     /// Maximum size of all files of the volume together; 0 is unlimited [new volume: 0]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     quota: Option<u64>,
+    /// When fsync returns: local, remote (at two locations), or remote,degrade=30s [new volume: local]
+    #[arg(long, value_name = "MODE", value_parser = crate::mount::tail::parse_fsync)]
+    fsync: Option<FsyncMode>,
 }
 
 impl VolumeSettingArguments {
+    async fn set_fsync(
+        &self,
+        connection: &ClusterConnection,
+        volume: VolumeId,
+    ) -> anyhow::Result<()> {
+        match self.fsync {
+            Some(mode) => connection.apply(Mutation::SetFsync { volume, mode }).await,
+            None => Ok(()),
+        }
+    }
+
     fn apply_to(&self, settings: VolumeSettings) -> VolumeSettings {
         VolumeSettings {
             push_interval_ms: self
@@ -178,6 +204,11 @@ pub(crate) async fn run(command: &VolumeCommand, cluster: Option<&Path>) -> anyh
             settings,
             policy,
         } => set(&connection, name, settings, policy).await,
+        VolumeCommand::Handover {
+            name,
+            client,
+            timeout,
+        } => handover::run(&connection, name, client.as_deref(), *timeout).await,
         VolumeCommand::Rename {
             name,
             new_name,
@@ -338,7 +369,12 @@ async fn create_and_report(
         volume.name,
         policy_summary(&volume.policy),
         kit.canonicalize().unwrap_or(kit).display()
-    ))
+    ))?;
+    arguments
+        .settings
+        .set_fsync(connection, volume.id)
+        .await
+        .context("--fsync was not set; repeat it with `qsfs volume set`")
 }
 
 fn policy_summary(policy: &Policy) -> String {
@@ -379,14 +415,12 @@ async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> 
     }
     let mut table = TextTable::new(&["VOLUME", "POLICY", "BYTES", "AT RISK", "EPOCH", "WRITER"]);
     for volume in status.volumes {
+        let at_risk = crate::status::tail::at_risk_cell(&volume);
         table.row(vec![
             volume.name,
             volume.policy,
             units::bytes(volume.bytes),
-            match volume.at_risk_unknown {
-                true => "unknown".to_owned(),
-                false => units::bytes(volume.at_risk_bytes),
-            },
+            at_risk,
             volume.epoch.to_string(),
             volume.writer.unwrap_or_else(|| "none".to_owned()),
         ]);
@@ -396,8 +430,16 @@ async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> 
 
 async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> anyhow::Result<()> {
     let volume = connection.volume(name).await?;
+    let fsync = connection
+        .client()
+        .tail(volume.id)
+        .await?
+        .unwrap_or_default()
+        .fsync;
     if json {
-        return print_json("volume", &to_json(&volume));
+        let mut shown = to_json(&volume);
+        shown["settings"]["fsync"] = fsync.to_string().into();
+        return print_json("volume", &shown);
     }
     let settings = &volume.settings;
     let writer = volume.lease.as_ref().map_or("none".to_owned(), |lease| {
@@ -409,7 +451,7 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
     });
     print(&format!(
         "volume {} ({})\n{}\nepoch {}, writer {writer}\nhead: datafile {}, recovery starts at {}\n\
-         push interval {}, datafile size {}, quota {}\n",
+         push interval {}, datafile size {}, quota {}, fsync {fsync}\n",
         volume.name,
         volume.id,
         policy_summary(&volume.policy),
@@ -428,24 +470,26 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
 async fn set(
     connection: &ClusterConnection,
     name: &VolumeName,
-    settings: &VolumeSettingArguments,
+    arguments: &VolumeSettingArguments,
     change: &PolicyChange,
 ) -> anyhow::Result<()> {
     let volume = connection.volume(name).await?;
-    let settings = settings.apply_to(volume.settings.clone());
+    let settings = arguments.apply_to(volume.settings.clone());
+    let unchanged = settings == volume.settings && arguments.fsync.is_none();
     if change.policy.is_some() || change.survive.is_some() {
         set_policy(connection, &volume, change).await?;
-        if !change.apply || settings == volume.settings {
+        if !change.apply || unchanged {
             return Ok(());
         }
     }
-    if settings == volume.settings {
+    if unchanged {
         return print("nothing to change\n");
     }
     let volume = volume.id;
     connection
         .apply(Mutation::AlterVolume { volume, settings })
         .await?;
+    arguments.set_fsync(connection, volume).await?;
     print("changed; a running mount uses the new settings within seconds\n")
 }
 

@@ -363,6 +363,14 @@ impl ZdbClient {
             .map(|_| ())
     }
 
+    /// Send a request to the [`TailHandler`](crate::server::TailHandler) of an agent. It does not wait behind values.
+    pub async fn tail(&self, key: &[u8], request: &[u8]) -> Result<Bytes, ClientError> {
+        match self.command(&[b"TAIL", key, request]).await? {
+            Value::BulkString(answer) => Ok(answer.into()),
+            other => Err(self.unexpected_answer("TAIL", &other)),
+        }
+    }
+
     /// Send any command and return the raw answer, for tools and tests.
     pub async fn command(&self, arguments: &[&[u8]]) -> Result<Value, ClientError> {
         let mut command = redis::Cmd::new();

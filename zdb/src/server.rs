@@ -33,6 +33,7 @@ mod resp;
 mod scan_commands;
 mod server_commands;
 mod session;
+mod tail_command;
 mod transfer_rate;
 mod value_buffers;
 mod value_commands;
@@ -55,6 +56,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use authorization::{Revocation, Rights};
+pub use tail_command::TailHandler;
 
 /// Memory budgets are counted in units of this many bytes.
 const BUDGET_UNIT: usize = 256;
@@ -104,6 +106,8 @@ pub struct ServerConfig {
     pub rights: Option<fn(&CertificateDer<'_>) -> Option<Rights>>,
     /// Certificates that are no longer accepted.
     pub revocation: Option<Revocation>,
+    /// Answers `TAIL`; without it, the command is not supported.
+    pub tail: Option<Arc<dyn TailHandler>>,
     /// Who may manage namespaces.
     pub admin: Admin,
     /// Without the admin password, the default namespace is read-only.
@@ -137,6 +141,7 @@ impl Default for ServerConfig {
             tls: None,
             rights: None,
             revocation: None,
+            tail: None,
             admin: Admin::Everyone,
             protect: false,
             mode: RunningMode::Mixed,

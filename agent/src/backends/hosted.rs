@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/qsfs-backend.toml     cluster, location, node, namespace
 //! DIR/pieces/               files of the storage engine
+//! DIR/tails/                copies of the tails of volumes
 //! DIR/qsfs-probe            written periodically to test whether the disk accepts writes
 //! ```
 //!
@@ -19,6 +20,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_disk::media::DiskMedia;
+use qsfs_tail::protocol::ReplicaError;
+use qsfs_tail::replica::{ReplicaLimits, ReplicaStore};
 use qsfs_zdb::engine::{Engine, EngineError, Mode, Namespace, NamespaceOptions, NamespaceSettings};
 use qsfs_zstor::id::{ClusterId, LocationName, NodeName};
 use serde::{Deserialize, Serialize};
@@ -30,6 +34,7 @@ use std::time::{Duration, Instant};
 
 const MARKER_FILE: &str = "qsfs-backend.toml";
 const PIECES_DIR: &str = "pieces";
+const TAILS_DIR: &str = "tails";
 /// Number of keys in one page of a scan.
 const SCAN_KEYS: usize = 1_000;
 /// First and longest pause between two attempts to reopen a backend whose disk failed.
@@ -148,6 +153,8 @@ pub(crate) struct HostedBackend {
     dir: PathBuf,
     /// The open namespace, or the reason why it is closed.
     opened: RwLock<Result<Arc<Namespace>, String>>,
+    /// Open while the namespace is.
+    tails: RwLock<Result<Arc<ReplicaStore>, ReplicaError>>,
     /// Locked during a check. A failing disk may block the check forever; the lock keeps further heartbeats from blocking more threads.
     disk: Mutex<DiskChecks>,
 }
@@ -171,6 +178,7 @@ impl HostedBackend {
             engine: Arc::clone(engine),
             marker: BackendMarker::of(config, backend),
             dir: backend.dir.clone(),
+            tails: RwLock::new(Err(ReplicaError::Unknown)),
             opened: RwLock::new(Err("it has not been opened yet".to_owned())),
             disk: Mutex::new(DiskChecks {
                 reopen_at: Instant::now(),
@@ -219,6 +227,14 @@ impl HostedBackend {
             .as_ref()
             .map_err(Clone::clone)
             .and_then(|namespace| usage(namespace).map_err(|error| error.to_string()));
+        if reopened.is_ok() {
+            let tails = ReplicaStore::open(
+                Arc::new(DiskMedia),
+                self.dir.join(TAILS_DIR),
+                ReplicaLimits::default(),
+            );
+            *self.tails.write() = tails.map(Arc::new);
+        }
         *self.opened.write() = reopened;
         usage
     }
@@ -264,6 +280,7 @@ impl HostedBackend {
     }
 
     fn close(&self, reason: &str) {
+        *self.tails.write() = Err(ReplicaError::failed(reason));
         let mut opened = self.opened.write();
         let was_open = opened.is_ok();
         *opened = Err(reason.to_owned());
@@ -311,6 +328,10 @@ impl HostedBackend {
                 EngineError::Gone { .. } => self.gone(),
                 other => other.to_string(),
             })
+    }
+
+    pub(crate) fn tails(&self) -> Result<Arc<ReplicaStore>, ReplicaError> {
+        self.tails.read().clone()
     }
 
     fn namespace(&self) -> Result<Arc<Namespace>, BackendStoreError> {

@@ -80,9 +80,11 @@ impl Compaction {
             }
             let bytes = target.bytes();
             target.close()?;
+            // First, because the tail would have to carry the copies if the journal named them before their commit.
+            let pushed = self.wait_for_push(cancelled)?;
             self.relocate(&done, &mut rewrite)?;
             self.copied_bytes.fetch_add(bytes, Ordering::Relaxed);
-            if !self.wait_for_push(cancelled)? {
+            if !pushed {
                 break;
             }
         }

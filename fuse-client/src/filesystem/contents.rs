@@ -66,6 +66,7 @@ impl FileSystem {
         clear_privileges: bool,
         caller: Caller,
     ) -> Result<bool, FsError> {
+        let _naming = self.writes.read();
         self.writable()?;
         if data.is_empty() {
             return Ok(false);
@@ -75,7 +76,6 @@ impl FileSystem {
             .filter(|&end| end <= FILE_BYTES_MAX)
             .ok_or(FsError::TooBig)?;
         self.check_quota((ino, offset), data.len() as u64, None)?;
-        let _naming = self.writes.read();
         let extents = self.store.append_data(data)?;
         debug_assert_eq!(
             extents

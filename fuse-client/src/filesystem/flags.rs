@@ -135,6 +135,9 @@ impl FileSystem {
         if ino.snapshot() != 0 && flags & libc::O_ACCMODE != libc::O_RDONLY {
             return Err(ApplyError::InSnapshot.into());
         }
+        if self.is_standby() && flags & libc::O_ACCMODE != libc::O_RDONLY {
+            self.writable()?;
+        }
         match self.namespace.attributes(ino)? {
             Some(file) if !may_open(&file, flags) => refused(),
             _ => Ok(()),

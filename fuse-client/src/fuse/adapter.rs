@@ -84,7 +84,7 @@ impl Adapter {
     ) -> std::io::Result<Self> {
         let notifier = Arc::default();
         Ok(Self {
-            exclusive: !filesystem.is_read_only(),
+            exclusive: filesystem.is_exclusive(),
             syncer: FsyncThread::start(Arc::clone(&filesystem))?,
             hole_seeker: HoleSeeker::start(Arc::clone(&filesystem), Arc::clone(&notifier))?,
             write_retry: WriteRetry::new(Arc::clone(&filesystem), runtime.clone()),
@@ -112,6 +112,11 @@ impl Adapter {
         } else {
             self.ttl
         }
+    }
+
+    /// The handle of a file is the write period in which it was opened.
+    fn new_handle(&self) -> FileHandle {
+        FileHandle(self.filesystem.write_period().unwrap_or(0))
     }
 
     fn open_flags(&self) -> FopenFlags {
@@ -215,7 +220,7 @@ impl Filesystem for Adapter {
         atime: Option<TimeOrNow>,
         mtime: Option<TimeOrNow>,
         _ctime: Option<SystemTime>,
-        _handle: Option<FileHandle>,
+        handle: Option<FileHandle>,
         _crtime: Option<SystemTime>,
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
@@ -223,6 +228,9 @@ impl Filesystem for Adapter {
         reply: ReplyAttr,
     ) {
         let _begun = begin_request!(self, "setattr", file);
+        if let Err(error) = handle.map_or(Ok(()), |handle| self.filesystem.check_period(handle.0)) {
+            return reply.error(answer("setattr", &error));
+        }
         let change = AttributeChange {
             mode,
             uid,
@@ -380,7 +388,7 @@ impl Filesystem for Adapter {
             self.forget_blocks(file);
         }
         self.note_access(file, flags);
-        reply.opened(FileHandle(0), self.open_flags());
+        reply.opened(self.new_handle(), self.open_flags());
     }
 
     fn create(
@@ -408,7 +416,7 @@ impl Filesystem for Adapter {
                     &self.ttl,
                     &file_attr(&made),
                     GENERATION,
-                    FileHandle(0),
+                    self.new_handle(),
                     self.open_flags(),
                 );
             }
@@ -452,7 +460,7 @@ impl Filesystem for Adapter {
         &self,
         request: &Request,
         file: INodeNo,
-        _handle: FileHandle,
+        handle: FileHandle,
         offset: u64,
         data: &[u8],
         write_flags: WriteFlags,
@@ -462,6 +470,9 @@ impl Filesystem for Adapter {
     ) {
         let (_span, timer) =
             begin_request!(self, "write", file, offset = offset, length = data.len());
+        if let Err(error) = self.filesystem.check_period(handle.0) {
+            return reply.error(answer("write", &error));
+        }
         let request = WriteRequest {
             _timer: timer,
             filesystem: Arc::clone(&self.filesystem),
@@ -759,13 +770,16 @@ impl Filesystem for Adapter {
         &self,
         request: &Request,
         file: INodeNo,
-        _handle: FileHandle,
+        handle: FileHandle,
         offset: u64,
         length: u64,
         mode: i32,
         reply: ReplyEmpty,
     ) {
         let _begun = begin_request!(self, "fallocate", file);
+        if let Err(error) = self.filesystem.check_period(handle.0) {
+            return reply.error(answer("fallocate", &error));
+        }
         let caller = self.resizer(request, file);
         let outcome =
             self.filesystem
@@ -813,13 +827,16 @@ impl Filesystem for Adapter {
         _from_handle: FileHandle,
         from_offset: u64,
         to: INodeNo,
-        _to_handle: FileHandle,
+        to_handle: FileHandle,
         to_offset: u64,
         length: u64,
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
         let _begun = begin_request!(self, "copy_file_range", to);
+        if let Err(error) = self.filesystem.check_period(to_handle.0) {
+            return reply.error(answer("copy_file_range", &error));
+        }
         let set_id = self.sets_id(to);
         let caller = self.resizer(request, to);
         let clear = caller.uid != 0;

@@ -29,9 +29,16 @@ impl MountReporter {
             gauges::MOUNT_AT_RISK_AGE_SECONDS.set(volume, state.at_risk_age_s);
             gauges::MOUNT_PUSH_QUEUE_DATAFILES.set(volume, state.datafiles_waiting);
             gauges::MOUNT_LOCAL_BYTES.set(volume, state.cache.local_bytes);
+            let window_ms = state
+                .tail
+                .as_ref()
+                .map_or(state.at_risk_age_s * 1_000, |tail| tail.window_ms);
+            gauges::MOUNT_LOSS_WINDOW_SECONDS.set_ratio(volume, window_ms as f64 / 1_000.0);
+            gauges::MOUNT_TAIL_BYTES.set(volume, state.tail.map_or(0, |tail| tail.stored_bytes));
             let report = ProcessReport {
                 volume: state.volume,
                 kit: self.kit.clone(),
+                follower: state.follower,
                 operations: operations(),
                 ..process::report()
             };

@@ -41,7 +41,7 @@ const AGENTS_LOOK_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Comparison {
     pub(super) context: TransferContext,
     pub(super) client: ClientId,
-    pub(super) client_file: Mutex<ClientFile>,
+    pub(super) client_file: Arc<Mutex<ClientFile>>,
     pub(super) mount: Arc<Mount>,
     pub(super) pusher: Pusher,
 }

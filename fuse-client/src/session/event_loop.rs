@@ -141,7 +141,7 @@ impl EventLoop {
     }
 
     /// Runs until cancelled, and then until the jobs that have begun are done.
-    pub(super) async fn run(mut self, cancelled: CancellationToken) {
+    pub(super) async fn run(mut self, cancelled: CancellationToken) -> StoreEvents {
         let (mut jobs, mut running) = (JobSchedule::default(), JoinSet::new());
         let mut refresh = tokio::time::interval_at(Instant::now() + REFRESH_EVERY, REFRESH_EVERY);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -178,6 +178,7 @@ impl EventLoop {
             };
         }
         while running.join_next().await.is_some() {}
+        self.events
     }
 }
 

@@ -1,102 +1,217 @@
-//! A follower: a read-only session that applies what the writer pushes.
+//! A follower: a read-only session that applies what the writer pushes, and then its tail.
 
-use crate::cluster::all_records;
+use super::view::VolumeView;
+use crate::cluster::records_after;
 use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::namespace::Namespace;
 use crate::push::transfer::TransferContext;
-use crate::recover::{fetch_meta, follow, remove};
-use crate::store::LocalStore;
-use crate::store::layout::Stage;
-use crate::store::open::local_names;
+use crate::recover::replay::MetaDatafile;
+use crate::recover::{fetch_meta, follow};
+use crate::store::layout::{DatafileName, Stage};
 use crate::store_api::StoreError;
-use qsfs_proto::api::Volume;
-use qsfs_zstor::id::{DatafileId, Stream};
+use crate::tail::link::TailLink;
+use crate::tail::receiver::TailReceiver;
+use qsfs_proto::api::{TailLog, Volume};
+use qsfs_tail::TailError;
+use qsfs_tail::reader::{MayDiscard, TailReader, take_over};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Stream};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio_util::sync::CancellationToken;
+use std::time::Instant;
+use tokio::sync::{Mutex, watch};
+use tokio::task::block_in_place;
 
-/// Time between reads of the head.
-const LOOK_EVERY: Duration = Duration::from_secs(3);
+/// How current a follower is.
+#[derive(Debug, Clone)]
+pub(super) struct FollowerAge {
+    /// It has everything that the cluster had at this time.
+    pub(super) current_at: Instant,
+    /// Why it has not got further.
+    pub(super) problem: String,
+}
 
-/// See the module.
+/// Its methods may be cancelled. Work on the disk is therefore done in place, where nothing goes on behind the caller's back.
 pub(super) struct Follower {
-    pub(super) context: TransferContext,
-    pub(super) fetcher: Arc<Fetcher>,
-    pub(super) namespace: Arc<Namespace>,
-    pub(super) volume: Volume,
+    context: TransferContext,
+    fetcher: Arc<Fetcher>,
+    namespace: Arc<Namespace>,
+    /// The newest meta datafile that was applied.
+    head: DatafileId,
+    epoch: Epoch,
+    reader: TailReader,
+    receiver: TailReceiver,
+    /// When the namespace last changed.
+    pub(super) changed_at: Instant,
+}
+
+/// Applies every new view. Runs until it is dropped.
+pub(super) async fn run(
+    follower: Arc<Mutex<Follower>>,
+    mut views: watch::Receiver<VolumeView>,
+    age: watch::Sender<FollowerAge>,
+) {
+    loop {
+        let view = views.borrow_and_update().clone();
+        let outcome = follower.lock().await.look(&view).await;
+        age.send_modify(|age| match outcome {
+            Ok(()) => {
+                *age = FollowerAge {
+                    current_at: view.asked,
+                    problem: String::new(),
+                }
+            }
+            // The writer has left out what it has pushed since this view.
+            Err(MountError::Tail(TailError::Gap(_))) => {}
+            Err(error) => {
+                if age.problem.is_empty() {
+                    tracing::warn!(%error, "this follower cannot read newer changes now");
+                }
+                age.problem = error.to_string();
+            }
+        });
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 impl Follower {
-    /// Runs until cancelled.
-    pub(super) async fn run(mut self, cancelled: CancellationToken) {
-        let mut told = String::new();
-        loop {
-            tokio::select! {
-                () = cancelled.cancelled() => return,
-                () = tokio::time::sleep(LOOK_EVERY) => {}
-            }
-            match self.look().await {
-                Ok(()) => told.clear(),
-                Err(error) => {
-                    let text = error.to_string();
-                    if text != told {
-                        tracing::warn!(%error, "this follower cannot read newer changes now; mount again if this persists");
-                        told = text;
-                    }
-                }
-            }
+    pub(super) fn new(
+        context: &TransferContext,
+        fetcher: &Arc<Fetcher>,
+        namespace: &Arc<Namespace>,
+        head: DatafileId,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            fetcher: Arc::clone(fetcher),
+            namespace: Arc::clone(namespace),
+            head,
+            epoch: context.epoch.get(),
+            reader: TailReader::new(TailLink::of(context)),
+            receiver: TailReceiver::new(&context.store, namespace),
+            changed_at: Instant::now(),
         }
     }
 
-    /// Applies the journals up to the head if it has moved.
-    pub(super) async fn look(&mut self) -> Result<(), MountError> {
-        let cluster = &self.context.cluster;
-        let volume = cluster
-            .volume_by_id(self.volume.id)
-            .await
-            .map_err(MountError::metad("look at the head"))?;
-        let known = self.volume.head.datafile;
-        if volume.head.datafile <= known {
+    /// Whether the state directory has changes of its own, which nothing of another writer fits.
+    pub(super) fn has_unpushed(&self) -> bool {
+        self.context.store.unpushed_bytes() > 0
+    }
+
+    /// Fails if it shows what is not in the volume.
+    pub(super) fn check(&self) -> Result<(), MountError> {
+        Ok(self.receiver.check()?)
+    }
+
+    /// Applies the journals up to the head, and the tail.
+    pub(super) async fn look(&mut self, view: &VolumeView) -> Result<(), MountError> {
+        self.follow_head(&view.volume).await?;
+        if !self.has_unpushed() {
+            let mut sink = sink(&mut self.receiver, &mut self.changed_at);
+            self.reader.follow(&view.tail.log, &mut sink).await?;
+        }
+        Ok(())
+    }
+
+    /// Fences the former writer, and makes all that it has left part of the local store. `view` and the `committed` datafiles must have
+    /// been read under the new lease. Returns the log to continue.
+    pub(super) async fn take_over(
+        &mut self,
+        view: &VolumeView,
+        committed: &BTreeSet<DatafileId>,
+        writer: (ClientId, Epoch),
+        may_discard: MayDiscard,
+    ) -> Result<TailLog, MountError> {
+        self.follow_head(&view.volume).await?;
+        let mut log = view.tail.log.clone();
+        if !self.has_unpushed() {
+            let mut sink = sink(&mut self.receiver, &mut self.changed_at);
+            match self.reader.recover(&mut log, may_discard, &mut sink).await {
+                Err(error @ (TailError::Member(..) | TailError::Gap(_))) => {
+                    return Err(MountError::TailUnreadable(error));
+                }
+                other => other?,
+            }
+        }
+        self.receiver.check_data(committed)?;
+        // metad first: if it refuses, this is still a follower. A crash in between leaves less than the tail, which the next mount notices.
+        let log = take_over(
+            TailLink::of(&self.context).as_ref(),
+            log,
+            writer,
+            self.namespace.applied_sequence(),
+        )
+        .await?;
+        block_in_place(|| self.receiver.adopt(committed))?;
+        Ok(log)
+    }
+
+    async fn follow_head(&mut self, volume: &Volume) -> Result<(), MountError> {
+        self.check()?;
+        if std::mem::replace(&mut self.epoch, volume.epoch) != volume.epoch {
+            // A new writer may use the ids of released datafiles again.
+            self.fetcher.clear();
+        }
+        if volume.head.datafile <= self.head {
             return Ok(());
         }
-        // The namespace has changes that this client never pushed: the journal of the other writer does not fit it.
-        let unpushed = self.context.store.catalog().at(Stream::Meta, Stage::Sealed);
-        if !unpushed.is_empty() {
+        let store = Arc::clone(&self.context.store);
+        if !store.catalog().at(Stream::Meta, Stage::Sealed).is_empty() {
             return Err(StoreError::Fenced(volume.epoch).into());
         }
-        let records = all_records(cluster.as_ref(), volume.id, Some(Stream::Meta)).await;
-        let mut records = records.map_err(MountError::metad("list the meta stream"))?;
-        records.retain(|record| record.datafile > known && record.datafile <= volume.head.datafile);
-        let ids: Vec<_> = records.iter().map(|record| record.datafile).collect();
-        let store = &self.context.store;
-        for record in records {
-            fetch_meta(store.dir(), store.media(), &self.fetcher, &volume, record).await?;
+        let records = records_after(
+            self.context.cluster.as_ref(),
+            volume.id,
+            Some(Stream::Meta),
+            self.head,
+        )
+        .await;
+        for record in records.map_err(MountError::metad("list the meta stream"))? {
+            let (id, bytes) = (record.datafile, record.plain_bytes);
+            // What a checkpoint has replaced is being released.
+            if id < volume.head.recover_from {
+                continue;
+            }
+            fetch_meta(store.dir(), store.media(), &self.fetcher, volume, record).await?;
+            let name = DatafileName {
+                id,
+                stream: Stream::Meta,
+                stage: Stage::Pushed,
+            };
+            let before = self.namespace.applied_sequence();
+            block_in_place(|| {
+                self.receiver.note_committed(&MetaDatafile {
+                    id,
+                    path: store.dir().datafile(name),
+                })?;
+                follow(store.media(), store.dir(), &self.namespace, &[id])
+            })?;
+            store.catalog().insert_fetched(name, bytes);
+            self.head = id;
+            if self.namespace.applied_sequence() != before {
+                self.changed_at = Instant::now();
+            }
         }
-        let (store, namespace) = (Arc::clone(store), Arc::clone(&self.namespace));
-        let recover_from = volume.head.recover_from;
-        let replayed = tokio::task::spawn_blocking(move || {
-            follow(store.media(), store.dir(), &namespace, &ids)?;
-            remove_journals_before(&store, recover_from)
-        });
-        replayed
-            .await
-            .map_err(|error| MountError::Task(error.to_string()))??;
-        self.volume = volume;
-        Ok(())
+        block_in_place(|| {
+            for file in store.catalog().at(Stream::Meta, Stage::Pushed) {
+                if file.name.id < volume.head.recover_from {
+                    store.drop_local(file.name.id);
+                }
+            }
+            self.receiver.end_if_empty()
+        })
     }
 }
 
-/// Removes the local meta datafiles that a checkpoint has replaced. Blocking.
-fn remove_journals_before(store: &LocalStore, checkpoint: DatafileId) -> Result<(), MountError> {
-    for name in local_names(store.media(), store.dir())? {
-        if (name.stream, name.stage) == (Stream::Meta, Stage::Pushed) && name.id < checkpoint {
-            // The store knows only those that were there when the mount began.
-            match store.catalog().get(name.id) {
-                Some(_) => store.drop_local(name.id),
-                None => remove(store.media(), store.dir(), name)?,
-            }
-        }
+fn sink(
+    receiver: &mut TailReceiver,
+    changed_at: &mut Instant,
+) -> impl FnMut(Vec<qsfs_tail::entry::TailItem>) -> Result<(), TailError> {
+    move |items| {
+        let applied = block_in_place(|| receiver.apply(items));
+        *changed_at = Instant::now();
+        applied
     }
-    Ok(())
 }

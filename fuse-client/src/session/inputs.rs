@@ -1,5 +1,6 @@
 //! The first steps of a session: reads the volume and its records, and recovers the state directory.
 
+use super::view::VolumeView;
 use super::{SessionParts, fitted_settings};
 use crate::backends::Backends;
 use crate::cluster::all_records;
@@ -10,10 +11,12 @@ use crate::namespace::Namespace;
 use crate::push::saved_records::SavedRecords;
 use crate::push::transfer::TransferContext;
 use crate::push::unfinished;
-use crate::recover::{RecoverFrom, Recovered, recover, take_back};
+use crate::recover::{RecoverFrom, Recovered, recover_as, take_back};
 use crate::store::layout::{DatafileName, Stage};
 use crate::store::open::local_names;
+use crate::tail::link::TailLink;
 use qsfs_proto::api::Volume;
+use qsfs_tail::reader::TailReader;
 use qsfs_zstor::id::Stream;
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
@@ -21,7 +24,7 @@ use std::time::{Duration, Instant};
 
 /// What the session reads and recovers before it starts anything.
 pub(super) struct MountInputs {
-    pub(super) volume: Volume,
+    pub(super) view: VolumeView,
     pub(super) records: Vec<EncodingRecord>,
     /// When the cluster began anew that has these records; 0 if never.
     pub(super) began_anew: u64,
@@ -34,12 +37,13 @@ impl MountInputs {
     pub(super) async fn gather(
         parts: &mut SessionParts,
         lease: Option<&HeldLease>,
+        standby: bool,
     ) -> Result<Self, MountError> {
         let begun = Instant::now();
         let cluster = Arc::clone(&parts.cluster);
         let id = parts.volume.id;
-        let volume = cluster.volume_by_id(id).await;
-        let volume = volume.map_err(MountError::metad("look up the volume"))?;
+        let mut view = VolumeView::read(cluster.as_ref(), id).await?;
+        let volume = view.volume.clone();
         // Before the records are listed: if the cluster begins anew after this, the next renewal finds out.
         let began_anew = cluster.began_anew();
         let records = all_records(cluster.as_ref(), id, None).await;
@@ -50,7 +54,7 @@ impl MountInputs {
         let listed = backends.refresh(Duration::ZERO).await;
         listed.map_err(MountError::metad("list the backends"))?;
         let fetcher = Fetcher::new(cluster, Arc::clone(&backends), id, parts.key.clone());
-        let recovered = recover(RecoverFrom {
+        let from = RecoverFrom {
             dir: parts.dir.clone(),
             media: Arc::clone(&parts.media),
             volume: volume.clone(),
@@ -59,9 +63,34 @@ impl MountInputs {
             settings: fitted_settings(&volume, &backends),
             fetcher: Arc::clone(&fetcher),
             began_anew: began_anew > 0,
-        })
-        .await?;
+        };
+        let names = local_names(&parts.media, &parts.dir)?;
+        let has_unpushed = names.iter().any(|name| name.stage != Stage::Pushed);
+        let superseded = has_unpushed
+            && ((standby && lease.is_none()) || has_other_writer(parts, &view, &records));
+        let mut recovered = recover_as(from.clone(), superseded).await?;
+        if lease.is_some() && recovered.opened.store.unpushed_bytes() > 0 {
+            let link = TailLink {
+                cluster: Arc::clone(&parts.cluster),
+                backends: Arc::clone(&backends),
+                volume: id,
+                key: Arc::new(parts.key.clone().into()),
+            };
+            if TailReader::new(Arc::new(link))
+                .last_sequence(&view.tail.log)
+                .await
+                > recovered.report.sequence
+            {
+                tracing::warn!(
+                    "the state directory lacks changes that are in the tail; the mount continues from the tail"
+                );
+                recovered.opened.store.stop();
+                drop(recovered);
+                recovered = recover_as(from, true).await?;
+            }
+        }
         if let Some(name) = &parts.snapshot {
+            view.tail.log.segments.clear();
             show_snapshot(&recovered.namespace, &volume, name)?;
         }
         // Only now: with an epoch written earlier, an interrupted recovery would look complete. A follower has the state at the head, and
@@ -81,7 +110,7 @@ impl MountInputs {
             measured.map_err(MountError::metad("list the backends"))?;
         }
         Ok(Self {
-            volume,
+            view,
             records: Arc::unwrap_or_clone(records),
             began_anew,
             backends,
@@ -89,6 +118,14 @@ impl MountInputs {
             recovered,
         })
     }
+}
+
+/// Whether another writer has left something since this state directory was last used.
+fn has_other_writer(parts: &SessionParts, view: &VolumeView, records: &[EncodingRecord]) -> bool {
+    let (log, known) = (&view.tail.log, parts.client_file.epoch());
+    let has_other_tail =
+        !log.segments.is_empty() && (log.writer != Some(parts.client) || log.epoch > known);
+    has_other_tail || records.iter().any(|record| record.epoch > known)
 }
 
 fn show_snapshot(namespace: &Namespace, volume: &Volume, name: &str) -> Result<(), MountError> {

@@ -78,7 +78,7 @@ impl Session {
             ));
         }
         kit.save(&dir.kit())?;
-        if let Some(lease) = &self.lease {
+        if let Some(lease) = &self.lease() {
             announce(self.context.cluster.as_ref(), lease, dir, &kit.key).await?;
         }
         self.fetcher.set_key(kit.key.clone());

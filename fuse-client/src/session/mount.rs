@@ -12,6 +12,7 @@ use crate::push::{Pusher, checkpoint};
 use crate::recover::Gap;
 use crate::store::LocalStore;
 use crate::store::layout::Stage;
+use crate::tail::progress::TailProgress;
 use parking_lot::Mutex;
 use qsfs_proto::api::ClientReport;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream, VolumeId};
@@ -32,7 +33,8 @@ pub(super) struct Mount {
     pub(super) committed: Arc<CommittedData>,
     pub(super) compaction: Compaction,
     /// `None` when the mount is read-only: it seals and pushes nothing.
-    pub(super) pusher: Option<Pusher>,
+    pub(super) pusher: Mutex<Option<Pusher>>,
+    pub(super) tail: Arc<TailProgress>,
     /// File contents that exist nowhere any more.
     pub(super) lost: Mutex<LostContents>,
     /// Why the namespace ends before the head, for people.
@@ -42,20 +44,24 @@ pub(super) struct Mount {
 }
 
 impl Mount {
+    pub(super) fn pusher(&self) -> Option<Pusher> {
+        self.pusher.lock().clone()
+    }
+
     fn namespace(&self) -> &Arc<Namespace> {
         self.filesystem.namespace()
     }
 
     /// Lets the push queue look at the store.
     pub(super) fn notify_pusher(&self) {
-        if let Some(pusher) = &self.pusher {
+        if let Some(pusher) = self.pusher() {
             pusher.notify();
         }
     }
 
     /// Closes what is open, so that it is sealed and pushed. Blocking.
     pub(super) fn seal(&self) {
-        if self.pusher.is_some() {
+        if self.pusher().is_some() {
             self.list_dead();
             self.store.rotate();
         }
@@ -72,7 +78,7 @@ impl Mount {
 
     /// Gives back the space of dead data if that is due. Blocking.
     pub(super) fn compact(&self, cancelled: &CancellationToken) {
-        if self.pusher.is_none() || self.store.fenced().is_some() {
+        if self.filesystem.write_period().is_none() || self.store.fenced().is_some() {
             return;
         }
         match self.free_space(cancelled) {
@@ -144,7 +150,7 @@ impl Mount {
     }
 
     fn checkpoint_due(&self) -> bool {
-        let Some(pusher) = &self.pusher else {
+        let Some(pusher) = self.pusher() else {
             return false;
         };
         if self.store.fenced().is_some() {
@@ -189,7 +195,7 @@ impl Mount {
         self.notify_pusher();
         tracing::error!(
             volume = %self.volume, taken_over_at = %epoch, at_risk_bytes = self.store.at_risk().bytes,
-            "another writer took this volume over; writing stops, and what was not pushed is kept aside when this mount ends"
+            "another writer took this volume over; writing stops. Unmount it: what was not pushed is then kept aside, and `qsfs cache export` gets it back"
         );
     }
 
@@ -208,7 +214,7 @@ impl Mount {
             .duration_since(std::time::UNIX_EPOCH)
             .unwrap_or_default();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        let blocked = || self.pusher.as_ref()?.status().blocked;
+        let blocked = || self.pusher()?.status().blocked;
         ClientReport {
             at_risk_bytes: risk.bytes,
             at_risk_age_s: risk
@@ -221,6 +227,7 @@ impl Mount {
                 .or_else(|| store.unreadable())
                 .or_else(|| self.missing())
                 .unwrap_or_default(),
+            tail: self.tail.report(self.namespace().applied_sequence()),
             disk_full: self.cache.full().unwrap_or_default(),
         }
     }

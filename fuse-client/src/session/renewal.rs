@@ -5,12 +5,69 @@
 use super::comparison::Comparison;
 use super::mount::Mount;
 use crate::cluster::Cluster;
-use crate::lease::Refused;
+use crate::lease::{self, HeldLease, Refused};
 use parking_lot::Mutex;
 use qsfs_proto::api::ClientReport;
 use qsfs_zstor::id::Epoch;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// A lease that is renewed until this is dropped. Until it is confirmed, dropping also releases it.
+pub(super) struct KeptLease {
+    pub(super) lease: HeldLease,
+    pub(super) renewal: Arc<LeaseRenewal>,
+    cancelled: CancellationToken,
+    confirmed: bool,
+}
+
+impl KeptLease {
+    pub(super) fn start(cluster: &Arc<dyn Cluster>, lease: HeldLease) -> Self {
+        let renewal = Arc::new(LeaseRenewal::new(Arc::clone(cluster)));
+        let [reported, refusing, outdated] = [(); 3].map(|()| Arc::clone(&renewal));
+        let refused = move |current| {
+            let refusing = Arc::clone(&refusing);
+            async move { refusing.refused(current).await }
+        };
+        let cancelled = CancellationToken::new();
+        tokio::spawn(lease::keep(
+            Arc::clone(cluster),
+            lease.clone(),
+            move || reported.client_report(),
+            move || outdated.is_outdated(),
+            refused,
+            cancelled.clone(),
+        ));
+        Self {
+            lease,
+            renewal,
+            cancelled,
+            confirmed: false,
+        }
+    }
+
+    /// The session has become the writer, and releases the lease itself.
+    pub(super) const fn confirmed(mut self) -> Self {
+        self.confirmed = true;
+        self
+    }
+
+    pub(super) fn stop_renewing(&self) {
+        self.cancelled.cancel();
+    }
+}
+
+impl Drop for KeptLease {
+    fn drop(&mut self) {
+        self.stop_renewing();
+        if !self.confirmed
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let (cluster, lease) = (Arc::clone(&self.renewal.cluster), self.lease.clone());
+            runtime.spawn(async move { lease::release(cluster.as_ref(), &lease).await });
+        }
+    }
+}
 
 struct Attached {
     mount: Arc<Mount>,

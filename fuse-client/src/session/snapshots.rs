@@ -179,7 +179,7 @@ fn name_of(time: Time) -> String {
 impl Mount {
     /// Makes the next scheduled snapshot if it is due, and removes what is not kept any more. Blocking.
     pub(super) fn keep_snapshots(&self, cancelled: &CancellationToken) {
-        if self.pusher.is_none() || self.store.fenced().is_some() {
+        if self.filesystem.write_period().is_none() || self.store.fenced().is_some() {
             return;
         }
         if let Err(error) = self.follow_schedule(cancelled) {

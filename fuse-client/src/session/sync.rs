@@ -56,7 +56,7 @@ impl Session {
         allow_degraded: bool,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Synced, SyncError> {
-        let pusher = self.mount.pusher.as_ref().ok_or(SyncError::ReadOnly)?;
+        let pusher = &self.mount.pusher().ok_or(SyncError::ReadOnly)?;
         let total_bytes = self.local().at_risk().bytes;
         if let Some(epoch) = self.local().fenced() {
             return Err(SettleError::Fenced(epoch).into());
@@ -88,7 +88,7 @@ impl Session {
                 Err(error) => return Err(error.into()),
             }
         }
-        if let Some(lease) = &self.lease {
+        if let Some(lease) = &self.lease() {
             let report = self.mount.client_report();
             lease::tell(self.context.cluster.as_ref(), lease, report).await;
         }

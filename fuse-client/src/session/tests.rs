@@ -6,6 +6,7 @@ mod compaction;
 mod event_loop;
 mod followers;
 mod restored;
+mod tail;
 mod unfinished;
 mod unpushed;
 
@@ -18,9 +19,18 @@ use crate::push::checkpoint;
 use crate::testing::{FakeCluster, Trouble, used_backends};
 use qsfs_disk::media::DiskMedia;
 use qsfs_proto::api::Verdict;
+use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::id::{ClusterId, Stream};
+use qsfs_zstor::record::EncodingRecord;
 use qsfs_zstor::record::ShardState;
 use std::path::Path;
+
+impl Session {
+    async fn follow_now(&self) -> Result<(), MountError> {
+        let view = VolumeView::read(self.context.cluster.as_ref(), self.volume.id).await?;
+        self.follower.lock().await.look(&view).await
+    }
+}
 
 fn parts(cluster: &FakeCluster, dir: &Path, client: u8) -> SessionParts {
     let volume = cluster.volume_now();
@@ -520,7 +530,7 @@ async fn a_superseded_writer_that_was_killed_keeps_its_data_aside() {
         write(&old, "unpushed", &data);
         old.filesystem.sync().unwrap();
         old.tasks.cancel();
-        old.pushing.cancel();
+        old.stop_pushing(false).await;
         old.local().stop();
     }
     let new = Session::begin(SessionParts {
@@ -568,7 +578,7 @@ async fn a_follower_does_not_mix_what_was_never_pushed_with_what_others_push() {
     .unwrap();
     write(&new, "b", &theirs);
     sync(&new).await.unwrap();
-    let looked = follower.following().look().await.unwrap_err();
+    let looked = follower.follow_now().await.unwrap_err();
     assert_eq!(looked.exit_code(), 11, "{looked}");
     assert!(read(&follower, "unpushed").await.unwrap() == ours);
     assert!(matches!(read(&follower, "b").await, Err(FsError::NotFound)));

@@ -8,8 +8,8 @@ use super::synced_point::SyncedPoint;
 use super::{LocalStore, StoreEvent, UNCOMMITTED, datafile_error, io_error, now_ms, read_error};
 use crate::store_api::{DataExtent, StoreError};
 use parking_lot::{Condvar, Mutex};
-use qsfs_disk::datafile::{Datafile, DatafileError, DatafileHeader, SyncHandle};
-use qsfs_disk::media::{MediaFile, OpenMode};
+use qsfs_disk::datafile::{Datafile, DatafileError, DatafileHeader, DatafileReader, SyncHandle};
+use qsfs_disk::media::{Media, MediaFile, OpenMode};
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -57,6 +57,37 @@ pub struct OpenData {
 }
 
 impl OpenData {
+    pub(super) fn create(
+        media: &dyn Media,
+        id: DatafileId,
+        path: PathBuf,
+        copies: bool,
+    ) -> Result<Arc<Self>, StoreError> {
+        let file = media
+            .open(&path, OpenMode::CreateNew)
+            .map_err(|source| io_error("create", &path, source))?;
+        Ok(Arc::new(Self {
+            id,
+            path,
+            file,
+            sums: Mutex::new(PageSums::new()),
+            first_byte_ms: now_ms(),
+            synced: AtomicU64::new(0),
+            sync_failed: Mutex::new(false),
+            name_durable: AtomicBool::new(false),
+            copies,
+            unfinished_copy: AtomicBool::new(copies),
+        }))
+    }
+
+    /// Only one thread may append at a time.
+    pub(super) fn append(&self, data: &[u8]) -> Result<(), StoreError> {
+        let written = self.file.write_all_at(data, self.bytes());
+        written.map_err(|source| io_error("append to", &self.path, source))?;
+        self.sums.lock().append(data);
+        Ok(())
+    }
+
     /// Bytes appended so far.
     pub fn bytes(&self) -> u64 {
         self.sums.lock().bytes()
@@ -186,10 +217,16 @@ pub(super) struct Active {
     journal: Mutex<Option<ActiveJournal>>,
     /// Size of the journal and time of its first byte, readable without waiting for an append.
     journal_at_risk: Mutex<Option<(u64, u64)>>,
+    /// A reader of the journal, likewise.
+    journal_reader: Mutex<Option<DatafileReader>>,
     data: Mutex<Option<ActiveData>>,
 }
 
 impl Active {
+    pub(super) fn journal_reader(&self) -> Option<DatafileReader> {
+        self.journal_reader.lock().clone()
+    }
+
     pub(super) fn journal_at_risk(&self) -> Option<(u64, u64)> {
         *self.journal_at_risk.lock()
     }
@@ -273,10 +310,7 @@ impl LocalStore {
             .max(1);
         let taken = data.len().min(room).min(u32::MAX as usize);
         let now = &data[..taken];
-        open.file
-            .write_all_at(now, offset)
-            .map_err(|source| io_error("append to", &open.path, source))?;
-        open.sums.lock().append(now);
+        open.append(now)?;
         if offset + taken as u64 >= limit {
             *active = None;
             self.sealer.close(Close::Data(Arc::clone(&open)));
@@ -301,22 +335,7 @@ impl LocalStore {
             stream: Stream::Data,
             stage: Stage::Open,
         });
-        let file = self
-            .media
-            .open(&path, OpenMode::CreateNew)
-            .map_err(|source| io_error("create", &path, source))?;
-        let open = Arc::new(OpenData {
-            id,
-            path,
-            file,
-            sums: Mutex::new(PageSums::new()),
-            first_byte_ms: now_ms(),
-            synced: AtomicU64::new(0),
-            sync_failed: Mutex::new(false),
-            name_durable: AtomicBool::new(false),
-            copies,
-            unfinished_copy: AtomicBool::new(copies),
-        });
+        let open = OpenData::create(self.media.as_ref(), id, path, copies)?;
         self.open_data.write().insert(id, Arc::clone(&open));
         self.sealer.wake();
         Ok(open)
@@ -328,9 +347,11 @@ impl LocalStore {
         let mut active = self.active.journal.lock();
         if active.is_none() {
             let id = self.allocate_id();
+            let file = self.create_meta(id)?;
+            *self.active.journal_reader.lock() = Some(file.reader());
             *active = Some(ActiveJournal {
                 id,
-                file: self.create_meta(id)?,
+                file,
                 first_byte_ms: now_ms(),
                 since: Instant::now(),
             });
@@ -409,6 +430,7 @@ impl LocalStore {
             });
             // Only now, so that its bytes always count as at risk.
             *self.active.journal_at_risk.lock() = None;
+            *self.active.journal_reader.lock() = None;
         }
         reserved
     }

@@ -83,6 +83,20 @@ impl Catalog {
         file
     }
 
+    /// Adds a committed datafile that was fetched.
+    pub(crate) fn insert_fetched(&self, name: DatafileName, bytes: u64) {
+        self.insert(LocalFile {
+            name,
+            bytes,
+            first_byte_ms: 0,
+            barrier: DatafileId(0),
+            checkpoint: false,
+            dead: Vec::new(),
+            copies: false,
+            last_used: AtomicU64::new(0),
+        });
+    }
+
     /// The file, if it is local.
     pub fn get(&self, id: DatafileId) -> Option<Arc<LocalFile>> {
         self.files.read().get(&id).cloned()

@@ -69,9 +69,7 @@ impl CopyWriter {
             .asking_for_room(self.store.check_room(data.len() as u64))?;
         let open = self.open();
         let offset = open.bytes();
-        let written = open.file.write_all_at(data, offset);
-        written.map_err(|source| io_error("append to", &open.path, source))?;
-        open.sums.lock().append(data);
+        open.append(data)?;
         Ok(DataExtent {
             datafile: open.id,
             offset,

@@ -9,6 +9,7 @@
 //! STATE/names/                       the namespace store
 //! STATE/datafiles/{id:016x}.{data|meta}.{open|sealed|pushed}   (+ `.crc` of data files, written at seal)
 //! STATE/pushing/                     where unfinished pushes store shards ([`crate::push`])
+//! STATE/received/                    data that a follower has from the tail of the writer
 //! STATE/spool/                       objects that are being pushed, unlinked as soon as they are created
 //! STATE/aside/epoch-{epoch}/         what a fenced writer had not pushed ([`super::fenced_data`])
 //! ```
@@ -136,6 +137,11 @@ impl StateDir {
     /// Local datafiles.
     pub fn datafiles(&self) -> PathBuf {
         self.root.join("datafiles")
+    }
+
+    /// Data that a follower has from the tail of the writer.
+    pub fn received(&self) -> PathBuf {
+        self.root.join("received")
     }
 
     /// Notes about unfinished pushes.

@@ -8,7 +8,7 @@ use super::synced_point::SyncedPoint;
 use super::{LocalStore, StoreEvent, datafile_error, io_error, pages};
 use crate::store_api::StoreError;
 use parking_lot::{Condvar, Mutex};
-use qsfs_disk::datafile::{Datafile, DatafileError, SyncHandle};
+use qsfs_disk::datafile::{Datafile, DatafileError, DatafileReader, SyncHandle};
 use qsfs_disk::media::OpenMode;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::VecDeque;
@@ -44,6 +44,7 @@ struct ClosingMeta {
     first_byte_ms: u64,
     checkpoint: bool,
     sync: SyncHandle,
+    reader: DatafileReader,
 }
 
 #[derive(Debug, Default)]
@@ -85,6 +86,7 @@ impl Sealer {
                 first_byte_ms: *first_byte_ms,
                 checkpoint: *checkpoint,
                 sync: file.sync_handle(),
+                reader: file.reader(),
             });
         }
         state.queue.push_back(Arc::new(Mutex::new(Some(close))));
@@ -118,6 +120,12 @@ impl Sealer {
             .iter()
             .map(|meta| (meta.bytes, meta.first_byte_ms))
             .collect()
+    }
+
+    pub(super) fn journal_readers(&self) -> Vec<DatafileReader> {
+        let state = self.state.lock();
+        let journals = state.journals.iter().filter(|meta| !meta.checkpoint);
+        journals.map(|meta| meta.reader.clone()).collect()
     }
 
     fn has_checkpoint(&self) -> bool {

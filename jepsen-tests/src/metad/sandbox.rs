@@ -77,6 +77,17 @@ pub fn start(program: &Path, arguments: &[String]) -> std::io::Result<Child> {
     command.spawn()
 }
 
+/// A new mount namespace has copies of the mounts of other tests. Their processes could not end while a copy exists.
+fn detach_inherited_mounts() {
+    let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    for line in mounts.lines() {
+        if let [_, dir, "fuse.qsfs", ..] = line.split(' ').collect::<Vec<_>>()[..] {
+            // It may be gone already.
+            let _ = nix::mount::umount2(dir, nix::mount::MntFlags::MNT_DETACH);
+        }
+    }
+}
+
 /// For tests that need a sandbox. In a sandbox it returns true, and the test continues. Outside, it runs the
 /// same test in a new sandbox, waits until it has passed, and returns false. `test` is the full name of the
 /// test, as `--list` prints it.
@@ -90,6 +101,7 @@ pub fn is_inside(test: &str) -> bool {
             .args(["link", "set", "lo", "up"])
             .status();
         assert!(up.is_ok_and(|status| status.success()), "no loopback");
+        detach_inherited_mounts();
         return true;
     }
     if let Some(why) = obstacle() {

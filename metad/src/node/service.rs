@@ -25,7 +25,7 @@ use certificates::CertificateExpiries;
 use qsfs_proto::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
     Intent, JoinGrant, JoinRequest, Member, MetadError, Mutation, PlacementAnswer, RemovedVolumes,
-    Role, TokenInfo, Verdict, Volume,
+    Role, TokenInfo, Verdict, Volume, VolumeTail,
 };
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::PeerIdentity;
@@ -377,6 +377,10 @@ impl MetadService for Service {
 
     async fn certificate_life_ms(&self, _: &PeerIdentity) -> Result<u64, CallError> {
         self.read(|state| state.certificate_life_ms())
+    }
+
+    async fn tail(&self, volume: VolumeId) -> Result<VolumeTail, CallError> {
+        self.read(|state| state.tail(volume))
     }
 
     async fn removed_volumes(&self, _: &PeerIdentity) -> Result<RemovedVolumes, CallError> {

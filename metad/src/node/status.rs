@@ -4,6 +4,7 @@ pub mod certificates;
 pub mod findings;
 mod metads;
 mod record_scan;
+mod tails;
 mod time;
 pub mod unreachable;
 
@@ -23,6 +24,7 @@ use crate::state::volumes::VolumeTotals;
 use crate::state_machine::rows::Rows;
 use certificates::Certificates;
 use findings::{StatusInputs, VolumeInputs};
+use qsfs_proto::api::FollowerReport;
 use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict, Volume};
 use qsfs_proto::identity::{PeerIdentity, VolumeScope};
 use qsfs_proto::status::{
@@ -38,6 +40,7 @@ pub const REPORT_FRESH_MS: u64 = 30_000;
 
 /// What only the leader knows, copied from its memory.
 struct LeaderView {
+    followers: Vec<FollowerReport>,
     facts: BTreeMap<qsfs_zstor::id::BackendId, BackendFacts>,
     writers: BTreeMap<qsfs_zstor::id::VolumeId, WriterReport>,
     health: BTreeMap<qsfs_zstor::id::VolumeId, VolumeHealth>,
@@ -67,7 +70,8 @@ pub(super) async fn gather(
     (scans, certificates): (&RecordScans, &Certificates),
 ) -> Result<Status, KvError> {
     let now_ms = consensus.now_ms();
-    let view = match memory.with_term(|term| leader_view(term, now_ms)) {
+    let wall_ms = consensus.machine().environment().clock.now_ms();
+    let view = match memory.with_term(|term| leader_view(term, now_ms, wall_ms)) {
         Some(view) => view,
         None => follower_view(consensus, scans).await,
     };
@@ -109,13 +113,14 @@ fn state_view(state: &State<&Rows>) -> Result<StateView, KvError> {
     })
 }
 
-fn leader_view(term: &mut LeaderTerm, now_ms: u64) -> LeaderView {
+fn leader_view(term: &mut LeaderTerm, now_ms: u64, wall_ms: u64) -> LeaderView {
     let (pending_shards, bad_shards) = term.index.pending_shards();
     let (bytes_per_s, shard_bytes) = term.rate(now_ms);
     let eta_s = (pending_shards * shard_bytes).checked_div(bytes_per_s);
     LeaderView {
         facts: term.facts.backends.clone(),
         writers: term.writers.clone(),
+        followers: tails::followers(term.processes.values(), wall_ms),
         health: health(&term.index),
         resilver: ResilverStatus {
             pending_shards: pending_shards.max(term.index.pending_records() as u64),
@@ -151,6 +156,7 @@ async fn follower_view(consensus: &Consensus, scans: &RecordScans) -> LeaderView
     LeaderView {
         facts: BTreeMap::new(),
         writers: BTreeMap::new(),
+        followers: Vec::new(),
         health: count.health.clone(),
         resilver: ResilverStatus {
             pending_shards: count.pending_shards,
@@ -283,6 +289,19 @@ fn volume_inputs(
             at_risk_bytes: said.at_risk_bytes,
             at_risk_age_s: said.at_risk_age_s,
             at_risk_unknown: writes && !fresh,
+            tail: said.tail.filter(|_| writes && fresh),
+            followers: view
+                .followers
+                .iter()
+                .filter(|follower| {
+                    follower.follows(volume.id)
+                        && volume
+                            .lease
+                            .as_ref()
+                            .is_none_or(|lease| lease.client.to_string() != follower.client)
+                })
+                .cloned()
+                .collect(),
             loss_budget: health.budget().unwrap_or(untouched),
         },
         push_interval_ms: volume.settings.push_interval_ms,

@@ -26,6 +26,7 @@ pub mod removed_volumes;
 pub mod row;
 pub mod sessions;
 pub mod settings;
+mod tails;
 pub mod tokens;
 pub mod tombstones;
 pub mod volumes;
@@ -396,6 +397,13 @@ fn mutate<K: Kv>(
         Mutation::SetVolumeGrace { grace_ms } => Ok(removed_volumes::set_grace(state, *grace_ms)),
         Mutation::RenameVolume { volume, name } => volumes::rename(state, *volume, name),
         Mutation::SetPolicy { volume, policy } => volumes::set_policy(state, *volume, *policy),
+        Mutation::SetTailLog { volume, log } => tails::set_log(state, *volume, log),
+        Mutation::SetFsync { volume, mode } => {
+            tails::change(state, *volume, |tail| tail.fsync = *mode)
+        }
+        Mutation::SetHandover { volume, handover } => {
+            tails::change(state, *volume, |tail| tail.handover = *handover)
+        }
         Mutation::RotateKey {
             volume,
             epoch,

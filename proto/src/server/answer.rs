@@ -22,10 +22,8 @@ impl GrpcService {
         query: Query,
     ) -> Result<Answer, CallError> {
         let service = &self.service;
-        let (named, name) = (
-            service.directory().zip(client),
-            client.unwrap_or(&peer.subject),
-        );
+        let named = service.directory().zip(client);
+        let name = client.unwrap_or(&peer.subject);
         let answer = match query {
             Query::Report(report) => {
                 Answer::FencedClients(self.directory()?.report(peer, name, *report).await?)
@@ -49,6 +47,7 @@ impl GrpcService {
                 volumes.retain(|volume| may_access_volume(peer, volume.id));
                 Answer::Volumes(volumes)
             }
+            Query::Tail(volume) => Answer::Tail(service.tail(volume).await?),
             Query::RemovedVolumes => {
                 let mut removed = service.removed_volumes(peer).await?;
                 let volumes = &mut removed.volumes;

@@ -85,6 +85,7 @@ pub(super) fn permit_mutation(
         | Mutation::PurgeVolume { .. }
         | Mutation::RenameVolume { .. }
         | Mutation::SetPolicy { .. }
+        | Mutation::SetFsync { .. }
         | Mutation::SetMemberAddress { .. }
         | Mutation::FenceClients { .. }
         | Mutation::SetVolumeGrace { .. } => Allowed::Admin,
@@ -93,6 +94,8 @@ pub(super) fn permit_mutation(
         | Mutation::ReleaseLease { volume, .. }
         | Mutation::CommitDatafiles { volume, .. }
         | Mutation::RotateKey { volume, .. }
+        | Mutation::SetTailLog { volume, .. }
+        | Mutation::SetHandover { volume, .. }
         | Mutation::AbandonStripes { volume, .. }
         | Mutation::ReleaseDatafiles { volume, .. } => Allowed::Volume(*volume),
         Mutation::SwapShard { .. }
@@ -150,6 +153,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         // The certificate is for the caller itself. metad nodes have the CA key and do not need this.
         | Query::RenewCertificate(_) => Allowed::Members,
         Query::VolumeById(volume)
+        | Query::Tail(volume)
         | Query::Records { volume, .. }
         | Query::ReleasedRecord { volume, .. }
         | Query::ListRecords { volume, .. } => {

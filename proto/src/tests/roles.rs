@@ -130,6 +130,9 @@ table!(mutations: Mutation;
     Mutation::RenameVolume { .. } => ADMIN,
         Mutation::RenameVolume { volume: own(), name: "v2".parse().unwrap() };
     Mutation::SetPolicy { .. } => ADMIN, Mutation::SetPolicy { volume: own(), policy: volume(1).policy };
+    Mutation::SetTailLog { .. } => VOLUME, Mutation::SetTailLog { volume: own(), log: Default::default() };
+    Mutation::SetFsync { .. } => ADMIN, Mutation::SetFsync { volume: own(), mode: Default::default() };
+    Mutation::SetHandover { .. } => VOLUME, Mutation::SetHandover { volume: own(), handover: None };
     Mutation::RotateKey { .. } => VOLUME,
         Mutation::RotateKey { volume: own(), epoch: Epoch(1), key_id: KeyId::from_bytes([2; 16]) };
     Mutation::GiveUpBackend { .. } => AGENTS, Mutation::GiveUpBackend { backend: BackendId(1), drain: true };
@@ -167,6 +170,7 @@ table!(queries: Query;
     Query::RenewCertificate(_) => MEMBERS,
         Query::RenewCertificate(KeyRequest::new().unwrap().csr_pem().to_owned());
     Query::CertificateLife => MEMBERS, Query::CertificateLife;
+    Query::Tail(_) => DATA, Query::Tail(own());
     Query::RemovedVolumes => MEMBERS, Query::RemovedVolumes;
     Query::Report(_) => MEMBERS, Query::Report(Box::default());
     Query::Processes => MEMBERS, Query::Processes;

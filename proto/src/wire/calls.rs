@@ -80,6 +80,9 @@ wire_oneof!(Mutation in mutation;
         GiveUpBackend = GiveUpBackend { backend, drain },
         SetMemberAddress = SetMemberAddress { member, address },
         FenceClients = FenceClients { names },
+        SetTailLog = SetTailLog { volume, log },
+        SetFsync = SetFsync { volume, mode },
+        SetHandover = SetHandover { volume, handover },
     }
     values { SetSettings }
     units {}
@@ -101,7 +104,7 @@ wire_oneof!(Query in query;
         IssueClientCertificate = AskClientCertificate { csr_pem, volume },
         Scrub = AskScrub { backend },
     }
-    values { Volume, VolumeById, RemoveMember, TransferLeader, RenewCertificate, Report }
+    values { Volume, VolumeById, RemoveMember, TransferLeader, RenewCertificate, Report, Tail }
     units {
         Volumes, Backends, BackendFacts, Agents, Status, Members, Settings, Tokens, CertificateLife,
         RemovedVolumes, Processes, Clients, WebTicket,
@@ -113,7 +116,7 @@ wire_oneof!(Answer in answer;
     values {
         Volume, Volumes, Records, Backends, BackendFacts, Agents, BackendShards, Placement, Status,
         Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
-        Processes, Clients, WebTicket,
+        Processes, Clients, WebTicket, Tail,
     }
     units { Done }
 );

@@ -4,10 +4,10 @@
 use super::{Wire, error_of, pb, status_of};
 use crate::api::{
     AddressCheck, Agent, AgentOrder, AgentReport, Applied, Backend, BackendAddress, BackendFacts,
-    ClientReport, ClusterSettings, Head, Intent, JoinGrant, JoinRequest, KnownClient, Lease,
-    Member, MetadError, Mutation, OperationTotal, PlacementAnswer, ProcessReport, RebuildJob,
-    RemovedVolume, RemovedVolumes, Role, Secret, ShardReport, TokenInfo, Verdict, Volume,
-    VolumeSettings,
+    ClientReport, ClusterSettings, FollowerReport, FsyncMode, Handover, Head, Intent, JoinGrant,
+    JoinRequest, KnownClient, Lease, Member, MetadError, Mutation, OperationTotal, PlacementAnswer,
+    ProcessReport, RebuildJob, RemovedVolume, RemovedVolumes, Role, Secret, SegmentId, ShardReport,
+    TailLog, TailReport, TailSegment, TokenInfo, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -227,6 +227,7 @@ arb_struct!(OperationTotal {
     time_us
 });
 arb_struct!(ProcessReport {
+    follower,
     role,
     name,
     host,
@@ -257,8 +258,47 @@ arb_struct!(ClientReport {
     at_risk_age_s,
     local_bytes,
     push_blocked,
-    disk_full
+    disk_full,
+    tail
 });
+arb_enum!(FsyncMode: |_| Self::Local, |_| Self::Remote, |r| Self::Degrade(Arb::arb(r)));
+arb_struct!(SegmentId { epoch, number });
+arb_struct!(TailSegment {
+    id,
+    members,
+    required,
+    acknowledged,
+    last_sequence
+});
+arb_struct!(TailLog {
+    epoch,
+    version,
+    writer,
+    segments
+});
+arb_struct!(Handover { epoch, to });
+arb_struct!(VolumeTail {
+    fsync,
+    handover,
+    log
+});
+arb_struct!(TailReport {
+    window_ms,
+    stored_bytes,
+    backends,
+    fsync,
+    degraded,
+    problem
+});
+arb_struct!(FollowerReport {
+    volume_id,
+    client,
+    holder,
+    standby,
+    age_ms,
+    problem
+});
+
 arb_struct!(BackendAddress {
     endpoint,
     namespace,
@@ -379,6 +419,8 @@ arb_struct!(VolumeStatus {
     at_risk_bytes,
     at_risk_age_s,
     at_risk_unknown,
+    tail,
+    followers,
     loss_budget,
 });
 arb_struct!(ResilverStatus {
@@ -481,6 +523,9 @@ arb_enum!(Mutation:
     |r| Self::SetVolumeGrace { grace_ms: Arb::arb(r) },
     |r| Self::RenameVolume { volume: Arb::arb(r), name: Arb::arb(r) },
     |r| Self::SetPolicy { volume: Arb::arb(r), policy: Arb::arb(r) },
+    |r| Self::SetTailLog { volume: Arb::arb(r), log: Arb::arb(r) },
+    |r| Self::SetFsync { volume: Arb::arb(r), mode: Arb::arb(r) },
+    |r| Self::SetHandover { volume: Arb::arb(r), handover: Arb::arb(r) },
     |r| Self::RotateKey { volume: Arb::arb(r), epoch: Arb::arb(r), key_id: Arb::arb(r) },
     |r| Self::GiveUpBackend { backend: Arb::arb(r), drain: Arb::arb(r) },
     |r| Self::SetMemberAddress { member: Arb::arb(r), address: Arb::arb(r) },
@@ -519,6 +564,7 @@ arb_enum!(Query:
     |r| Self::RenewCertificate(Arb::arb(r)),
     |_| Self::CertificateLife,
     |_| Self::RemovedVolumes,
+    |r| Self::Tail(Arb::arb(r)),
     |r| Self::Report(Arb::arb(r)),
     |_| Self::Processes,
     |_| Self::Clients,
@@ -541,6 +587,7 @@ arb_enum!(Answer:
     |r| Self::Certificate(Arb::arb(r)),
     |r| Self::CertificateLife(Arb::arb(r)),
     |r| Self::RemovedVolumes(Arb::arb(r)),
+    |r| Self::Tail(Arb::arb(r)),
     |r| Self::FencedClients(Arb::arb(r)),
     |r| Self::Processes(Arb::arb(r)),
     |r| Self::Clients(Arb::arb(r)),

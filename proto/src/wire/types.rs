@@ -3,8 +3,9 @@
 use super::{Wire, WireError, pb, required, wire_enum, wire_list, wire_struct};
 use crate::api::{
     AddressCheck, Agent, Backend, BackendAddress, BackendFacts, ClientReport, ClusterSettings,
-    Head, Intent, KnownClient, Lease, Member, OperationTotal, PlacementAnswer, ProcessReport,
-    RemovedVolume, RemovedVolumes, Role, ShardReport, TokenInfo, Verdict, Volume, VolumeSettings,
+    FollowerReport, FsyncMode, Handover, Head, Intent, KnownClient, Lease, Member, OperationTotal,
+    PlacementAnswer, ProcessReport, RemovedVolume, RemovedVolumes, Role, SegmentId, ShardReport,
+    TailLog, TailReport, TailSegment, TokenInfo, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -181,8 +182,47 @@ wire_struct!(ClientReport {
     at_risk_age_s,
     local_bytes,
     push_blocked,
-    disk_full
+    disk_full,
+    tail
 });
+super::wire_oneof!(FsyncMode in fsync_mode; fields {} values { Degrade } units { Local, Remote });
+wire_struct!(SegmentId { epoch, number });
+wire_struct!(TailSegment {
+    id,
+    members,
+    required,
+    acknowledged,
+    last_sequence
+});
+wire_struct!(TailLog {
+    epoch,
+    version,
+    writer,
+    segments
+});
+wire_struct!(Handover { epoch, to });
+wire_struct!(VolumeTail {
+    fsync,
+    handover,
+    log
+});
+wire_struct!(TailReport {
+    window_ms,
+    stored_bytes,
+    backends,
+    fsync,
+    degraded,
+    problem
+});
+wire_struct!(FollowerReport {
+    volume_id,
+    client,
+    holder,
+    standby,
+    age_ms,
+    problem
+});
+
 wire_struct!(BackendAddress {
     endpoint,
     namespace,
@@ -250,6 +290,7 @@ wire_struct!(OperationTotal {
     time_us
 });
 wire_struct!(ProcessReport {
+    follower,
     role,
     name,
     host,
@@ -324,6 +365,8 @@ wire_struct!(VolumeStatus {
     at_risk_bytes,
     at_risk_age_s,
     at_risk_unknown,
+    tail,
+    followers,
     loss_budget,
     to_reencode,
 });

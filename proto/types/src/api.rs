@@ -9,6 +9,7 @@ mod mutation;
 mod process;
 mod request_id;
 mod settings;
+mod tail;
 mod volume;
 
 pub use access::{
@@ -23,6 +24,10 @@ pub use mutation::{Applied, Mutation};
 pub use process::{OperationTotal, ProcessReport};
 pub use request_id::RequestId;
 pub use settings::{ClusterSettings, RESTORED_GRACE_MS, VolumeSettings};
+pub use tail::{
+    FollowerReport, FsyncMode, Handover, SEGMENTS_MAX, SegmentId, TailLog, TailReport, TailSegment,
+    VolumeTail,
+};
 pub use volume::{
     ClientReport, Head, Lease, PlacementAnswer, RemovedVolume, RemovedVolumes, Volume,
 };

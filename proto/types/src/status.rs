@@ -1,5 +1,6 @@
 //! The output of `qsfs status --json` as types. Scripts rely on it: fields and values must not change.
 
+use crate::api::{FollowerReport, TailReport};
 use serde::{Deserialize, Serialize};
 
 /// Version of the JSON format.
@@ -88,7 +89,7 @@ pub struct VolumeStatus {
     pub unreadable: u64,
     /// Committed bytes before compression and encryption.
     pub bytes: u64,
-    /// Written bytes that exist only on the client, as reported by the writer.
+    /// Written bytes that are not pushed yet, as reported by the writer. Without a tail, they exist only on the client.
     pub at_risk_bytes: u64,
     /// Age of the oldest of these bytes in seconds.
     pub at_risk_age_s: u64,
@@ -100,6 +101,12 @@ pub struct VolumeStatus {
     /// Number of datafiles that still have the geometry of a former policy.
     #[serde(default)]
     pub to_reencode: u64,
+    /// The tail as reported by the writer; null if it has none.
+    #[serde(default)]
+    pub tail: Option<TailReport>,
+    /// The read-only mounts and standbys.
+    #[serde(default)]
+    pub followers: Vec<FollowerReport>,
 }
 
 /// Progress of re-silvering, which restores the policy of all datafiles.

@@ -1,6 +1,6 @@
 //! `just bench`: measures the machine and QSFS in one run and compares them. No result makes the run fail.
 //!
-//! Usage: `cargo bench -p qsfs --bench whole -- [mount|memory|shards ...] [--mib N] [--write FILE]`. FILE is a page with two
+//! Usage: `cargo bench -p qsfs --bench whole -- [mount|tail|memory|shards ...] [--mib N] [--write FILE]`. FILE is a page with two
 //! marks, between which the table is written.
 
 mod cluster;
@@ -9,12 +9,13 @@ mod memory_fs;
 mod mount;
 mod report;
 mod shards;
+mod tail;
 
 use anyhow::{Context, Result, bail};
 use report::Report;
 use std::path::PathBuf;
 
-const PARTS: [&str; 3] = ["mount", "shards", "memory"];
+const PARTS: [&str; 4] = ["mount", "tail", "shards", "memory"];
 
 /// `--write` replaces the text between these two lines.
 const BEGIN: &str = "<!-- measured: begin -->";
@@ -56,6 +57,7 @@ fn main() -> Result<()> {
         eprintln!("== {part}");
         match part.as_str() {
             "mount" => mount::run(root.path(), wanted.mib << 20, &mut report)?,
+            "tail" => tail::run(root.path(), wanted.mib << 20, &mut report)?,
             "shards" => shards::run(root.path(), wanted.mib << 20, &mut report)?,
             _ => mount::memory(root.path(), 4 << 30, &mut report)?,
         }

@@ -1,5 +1,5 @@
 //! Datafiles that a mount kept aside because they were not pushed before another client took over the volume.
-//! They are not part of the volume, and no other copy exists.
+//! The volume has only those of their changes that had reached the tail.
 
 use crate::table::TextTable;
 use crate::units;
@@ -61,8 +61,8 @@ pub(crate) fn summary(kept: &[FencedDatafile], state_dir: &Path) -> Option<Strin
     let bytes = kept.iter().map(|file| file.bytes).sum();
     (!kept.is_empty()).then(|| {
         format!(
-            "{} datafiles ({}) were not pushed before another client took over the volume; they are not part of the volume and will not be \
-             pushed, but are kept in {}",
+            "{} datafiles ({}) were not pushed before another client took over the volume; the volume has only what had reached the tail. \
+             They are kept in {}",
             kept.len(),
             units::bytes(bytes),
             StateDir::new(state_dir).aside().display()

@@ -14,7 +14,7 @@ const CLUSTER_WAIT: Duration = Duration::from_secs(50);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Mount options that stand for the option of `qsfs mount` with the same name.
-const LONG_OPTIONS: [&str; 8] = [
+const LONG_OPTIONS: [&str; 11] = [
     "cluster",
     "kit",
     "state-dir",
@@ -23,6 +23,9 @@ const LONG_OPTIONS: [&str; 8] = [
     "log-level",
     "metrics",
     "takeover",
+    "standby",
+    "fsync",
+    "tail-rate",
 ];
 
 /// Mount a QSFS volume for mount(8) and /etc/fstab
@@ -34,7 +37,7 @@ pub(crate) struct HelperArguments {
     /// Directory to mount it at
     dir: OsString,
     /// The options of `qsfs mount -o`, and cluster=FILE, kit=FILE, state_dir=DIR, cache_limit=SIZE, shutdown_timeout=S, log_level=LEVEL,
-    /// metrics=ADDRESS:PORT, takeover
+    /// metrics=ADDRESS:PORT, takeover, standby, fsync=MODE, tail_rate=SIZE
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',')]
     options: Vec<String>,
     /// Ignore unknown options
@@ -63,6 +66,13 @@ impl HelperArguments {
             let name = name.replace('_', "-");
             if LONG_OPTIONS.contains(&name.as_str()) {
                 line.push(format!("--{name}{value}").into());
+            } else if name == "degrade"
+                && let Some(mode) = line
+                    .last_mut()
+                    .filter(|last| last.to_string_lossy().starts_with("--fsync="))
+            {
+                // The comma in `fsync=remote,degrade=30s` also separates options.
+                mode.push(format!(",{option}"));
             } else if !self.sloppy || super::options::check(option).is_ok() {
                 line.extend(["-o".into(), option.into()]);
             }

@@ -4,6 +4,7 @@ use crate::table::{TextTable, printable};
 use crate::units;
 use console::{style, truncate_str};
 use qsfs_proto::api::Freshness;
+use qsfs_proto::api::TailReport;
 use qsfs_proto::status::{Finding, Status, StatusVerdict, VolumeStatus};
 use std::cmp::Reverse;
 
@@ -12,6 +13,7 @@ const COLUMNS: usize = 80;
 const LINES: usize = 23;
 /// Lines that the tables keep however many findings there are.
 const TABLE_LINES_MIN: usize = 8;
+const FOLLOWER_LINES_MAX: usize = 3;
 /// Most characters of a name in a table.
 const NAME_COLUMNS: usize = 16;
 
@@ -51,6 +53,25 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
             "new policy: {to_reencode} datafiles left to re-encode"
         ));
     }
+    let mut followers: Vec<_> = status
+        .volumes
+        .iter()
+        .flat_map(|volume| {
+            volume
+                .followers
+                .iter()
+                .map(|follower| (&volume.name, follower))
+        })
+        .collect();
+    followers.sort_by_key(|(_, follower)| Reverse(follower.age_ms));
+    let followers = followers.iter().map(|(name, follower)| {
+        format!(
+            "{}, {}",
+            cut(name, NAME_COLUMNS),
+            super::tail::follower_line(follower)
+        )
+    });
+    summary.extend(limit(followers.collect(), FOLLOWER_LINES_MAX));
     summary.extend(stale.map(super::stale_line));
     let (volumes, locations) = (volumes(status), locations(status));
     // Without the verdict and two empty lines.
@@ -100,6 +121,18 @@ fn at_risk(volumes: &[VolumeStatus]) -> String {
         all.at_risk_age_s = all.at_risk_age_s.max(volume.at_risk_age_s);
         all.at_risk_unknown |= volume.at_risk_unknown;
     }
+    // One volume without a tail makes all that is not pushed count.
+    let mut written = volumes
+        .iter()
+        .filter(|volume| volume.at_risk_bytes > 0 || volume.at_risk_unknown);
+    all.tail = written.try_fold(TailReport::default(), |sum, volume| {
+        let tail = volume.tail.as_ref()?;
+        Some(TailReport {
+            window_ms: sum.window_ms.max(tail.window_ms),
+            stored_bytes: sum.stored_bytes.saturating_add(tail.stored_bytes),
+            ..sum
+        })
+    });
     format!("at risk: {}", super::at_risk(&all))
 }
 
@@ -120,11 +153,7 @@ fn volumes(status: &Status) -> Vec<String> {
         "WRITER",
     ]);
     for volume in volumes {
-        let at_risk = if volume.at_risk_unknown {
-            "unknown".to_owned()
-        } else {
-            units::bytes(volume.at_risk_bytes)
-        };
+        let at_risk = super::tail::at_risk_cell(volume);
         table.row(vec![
             cut(&volume.name, NAME_COLUMNS),
             volume.policy.clone(),

@@ -57,7 +57,7 @@ pub(super) fn overview(status: &Status, samples: &[ChartSample]) -> String {
         h2 { "Last 24 hours" }
         .grid {
             (chart("Used space", samples, |sample| sample.used_bytes, units::bytes))
-            (chart("Data at risk", samples, |sample| sample.at_risk_bytes, units::bytes))
+            (chart("Not pushed yet", samples, |sample| sample.at_risk_bytes, units::bytes))
             (chart("Shards to rebuild", samples, |sample| sample.shards_to_rebuild, number))
             (chart("Backends up", samples, |sample| sample.backends_up, number))
         }

@@ -35,13 +35,9 @@ fn names(text: &str, quote: char) -> BTreeSet<String> {
 
 #[test]
 fn every_finding_of_metad_is_explained() {
-    let mut found = names(&repository("metad/src/node/status/findings.rs"), '"');
-    found.append(&mut names(
-        &repository("metad/src/node/status/metads.rs"),
-        '"',
-    ));
-    let certificates = repository("metad/src/node/status/certificates.rs");
-    found.append(&mut names(&certificates, '"'));
+    let files = ["findings", "metads", "certificates", "tails"];
+    let texts = files.map(|file| repository(&format!("metad/src/node/status/{file}.rs")));
+    let found = names(&texts.concat(), '"');
     assert!(found.len() > 15, "{found:?}");
     let missing: Vec<_> = found.difference(&explained()).cloned().collect();
     assert!(

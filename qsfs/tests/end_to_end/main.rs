@@ -13,6 +13,7 @@ mod certificates;
 mod cluster_changes;
 mod documentation;
 mod elections;
+mod failover;
 mod filled_cluster;
 mod full_cluster;
 mod hardship;

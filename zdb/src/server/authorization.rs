@@ -58,7 +58,7 @@ impl Rights {
             | ZdbCommand::Check
             | ZdbCommand::Length
             | ZdbCommand::KeyTime => arguments.iter().all(own),
-            ZdbCommand::Set => *set && arguments.first().is_none_or(own),
+            ZdbCommand::Set | ZdbCommand::Tail => *set && arguments.first().is_none_or(own),
             ZdbCommand::Ping
             | ZdbCommand::Hello
             | ZdbCommand::Time

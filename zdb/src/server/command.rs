@@ -40,14 +40,16 @@ pub(super) enum ZdbCommand {
     Mirror,
     Master,
     Stop,
+    Tail,
     Asterisk,
 }
 
 /// Names of the commands, the most frequent ones first.
-const NAMES: [(&str, ZdbCommand); 38] = [
+const NAMES: [(&str, ZdbCommand); 39] = [
     ("GET", ZdbCommand::Get),
     ("SET", ZdbCommand::Set),
     ("DEL", ZdbCommand::Del),
+    ("TAIL", ZdbCommand::Tail),
     ("SETX", ZdbCommand::SetX),
     ("MGET", ZdbCommand::MGet),
     ("EXISTS", ZdbCommand::Exists),

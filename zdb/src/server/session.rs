@@ -81,6 +81,10 @@ impl ClientSession {
             (ZdbCommand::KScan, Some(namespace), [_, _]) => {
                 scan_commands::kscan_bytes_max(namespace)
             }
+            (ZdbCommand::Tail, _, [_, _, request]) => {
+                let handler = self.server.config.tail.as_ref();
+                handler.map_or(0, |handler| handler.answer_bytes_max(request))
+            }
             (ZdbCommand::NsList, _, _) => namespace_commands::list_bytes_max(self),
             (ZdbCommand::Check, Some(namespace), [_, key]) => {
                 let stat = namespace.stat(key).ok().flatten();
@@ -169,6 +173,7 @@ impl ClientSession {
             ZdbCommand::NsJump => namespace_commands::jump(self).await,
             ZdbCommand::Reload => namespace_commands::reload(self, request).await,
             ZdbCommand::Flush => namespace_commands::flush(self).await,
+            ZdbCommand::Tail => super::tail_command::execute(self, request).await,
             ZdbCommand::Stop => server_commands::stop(self),
             ZdbCommand::Hooks => server_commands::hooks(self),
             ZdbCommand::Index => datafile_commands::index(self, request),

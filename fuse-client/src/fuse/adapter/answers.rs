@@ -33,7 +33,7 @@ impl Adapter {
     /// Counts opening a file as reading it, because the kernel reads cached pages without a request.
     pub(super) fn note_access(&self, file: INodeNo, flags: OpenFlags) {
         let reads = flags.0 & libc::O_ACCMODE != libc::O_WRONLY && flags.0 & libc::O_NOATIME == 0;
-        if !(self.relatime && self.exclusive && reads) {
+        if !(self.relatime && self.filesystem.write_period().is_some() && reads) {
             return;
         }
         match self.filesystem.accessed(ino(file), now()) {

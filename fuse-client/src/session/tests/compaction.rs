@@ -32,8 +32,7 @@ async fn compact(session: &Session) {
 
 async fn stop_event_loop(session: &Session) {
     session.tasks.cancel();
-    let event_loop = session.event_loop.lock().take();
-    event_loop.unwrap().await.unwrap();
+    session.stop_event_loop().await.unwrap();
 }
 
 /// Of many deleted files, a few survivors kept all datafiles alive: 240 MB of deleted files gave back 13 MB.

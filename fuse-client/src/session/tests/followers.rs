@@ -64,8 +64,8 @@ async fn a_follower_continues_with_a_checkpoint_if_the_journals_before_it_are_go
                 .all(|(_, record)| record.stream == Stream::Data)
         })
         .await;
-        follower.following().look().await.unwrap();
-        snapshot.following().look().await.unwrap();
+        follower.follow_now().await.unwrap();
+        snapshot.follow_now().await.unwrap();
         assert_eq!(read(&follower, "a").await.unwrap(), round);
         assert_eq!(read(&follower, "later").await.unwrap(), round);
         assert_eq!(read(&snapshot, "a").await.unwrap(), b"0");

@@ -36,7 +36,7 @@ async fn the_shards_of_a_failed_push_are_deleted_by_the_next_try() {
     let failing: Vec<u64> = (2..=8).collect();
     cluster.set_trouble(&failing, Some(Trouble::Full));
     session.local().rotate();
-    let pusher = session.mount.pusher.clone().unwrap();
+    let pusher = session.mount.pusher().unwrap();
     until("no push fails half way", async || {
         pusher.status().blocked.is_some() && cluster.orphans() > 0
     })

@@ -10,6 +10,10 @@ use qsfs_proto::server::{CallError, SESSION_QUEUE_MAX};
 use qsfs_zstor::id::AgentId;
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+/// Most deletions of one agent that are recorded at the same time.
+const DELETIONS_MAX: usize = 256;
 
 /// Queues an order for an agent. Returns false if the queue is full or the agent is not connected; the order is then planned again.
 pub(super) fn send(term: &LeaderTerm, agent: AgentId, order: AgentOrder) -> bool {
@@ -69,12 +73,24 @@ async fn handle_reports(
     (agent, serial): (AgentId, u64),
     mut reports: mpsc::Receiver<AgentReport>,
 ) {
+    let mut deletions = JoinSet::new();
     while let Some(report) = reports.recv().await {
         let mine = memory.with_term(|term| is_current(term, agent, serial));
         if mine != Some(true) {
             return;
         }
-        handle_report(&consensus, &memory, agent, report).await;
+        if !matches!(report, AgentReport::ShardDeleted { .. }) {
+            handle_report(&consensus, &memory, agent, report).await;
+            continue;
+        }
+        // A deletion waits for Raft. A heartbeat behind it would be older than it says, and writers would count on
+        // space that is gone.
+        while deletions.try_join_next().is_some() {}
+        if deletions.len() >= DELETIONS_MAX {
+            deletions.join_next().await;
+        }
+        let (consensus, memory) = (consensus.clone(), Arc::clone(&memory));
+        deletions.spawn(async move { handle_report(&consensus, &memory, agent, report).await });
     }
     memory.with_term(|term| {
         if is_current(term, agent, serial) {

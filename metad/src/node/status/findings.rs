@@ -93,6 +93,7 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
     check_backends(inputs, &mut found);
     for volume in inputs.volumes {
         check_volume(volume, &mut found);
+        super::tails::find(&volume.status, &mut found);
     }
     if inputs.counting {
         let text = if inputs.leads {
@@ -310,7 +311,7 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
     let late_s = volume.push_interval_ms / 1_000 + PUSH_TIME_S;
     if status.at_risk_age_s > late_s {
         let text = format!(
-            "{} of {name} exist only on the client's disk, the oldest for {}",
+            "{} of {name} are not pushed yet, the oldest for {}",
             units::bytes(status.at_risk_bytes),
             units::seconds(status.at_risk_age_s)
         );

@@ -53,11 +53,18 @@ impl<K: Kv> State<K> {
         self.rows(&Key::of(Table::Client).done())
     }
 
-    /// A feature level that every member needs to follow the log at all: a client is recorded as soon as all of them have reached level 5.
+    /// A feature level that every member needs to follow the log at all. These tables are filled without any step by an admin.
     pub fn level_in_use(&self) -> Result<u32, KvError> {
-        let prefix = Key::of(Table::Client).done();
-        let first = self.range(&prefix, &super::kv::prefix_end(&prefix), 1)?;
-        Ok(if first.is_empty() { 1 } else { 5 })
+        for (table, level) in [(Table::Tail, 6), (Table::Client, 5)] {
+            let prefix = Key::of(table).done();
+            if !self
+                .range(&prefix, &super::kv::prefix_end(&prefix), 1)?
+                .is_empty()
+            {
+                return Ok(level);
+            }
+        }
+        Ok(1)
     }
 
     /// Whether a client is fenced.

@@ -19,7 +19,8 @@ pub use qsfs_types::api::RequestId as Request;
 ///
 /// Level 2: the lifetime of certificates is a setting. Level 3: shards may be deleted before they are due.
 /// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses can change.
-pub const FEATURE_LEVEL: u32 = 5;
+/// Level 6: volumes have tails.
+pub const FEATURE_LEVEL: u32 = 6;
 
 /// A proposal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +112,11 @@ impl Command {
                 | Mutation::SetMemberAddress { .. }
                 | Mutation::FenceClients { .. },
             ) => 5,
+            Self::Mutation(
+                Mutation::SetTailLog { .. }
+                | Mutation::SetFsync { .. }
+                | Mutation::SetHandover { .. },
+            ) => 6,
             Self::Group(entries) => {
                 let levels = entries.iter().map(|entry| entry.command.feature_level());
                 levels.max().unwrap_or(1)

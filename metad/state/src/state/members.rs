@@ -124,6 +124,9 @@ impl<K: Kv> State<K> {
         let above = newest.map_or(0, |epoch| epoch + EPOCH_GAP);
         let began_s = now_s.max(self.restarted_at_s()? + 1).max(above);
         self.put_restarted_at_s(began_s);
+        for volume in &kept {
+            self.forget_tail_before(volume.id, Epoch(began_s))?;
+        }
         for mut volume in volumes {
             volume.epoch = Epoch(began_s);
             self.put_volume(&volume);

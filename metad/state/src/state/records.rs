@@ -75,6 +75,7 @@ pub(super) fn commit<K: Kv>(
             None => state.add(record)?,
         }
     }
+    state.forget_tail_before(id, epoch)?;
     if let Some(head) = head {
         check_head(state, &volume, head)?;
         state.put_volume(&Volume {

@@ -59,6 +59,8 @@ pub enum Table {
     Volume = b'v',
     /// `volume id -> VolumeTotals`.
     VolumeTotals = b'V',
+    /// `volume id -> VolumeTail`.
+    Tail = b'T',
 }
 
 /// A key under construction.

@@ -4,6 +4,7 @@
 mod cases;
 mod model;
 mod removed_volumes;
+mod tails;
 mod tombstones;
 
 use super::command::{Command, Entry, MemberRow};

@@ -61,7 +61,14 @@ fn token(number: u64) -> Command {
 
 fn fill(machine: &StateMachine, indexes: std::ops::Range<u64>) {
     let entries = indexes.map(|index| match index {
-        1 => entry(1, genesis()),
+        1 => {
+            let mut command = genesis();
+            if let Command::Initialize(genesis) = &mut command {
+                // The value in the golden files, whatever the default is.
+                genesis.settings.lease_ttl_ms = 30_000;
+            }
+            entry(1, command)
+        }
         _ => entry(index, token(index)),
     });
     machine.apply(entries.collect()).unwrap();

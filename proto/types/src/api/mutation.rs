@@ -4,6 +4,7 @@ use super::{
     BackendAddress, ClientReport, ClusterSettings, Head, Intent, Role, ShardReport, Volume,
     VolumeSettings,
 };
+use super::{FsyncMode, Handover, TailLog};
 use qsfs_zstor::id::{
     AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, LocationName, MetadId, NodeName,
     VolumeId, VolumeName,
@@ -225,6 +226,27 @@ pub enum Mutation {
     FenceClients {
         /// Names of known clients.
         names: Vec<String>,
+    },
+    /// Writer: say where the tail is. Refused as fenced when the epoch of the log is not the volume's.
+    SetTailLog {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// Replaces the present log.
+        log: TailLog,
+    },
+    /// Admin: choose when an `fsync` returns.
+    SetFsync {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// New mode.
+        mode: FsyncMode,
+    },
+    /// Client: ask the writer for a handover.
+    SetHandover {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// `None` withdraws the request.
+        handover: Option<Handover>,
     },
 }
 

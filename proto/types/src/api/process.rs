@@ -36,6 +36,8 @@ pub struct ProcessReport {
     pub warnings: Vec<String>,
     /// Requests of programs to a mount since it began.
     pub operations: Vec<OperationTotal>,
+    /// Set if the mount follows another writer.
+    pub follower: Option<super::FollowerReport>,
 }
 
 /// Sums over all requests of one kind.

@@ -39,7 +39,7 @@ impl Default for ClusterSettings {
             scrub_interval_ms: 7 * 24 * 3_600_000,
             scrub_bytes_per_s: 64 << 20,
             tombstone_grace_ms: 3_600_000,
-            lease_ttl_ms: 30_000,
+            lease_ttl_ms: 10_000,
             rebuilds_max: 16,
         }
     }

@@ -74,7 +74,7 @@ pub struct RemovedVolumes {
 /// What a writer reports with every lease renewal. It is shown in status and never affects a decision.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClientReport {
-    /// Written bytes that exist only on the client.
+    /// Written bytes that are not pushed yet.
     pub at_risk_bytes: u64,
     /// Age of the oldest of these bytes in seconds.
     pub at_risk_age_s: u64,
@@ -86,6 +86,9 @@ pub struct ClientReport {
     /// format is fixed.
     #[serde(skip)]
     pub disk_full: String,
+    /// `None` if the mount has no tail. Not part of logged mutations either.
+    #[serde(skip)]
+    pub tail: Option<super::TailReport>,
 }
 
 /// Backends for the `k + m` shards of one new stripe.

@@ -1,0 +1,173 @@
+//! Sessions with a tail.
+
+use super::*;
+use qsfs_proto::api::FsyncMode;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use std::collections::BTreeMap;
+use tempfile::{TempDir, tempdir};
+
+fn cluster() -> (FakeCluster, TempDir) {
+    let cluster = FakeCluster::new("4+4", 1, 2);
+    cluster.host_tails();
+    cluster.0.lock().tail.fsync = FsyncMode::Remote;
+    (cluster, tempdir().unwrap())
+}
+
+fn taker(cluster: &FakeCluster, base: &TempDir, client: u8) -> SessionParts {
+    SessionParts {
+        takeover: true,
+        ..parts(cluster, &base.path().join(client.to_string()), client)
+    }
+}
+
+async fn follow(cluster: &FakeCluster, base: &TempDir) -> Session {
+    Session::begin(SessionParts {
+        read_only: true,
+        ..taker(cluster, base, 9)
+    })
+    .await
+    .unwrap()
+}
+
+fn write_durably(session: &Session, name: &str, data: &[u8]) {
+    write(session, name, data);
+    tokio::task::block_in_place(|| session.filesystem.sync()).unwrap();
+}
+
+/// Clients come back with the disks that they had, often before anything of their successors is committed.
+#[tokio::test(flavor = "multi_thread")]
+async fn any_chain_of_takeovers_keeps_what_fsync_has_confirmed() {
+    let (cluster, base) = cluster();
+    let (mut rng, mut files) = (StdRng::seed_from_u64(20), BTreeMap::new());
+    let follower = follow(&cluster, &base).await;
+    for round in 0..30 {
+        cluster.0.lock().refuse_commits = rng.random_bool(0.6);
+        let session = Session::begin(taker(&cluster, &base, rng.random_range(1..=3)))
+            .await
+            .unwrap();
+        for (name, data) in &files {
+            assert!(
+                read(&session, String::as_str(name)).await.unwrap() == *data,
+                "{name} in round {round}"
+            );
+        }
+        for _ in 0..rng.random_range(0..4) {
+            let number = rng.random_range(0..4);
+            let data = contents(rng.random(), [10, 5_000, 700_000, 4_000_000][number]);
+            write_durably(&session, &number.to_string(), &data);
+            files.insert(number.to_string(), data);
+            match rng.random_range(0..6) {
+                0 => session.mount.seal(),
+                1 => session
+                    .mount
+                    .checkpoint_wanted
+                    .store(true, Ordering::Release),
+                _ => {}
+            }
+        }
+        write(&session, "unconfirmed", &contents(round, 100_000));
+        if rng.random() {
+            write_durably(&session, "other", b"x");
+            for (name, data) in &files {
+                until("the follower shows the same", async || {
+                    follower.follow_now().await.is_ok()
+                        && read(&follower, name).await.unwrap() == *data
+                })
+                .await;
+            }
+        }
+        kill(session).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_directory_that_went_back_in_time_continues_from_the_tail() {
+    let (cluster, base) = cluster();
+    let session = Session::begin(taker(&cluster, &base, 1)).await.unwrap();
+    write_durably(&session, "early", b"1");
+    let dir = session.local().dir().clone();
+    let paths = dir
+        .datafiles()
+        .read_dir()
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .chain([dir.synced_point()]);
+    let saved: Vec<_> = paths
+        .map(|path| (std::fs::read(&path).unwrap(), path))
+        .collect();
+    write_durably(&session, "late", b"2");
+    kill(session).await;
+    for (bytes, path) in saved {
+        std::fs::write(path, bytes).unwrap();
+    }
+    let session = Session::begin(taker(&cluster, &base, 1)).await.unwrap();
+    assert_eq!(read(&session, "late").await.unwrap(), b"2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_tail_is_discarded_only_on_request_and_followers_notice() {
+    let (cluster, base) = cluster();
+    let session = Session::begin(taker(&cluster, &base, 1)).await.unwrap();
+    write_durably(&session, "file", b"old");
+    let follower = follow(&cluster, &base).await;
+    follower.follow_now().await.unwrap();
+    kill(session).await;
+    cluster.host_tails();
+
+    let refused = Session::begin(taker(&cluster, &base, 2)).await.unwrap_err();
+    assert!(
+        matches!(refused, MountError::TailUnreadable(_)),
+        "{refused}"
+    );
+    let discard = TailOptions {
+        discard_unreadable: true,
+        ..TailOptions::default()
+    };
+    let session = Session::begin_with(taker(&cluster, &base, 2), discard)
+        .await
+        .unwrap();
+    write_durably(&session, "file", b"new");
+    let error = follower.follow_now().await.unwrap_err().to_string();
+    assert!(error.contains("mount it again"), "{error}");
+    assert_eq!(read(&follower, "file").await.unwrap(), b"old");
+
+    // The new journal has as many operations as the namespace of the follower.
+    sync(&session).await.unwrap();
+    follower.stop().await;
+    kill(follower).await;
+    assert_eq!(
+        read(&follow(&cluster, &base).await, "file").await.unwrap(),
+        b"new"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_are_full_gone_or_slow_are_replaced() {
+    let (cluster, base) = cluster();
+    let session = Session::begin(taker(&cluster, &base, 1)).await.unwrap();
+    cluster.0.lock().refuse_commits = true;
+    let members = || {
+        cluster
+            .0
+            .lock()
+            .tail
+            .log
+            .segments
+            .last()
+            .unwrap()
+            .members
+            .clone()
+    };
+    write_durably(&session, "first", b"1");
+    for trouble in [Trouble::Full, Trouble::Down, Trouble::Hangs] {
+        let victim = members()[0];
+        cluster.set_trouble(&[victim.0], Some(trouble));
+        write_durably(&session, "next", b"2");
+        assert!(!members().contains(&victim));
+        cluster.set_trouble(&[victim.0], None);
+    }
+    cluster.0.lock().refuse_commits = false;
+    session.end(soon(), &|_| {}).await.unwrap();
+    assert_eq!(cluster.0.lock().tail.log.segments, []);
+}

@@ -1,0 +1,96 @@
+//! Reads the volume from metad again and again: its settings, its head, its lease and where its tail is.
+
+use super::{Session, fitted_settings};
+use crate::cluster::Cluster;
+use crate::error::MountError;
+use qsfs_proto::api::{Volume, VolumeTail};
+use qsfs_zstor::id::{ClientId, VolumeId};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Time between reads by a writer or the mount of a snapshot, and so the longest time until a new quota applies.
+const SETTINGS_EVERY: Duration = Duration::from_secs(3);
+/// Time between reads by a follower.
+const FOLLOW_EVERY: Duration = Duration::from_millis(500);
+/// Time between reads during a handover.
+const HANDOVER_EVERY: Duration = Duration::from_millis(50);
+
+/// What metad knew of the volume.
+#[derive(Debug, Clone)]
+pub(super) struct VolumeView {
+    pub(super) volume: Volume,
+    pub(super) tail: VolumeTail,
+    pub(super) asked: Instant,
+}
+
+impl VolumeView {
+    pub(super) async fn read(cluster: &dyn Cluster, id: VolumeId) -> Result<Self, MountError> {
+        let asked = Instant::now();
+        // In this order, the head has what was dropped from the tail.
+        let tail = cluster
+            .tail(id)
+            .await
+            .map_err(MountError::metad("look up the tail"))?;
+        let volume = cluster
+            .volume_by_id(id)
+            .await
+            .map_err(MountError::metad("look up the volume"))?;
+        Ok(Self {
+            volume,
+            tail,
+            asked,
+        })
+    }
+
+    /// The standby that is to get the volume from its present writer.
+    pub(super) fn successor(&self) -> Option<ClientId> {
+        let handover = self
+            .tail
+            .handover
+            .filter(|handover| handover.epoch == self.volume.epoch);
+        handover.map(|handover| handover.to)
+    }
+}
+
+impl Session {
+    /// Applies changes of the settings, and publishes each view. The mount of a snapshot has no use for the tail.
+    pub(super) fn watch_volume(&self, is_snapshot: bool) {
+        let (context, store, mount) = (
+            self.context.clone(),
+            Arc::clone(&self.store),
+            Arc::clone(&self.mount),
+        );
+        let (views, fsync) = (self.views.clone(), self.options.fsync);
+        let watching = async move {
+            loop {
+                let pause = match views.borrow().successor() {
+                    _ if is_snapshot => SETTINGS_EVERY,
+                    Some(_) => HANDOVER_EVERY,
+                    None if mount.pusher().is_some() => SETTINGS_EVERY,
+                    None => FOLLOW_EVERY,
+                };
+                tokio::time::sleep(pause).await;
+                // Without an answer the old settings apply.
+                let Ok(mut view) = VolumeView::read(context.cluster.as_ref(), context.volume).await
+                else {
+                    continue;
+                };
+                let volume = &view.volume;
+                store.set_quota(volume.settings.quota_bytes);
+                store.set_geometry(volume.policy.geometry);
+                store
+                    .tail
+                    .with(|tail| tail.mode = fsync.unwrap_or(view.tail.fsync));
+                *context.policy.lock() = volume.policy;
+                context
+                    .store
+                    .set_settings(fitted_settings(volume, &context.backends));
+                if is_snapshot {
+                    view.tail.log.segments.clear();
+                }
+                views.send_replace(view);
+            }
+        };
+        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(watching));
+    }
+}

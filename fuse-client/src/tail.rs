@@ -1,0 +1,32 @@
+//! The tail on the side of a mount. [`qsfs_tail`] has the protocol.
+//!
+//! ```text
+//! writer:    journal and data on the local disk --source--> items --replicator--> agents --progress--> fsync, status
+//! follower:  agents --> items --receiver--> namespace --at a takeover--> journal and data on the local disk
+//! ```
+//!
+//! Only what is durable on the local disk is sent. So a writer that comes back with its disk has all that followers have seen, and need
+//! not read the tail.
+
+pub(crate) mod link;
+pub(crate) mod progress;
+pub(crate) mod receiver;
+pub(crate) mod replicator;
+mod source;
+
+use qsfs_proto::api::FsyncMode;
+
+/// The options of a mount for tail and failover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct TailOptions {
+    /// When an `fsync` returns; as set for the volume if `None`.
+    pub fsync: Option<FsyncMode>,
+    /// Most bytes per second that are sent, all copies together; 0 is unlimited.
+    pub bytes_per_s: u64,
+    /// Send nothing, unless `fsync` needs it.
+    pub off: bool,
+    /// Follow the writer, and take over when its lease ends.
+    pub standby: bool,
+    /// Take over even if data that a remote `fsync` has confirmed cannot be read.
+    pub discard_unreadable: bool,
+}

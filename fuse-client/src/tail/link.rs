@@ -1,0 +1,89 @@
+//! Connects the tail protocol to metad and the backends of a mount.
+
+use crate::backends::Backends;
+use crate::cluster::Cluster;
+use crate::push::transfer::TransferContext;
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use qsfs_proto::api::{MetadError, Mutation, TailLog};
+use qsfs_tail::TailCluster;
+use qsfs_tail::protocol::{self, ReplicaAnswer, ReplicaError, ReplicaRequest};
+use qsfs_zstor::id::{BackendId, VolumeId};
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::piece::PieceKey;
+use qsfs_zstor::placement::Site;
+use rand::seq::SliceRandom;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Enough for an election. It must be much shorter than the time after which agents remove a segment that is not listed.
+const SET_LOG_DEADLINE: Duration = Duration::from_secs(10);
+
+pub(crate) struct TailLink {
+    pub(crate) cluster: Arc<dyn Cluster>,
+    pub(crate) backends: Arc<Backends>,
+    pub(crate) volume: VolumeId,
+    pub(crate) key: Arc<Mutex<VolumeKey>>,
+}
+
+impl TailLink {
+    pub(crate) fn of(context: &TransferContext) -> Arc<Self> {
+        Arc::new(Self {
+            cluster: Arc::clone(&context.cluster),
+            backends: Arc::clone(&context.backends),
+            volume: context.volume,
+            key: Arc::clone(&context.key),
+        })
+    }
+}
+
+#[async_trait]
+impl TailCluster for TailLink {
+    fn volume(&self) -> VolumeId {
+        self.volume
+    }
+
+    fn key(&self) -> VolumeKey {
+        self.key.lock().clone()
+    }
+
+    fn candidates(&self) -> Vec<Site> {
+        let hosted = self.backends.hosted().into_iter();
+        let mut sites: Vec<_> = hosted
+            .filter_map(|id| self.backends.living_site(id))
+            .collect();
+        // So that the tails of many volumes spread over all disks.
+        sites.shuffle(&mut rand::rng());
+        sites
+    }
+
+    async fn call(
+        &self,
+        backend: BackendId,
+        request: ReplicaRequest,
+    ) -> Result<ReplicaAnswer, ReplicaError> {
+        let client = self
+            .backends
+            .client(backend)
+            .await
+            .ok_or(ReplicaError::Unknown)?;
+        let key = PieceKey::prefix_of(self.volume);
+        // The request goes on when the caller gives up: only its own timeout makes the client drop a dead connection.
+        let answer =
+            tokio::spawn(async move { client.tail(&key, &protocol::encode(&request)).await });
+        protocol::decode(
+            &answer
+                .await
+                .map_err(ReplicaError::failed)?
+                .map_err(ReplicaError::failed)?,
+        )?
+    }
+
+    async fn set_log(&self, log: TailLog) -> Result<(), MetadError> {
+        let volume = self.volume;
+        self.cluster
+            .mutate(Mutation::SetTailLog { volume, log }, SET_LOG_DEADLINE)
+            .await
+            .map(drop)
+    }
+}

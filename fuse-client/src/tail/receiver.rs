@@ -1,0 +1,161 @@
+//! Applies the tail of another writer, and keeps its items until they are committed. A takeover makes them this mount's own.
+//!
+//! If a tail is discarded, the volume continues from an earlier state than its followers show. They notice because every writer sends
+//! and pushes everything after the head, and what they get twice must be the same. All calls block.
+
+use crate::error::MountError;
+use crate::namespace::Namespace;
+use crate::recover::replay::{MetaDatafile, checkpoint_in, visit};
+use crate::store::LocalStore;
+use crate::store::append::KIND_RECORD;
+use bytes::Bytes;
+use qsfs_tail::TailError;
+use qsfs_tail::entry::TailItem;
+use qsfs_zstor::id::DatafileId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub(crate) struct TailReceiver {
+    store: Arc<LocalStore>,
+    namespace: Arc<Namespace>,
+    /// The last operation of the head.
+    committed: u64,
+    /// The applied records after it. The limit of the tail is their limit.
+    records: BTreeMap<u64, Bytes>,
+    /// The received datafiles, each with an operation whose commit includes it.
+    datafiles: BTreeMap<DatafileId, u64>,
+    /// The namespace has operations that the volume has not.
+    diverged: bool,
+}
+
+impl TailReceiver {
+    /// The namespace must be at the head.
+    pub(crate) fn new(store: &Arc<LocalStore>, namespace: &Arc<Namespace>) -> Self {
+        Self {
+            store: Arc::clone(store),
+            namespace: Arc::clone(namespace),
+            committed: namespace.applied_sequence(),
+            records: BTreeMap::new(),
+            datafiles: BTreeMap::new(),
+            diverged: false,
+        }
+    }
+
+    pub(crate) fn check(&self) -> Result<(), TailError> {
+        match self.diverged {
+            true => Err(TailError::local(
+                "this mount shows changes that a takeover has discarded; unmount it and mount it again",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Applies the items of an entry. Those that it has already are skipped.
+    pub(crate) fn apply(&mut self, items: Vec<TailItem>) -> Result<(), TailError> {
+        for item in items {
+            if item.sequence > self.namespace.applied_sequence() + 1 {
+                return Err(TailError::Gap(item.sequence));
+            }
+            if item.sequence > self.committed {
+                self.apply_item(item).map_err(TailError::local)?;
+                self.check()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_item(
+        &mut self,
+        TailItem {
+            sequence,
+            place,
+            bytes,
+        }: TailItem,
+    ) -> Result<(), MountError> {
+        if self.is_empty() {
+            self.store.begin_receiving()?;
+        }
+        if let Some((id, offset)) = place {
+            self.datafiles.entry(id).or_insert(sequence);
+            return Ok(self.store.receive(id, offset, &bytes)?);
+        }
+        if let Some(known) = self.records.get(&sequence) {
+            self.diverged |= *known != bytes;
+            return Ok(());
+        }
+        for extent in Namespace::record_extents(&bytes).map_err(TailError::local)? {
+            if self.store.has_received(&extent) {
+                let mut data = vec![0; extent.bytes as usize];
+                self.store
+                    .read_data(extent.datafile, extent.offset, &mut data)?;
+                self.diverged |= crc32fast::hash(&data) != extent.crc;
+            }
+        }
+        if !self.diverged {
+            self.namespace.replay(&bytes)?;
+            self.records.insert(sequence, bytes);
+        }
+        Ok(())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.records.is_empty() && self.datafiles.is_empty()
+    }
+
+    /// Compares the next committed meta datafile with what was received, and forgets what it includes.
+    pub(crate) fn note_committed(&mut self, file: &MetaDatafile) -> Result<(), MountError> {
+        let media = self.store.media();
+        let mut last = checkpoint_in(media, file)?.unwrap_or(0);
+        visit(media, file, |frame| {
+            if frame.kind == KIND_RECORD {
+                last = Namespace::record_sequence(frame.payload)?;
+                self.diverged |= self
+                    .records
+                    .get(&last)
+                    .is_some_and(|known| known != frame.payload);
+            }
+            Ok(())
+        })?;
+        self.check()?;
+        self.committed = self.committed.max(last);
+        self.records = self.records.split_off(&(last + 1));
+        for (id, _) in self
+            .datafiles
+            .extract_if(.., |_, sequence| *sequence <= last)
+        {
+            self.store.drop_received(id);
+        }
+        Ok(())
+    }
+
+    /// Lets the next mount use the namespace if all that it has is committed.
+    pub(crate) fn end_if_empty(&self) -> Result<(), MountError> {
+        if self.is_empty() {
+            self.store.end_receiving()?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the data of all records is here or in these committed datafiles.
+    pub(crate) fn check_data(&mut self, committed: &BTreeSet<DatafileId>) -> Result<(), TailError> {
+        for record in self.records.values() {
+            let extents = Namespace::record_extents(record).map_err(TailError::local)?;
+            self.diverged |= !extents.iter().all(|extent| {
+                committed.contains(&extent.datafile) || self.store.has_received(extent)
+            });
+        }
+        self.check()
+    }
+
+    /// Writes everything to the local store as if this mount had done it, and seals it. The store then accepts writes.
+    pub(crate) fn adopt(&mut self, committed: &BTreeSet<DatafileId>) -> Result<(), MountError> {
+        for id in self.datafiles.keys().filter(|id| committed.contains(id)) {
+            self.store.drop_received(*id);
+        }
+        let last_known = committed.last().copied().unwrap_or_default();
+        self.store
+            .adopt_received(last_known, self.records.values())?;
+        *self = Self::new(&self.store, &self.namespace);
+        Ok(())
+    }
+}

@@ -1,0 +1,68 @@
+//! The tails of volumes: where their segments are, when an `fsync` returns, and requests for a handover.
+
+use super::kv::{Kv, KvError, RowKey};
+use super::row::{Key, Table};
+use super::{ApplyCommandError, State};
+use qsfs_types::api::{Applied, MetadError, SEGMENTS_MAX, TailLog, VolumeTail};
+use qsfs_zstor::id::{Epoch, VolumeId};
+
+/// Most members of a segment.
+const MEMBERS_MAX: usize = 8;
+
+pub(super) fn key(id: VolumeId) -> RowKey {
+    Key::of(Table::Tail).bytes(id.as_bytes()).done()
+}
+
+pub(super) fn change<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    edit: impl FnOnce(&mut VolumeTail),
+) -> Result<Applied, ApplyCommandError> {
+    state.existing_volume(id)?;
+    let mut tail = state.tail(id)?;
+    edit(&mut tail);
+    state.put_row(key(id), &tail);
+    Ok(Applied::Done)
+}
+
+/// Replaces the log. A writer that was taken over cannot, so it cannot escape its fenced segments.
+pub(super) fn set_log<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    log: &TailLog,
+) -> Result<Applied, ApplyCommandError> {
+    state.volume_for_writer(id, log.epoch)?;
+    let mut sizes = log.segments.iter().map(|segment| segment.members.len());
+    if sizes.len() > SEGMENTS_MAX || !sizes.all(|size| (1..=MEMBERS_MAX).contains(&size)) {
+        let text = format!(
+            "a tail has at most {SEGMENTS_MAX} segments with 1 to {MEMBERS_MAX} members each"
+        );
+        return Err(MetadError::Invalid(text).into());
+    }
+    let present = state.tail(id)?.log;
+    if (log.epoch, log.version) <= (present.epoch, present.version) {
+        return Err(MetadError::VersionConflict {
+            current: present.version,
+        }
+        .into());
+    }
+    change(state, id, |tail| tail.log = log.clone())
+}
+
+impl<K: Kv> State<K> {
+    /// The tail of a volume. It is empty if there is no such volume.
+    pub fn tail(&self, id: VolumeId) -> Result<VolumeTail, KvError> {
+        Ok(self.row(&key(id))?.unwrap_or_default())
+    }
+
+    /// Forgets a log that the writer of `epoch` has not taken over, because the volume continues without it. That happens with a client
+    /// of a version without tails, and after a restore from a backup.
+    pub(super) fn forget_tail_before(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), KvError> {
+        let mut tail = self.tail(id)?;
+        if tail.log.epoch < epoch && !tail.log.segments.is_empty() {
+            tail.log.segments.clear();
+            self.put_row(key(id), &tail);
+        }
+        Ok(())
+    }
+}

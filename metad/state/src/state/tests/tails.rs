@@ -1,0 +1,63 @@
+//! The list of the segments of a tail.
+
+use super::cases::{commit, head};
+use super::*;
+use qsfs_types::api::{MetadError, SegmentId, TailLog, TailSegment};
+use qsfs_zstor::id::{BackendId, Epoch};
+
+fn set_log(epoch: Epoch, version: u64) -> Mutation {
+    let segments = vec![TailSegment {
+        id: SegmentId { epoch, number: 1 },
+        members: vec![BackendId(1)],
+        required: true,
+        acknowledged: None,
+        last_sequence: None,
+    }];
+    Mutation::SetTailLog {
+        volume: VOLUME,
+        log: TailLog {
+            epoch,
+            version,
+            writer: None,
+            segments,
+        },
+    }
+}
+
+#[test]
+fn late_requests_and_former_writers_cannot_change_the_log() {
+    let mut cluster = MemoryCluster::new();
+    let epoch = cluster.acquire(1, false).unwrap();
+    cluster.mutate(set_log(epoch, 2)).unwrap();
+    assert_eq!(
+        cluster.mutate(set_log(epoch, 1)),
+        Err(MetadError::VersionConflict { current: 2 })
+    );
+    let current = cluster.acquire(2, true).unwrap();
+    assert_eq!(
+        cluster.mutate(set_log(epoch, 3)),
+        Err(MetadError::Fenced { current })
+    );
+    cluster.mutate(set_log(current, 0)).unwrap();
+}
+
+/// A client of an older version continues from the head. The tail would not fit its journals.
+#[test]
+fn a_writer_that_ignores_the_tail_ends_it_with_its_first_commit() {
+    let mut cluster = MemoryCluster::new();
+    let first = cluster.acquire(1, false).unwrap();
+    cluster.mutate(set_log(first, 1)).unwrap();
+    let segments_after_commit = |cluster: &mut MemoryCluster, epoch, id| {
+        cluster
+            .mutate(commit(
+                epoch,
+                vec![record(id, Stream::Meta, &[1, 2, 3, 4])],
+                head(id, 1),
+            ))
+            .unwrap();
+        cluster.state().tail(VOLUME).unwrap().log.segments.len()
+    };
+    assert_eq!(segments_after_commit(&mut cluster, first, 1), 1);
+    let second = cluster.acquire(2, true).unwrap();
+    assert_eq!(segments_after_commit(&mut cluster, second, 2), 0);
+}

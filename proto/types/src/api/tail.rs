@@ -1,0 +1,129 @@
+//! The tail of a volume: what was written after the head, and which backends have copies of it.
+
+use qsfs_zstor::id::{BackendId, ClientId, Epoch, VolumeId};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Most segments of one tail. Each failure of a member adds one until the next push.
+pub const SEGMENTS_MAX: usize = 64;
+
+/// When an `fsync` returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum FsyncMode {
+    /// When the data is on the local disk.
+    #[default]
+    Local,
+    /// When it is also on the disks of two locations.
+    Remote,
+    /// Like `Remote`, but like `Local` after an `fsync` has waited for so many ms, until the tail has caught up.
+    Degrade(u64),
+}
+
+impl fmt::Display for FsyncMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Local => f.write_str("local"),
+            Self::Remote => f.write_str("remote"),
+            Self::Degrade(ms) if ms % 1_000 == 0 => write!(f, "remote,degrade={}s", ms / 1_000),
+            Self::Degrade(ms) => write!(f, "remote,degrade={ms}ms"),
+        }
+    }
+}
+
+/// Identifies a segment within its volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct SegmentId {
+    /// Epoch of its writer.
+    pub epoch: Epoch,
+    /// Counts the segments of that epoch.
+    pub number: u32,
+}
+
+/// A part of the tail that is stored on one set of backends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TailSegment {
+    /// Id of the segment.
+    pub id: SegmentId,
+    /// Each of these backends has every acknowledged entry.
+    pub members: Vec<BackendId>,
+    /// Whether a remote `fsync` may rely on it.
+    pub required: bool,
+    /// Number of acknowledged entries, once its writer has moved on.
+    pub acknowledged: Option<u64>,
+    /// Set by a takeover: operations with a higher sequence number are not part of the volume.
+    pub last_sequence: Option<u64>,
+}
+
+/// Where the tail is. Only the writer changes it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct TailLog {
+    /// Epoch of the last change.
+    pub epoch: Epoch,
+    /// Rises with each change within an epoch, so that a late request cannot undo a newer one.
+    pub version: u64,
+    /// The client that made the change. Its state directory has everything that the segments have.
+    pub writer: Option<ClientId>,
+    /// The oldest first.
+    pub segments: Vec<TailSegment>,
+}
+
+/// A request to the writer to leave the volume to a standby.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handover {
+    /// Epoch of that writer. The request ends with it.
+    pub epoch: Epoch,
+    /// The standby.
+    pub to: ClientId,
+}
+
+/// What metad stores about the tail and the failover of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct VolumeTail {
+    /// Applies to mounts without an option of their own.
+    pub fsync: FsyncMode,
+    /// The newest request for a handover.
+    pub handover: Option<Handover>,
+    /// Where the tail is.
+    pub log: TailLog,
+}
+
+/// What a writer reports about its tail.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct TailReport {
+    /// Age of the oldest change that exists only on the client.
+    pub window_ms: u64,
+    /// Bytes that the tail takes on the agents, all copies together.
+    pub stored_bytes: u64,
+    /// The backends that get the tail now.
+    pub backends: Vec<BackendId>,
+    /// The [`FsyncMode`] of the mount, as text.
+    pub fsync: String,
+    /// Whether `fsync` has fallen back to the local disk.
+    pub degraded: bool,
+    /// Why the tail makes no progress or has too few copies; empty if all is well.
+    pub problem: String,
+}
+
+/// What a read-only mount reports about itself.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct FollowerReport {
+    /// The [`VolumeId`] in hexadecimal.
+    pub volume_id: String,
+    /// The [`ClientId`] in hexadecimal.
+    pub client: String,
+    /// `host:pid` of the mount.
+    pub holder: String,
+    /// Whether it takes over when the lease of the writer ends.
+    pub standby: bool,
+    /// Time since it last had everything that the cluster had.
+    pub age_ms: u64,
+    /// Why it cannot follow or take over; empty if it can.
+    pub problem: String,
+}
+
+impl FollowerReport {
+    /// Whether it follows this volume.
+    pub fn follows(&self, volume: VolumeId) -> bool {
+        self.volume_id == volume.to_string()
+    }
+}

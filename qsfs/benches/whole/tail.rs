@@ -1,0 +1,87 @@
+//! The cost of the tail: the same work without it, with it, and with remote `fsync`, in turns.
+
+use crate::cluster::Cluster;
+use crate::files;
+use crate::report::{Report, Row};
+use anyhow::Result;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::time::Instant;
+
+const OPTIONS: [&str; 3] = ["--tail-rate=off", "--fsync=local", "--fsync=remote"];
+const WORK: [(&str, &str); 3] = [
+    ("sequential write", "MB/s"),
+    ("create files of 4 KiB", "files/s"),
+    ("append 4 KiB and fsync", "calls/s"),
+];
+const TURNS: usize = 7;
+const APPENDS: u32 = 500;
+
+pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
+    let mut results = OPTIONS.map(|_| Vec::new());
+    for turn in 0..TURNS * OPTIONS.len() {
+        let (dir, index) = (root.join("tail"), turn % OPTIONS.len());
+        results[index].push(measure(&dir, OPTIONS[index], bytes)?);
+        fs::remove_dir_all(dir)?;
+    }
+    for (index, (work, unit)) in WORK.into_iter().enumerate() {
+        for (option, turns) in OPTIONS.iter().zip(&mut results) {
+            turns.sort_by(|one, other| one[index].total_cmp(&other[index]));
+            let what = format!("{work}, `{option}`, median of {TURNS}");
+            report.row(Row {
+                what,
+                unit,
+                plain: None,
+                memory: None,
+                ours: turns[TURNS / 2][index],
+                cpu: None,
+                predecessor: None,
+            });
+        }
+    }
+    Ok(())
+}
+
+fn measure(root: &Path, option: &str, bytes: u64) -> Result<[f64; 3]> {
+    let cluster = Cluster::start(root, &[])?;
+    let dir = root.join("measured");
+    fs::create_dir(&dir)?;
+    let [first, second, kit, state] = [
+        cluster.mount(),
+        dir.clone(),
+        cluster.data().join("volume.kit"),
+        root.join("state"),
+    ]
+    .map(|path| path.display().to_string());
+    cluster.qsfs(&["umount", &first])?;
+    cluster.qsfs(&[
+        "mount",
+        "dev",
+        &second,
+        "--kit",
+        &kit,
+        "--state-dir",
+        &state,
+        option,
+    ])?;
+    let measured = work(&dir, bytes);
+    cluster.qsfs(&["umount", &second])?;
+    eprintln!("{option}: {measured:.0?}");
+    measured
+}
+
+fn work(dir: &Path, bytes: u64) -> Result<[f64; 3]> {
+    let (mut file, begun) = (File::create(dir.join("log"))?, Instant::now());
+    for _ in 0..APPENDS {
+        file.write_all(&[1; 4096])?;
+        file.sync_all()?;
+    }
+    let appends = f64::from(APPENDS) / begun.elapsed().as_secs_f64();
+    let creates = files::small_files(dir)?.create;
+    Ok([
+        files::write_sequential(&dir.join("sequential"), bytes, 11)?,
+        creates,
+        appends,
+    ])
+}

@@ -1,0 +1,104 @@
+//! `qsfs volume handover`: asks the writer to leave the volume to a standby, and waits for it.
+
+use crate::connection::ClusterConnection;
+use crate::table::print;
+use anyhow::{Context as _, bail};
+use qsfs_proto::api::{FollowerReport, Handover, Mutation, Volume};
+use qsfs_zstor::id::VolumeName;
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+pub(super) async fn run(
+    connection: &ClusterConnection,
+    name: &VolumeName,
+    wanted: Option<&str>,
+    timeout: Duration,
+) -> anyhow::Result<()> {
+    let volume = connection.volume(name).await?;
+    let volumes = connection.client().status().await?.volumes;
+    let status = volumes
+        .into_iter()
+        .find(|status| status.name == name.as_str())
+        .unwrap_or_default();
+    let standby = choose(name, status.followers, wanted)?;
+    let handover = Handover {
+        epoch: volume.epoch,
+        to: standby.client.parse()?,
+    };
+    let request = |handover| {
+        connection.apply(Mutation::SetHandover {
+            volume: volume.id,
+            handover,
+        })
+    };
+    request(Some(handover)).await?;
+    let Ok(writer) = tokio::time::timeout(timeout, next_writer(connection, &volume)).await else {
+        request(None).await?;
+        bail!(
+            "{name} was not handed over in time, and the request is withdrawn; see `qsfs status`, or give a longer --timeout"
+        );
+    };
+    let writer = writer?;
+    if writer != standby.holder {
+        bail!(
+            "{writer} has become the writer of {name} instead of {0}; see the log of {0}",
+            standby.holder
+        );
+    }
+    print(&format!("{writer} is the writer of {name} now\n"))
+}
+
+/// The most current standby with this `host`, `host:pid` or id.
+fn choose(
+    name: &VolumeName,
+    mut standbys: Vec<FollowerReport>,
+    wanted: Option<&str>,
+) -> anyhow::Result<FollowerReport> {
+    standbys.retain(|follower| follower.standby);
+    if standbys.is_empty() {
+        bail!(
+            "{name} has no standby; run `qsfs mount {name} DIR --standby` on the machine that is to write"
+        );
+    }
+    let all = standbys
+        .iter()
+        .map(|standby| standby.holder.as_str())
+        .collect::<Vec<_>>()
+        .join(", ");
+    let is_wanted = |standby: &FollowerReport| {
+        let host = standby.holder.rsplit_once(':').unwrap_or_default().0;
+        wanted.is_none_or(|wanted| {
+            [host, &standby.holder, &standby.client]
+                .iter()
+                .any(|known| known.eq_ignore_ascii_case(wanted.trim()))
+        })
+    };
+    let best = standbys
+        .into_iter()
+        .filter(is_wanted)
+        .min_by_key(|standby| (!standby.problem.is_empty(), standby.age_ms));
+    let best = best.with_context(|| format!("{name} has no such standby; choose one of {all}"))?;
+    if !best.problem.is_empty() {
+        bail!("the standby {} is not ready: {}", best.holder, best.problem);
+    }
+    Ok(best)
+}
+
+/// Waits until a new writer accepts changes, and returns its `host:pid`.
+async fn next_writer(connection: &ClusterConnection, before: &Volume) -> anyhow::Result<String> {
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let tail = connection
+            .client()
+            .tail(before.id)
+            .await?
+            .unwrap_or_default();
+        // Either the writer has given up, or its successor is ready.
+        if tail.handover.is_none() {
+            let volume = connection.client().volume_by_id(before.id).await?;
+            let lease = volume.lease.filter(|_| volume.epoch > before.epoch);
+            return Ok(lease.context("the writer could not push everything and keeps the volume; see its log and `qsfs status`")?.holder);
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The replicated tail: a small log per volume with what was written after the head.
+//!
+//! ```text
+//! writer --entries--> the members of the newest segment: backends at two locations <--reads-- follower
+//!    '---list of segments--> metad <--reads it under a new epoch-- next writer --fences, reads--> members
+//! ```
+//!
+//! The protocol is that of the ledgers of Apache BookKeeper, with every member in the quorum. Invariants:
+//! - An entry is acknowledged when it is durable on all members of a segment that metad lists. So one member is enough to read all
+//!   acknowledged entries, and fencing one member stops all further acknowledgements.
+//! - A segment is created on its members before metad lists it. A member that does not know it has lost it, and does not count.
+//! - Only the writer with the volume's epoch changes the list.
+//! - The segments of each epoch begin at the head. Items may therefore be read more than once.
+//! - A follower sees only entries that all members have, which no takeover can undo.
+
+mod ensemble;
+pub mod entry;
+pub mod protocol;
+pub mod reader;
+pub mod replica;
+pub mod writer;
+
+use async_trait::async_trait;
+use protocol::{ReplicaAction, ReplicaAnswer, ReplicaError, ReplicaRequest};
+use qsfs_types::api::{MetadError, SegmentId, TailLog};
+use qsfs_zstor::id::{BackendId, VolumeId};
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::placement::Site;
+
+/// The cluster, as the client of one volume sees it.
+#[async_trait]
+pub trait TailCluster: Send + Sync + 'static {
+    /// Id of the volume.
+    fn volume(&self) -> VolumeId;
+    /// Its present key.
+    fn key(&self) -> VolumeKey;
+    /// The backends that may become members, the preferred ones first.
+    fn candidates(&self) -> Vec<Site>;
+    /// Sends a request to a backend. The caller sets the deadline.
+    async fn call(
+        &self,
+        backend: BackendId,
+        request: ReplicaRequest,
+    ) -> Result<ReplicaAnswer, ReplicaError>;
+    /// Stores the list of segments in metad.
+    async fn set_log(&self, log: TailLog) -> Result<(), MetadError>;
+}
+
+/// Why the tail cannot be written or read now.
+#[derive(Debug, thiserror::Error)]
+pub enum TailError {
+    /// A backend failed or refused.
+    #[error("backend {0}: {1}")]
+    Member(BackendId, ReplicaError),
+    /// metad refused or did not answer.
+    #[error("tell metad where the tail is: {0}")]
+    Metad(#[from] MetadError),
+    /// There is nothing to write to.
+    #[error("no agent is available for the tail")]
+    NoMembers,
+    /// Too many bytes or segments.
+    #[error("the tail has reached its limit and waits for the next push")]
+    Limit,
+    /// An item does not follow those before it.
+    #[error("the operations before number {0} are missing")]
+    Gap(u64),
+    /// The client itself failed.
+    #[error("{0}")]
+    Local(String),
+}
+
+impl TailError {
+    /// An error of the client itself.
+    pub fn local(error: impl ToString) -> Self {
+        Self::Local(error.to_string())
+    }
+
+    /// Whether the volume has a newer epoch than this writer.
+    pub const fn is_fenced(&self) -> bool {
+        matches!(
+            self,
+            Self::Member(_, ReplicaError::Fenced) | Self::Metad(MetadError::Fenced { .. })
+        )
+    }
+}
+
+/// Sends a request with the deadline of its kind.
+async fn ask(
+    cluster: &dyn TailCluster,
+    backend: BackendId,
+    segment: SegmentId,
+    action: ReplicaAction,
+) -> Result<ReplicaAnswer, TailError> {
+    let deadline = action.deadline();
+    let answer = tokio::time::timeout(
+        deadline,
+        cluster.call(backend, ReplicaRequest { segment, action }),
+    )
+    .await;
+    answer
+        .unwrap_or_else(|_| {
+            Err(ReplicaError::Failed(format!(
+                "no answer within {deadline:?}"
+            )))
+        })
+        .map_err(|error| TailError::Member(backend, error))
+}

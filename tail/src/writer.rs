@@ -1,0 +1,261 @@
+//! Writes the tail: opens segments, appends entries, and removes what is committed.
+
+use crate::ensemble::{Ensemble, EnsembleChooser, are_apart};
+use crate::entry::{EntryId, TailItem};
+use crate::protocol::ReplicaAction;
+use crate::{TailCluster, TailError, ask};
+use futures::future::try_join_all;
+use qsfs_types::api::{SEGMENTS_MAX, SegmentId, TailLog, TailSegment};
+use qsfs_zstor::id::{BackendId, DatafileId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Most bytes of one tail, all copies together.
+pub const STORED_BYTES_MAX: u64 = 1 << 30;
+/// Time between attempts to replace members that do not survive one loss.
+const IMPROVE_EVERY: Duration = Duration::from_secs(5);
+
+/// What new segments must provide.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TailDemand {
+    /// Survive the loss of a location, not only of a node.
+    pub across_locations: bool,
+    /// `fsync` waits for the tail.
+    pub remote_fsync: bool,
+}
+
+/// The segment that gets new entries: the last one of the log.
+struct OpenSegment {
+    segment: TailSegment,
+    next: u64,
+    redundant: bool,
+    demand: TailDemand,
+    chosen_at: Instant,
+}
+
+/// The entries that one journal has in one segment.
+#[derive(Default)]
+struct JournalEntries {
+    end: u64,
+    bytes: u64,
+}
+
+/// The writer of one epoch.
+pub struct TailWriter {
+    cluster: Arc<dyn TailCluster>,
+    /// Has all segments that are needed. metad may list further ones.
+    log: TailLog,
+    open: Option<OpenSegment>,
+    uncommitted: BTreeMap<(SegmentId, DatafileId), JournalEntries>,
+    chooser: EnsembleChooser,
+    segments_made: u32,
+    /// Whether the newest segment is redundant, and whether it is required.
+    quality: (bool, bool),
+}
+
+impl TailWriter {
+    /// Continues a log that was taken over. Its segments are needed until `journal` is committed.
+    pub fn new(cluster: Arc<dyn TailCluster>, log: TailLog, journal: DatafileId) -> Self {
+        let inherited = |segment: &TailSegment| {
+            (
+                (segment.id, journal),
+                JournalEntries {
+                    end: u64::MAX,
+                    bytes: 0,
+                },
+            )
+        };
+        Self {
+            cluster,
+            uncommitted: log.segments.iter().map(inherited).collect(),
+            log,
+            open: None,
+            chooser: EnsembleChooser::default(),
+            segments_made: 0,
+            quality: (false, false),
+        }
+    }
+
+    /// The members of the open segment; none if there is no such segment.
+    pub fn members(&self) -> &[BackendId] {
+        self.open.as_ref().map_or(&[], |open| &open.segment.members)
+    }
+
+    /// Whether what is appended now counts for a remote `fsync`.
+    pub fn is_durable(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| open.segment.required)
+    }
+
+    /// Bytes that this writer keeps on the members.
+    pub fn stored_bytes(&self) -> u64 {
+        self.uncommitted.values().map(|entries| entries.bytes).sum()
+    }
+
+    /// Makes sure that a segment is open, on the best members that there are. Returns true if it is safer than the one before: then the
+    /// caller must begin again at the head, because an entry is of no use without those before it.
+    pub async fn open(&mut self, demand: TailDemand) -> Result<bool, TailError> {
+        if self.open.as_ref().is_some_and(|open| open.demand != demand) {
+            self.close();
+            self.quality = (false, false);
+        }
+        if let Some(open) = &mut self.open {
+            if open.redundant || open.chosen_at.elapsed() < IMPROVE_EVERY {
+                return Ok(false);
+            }
+            open.chosen_at = Instant::now();
+            let sites = self.cluster.candidates();
+            if !sites
+                .iter()
+                .any(|site| are_apart(&sites[0], site, demand.across_locations))
+            {
+                return Ok(false);
+            }
+        }
+        if self.needed_segments().len() >= SEGMENTS_MAX {
+            return Err(TailError::Limit);
+        }
+        let Ensemble { members, redundant } = self
+            .chooser
+            .choose(self.cluster.as_ref(), demand.across_locations)
+            .await?;
+        if self.open.is_some() && !redundant {
+            return Ok(false);
+        }
+        self.close();
+        self.segments_made += 1;
+        let id = SegmentId {
+            epoch: self.log.epoch,
+            number: self.segments_made,
+        };
+        let segment = TailSegment {
+            id,
+            members,
+            required: redundant && demand.remote_fsync,
+            acknowledged: None,
+            last_sequence: None,
+        };
+        self.ask_all(&segment, ReplicaAction::Create).await?;
+        self.set_segments([self.needed_segments(), vec![segment.clone()]].concat())
+            .await?;
+        let before = std::mem::replace(&mut self.quality, (redundant, segment.required));
+        self.open = Some(OpenSegment {
+            segment,
+            next: 0,
+            redundant,
+            demand,
+            chosen_at: Instant::now(),
+        });
+        Ok(self.quality > before)
+    }
+
+    /// Ends the open segment. metad learns it with the next change.
+    pub fn close(&mut self) {
+        if let (Some(open), Some(last)) = (self.open.take(), self.log.segments.last_mut()) {
+            last.acknowledged = Some(open.next);
+        }
+    }
+
+    /// Stores items of a journal on all members, and returns the bytes that were sent. If a member fails, the segment is closed.
+    pub async fn append(
+        &mut self,
+        journal: DatafileId,
+        items: &[TailItem],
+    ) -> Result<u64, TailError> {
+        if self.stored_bytes() >= STORED_BYTES_MAX {
+            return Err(TailError::Limit);
+        }
+        let open = self.open.as_ref().ok_or(TailError::NoMembers)?;
+        let (segment, number) = (open.segment.clone(), open.next);
+        let id = EntryId {
+            volume: self.cluster.volume(),
+            segment: segment.id,
+            number,
+        };
+        let entry = id
+            .seal(&self.cluster.key(), items)
+            .map_err(TailError::local)?;
+        let bytes = (entry.len() * segment.members.len()) as u64;
+        // Before it is sent: followers may see it although the answer is lost.
+        let entries = self.uncommitted.entry((segment.id, journal)).or_default();
+        *entries = JournalEntries {
+            end: number + 1,
+            bytes: entries.bytes + bytes,
+        };
+        self.ask_all(&segment, ReplicaAction::Append(number, entry))
+            .await?;
+        if let Some(open) = &mut self.open {
+            open.next += 1;
+        }
+        Ok(bytes)
+    }
+
+    /// Frees the entries of the journals up to the head, and returns whether there were any. It does not wait: agents remove what is left
+    /// when its segment is dropped.
+    pub fn trim(&mut self, head: DatafileId) -> bool {
+        let committed = self
+            .uncommitted
+            .extract_if(.., |(_, journal), _| *journal <= head);
+        let ends: BTreeMap<_, _> = committed
+            .map(|((id, _), entries)| (id, entries.end))
+            .collect();
+        for TailSegment { id, members, .. } in &self.log.segments {
+            let Some(&end) = ends.get(id) else { continue };
+            for &member in members {
+                let (cluster, id) = (Arc::clone(&self.cluster), *id);
+                tokio::spawn(async move {
+                    ask(cluster.as_ref(), member, id, ReplicaAction::Trim(end)).await
+                });
+            }
+        }
+        !ends.is_empty()
+    }
+
+    /// Takes closed segments off the list that [`Self::trim`] has emptied, so that a takeover does not need their members.
+    pub async fn drop_empty_segments(&mut self) -> Result<(), TailError> {
+        let needed = self.needed_segments();
+        if needed.len() == self.log.segments.len() {
+            return Ok(());
+        }
+        self.set_segments(needed).await
+    }
+
+    fn needed_segments(&self) -> Vec<TailSegment> {
+        let open = self.open.as_ref().map(|open| open.segment.id);
+        let mut needed = self.log.segments.clone();
+        needed.retain(|segment| {
+            open == Some(segment.id) || self.uncommitted.keys().any(|(id, _)| *id == segment.id)
+        });
+        needed
+    }
+
+    async fn set_segments(&mut self, segments: Vec<TailSegment>) -> Result<(), TailError> {
+        self.log.version += 1;
+        let log = TailLog {
+            segments,
+            ..self.log
+        };
+        self.cluster.set_log(log.clone()).await?;
+        self.log = log;
+        Ok(())
+    }
+
+    async fn ask_all(
+        &mut self,
+        segment: &TailSegment,
+        action: ReplicaAction,
+    ) -> Result<(), TailError> {
+        let asked = segment
+            .members
+            .iter()
+            .map(|member| ask(self.cluster.as_ref(), *member, segment.id, action.clone()));
+        let answers = try_join_all(asked).await;
+        if let Err(TailError::Member(backend, error)) = &answers {
+            tracing::info!(%backend, %error, "a member of the tail failed and is replaced");
+            self.chooser.note_failed(*backend);
+            self.close();
+        }
+        answers.map(drop)
+    }
+}
