@@ -14,6 +14,10 @@ bench *ARGS:
 bench-space *ARGS:
     cargo bench -p qsfs --bench space -- {{ARGS}}
 
+# Measure `qsfs recover` and `qsfs fsck` on large volumes
+bench-recovery *ARGS:
+    cargo bench -p qsfs --bench recovery -- {{ARGS}}
+
 # Compare commits per second of three metadata nodes and three etcd nodes (needs Debian package etcd-server). ARGS: see metad/examples/commit_speed
 bench-metad *ARGS:
     cargo build --release && cargo run --release -p qsfs-metad --example commit_speed -- --program target/release/qsfs --etcd {{ARGS}}

@@ -22,13 +22,13 @@ mod certificate;
 mod config;
 pub mod control;
 mod error;
+mod handler;
 pub mod jobs;
 mod join;
 pub mod metad;
 pub mod options;
 pub mod scrub;
 mod serve;
-mod tails;
 #[cfg(test)]
 mod testing;
 

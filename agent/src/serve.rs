@@ -116,7 +116,7 @@ async fn serve_with(
         )?),
         rights: Some(authorization::rights_of),
         revocation: Some(fenced.revocation()),
-        tail: Some(Arc::clone(&stores.tails) as _),
+        agent: Some(Arc::clone(&stores.handler) as _),
         // Only the agent itself creates namespaces.
         admin: Admin::Nobody,
         inflight_bytes: INFLIGHT_BYTES,
@@ -126,7 +126,7 @@ async fn serve_with(
     let stop = shutdown.child_token();
     let mut tasks = JoinSet::new();
     let renewed = Arc::new(Notify::new());
-    let sweeping = Arc::clone(&stores.tails).sweep(client.clone());
+    let sweeping = Arc::clone(&stores.handler).sweep(client.clone());
     let following = futures::future::join(fenced.follow(client.clone()), sweeping);
     tasks.spawn(stop.clone().run_until_cancelled_owned(following).map(drop));
     let renewal = Renewal::new(
@@ -202,7 +202,7 @@ fn open_backends(
         let hosted = Arc::new(HostedBackend::new(engine, config, backend));
         // Heartbeats check the backend again: they report a problem, and open the backend when it is solved.
         drop(hosted.check());
-        stores.tails.add(&backend.namespace, &hosted);
+        stores.handler.add(&backend.namespace, &hosted);
         let probe = HostedProbe(Arc::clone(&hosted));
         backends.push(OwnBackend::new(id, hosted, Box::new(probe)));
     }

@@ -14,6 +14,7 @@
 pub(crate) mod apply;
 mod changes;
 mod checkpoint;
+mod consistency;
 mod extent_hints;
 pub(crate) mod extents;
 mod history;

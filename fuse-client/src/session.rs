@@ -112,7 +112,7 @@ pub struct Session {
     pub filesystem: Arc<FileSystem>,
     /// What recovery did.
     pub recovery: RecoveryReport,
-    context: TransferContext,
+    pub(crate) context: TransferContext,
     store: Arc<VolumeStore>,
     fetcher: Arc<Fetcher>,
     mount: Arc<Mount>,

@@ -26,6 +26,7 @@ pub mod crash_consistency;
 pub mod daemons;
 pub mod dev_cluster;
 pub mod failover;
+pub mod losses;
 pub mod metad;
 pub mod process;
 pub mod sim;

@@ -323,13 +323,13 @@ async fn check_majority_lost(
 }
 
 /// The other metads that answer.
-struct LiveMetads {
+pub(crate) struct LiveMetads {
     have_leader: bool,
-    answering: Vec<String>,
+    pub(crate) answering: Vec<String>,
 }
 
 impl LiveMetads {
-    async fn probe(
+    pub(crate) async fn probe(
         authority: &CertificateAuthority,
         others: BTreeSet<String>,
     ) -> Result<Self, NodeError> {

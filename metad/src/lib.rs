@@ -16,8 +16,10 @@
 
 pub mod backup;
 pub mod inspect;
+pub mod label;
 pub mod node;
 pub mod options;
+pub mod stored_backup;
 
 mod certificate;
 mod create;

@@ -39,6 +39,7 @@ pub use former_paths::{
 use crate::log::LogError;
 use crate::raft::Raft;
 use crate::state_machine::StateMachine;
+use crate::stored_backup::writer::BackupWriter;
 use consensus::Consensus;
 use datadir::{DataDir, NodeFile};
 use membership::removal;
@@ -131,7 +132,14 @@ async fn run_node(
         dir.path().to_owned(),
         node.id.0,
     ));
-    let ended = serve(&core, &node, (&identity, authority), listener, &shutdown).await;
+    let ended = serve(
+        &core,
+        (&node, &dir),
+        (&identity, authority),
+        listener,
+        &shutdown,
+    )
+    .await;
     peers_task.abort();
     stop.cancel();
     if let Err(error) = renewal_task.await {
@@ -252,11 +260,12 @@ impl NodeTasks {
 
 async fn serve(
     core: &Core,
-    node: &NodeFile,
+    (node, dir): (&NodeFile, &DataDir),
     (identity, authority): (&LiveIdentity, CertificateAuthority),
     listener: TcpListener,
     shutdown: &CancellationToken,
 ) -> Result<(), NodeError> {
+    let authority_key = authority.key_pem().clone();
     let stop = shutdown.child_token();
     let NodeTasks {
         consensus,
@@ -277,6 +286,13 @@ async fn serve(
         memory: Arc::clone(&memory),
     };
     tokio::spawn(stop.clone().run_until_cancelled_owned(reencoder.run()));
+    let backups = BackupWriter {
+        machine: core.machine.clone(),
+        memory: Arc::clone(&memory),
+        authority_key,
+        data: dir.path().to_owned(),
+    };
+    tokio::spawn(stop.clone().run_until_cancelled_owned(backups.run()));
     let gauges = metrics::run(
         Arc::clone(&service),
         core.network.clone(),

@@ -6,6 +6,7 @@ use crate::{
     key, location, metad, mount, quota, scrub, snapshot, status, support_bundle, sync, table,
     token, top, umount, version, volume, web, zdb,
 };
+use crate::{drill, fsck, recover};
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use std::ffi::OsString;
@@ -92,6 +93,12 @@ pub(crate) enum QsfsCommand {
     Snapshot(snapshot::SnapshotCommand),
     /// Show what the data of a volume is used for, and check the accounting
     Gc(gc::GcArguments),
+    /// Verify a whole volume while it is in use, and repair it
+    Fsck(fsck::FsckArguments),
+    /// Rehearse the recovery of a volume from its kit alone
+    Drill(drill::DrillArguments),
+    /// Rebuild the metadata service from the backends, after all its nodes were lost
+    Recover(recover::RecoverArguments),
     /// Limit what a directory may hold
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
@@ -218,6 +225,9 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::Sync(arguments) => sync::run(&arguments).await?,
         QsfsCommand::Snapshot(command) => snapshot::run(&command, cluster).await?,
         QsfsCommand::Gc(arguments) => gc::run(&arguments, cluster).await?,
+        QsfsCommand::Fsck(arguments) => fsck::run(&arguments, cluster).await?,
+        QsfsCommand::Drill(arguments) => drill::run(&arguments, cluster).await?,
+        QsfsCommand::Recover(arguments) => recover::run(arguments, cluster).await?,
         QsfsCommand::Quota(command) => quota::run(&command).await?,
         QsfsCommand::Status(arguments) => status::run(&arguments, cluster).await?,
         QsfsCommand::Health => return health::run(cluster).await,

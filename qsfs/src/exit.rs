@@ -18,6 +18,8 @@ pub(crate) const HELD: u8 = 11;
 pub(crate) const WRONG_KEY: u8 = 12;
 /// No majority of the metadata nodes answers.
 pub(crate) const NO_QUORUM: u8 = 13;
+/// Data cannot be read.
+pub(crate) const TOO_FEW_SHARDS: u8 = 14;
 /// The backends cannot meet the policy.
 pub(crate) const POLICY_UNMET: u8 = 15;
 

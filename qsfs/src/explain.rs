@@ -79,6 +79,21 @@ pub(crate) const FINDINGS: &[(&str, &str, &str)] = &[
         "The text gives the reason. Check its connection to the agents, or unmount it and mount it again.",
     ),
     (
+        "DRILL_FAILED",
+        "The last recovery drill could not mount the volume from its kit, could not read a file, or found a difference.",
+        "Run `qsfs key verify-kit` and `qsfs fsck`, repair what they find, and run `qsfs drill` again.",
+    ),
+    (
+        "DRILL_OVERDUE",
+        "A scheduled recovery drill has not run. The mount that writes the volume runs them.",
+        "Mount the volume, or run `qsfs drill` on any machine with its kit. `--schedule off` ends the schedule.",
+    ),
+    (
+        "BACKUP_NOT_STORED",
+        "For ten minutes, the leader could not store the label of the cluster or a backup of the metadata on the backends.",
+        "The text gives the reason. Make room on the backends, upgrade the agents, and check that the metadata nodes reach them.",
+    ),
+    (
         "PUSH_BLOCKED",
         "The writer cannot push, or a part of the volume is missing: contents of files, or operations in its journal. The text \
          says what.",

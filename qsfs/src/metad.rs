@@ -1,6 +1,6 @@
 //! `qsfs metad`: run, inspect and repair metadata nodes.
 
-mod backup;
+pub(crate) mod backup;
 mod members;
 mod set_address;
 mod watch;
@@ -120,7 +120,7 @@ fn host_name() -> &'static str {
 }
 
 impl NodeArguments {
-    fn data(&self) -> PathBuf {
+    pub(crate) fn data(&self) -> PathBuf {
         self.data.clone().unwrap_or_else(|| DATA_DIR.into())
     }
 
@@ -191,7 +191,7 @@ pub(crate) struct ClusterSettingArguments {
     /// Time for which the pieces of deleted data are kept [new cluster: 1h]
     #[arg(long, value_parser = units::parse_duration)]
     tombstone_grace: Option<Duration>,
-    /// Time after which a writer's lease expires if it is not renewed [new cluster: 30s]
+    /// Time after which a writer's lease expires if it is not renewed [new cluster: 10s]
     #[arg(long, value_parser = units::parse_duration)]
     lease_ttl: Option<Duration>,
     /// Maximum number of shards rebuilt at once [new cluster: 16]

@@ -250,6 +250,7 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
             }
         }
     });
+    tokio::spawn(crate::drill::schedule::run(options.clone()));
     let shutdown = stop_on_signals(options.end_at_once.clone())?;
     let ended = serve(options, ready, shutdown).await;
     let _ = reporter.await;
@@ -314,7 +315,7 @@ fn advice(options: &MountOptions) -> String {
 
 /// Checks that the volume exists, so that a mistyped name is not reported as a missing key. Also saves the
 /// current addresses of the metadata nodes, because those in the kit become outdated.
-async fn check_volume(options: &MountOptions) -> anyhow::Result<()> {
+pub(crate) async fn check_volume(options: &MountOptions) -> anyhow::Result<()> {
     let Some(context) = &options.context else {
         return Ok(());
     };

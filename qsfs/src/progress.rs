@@ -12,6 +12,14 @@ pub(crate) fn bytes(verb: &str) -> ProgressBar {
     bar
 }
 
+/// Creates a progress bar that counts things.
+pub(crate) fn items(what: &str, total: u64) -> ProgressBar {
+    let bar = bytes(what);
+    bar.set_length(total);
+    let template = "{msg:16} [{bar:30}] {human_pos}/{human_len} {eta}";
+    bar.with_style(ProgressStyle::with_template(template).expect("the template is right"))
+}
+
 /// Creates a spinner with a message.
 pub(crate) fn spinner(message: &str) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(None, target());

@@ -143,7 +143,10 @@ fn keep_text(rule: &KeepRule) -> String {
 
 /// The control socket of a volume's mount on this machine, if there is one. If it is mounted several times, that of the
 /// writer. A directory stands for the volume that it is in.
-async fn mount_of(volume: &Path, cluster: Option<&Path>) -> anyhow::Result<Option<Client>> {
+pub(crate) async fn mount_of(
+    volume: &Path,
+    cluster: Option<&Path>,
+) -> anyhow::Result<Option<Client>> {
     let name = volume.to_string_lossy();
     if name.contains('/') || name == "." || name == ".." {
         let found = find(volume).map_err(control_error)?;

@@ -159,6 +159,7 @@ fn unknown_status(error: &anyhow::Error) -> StatusAnswer {
         resilver: ResilverStatus::default(),
         rot: RotStatus::default(),
         backends: Vec::new(),
+        last_stored_backup_ms: 0,
         last_backup_ms: 0,
     };
     StatusAnswer {
@@ -191,6 +192,7 @@ fn render(status: &Status, stale: Option<Freshness>) -> String {
     line(String::new());
     line(crate::heal::line(&status.resilver));
     line(crate::scrub::bad_shards_line(status));
+    line(recovery_line(status));
     line(format!(
         "{}; term {}, applied {}",
         metadata_line(status),
@@ -238,6 +240,26 @@ pub(crate) fn metadata_line(status: &Status) -> String {
     format!("quorum: {healthy} of {voters} voters healthy, leader {leader}; last backup: {backup}")
 }
 
+/// The newest backup on the backends, and the newest drill of any volume.
+fn recovery_line(status: &Status) -> String {
+    let since = |at_ms| {
+        if at_ms == 0 {
+            "none".to_owned()
+        } else {
+            units::since(at_ms)
+        }
+    };
+    let drilled = status
+        .volumes
+        .iter()
+        .filter_map(|volume| Some(volume.drills.as_ref()?.last.as_ref()?.ended_ms));
+    format!(
+        "backup on the backends: {}; last drill: {}",
+        since(status.last_stored_backup_ms),
+        since(drilled.max().unwrap_or(0))
+    )
+}
+
 /// The largest kind of loss that a volume still survives.
 pub(crate) fn may_still_fail(volume: &VolumeStatus) -> String {
     let budget = volume.loss_budget;
@@ -276,6 +298,21 @@ fn volume_lines(volume: &VolumeStatus) -> String {
     let followers = volume.followers.iter().map(tail::follower_line);
     for line in volume.tail.iter().map(tail::tail_line).chain(followers) {
         let _ = write!(text, "\n  {line}");
+    }
+    if let Some(last) = volume
+        .drills
+        .as_ref()
+        .and_then(|drills| drills.last.as_ref())
+    {
+        let _ = write!(
+            text,
+            "\n  drill {}: {}",
+            units::since(last.ended_ms),
+            crate::drill::describe(last)
+        );
+    }
+    if volume.kit_recovers_cluster {
+        text.push_str("\n  its kit can recover the cluster from the backends");
     }
     if volume.to_reencode > 0 {
         let _ = write!(text, "\n  to re-encode: {} datafiles", volume.to_reencode);

@@ -148,14 +148,23 @@ pub(crate) struct VolumeSettingArguments {
     /// When fsync returns: local, remote (at two locations), or remote,degrade=30s [new volume: local]
     #[arg(long, value_name = "MODE", value_parser = crate::mount::tail::parse_fsync)]
     fsync: Option<FsyncMode>,
+    /// Whether the recovery kit, with the disk of any backend, can recover the whole cluster [new volume: yes]
+    #[arg(long, value_name = "yes|no", hide_possible_values = true, value_parser = clap::builder::BoolishValueParser::new())]
+    kit_recovers_cluster: Option<bool>,
 }
 
 impl VolumeSettingArguments {
-    async fn set_fsync(
+    /// Sets what is not part of [`VolumeSettings`], whose format is fixed.
+    async fn set_others(
         &self,
         connection: &ClusterConnection,
         volume: VolumeId,
     ) -> anyhow::Result<()> {
+        if let Some(allowed) = self.kit_recovers_cluster {
+            connection
+                .apply(Mutation::SetKitRecovery { volume, allowed })
+                .await?;
+        }
         match self.fsync {
             Some(mode) => connection.apply(Mutation::SetFsync { volume, mode }).await,
             None => Ok(()),
@@ -372,9 +381,9 @@ async fn create_and_report(
     ))?;
     arguments
         .settings
-        .set_fsync(connection, volume.id)
+        .set_others(connection, volume.id)
         .await
-        .context("--fsync was not set; repeat it with `qsfs volume set`")
+        .context("not all options were set; repeat them with `qsfs volume set`")
 }
 
 fn policy_summary(policy: &Policy) -> String {
@@ -475,7 +484,9 @@ async fn set(
 ) -> anyhow::Result<()> {
     let volume = connection.volume(name).await?;
     let settings = arguments.apply_to(volume.settings.clone());
-    let unchanged = settings == volume.settings && arguments.fsync.is_none();
+    let unchanged = settings == volume.settings
+        && arguments.fsync.is_none()
+        && arguments.kit_recovers_cluster.is_none();
     if change.policy.is_some() || change.survive.is_some() {
         set_policy(connection, &volume, change).await?;
         if !change.apply || unchanged {
@@ -489,7 +500,7 @@ async fn set(
     connection
         .apply(Mutation::AlterVolume { volume, settings })
         .await?;
-    arguments.set_fsync(connection, volume).await?;
+    arguments.set_others(connection, volume).await?;
     print("changed; a running mount uses the new settings within seconds\n")
 }
 

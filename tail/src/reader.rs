@@ -125,7 +125,18 @@ impl TailReader {
     }
 
     /// The highest sequence number in the tail, as far as its members answer.
-    pub async fn last_sequence(mut self, log: &TailLog) -> u64 {
+    pub async fn last_sequence(self, log: &TailLog) -> u64 {
+        self.find_end(log).await.0
+    }
+
+    /// Whether it is certain that nothing after this operation was acknowledged. One member of each segment is enough to tell.
+    pub async fn ends_by(self, log: &TailLog, sequence: u64) -> bool {
+        let (last, all_read) = self.find_end(log).await;
+        all_read && last <= sequence
+    }
+
+    async fn find_end(mut self, log: &TailLog) -> (u64, bool) {
+        let mut read = 0;
         let mut last = log
             .segments
             .iter()
@@ -145,9 +156,9 @@ impl TailReader {
                 last = last.max(items.last().map(|item| item.sequence));
                 Ok(())
             };
-            let _ = self.read(segment, ends, &mut note).await;
+            read += usize::from(self.read(segment, ends, &mut note).await.is_ok());
         }
-        last.unwrap_or(0)
+        (last.unwrap_or(0), read == log.segments.len())
     }
 
     /// Asks all members, and fails if none answers.

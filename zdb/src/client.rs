@@ -56,7 +56,7 @@ impl std::fmt::Debug for Password {
 pub struct ClientConfig {
     /// `host:port`, or the path of a unix socket (starts with `/`).
     pub endpoint: String,
-    /// The namespace to select.
+    /// The namespace to select; none if it is empty.
     pub namespace: String,
     /// The password of the namespace.
     pub password: Option<Password>,
@@ -363,12 +363,38 @@ impl ZdbClient {
             .map(|_| ())
     }
 
-    /// Send a request to the [`TailHandler`](crate::server::TailHandler) of an agent. It does not wait behind values.
+    /// Send a request about a tail to an agent. It does not wait behind values.
     pub async fn tail(&self, key: &[u8], request: &[u8]) -> Result<Bytes, ClientError> {
         match self.command(&[b"TAIL", key, request]).await? {
             Value::BulkString(answer) => Ok(answer.into()),
             other => Err(self.unexpected_answer("TAIL", &other)),
         }
+    }
+
+    /// Get the first [`PEEK_BYTES`](crate::server::PEEK_BYTES) of up to 1,023 values from an agent, which does not verify them.
+    pub async fn peek(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, ClientError> {
+        let mut command = redis::cmd("PEEK");
+        command.arg(keys);
+        match self
+            .pool
+            .request(&command, RequestClass::Data(0), Retry::Once)
+            .await?
+        {
+            Value::Array(starts) if starts.len() == keys.len() => {
+                Ok(starts.into_iter().map(bulk).collect())
+            }
+            other => Err(self.unexpected_answer("PEEK", &other)),
+        }
+    }
+
+    /// Get the label of the cluster from an agent.
+    pub async fn label(&self) -> Result<Option<Bytes>, ClientError> {
+        self.command(&[b"LABEL"]).await.map(bulk)
+    }
+
+    /// Store the label of the cluster on all backends of an agent.
+    pub async fn set_label(&self, label: &[u8]) -> Result<(), ClientError> {
+        self.command(&[b"LABEL", label]).await.map(drop)
     }
 
     /// Send any command and return the raw answer, for tools and tests.

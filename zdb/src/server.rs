@@ -17,6 +17,7 @@
 //!
 //! The protocol follows the original 0-db 2.0.8, whose behaviour was determined by testing.
 
+mod agent_commands;
 mod authorization;
 mod command;
 mod command_watchers;
@@ -33,7 +34,6 @@ mod resp;
 mod scan_commands;
 mod server_commands;
 mod session;
-mod tail_command;
 mod transfer_rate;
 mod value_buffers;
 mod value_commands;
@@ -55,8 +55,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use agent_commands::{AgentHandler, PEEK_BYTES};
 pub use authorization::{Revocation, Rights};
-pub use tail_command::TailHandler;
 
 /// Memory budgets are counted in units of this many bytes.
 const BUDGET_UNIT: usize = 256;
@@ -106,8 +106,8 @@ pub struct ServerConfig {
     pub rights: Option<fn(&CertificateDer<'_>) -> Option<Rights>>,
     /// Certificates that are no longer accepted.
     pub revocation: Option<Revocation>,
-    /// Answers `TAIL`; without it, the command is not supported.
-    pub tail: Option<Arc<dyn TailHandler>>,
+    /// Enables the commands that only agents know.
+    pub agent: Option<Arc<dyn AgentHandler>>,
     /// Who may manage namespaces.
     pub admin: Admin,
     /// Without the admin password, the default namespace is read-only.
@@ -141,7 +141,7 @@ impl Default for ServerConfig {
             tls: None,
             rights: None,
             revocation: None,
-            tail: None,
+            agent: None,
             admin: Admin::Everyone,
             protect: false,
             mode: RunningMode::Mixed,

@@ -13,6 +13,7 @@
 
 mod chunk;
 mod layout;
+mod message;
 mod object;
 mod read_plan;
 mod recover;
@@ -25,6 +26,7 @@ pub use chunk::{
 pub use layout::{
     Layout, LayoutError, OBJECT_BYTES_MAX, PIECE_BYTES, PieceSlice, SHARD_ALIGN_BYTES,
 };
+pub use message::MessagePlace;
 pub use object::{CHUNKS_MAX, OBJECT_VERSION, ObjectError, ObjectHeader};
 pub use read_plan::{PieceRef, ReadPlan, TooFewShards};
 pub use recover::{RecoverError, RecoveredStripe, record_from_pieces};

@@ -17,6 +17,9 @@ pub(crate) const HEADER_MAC_CONTEXT: &str = "QSFS 2026-11-23 v1 object header BL
 /// Context of the id of a rotated key.
 const KEY_ID_CONTEXT: &str = "QSFS 2026-12-25 v1 id of a rotated key";
 
+/// Context of the secret with which a recovery kit opens the label of its cluster.
+const LABEL_SECRET_CONTEXT: &str = "QSFS 2026-12-25 v1 secret that opens the cluster label";
+
 /// Length of a volume key in bytes.
 pub const VOLUME_KEY_BYTES: usize = 32;
 
@@ -72,6 +75,12 @@ impl VolumeKey {
         let mut hasher = blake3::Hasher::new_derive_key(KEY_ID_CONTEXT);
         hasher.update(self.expose()).update(former.as_bytes());
         KeyId::from_bytes(crate::piece::array(hasher.finalize().as_bytes(), 0))
+    }
+
+    /// A secret that is given to metad, so that the recovery kit can open the label of the cluster. It tells nothing about the key, and opens
+    /// nothing in the volume.
+    pub fn label_secret(&self) -> String {
+        blake3::Hash::from(blake3::derive_key(LABEL_SECRET_CONTEXT, self.expose())).to_string()
     }
 
     /// Whether this key, whose id is `own`, is the key with the id `other` or a later rotation of it.

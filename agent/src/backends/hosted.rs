@@ -4,6 +4,7 @@
 //! DIR/qsfs-backend.toml     cluster, location, node, namespace
 //! DIR/pieces/               files of the storage engine
 //! DIR/tails/                copies of the tails of volumes
+//! DIR/qsfs-label            the label of the cluster, encrypted
 //! DIR/qsfs-probe            written periodically to test whether the disk accepts writes
 //! ```
 //!
@@ -328,6 +329,13 @@ impl HostedBackend {
                 EngineError::Gone { .. } => self.gone(),
                 other => other.to_string(),
             })
+    }
+
+    /// `None` while the disk of this backend is not there.
+    pub(crate) fn label_path(&self) -> Option<PathBuf> {
+        self.check_marker()
+            .ok()
+            .map(|()| self.dir.join(qsfs_proto::api::LABEL_FILE))
     }
 
     pub(crate) fn tails(&self) -> Result<Arc<ReplicaStore>, ReplicaError> {

@@ -105,7 +105,7 @@ pub struct BackendStores {
     own: Mutex<BTreeMap<BackendId, Arc<dyn BackendStore>>>,
     known: Mutex<BTreeMap<BackendId, KnownBackend>>,
     listed: Mutex<Arc<Vec<Backend>>>,
-    pub(crate) tails: Arc<crate::tails::TailServer>,
+    pub(crate) handler: Arc<crate::handler::HostedHandler>,
 }
 
 struct KnownBackend {
@@ -123,7 +123,7 @@ impl BackendStores {
             own: Mutex::new(BTreeMap::new()),
             known: Mutex::new(BTreeMap::new()),
             listed: Mutex::default(),
-            tails: Arc::default(),
+            handler: Arc::default(),
         }
     }
 

@@ -189,6 +189,16 @@ impl DatafileReader {
         self.verified(offset, buffer)
     }
 
+    /// Read a part of the payload of a frame without verifying it. It is for data with a checksum of its own.
+    pub fn read_unverified(
+        &self,
+        offset: u64,
+        skip: usize,
+        buffer: &mut [u8],
+    ) -> Result<(), DatafileError> {
+        self.read_exact(offset + (FRAME_HEADER + skip) as u64, buffer)
+    }
+
     /// Like [`DatafileReader::read_sized`], but returns `None` if the disk would have to be read.
     pub fn read_cached(
         &self,

@@ -44,23 +44,8 @@ impl Object {
 
     /// Returns the object with the header decoded from these bytes.
     pub(super) fn open_header(&self, key: &VolumeKey, bytes: &[u8]) -> Result<Self, ObjectError> {
-        let stripe = &self.stripe;
-        let ids = ObjectHeader::encryption_ids(stripe.ids(), bytes);
-        let mut found = Err(ObjectError::Unauthentic);
-        for key in key.generations().rev() {
-            let header = ObjectHeader::decode(
-                &key,
-                &ids,
-                stripe.chunk_bytes(),
-                stripe.plain_bytes(),
-                bytes,
-            );
-            found = header.map(|header| (header, key));
-            if !matches!(found, Err(ObjectError::Unauthentic)) {
-                break;
-            }
-        }
-        let (header, key) = found?;
+        let (header, key) = self.stripe.open_header(key, bytes)?;
+        let ids = *header.ids();
         let opened = OpenedHeader {
             header,
             opener: ChunkOpener::new(&key, &ids),

@@ -168,7 +168,11 @@ impl PushWorker {
                 let ours = |record: &EncodingRecord| {
                     self.stored.get(&record.datafile).is_some_and(|stored| {
                         let ours = &stored.stripe.record;
-                        ours.salt == record.salt || ours.epoch == record.epoch
+                        // A recovery from the backends also records what was stored and never committed.
+                        let is_recovered = record.epoch.0 < self.context.cluster.began_anew()
+                            && (ours.stream, ours.plain_bytes)
+                                == (record.stream, record.plain_bytes);
+                        ours.salt == record.salt || ours.epoch == record.epoch || is_recovered
                     })
                 };
                 let present = records

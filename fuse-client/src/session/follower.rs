@@ -110,7 +110,13 @@ impl Follower {
         self.follow_head(&view.volume).await?;
         if !self.has_unpushed() {
             let mut sink = sink(&mut self.receiver, &mut self.changed_at);
-            self.reader.follow(&view.tail.log, &mut sink).await?;
+            let (log, probe) = (&view.tail.log, TailReader::new(TailLink::of(&self.context)));
+            match self.reader.follow(log, &mut sink).await {
+                // An idle writer does not replace a member that is gone.
+                Err(TailError::Member(..))
+                    if probe.ends_by(log, self.namespace.applied_sequence()).await => {}
+                followed => followed?,
+            }
         }
         Ok(())
     }

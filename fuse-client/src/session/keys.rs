@@ -12,7 +12,7 @@ use crate::fetch::FetchError;
 use crate::kit::RecoveryKit;
 use crate::lease::{ACQUIRE_DEADLINE, HeldLease};
 use crate::store::layout::StateDir;
-use qsfs_proto::api::{Mutation, Volume};
+use qsfs_proto::api::{MetadError, Mutation, Secret, Volume};
 use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
@@ -24,6 +24,8 @@ use std::time::{Duration, Instant};
 
 /// Time between two looks at what is left to re-encrypt.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
+/// Pause after metad has not taken the secret for the label.
+const SEND_AGAIN_AFTER: Duration = Duration::from_secs(60);
 /// Longest time in which no datafile is replaced.
 const STALL_MAX: Duration = Duration::from_secs(1_800);
 
@@ -66,6 +68,37 @@ pub(super) async fn announce(
 }
 
 impl Session {
+    /// Lets the recovery kit open the label of the cluster. It is repeated until metad takes it, which an older version does not.
+    pub(super) fn send_label_secret(&self) {
+        let context = &self.context;
+        let (cluster, volume, epoch, key) = (
+            Arc::clone(&context.cluster),
+            context.volume,
+            context.epoch.get(),
+            Arc::clone(&context.key),
+        );
+        let sending = async move {
+            loop {
+                let secret = Secret(key.lock().label_secret());
+                match cluster
+                    .mutate(
+                        Mutation::SetLabelSecret {
+                            volume,
+                            epoch,
+                            secret,
+                        },
+                        ACQUIRE_DEADLINE,
+                    )
+                    .await
+                {
+                    Ok(_) | Err(MetadError::Fenced { .. }) => return,
+                    Err(_) => tokio::time::sleep(SEND_AGAIN_AFTER).await,
+                }
+            }
+        };
+        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(sending));
+    }
+
     /// Encrypts with the key of this kit from now on. It must be a rotation of the present key.
     pub async fn use_kit(&self, path: &Path) -> Result<(), MountError> {
         let _one_at_a_time = self.rotating.lock().await;
@@ -83,6 +116,9 @@ impl Session {
         }
         self.fetcher.set_key(kit.key.clone());
         *self.context.key.lock() = kit.key;
+        if self.lease().is_some() {
+            self.send_label_secret();
+        }
         Ok(())
     }
 

@@ -55,11 +55,17 @@ impl Session {
         }));
     }
 
-    pub(super) async fn stop_following(&self) {
+    pub(crate) async fn stop_following(&self) {
         let task = self.running.lock().following.take();
         if let Some(task) = task {
             task.stop().await;
         }
+    }
+
+    /// Reads the newest state of a read-only session once.
+    pub(crate) async fn follow_now(&self) -> Result<(), MountError> {
+        let view = VolumeView::read(self.context.cluster.as_ref(), self.volume.id).await?;
+        self.follower.lock().await.look(&view).await
     }
 
     /// Takes over the tail, and starts push and replication. `view` and `records` must have been read under this lease. The filesystem
@@ -122,6 +128,7 @@ impl Session {
             pusher,
         };
         kept.renewal.attach(Arc::clone(mount), Some(comparison));
+        self.send_label_secret();
         Ok(())
     }
 

@@ -25,13 +25,6 @@ use qsfs_zstor::record::EncodingRecord;
 use qsfs_zstor::record::ShardState;
 use std::path::Path;
 
-impl Session {
-    async fn follow_now(&self) -> Result<(), MountError> {
-        let view = VolumeView::read(self.context.cluster.as_ref(), self.volume.id).await?;
-        self.follower.lock().await.look(&view).await
-    }
-}
-
 fn parts(cluster: &FakeCluster, dir: &Path, client: u8) -> SessionParts {
     let volume = cluster.volume_now();
     let dir = StateDir::new(dir);

@@ -4,6 +4,7 @@ pub mod certificates;
 pub mod findings;
 mod metads;
 mod record_scan;
+mod recovery;
 mod tails;
 mod time;
 pub mod unreachable;
@@ -22,8 +23,10 @@ use crate::state::command::MemberRow;
 use crate::state::kv::KvError;
 use crate::state::volumes::VolumeTotals;
 use crate::state_machine::rows::Rows;
+use crate::stored_backup::writer::StoredBackupState;
 use certificates::Certificates;
 use findings::{StatusInputs, VolumeInputs};
+use qsfs_proto::api::Drills;
 use qsfs_proto::api::FollowerReport;
 use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict, Volume};
 use qsfs_proto::identity::{PeerIdentity, VolumeScope};
@@ -40,6 +43,7 @@ pub const REPORT_FRESH_MS: u64 = 30_000;
 
 /// What only the leader knows, copied from its memory.
 struct LeaderView {
+    stored_backup: StoredBackupState,
     followers: Vec<FollowerReport>,
     facts: BTreeMap<qsfs_zstor::id::BackendId, BackendFacts>,
     writers: BTreeMap<qsfs_zstor::id::VolumeId, WriterReport>,
@@ -54,7 +58,7 @@ struct LeaderView {
 
 /// What is read from the replicated state.
 struct StateView {
-    volumes: Vec<(Volume, VolumeTotals)>,
+    volumes: Vec<(Volume, VolumeTotals, Drills)>,
     backends: Vec<(Backend, BackendLoad)>,
     members: Vec<MemberRow>,
     others_joined: bool,
@@ -77,7 +81,7 @@ pub(super) async fn gather(
     };
     let mut state = consensus.machine().read(state_view)?;
     if let Some(VolumeScope::One(own)) = caller.volume_scope() {
-        state.volumes.retain(|(volume, _)| volume.id == own);
+        state.volumes.retain(|(volume, ..)| volume.id == own);
     }
     let members = members::list(consensus.raft(), network, &state.members);
     let nodes: Vec<_> = members
@@ -97,7 +101,8 @@ fn state_view(state: &State<&Rows>) -> Result<StateView, KvError> {
     let mut volumes = Vec::new();
     for volume in state.volumes()? {
         let totals = state.volume_totals(volume.id)?;
-        volumes.push((volume, totals));
+        let drills = state.volume_recovery(volume.id)?.drills;
+        volumes.push((volume, totals, drills));
     }
     let mut backends = Vec::new();
     for backend in state.backends()? {
@@ -120,6 +125,7 @@ fn leader_view(term: &mut LeaderTerm, now_ms: u64, wall_ms: u64) -> LeaderView {
     LeaderView {
         facts: term.facts.backends.clone(),
         writers: term.writers.clone(),
+        stored_backup: term.stored_backup.clone(),
         followers: tails::followers(term.processes.values(), wall_ms),
         health: health(&term.index),
         resilver: ResilverStatus {
@@ -156,6 +162,7 @@ async fn follower_view(consensus: &Consensus, scans: &RecordScans) -> LeaderView
     LeaderView {
         facts: BTreeMap::new(),
         writers: BTreeMap::new(),
+        stored_backup: StoredBackupState::default(),
         followers: Vec::new(),
         health: count.health.clone(),
         resilver: ResilverStatus {
@@ -202,7 +209,7 @@ fn assemble(
     let volumes: Vec<_> = state
         .volumes
         .iter()
-        .map(|(volume, totals)| volume_inputs(volume, totals, view, now_ms))
+        .map(|(volume, totals, drills)| volume_inputs(volume, totals, drills, view, now_ms))
         .collect();
     let inputs = StatusInputs {
         backends: &state.backends,
@@ -220,6 +227,7 @@ fn assemble(
         resilver: &view.resilver,
     };
     let mut found = findings::find(&inputs);
+    recovery::find(&inputs, &view.stored_backup, &mut found);
     // Most severe first, otherwise in the order found.
     found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let verdict = found
@@ -232,6 +240,7 @@ fn assemble(
         quorum,
         volumes: volumes.into_iter().map(|volume| volume.status).collect(),
         resilver: view.resilver.clone(),
+        last_stored_backup_ms: view.stored_backup.newest_ms,
         last_backup_ms: nodes
             .iter()
             .flatten()
@@ -250,6 +259,7 @@ fn assemble(
 fn volume_inputs(
     volume: &Volume,
     totals: &VolumeTotals,
+    drills: &Drills,
     view: &LeaderView,
     now_ms: u64,
 ) -> VolumeInputs {
@@ -289,6 +299,8 @@ fn volume_inputs(
             at_risk_bytes: said.at_risk_bytes,
             at_risk_age_s: said.at_risk_age_s,
             at_risk_unknown: writes && !fresh,
+            drills: Some(drills.clone()),
+            kit_recovers_cluster: view.stored_backup.kits.contains(&volume.id),
             tail: said.tail.filter(|_| writes && fresh),
             followers: view
                 .followers

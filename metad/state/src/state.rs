@@ -22,6 +22,7 @@ pub mod kv;
 pub mod members;
 pub mod record_set;
 pub mod records;
+pub mod recovery;
 pub mod removed_volumes;
 pub mod row;
 pub mod sessions;
@@ -403,6 +404,12 @@ fn mutate<K: Kv>(
         }
         Mutation::SetHandover { volume, handover } => {
             tails::change(state, *volume, |tail| tail.handover = *handover)
+        }
+        Mutation::SetLabelSecret { volume, .. }
+        | Mutation::SetKitRecovery { volume, .. }
+        | Mutation::ScheduleDrills { volume, .. }
+        | Mutation::RecordDrill { volume, .. } => {
+            recovery::change(state, *volume, mutation, now_ms)
         }
         Mutation::RotateKey {
             volume,

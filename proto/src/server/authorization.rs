@@ -86,6 +86,7 @@ pub(super) fn permit_mutation(
         | Mutation::RenameVolume { .. }
         | Mutation::SetPolicy { .. }
         | Mutation::SetFsync { .. }
+        | Mutation::SetKitRecovery { .. }
         | Mutation::SetMemberAddress { .. }
         | Mutation::FenceClients { .. }
         | Mutation::SetVolumeGrace { .. } => Allowed::Admin,
@@ -96,6 +97,9 @@ pub(super) fn permit_mutation(
         | Mutation::RotateKey { volume, .. }
         | Mutation::SetTailLog { volume, .. }
         | Mutation::SetHandover { volume, .. }
+        | Mutation::SetLabelSecret { volume, .. }
+        | Mutation::ScheduleDrills { volume, .. }
+        | Mutation::RecordDrill { volume, .. }
         | Mutation::AbandonStripes { volume, .. }
         | Mutation::ReleaseDatafiles { volume, .. } => Allowed::Volume(*volume),
         Mutation::SwapShard { .. }

@@ -133,6 +133,11 @@ table!(mutations: Mutation;
     Mutation::SetTailLog { .. } => VOLUME, Mutation::SetTailLog { volume: own(), log: Default::default() };
     Mutation::SetFsync { .. } => ADMIN, Mutation::SetFsync { volume: own(), mode: Default::default() };
     Mutation::SetHandover { .. } => VOLUME, Mutation::SetHandover { volume: own(), handover: None };
+    Mutation::SetLabelSecret { .. } => VOLUME,
+        Mutation::SetLabelSecret { volume: own(), epoch: Epoch(1), secret: crate::api::Secret(String::new()) };
+    Mutation::SetKitRecovery { .. } => ADMIN, Mutation::SetKitRecovery { volume: own(), allowed: true };
+    Mutation::ScheduleDrills { .. } => VOLUME, Mutation::ScheduleDrills { volume: own(), every_ms: 0 };
+    Mutation::RecordDrill { .. } => VOLUME, Mutation::RecordDrill { volume: own(), result: Default::default() };
     Mutation::RotateKey { .. } => VOLUME,
         Mutation::RotateKey { volume: own(), epoch: Epoch(1), key_id: KeyId::from_bytes([2; 16]) };
     Mutation::GiveUpBackend { .. } => AGENTS, Mutation::GiveUpBackend { backend: BackendId(1), drain: true };

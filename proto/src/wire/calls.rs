@@ -83,6 +83,10 @@ wire_oneof!(Mutation in mutation;
         SetTailLog = SetTailLog { volume, log },
         SetFsync = SetFsync { volume, mode },
         SetHandover = SetHandover { volume, handover },
+        SetLabelSecret = SetLabelSecret { volume, epoch, secret },
+        SetKitRecovery = SetKitRecovery { volume, allowed },
+        ScheduleDrills = ScheduleDrills { volume, every_ms },
+        RecordDrill = RecordDrill { volume, result },
     }
     values { SetSettings }
     units {}

@@ -4,10 +4,11 @@
 use super::{Wire, error_of, pb, status_of};
 use crate::api::{
     AddressCheck, Agent, AgentOrder, AgentReport, Applied, Backend, BackendAddress, BackendFacts,
-    ClientReport, ClusterSettings, FollowerReport, FsyncMode, Handover, Head, Intent, JoinGrant,
-    JoinRequest, KnownClient, Lease, Member, MetadError, Mutation, OperationTotal, PlacementAnswer,
-    ProcessReport, RebuildJob, RemovedVolume, RemovedVolumes, Role, Secret, SegmentId, ShardReport,
-    TailLog, TailReport, TailSegment, TokenInfo, Verdict, Volume, VolumeSettings, VolumeTail,
+    ClientReport, ClusterSettings, DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head,
+    Intent, JoinGrant, JoinRequest, KnownClient, Lease, Member, MetadError, Mutation,
+    OperationTotal, PlacementAnswer, ProcessReport, RebuildJob, RemovedVolume, RemovedVolumes,
+    Role, Secret, SegmentId, ShardReport, TailLog, TailReport, TailSegment, TokenInfo, Verdict,
+    Volume, VolumeSettings, VolumeTail,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -262,6 +263,19 @@ arb_struct!(ClientReport {
     tail
 });
 arb_enum!(FsyncMode: |_| Self::Local, |_| Self::Remote, |r| Self::Degrade(Arb::arb(r)));
+arb_struct!(DrillResult {
+    ended_ms,
+    first_byte_ms,
+    total_ms,
+    entries,
+    compared,
+    problem
+});
+arb_struct!(Drills {
+    every_ms,
+    scheduled_ms,
+    last
+});
 arb_struct!(SegmentId { epoch, number });
 arb_struct!(TailSegment {
     id,
@@ -421,6 +435,8 @@ arb_struct!(VolumeStatus {
     at_risk_unknown,
     tail,
     followers,
+    drills,
+    kit_recovers_cluster,
     loss_budget,
 });
 arb_struct!(ResilverStatus {
@@ -448,6 +464,7 @@ arb_struct!(BackendStatus {
 });
 arb_struct!(Status {
     last_backup_ms,
+    last_stored_backup_ms,
     schema_version,
     verdict,
     findings,
@@ -526,6 +543,10 @@ arb_enum!(Mutation:
     |r| Self::SetTailLog { volume: Arb::arb(r), log: Arb::arb(r) },
     |r| Self::SetFsync { volume: Arb::arb(r), mode: Arb::arb(r) },
     |r| Self::SetHandover { volume: Arb::arb(r), handover: Arb::arb(r) },
+    |r| Self::SetLabelSecret { volume: Arb::arb(r), epoch: Arb::arb(r), secret: Arb::arb(r) },
+    |r| Self::SetKitRecovery { volume: Arb::arb(r), allowed: Arb::arb(r) },
+    |r| Self::ScheduleDrills { volume: Arb::arb(r), every_ms: Arb::arb(r) },
+    |r| Self::RecordDrill { volume: Arb::arb(r), result: Arb::arb(r) },
     |r| Self::RotateKey { volume: Arb::arb(r), epoch: Arb::arb(r), key_id: Arb::arb(r) },
     |r| Self::GiveUpBackend { backend: Arb::arb(r), drain: Arb::arb(r) },
     |r| Self::SetMemberAddress { member: Arb::arb(r), address: Arb::arb(r) },

@@ -3,9 +3,10 @@
 use super::{Wire, WireError, pb, required, wire_enum, wire_list, wire_struct};
 use crate::api::{
     AddressCheck, Agent, Backend, BackendAddress, BackendFacts, ClientReport, ClusterSettings,
-    FollowerReport, FsyncMode, Handover, Head, Intent, KnownClient, Lease, Member, OperationTotal,
-    PlacementAnswer, ProcessReport, RemovedVolume, RemovedVolumes, Role, SegmentId, ShardReport,
-    TailLog, TailReport, TailSegment, TokenInfo, Verdict, Volume, VolumeSettings, VolumeTail,
+    DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head, Intent, KnownClient, Lease,
+    Member, OperationTotal, PlacementAnswer, ProcessReport, RemovedVolume, RemovedVolumes, Role,
+    SegmentId, ShardReport, TailLog, TailReport, TailSegment, TokenInfo, Verdict, Volume,
+    VolumeSettings, VolumeTail,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -186,6 +187,19 @@ wire_struct!(ClientReport {
     tail
 });
 super::wire_oneof!(FsyncMode in fsync_mode; fields {} values { Degrade } units { Local, Remote });
+wire_struct!(DrillResult {
+    ended_ms,
+    first_byte_ms,
+    total_ms,
+    entries,
+    compared,
+    problem
+});
+wire_struct!(Drills {
+    every_ms,
+    scheduled_ms,
+    last
+});
 wire_struct!(SegmentId { epoch, number });
 wire_struct!(TailSegment {
     id,
@@ -367,6 +381,8 @@ wire_struct!(VolumeStatus {
     at_risk_unknown,
     tail,
     followers,
+    drills,
+    kit_recovers_cluster,
     loss_budget,
     to_reencode,
 });
@@ -403,4 +419,5 @@ wire_struct!(Status {
     rot,
     backends,
     last_backup_ms,
+    last_stored_backup_ms,
 });

@@ -7,6 +7,7 @@ mod error;
 mod member;
 mod mutation;
 mod process;
+mod recovery;
 mod request_id;
 mod settings;
 mod tail;
@@ -22,6 +23,7 @@ pub use error::MetadError;
 pub use member::{Member, VotersLeft};
 pub use mutation::{Applied, Mutation};
 pub use process::{OperationTotal, ProcessReport};
+pub use recovery::{DrillResult, Drills, LABEL_FILE};
 pub use request_id::RequestId;
 pub use settings::{ClusterSettings, RESTORED_GRACE_MS, VolumeSettings};
 pub use tail::{

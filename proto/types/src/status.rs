@@ -1,6 +1,6 @@
 //! The output of `qsfs status --json` as types. Scripts rely on it: fields and values must not change.
 
-use crate::api::{FollowerReport, TailReport};
+use crate::api::{Drills, FollowerReport, TailReport};
 use serde::{Deserialize, Serialize};
 
 /// Version of the JSON format.
@@ -107,6 +107,12 @@ pub struct VolumeStatus {
     /// The read-only mounts and standbys.
     #[serde(default)]
     pub followers: Vec<FollowerReport>,
+    /// Schedule and last result of recovery drills.
+    #[serde(default)]
+    pub drills: Option<Drills>,
+    /// Whether the recovery kit of the volume opens the label of the cluster that the backends have now.
+    #[serde(default)]
+    pub kit_recovers_cluster: bool,
 }
 
 /// Progress of re-silvering, which restores the policy of all datafiles.
@@ -181,4 +187,7 @@ pub struct Status {
     /// Time of the newest backup of the metadata in ms since the epoch; 0 if none is known.
     #[serde(default)]
     pub last_backup_ms: u64,
+    /// The same for the newest backup on the backends.
+    #[serde(default)]
+    pub last_stored_backup_ms: u64,
 }

@@ -1,12 +1,15 @@
 //! `qsfs metad backup | verify | restore | recover | inspect`: back up the metadata, and recover it after a
 //! disaster.
 
+use crate::recover::source::{LabelKeys, fetch_backup};
 use crate::table::{TextTable, print};
 use crate::units;
 use clap::{Args, Subcommand};
 use qsfs_metad::backup::{self, BackupFacts};
+use qsfs_metad::label::ClusterLabel;
 use qsfs_metad::{RecoverOptions, Recovery, RestoreOptions, Restored};
 use qsfs_proto::context::Context;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Subcommands for backup and disaster recovery.
@@ -50,7 +53,13 @@ pub(crate) enum BackupCommand {
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArguments {
     /// Backup to restore; the key of the certificate authority is read from FILE.ca-key.pem
-    file: PathBuf,
+    #[arg(required_unless_present = "from_backends")]
+    file: Option<PathBuf>,
+    /// Restore the newest backup on the backends, found through HOST:PORT of any agent or the directory of any backend
+    #[arg(long, value_name = "SOURCE", conflicts_with = "file")]
+    from_backends: Option<String>,
+    #[command(flatten)]
+    keys: LabelKeys,
     #[command(flatten)]
     node: super::NodeArguments,
     /// Carry out the plan; without this option it is only printed
@@ -116,7 +125,23 @@ fn loss_warning(applied: u64, time_ms: u64) -> String {
 }
 
 async fn restore(arguments: RestoreArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let (facts, living) = qsfs_metad::look_at_backup(&arguments.file).await?;
+    let (mut file, scratch) = (
+        arguments.file.unwrap_or_default(),
+        tempfile::Builder::new()
+            .permissions(PermissionsExt::from_mode(0o700))
+            .tempdir(),
+    );
+    let _kept_until_the_end = match &arguments.from_backends {
+        Some(source) => {
+            let (label, scratch) = (arguments.keys.open(source, cluster).await?, scratch?);
+            file = scratch.path().join("backup");
+            fetch_backup(&label, &label.clients(&label.backends()?)?, &file).await?;
+            warn_of_new_address(&label, &arguments.node)?;
+            Some(scratch)
+        }
+        None => None,
+    };
+    let (facts, living) = qsfs_metad::look_at_backup(&file).await?;
     let living = match living.as_slice() {
         [] => String::new(),
         living => format!(
@@ -133,10 +158,41 @@ async fn restore(arguments: RestoreArguments, cluster: Option<&Path>) -> anyhow:
     if !arguments.apply {
         return print("nothing was changed; run this again with --apply to carry it out\n");
     }
-    let node = arguments.node;
+    apply(file, &arguments.node, cluster).await
+}
+
+/// Agents and kits know only the addresses of the lost nodes.
+pub(crate) fn warn_of_new_address(
+    label: &ClusterLabel,
+    node: &super::NodeArguments,
+) -> anyhow::Result<()> {
+    let address = node
+        .advertise(None)
+        .unwrap_or_else(|| node.listen.to_string());
+    let known: Vec<_> = label
+        .state()
+        .members()?
+        .into_iter()
+        .map(|member| member.address)
+        .collect();
+    if known.contains(&address) {
+        return Ok(());
+    }
+    print(&format!(
+        "the agents look for metadata nodes at {}: use one of these addresses, or add {address} to `metad` in their agent.toml and restart them\n",
+        known.join(", ")
+    ))
+}
+
+/// Creates the first node from a backup.
+pub(crate) async fn apply(
+    backup: PathBuf,
+    node: &super::NodeArguments,
+    cluster: Option<&Path>,
+) -> anyhow::Result<()> {
     let data = node.data();
     let restored = qsfs_metad::restore(RestoreOptions {
-        backup: arguments.file,
+        backup,
         name: node.name.clone(),
         location: node.location.clone(),
         listen: node.listen.to_string(),

@@ -46,6 +46,7 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
         at_risk(&status.volumes),
         crate::heal::line(&status.resilver),
         super::metadata_line(status),
+        super::recovery_line(status),
     ];
     let to_reencode: u64 = status.volumes.iter().map(|volume| volume.to_reencode).sum();
     if to_reencode > 0 {

@@ -67,7 +67,9 @@ impl ZdbConnection {
             driver: tokio::spawn(driver),
             generation,
         };
-        connection.select(config).await?;
+        if !config.namespace.is_empty() {
+            connection.select(config).await?;
+        }
         Ok(connection)
     }
 

@@ -199,6 +199,11 @@ impl Namespace {
         read.unwrap_or(Err(EngineError::Closed))
     }
 
+    /// Read the first bytes of a value without verifying them. Blocks the current thread.
+    pub(crate) fn peek(&self, key: &[u8], bytes: usize) -> Result<Option<Bytes>, EngineError> {
+        self.shared.store.peek(key, bytes)
+    }
+
     /// Like [`Namespace::get`], but blocks the current thread.
     pub fn get_blocking(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.shared.get(key)

@@ -93,6 +93,26 @@ impl DatafileStore {
         Ok(self.read(key, ReadMode::Wait)?.flatten())
     }
 
+    /// Read the first bytes of a value without verifying them. They are empty if the disk has lost them.
+    pub(super) fn peek(&self, key: &[u8], bytes: usize) -> Result<Option<Bytes>, EngineError> {
+        let state = self.state.read();
+        let Some(entry) = state.index.get(key)? else {
+            return Ok(None);
+        };
+        let expected = ExpectedEntry::of(&state, key, &entry);
+        drop(state);
+        let mut start = vec![0; bytes.min(entry.value_bytes as usize)];
+        match expected.reader.map(|reader| {
+            reader.read_unverified(expected.location.offset, expected.header_bytes, &mut start)
+        }) {
+            Some(Ok(())) => Ok(Some(start.into())),
+            None | Some(Err(DatafileError::Damaged { .. } | DatafileError::NoFrame { .. })) => {
+                Ok(Some(Bytes::new()))
+            }
+            Some(Err(error)) => Err(error.into()),
+        }
+    }
+
     /// Read and verify an entry. If its datafile is compacted away meanwhile, it stays readable
     /// through the open file.
     fn fetch(

@@ -54,6 +54,7 @@ impl Rights {
         match command {
             ZdbCommand::Get
             | ZdbCommand::MGet
+            | ZdbCommand::Peek
             | ZdbCommand::Exists
             | ZdbCommand::Check
             | ZdbCommand::Length
@@ -89,6 +90,7 @@ impl Rights {
             | ZdbCommand::Data
             | ZdbCommand::Mirror
             | ZdbCommand::Master
+            | ZdbCommand::Label
             | ZdbCommand::Stop => false,
         }
     }

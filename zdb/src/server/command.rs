@@ -41,11 +41,13 @@ pub(super) enum ZdbCommand {
     Master,
     Stop,
     Tail,
+    Peek,
+    Label,
     Asterisk,
 }
 
 /// Names of the commands, the most frequent ones first.
-const NAMES: [(&str, ZdbCommand); 39] = [
+const NAMES: [(&str, ZdbCommand); 41] = [
     ("GET", ZdbCommand::Get),
     ("SET", ZdbCommand::Set),
     ("DEL", ZdbCommand::Del),
@@ -84,6 +86,8 @@ const NAMES: [(&str, ZdbCommand); 39] = [
     ("MIRROR", ZdbCommand::Mirror),
     ("MASTER", ZdbCommand::Master),
     ("STOP", ZdbCommand::Stop),
+    ("PEEK", ZdbCommand::Peek),
+    ("LABEL", ZdbCommand::Label),
     ("*", ZdbCommand::Asterisk),
 ];
 

@@ -1,5 +1,6 @@
 //! The state of a connection: its namespace, its rights, and the execution of its commands.
 
+use super::agent_commands;
 use super::authorization::Rights;
 use super::command::ZdbCommand;
 use super::command_watchers::{ExecutedCommand, WatchFilter};
@@ -74,7 +75,7 @@ impl ClientSession {
     /// or lists of keys and names.
     pub(super) fn reading_bytes(&self, command: ZdbCommand, request: &[Bytes]) -> usize {
         match (command, &self.namespace, request) {
-            (ZdbCommand::History | ZdbCommand::Data, _, _) => VALUE_BYTES_MAX,
+            (ZdbCommand::History | ZdbCommand::Data | ZdbCommand::Label, _, _) => VALUE_BYTES_MAX,
             (ZdbCommand::Scan | ZdbCommand::ScanX | ZdbCommand::RScan, Some(namespace), _) => {
                 scan_commands::page_bytes_max(namespace)
             }
@@ -82,8 +83,11 @@ impl ClientSession {
                 scan_commands::kscan_bytes_max(namespace)
             }
             (ZdbCommand::Tail, _, [_, _, request]) => {
-                let handler = self.server.config.tail.as_ref();
-                handler.map_or(0, |handler| handler.answer_bytes_max(request))
+                let handler = self.server.config.agent.as_ref();
+                handler.map_or(0, |handler| handler.tail_answer_bytes_max(request))
+            }
+            (ZdbCommand::Peek, _, _) => {
+                request.len() * (agent_commands::PEEK_BYTES + size_of::<RespValue>())
             }
             (ZdbCommand::NsList, _, _) => namespace_commands::list_bytes_max(self),
             (ZdbCommand::Check, Some(namespace), [_, key]) => {
@@ -173,7 +177,9 @@ impl ClientSession {
             ZdbCommand::NsJump => namespace_commands::jump(self).await,
             ZdbCommand::Reload => namespace_commands::reload(self, request).await,
             ZdbCommand::Flush => namespace_commands::flush(self).await,
-            ZdbCommand::Tail => super::tail_command::execute(self, request).await,
+            ZdbCommand::Tail => agent_commands::tail(self, request).await,
+            ZdbCommand::Peek => agent_commands::peek(self, request).await,
+            ZdbCommand::Label => agent_commands::label(self, request).await,
             ZdbCommand::Stop => server_commands::stop(self),
             ZdbCommand::Hooks => server_commands::hooks(self),
             ZdbCommand::Index => datafile_commands::index(self, request),

@@ -12,6 +12,7 @@ use crate::codec::object::{ObjectError, ObjectHeader};
 use crate::codec::reed_solomon::{CoderError, StripeCoder};
 use crate::id::{BackendId, ShardHash};
 use crate::key::ObjectIds;
+use crate::key::VolumeKey;
 use crate::piece::{PIECE_HEADER_BYTES, PieceHeader, PieceKey, finish_piece};
 use crate::record::{EncodingRecord, Shard, ShardState};
 use bytes::Bytes;
@@ -178,6 +179,22 @@ impl Stripe {
     pub fn shard_keys(&self, shard: u32) -> impl Iterator<Item = PieceKey> + use<> {
         let stripe = *self;
         (0..self.layout.pieces_per_shard()).map(move |piece| stripe.piece_key(shard, piece))
+    }
+
+    /// Decodes the header of the object, and returns it with the one secret of `key` that opens it.
+    pub fn open_header(
+        &self,
+        key: &VolumeKey,
+        bytes: &[u8],
+    ) -> Result<(ObjectHeader, VolumeKey), ObjectError> {
+        let ids = ObjectHeader::encryption_ids(&self.ids, bytes);
+        for key in key.generations().rev() {
+            match ObjectHeader::decode(&key, &ids, self.chunk_bytes, self.plain_bytes, bytes) {
+                Err(ObjectError::Unauthentic) => {}
+                found => return Ok((found?, key)),
+            }
+        }
+        Err(ObjectError::Unauthentic)
     }
 
     /// The record to commit: version 0, with every shard stored on the given backend, in shard order.

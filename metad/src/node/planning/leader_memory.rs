@@ -61,6 +61,7 @@ pub struct LeaderTerm {
     pub reencoding: Option<mpsc::Sender<(AgentId, AgentReport)>>,
     /// The newest plan.
     pub plan: Plan,
+    pub(crate) stored_backup: crate::stored_backup::writer::StoredBackupState,
     rebuilds: VecDeque<(u64, u64)>,
     serial: u64,
 }

@@ -19,7 +19,7 @@ pub use qsfs_types::api::RequestId as Request;
 ///
 /// Level 2: the lifetime of certificates is a setting. Level 3: shards may be deleted before they are due.
 /// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses can change.
-/// Level 6: volumes have tails.
+/// Level 6: volumes have tails, drills and secrets for the label of the cluster.
 pub const FEATURE_LEVEL: u32 = 6;
 
 /// A proposal.
@@ -115,6 +115,10 @@ impl Command {
             Self::Mutation(
                 Mutation::SetTailLog { .. }
                 | Mutation::SetFsync { .. }
+                | Mutation::SetLabelSecret { .. }
+                | Mutation::SetKitRecovery { .. }
+                | Mutation::ScheduleDrills { .. }
+                | Mutation::RecordDrill { .. }
                 | Mutation::SetHandover { .. },
             ) => 6,
             Self::Group(entries) => {

@@ -61,6 +61,8 @@ pub enum Table {
     VolumeTotals = b'V',
     /// `volume id -> VolumeTail`.
     Tail = b'T',
+    /// `volume id -> VolumeRecovery`.
+    Recovery = b'Y',
 }
 
 /// A key under construction.

@@ -216,6 +216,7 @@ pub(super) fn reap<K: Kv>(
     if !remaining {
         state.delete(deleting_key(id));
         state.delete(totals_key(id));
+        state.delete(super::recovery::key(id));
         state.delete(super::tails::key(id));
         state.changed_keys().volumes = true;
     }

@@ -4,7 +4,7 @@ use super::{
     BackendAddress, ClientReport, ClusterSettings, Head, Intent, Role, ShardReport, Volume,
     VolumeSettings,
 };
-use super::{FsyncMode, Handover, TailLog};
+use super::{DrillResult, FsyncMode, Handover, Secret, TailLog};
 use qsfs_zstor::id::{
     AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, LocationName, MetadId, NodeName,
     VolumeId, VolumeName,
@@ -247,6 +247,36 @@ pub enum Mutation {
         volume: VolumeId,
         /// `None` withdraws the request.
         handover: Option<Handover>,
+    },
+    /// Writer: set the secret with which the recovery kit opens the label of the cluster.
+    SetLabelSecret {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// Epoch of the writer.
+        epoch: Epoch,
+        /// Derived from the present key.
+        secret: Secret,
+    },
+    /// Admin: choose whether the recovery kit of a volume opens the label of the cluster.
+    SetKitRecovery {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// True for new volumes.
+        allowed: bool,
+    },
+    /// Client: set the schedule of drills.
+    ScheduleDrills {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// Time between two drills; 0 for none.
+        every_ms: u64,
+    },
+    /// Client: record a drill.
+    RecordDrill {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// Its outcome.
+        result: DrillResult,
     },
 }
 

@@ -1,17 +1,19 @@
-//! Serves the tails of volumes from the hosted backends, and removes the segments that metad does not list.
+//! Serves what hosted backends keep besides pieces: the tails of volumes and the label of the cluster.
 
 use crate::backends::hosted::HostedBackend;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::client::MetadClient;
 use qsfs_tail::protocol::{
     self, ENTRY_BYTES_MAX, READ_BYTES, ReplicaAction, ReplicaError, ReplicaRequest,
 };
-use qsfs_zdb::server::TailHandler;
+use qsfs_zdb::server::AgentHandler;
 use qsfs_zstor::id::VolumeId;
 use qsfs_zstor::piece::PieceKey;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -23,13 +25,23 @@ const SHORT_REQUEST_BYTES: usize = 64;
 
 /// The hosted backends by their namespaces.
 #[derive(Debug, Default)]
-pub(crate) struct TailServer(Mutex<BTreeMap<String, Weak<HostedBackend>>>);
+pub(crate) struct HostedHandler(Mutex<BTreeMap<String, Weak<HostedBackend>>>);
 
-impl TailServer {
+impl HostedHandler {
     pub(crate) fn add(&self, namespace: &str, backend: &Arc<HostedBackend>) {
         self.0
             .lock()
             .insert(namespace.to_owned(), Arc::downgrade(backend));
+    }
+
+    fn backends(&self) -> Vec<Arc<HostedBackend>> {
+        self.0.lock().values().filter_map(Weak::upgrade).collect()
+    }
+
+    fn label_paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.backends()
+            .into_iter()
+            .filter_map(|backend| backend.label_path())
     }
 
     /// Removes segments that were not listed twice in a row. Runs until it is dropped.
@@ -38,8 +50,7 @@ impl TailServer {
         loop {
             tokio::time::sleep(SWEEP_EVERY).await;
             let before = std::mem::take(&mut unlisted);
-            let backends: Vec<_> = self.0.lock().values().filter_map(Weak::upgrade).collect();
-            for backend in backends {
+            for backend in self.backends() {
                 for key @ (volume, id) in backend
                     .tails()
                     .map(|store| store.segments())
@@ -70,8 +81,25 @@ fn volume_of(key: &[u8]) -> Option<VolumeId> {
     (key == PieceKey::prefix_of(volume)).then_some(volume)
 }
 
-impl TailHandler for TailServer {
-    fn answer_bytes_max(&self, request: &[u8]) -> usize {
+impl AgentHandler for HostedHandler {
+    fn label(&self) -> Option<Bytes> {
+        let read = |path: PathBuf| {
+            Some((
+                path.metadata().ok()?.modified().ok()?,
+                std::fs::read(path).ok()?,
+            ))
+        };
+        Some(self.label_paths().filter_map(read).max()?.1.into())
+    }
+
+    fn set_label(&self, label: &[u8]) -> bool {
+        self.label_paths()
+            .filter(|path| atomic_file::replace(path, label, FileMode::Private).is_ok())
+            .count()
+            > 0
+    }
+
+    fn tail_answer_bytes_max(&self, request: &[u8]) -> usize {
         match protocol::decode(&request[..request.len().min(SHORT_REQUEST_BYTES)]) {
             Ok(ReplicaRequest {
                 action: ReplicaAction::Read(_),
@@ -81,7 +109,7 @@ impl TailHandler for TailServer {
         }
     }
 
-    fn handle(&self, namespace: &str, key: &[u8], request: Bytes) -> BoxFuture<'static, Bytes> {
+    fn tail(&self, namespace: &str, key: &[u8], request: Bytes) -> BoxFuture<'static, Bytes> {
         let target = self
             .0
             .lock()

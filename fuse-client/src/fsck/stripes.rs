@@ -1,0 +1,237 @@
+//! Checks the stripes of a volume on the backends, and has them repaired.
+
+use super::{FsckOptions, FsckReport};
+use crate::cluster::all_records;
+use crate::error::MountError;
+use crate::push::COMMIT_DEADLINE;
+use crate::push::policy::meets_policy;
+use crate::push::transfer::TransferContext;
+use futures::stream::{self, StreamExt};
+use qsfs_proto::api::{Mutation, ShardReport};
+use qsfs_shards::{PieceFault, ShardClients, StoredObject, StripeHealth};
+use qsfs_zstor::id::DatafileId;
+use qsfs_zstor::record::{EncodingRecord, ShardState};
+use rand::seq::IndexedRandom;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+/// Stripes that are checked at once.
+const STRIPES_MAX: usize = 8;
+const REPORTS_PER_REQUEST: usize = 512;
+const REPAIR_LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Time without a rebuilt shard after which a repair is left to the cluster.
+const REPAIR_STALL_MAX: Duration = Duration::from_secs(30);
+
+/// A stripe with something wrong.
+pub(super) struct BadStripe {
+    record: EncodingRecord,
+    shards: Vec<(u32, PieceFault)>,
+    /// The chunks that cannot be read.
+    lost: BTreeSet<u64>,
+    below_policy: bool,
+}
+
+impl BadStripe {
+    /// Whether some of these bytes of the datafile cannot be read.
+    pub(super) fn has_lost(&self, range: Range<u64>) -> bool {
+        let chunk_bytes = u64::from(self.record.chunk_bytes);
+        self.lost
+            .range(range.start / chunk_bytes..range.end.div_ceil(chunk_bytes))
+            .next()
+            .is_some()
+    }
+
+    /// The shards that a backend which answers does not have intact.
+    fn reports(&self) -> impl Iterator<Item = ShardReport> {
+        self.shards.iter().filter_map(|&(shard, fault)| {
+            let state = match fault {
+                PieceFault::Unreachable => return None,
+                PieceFault::Missing => ShardState::Missing,
+                PieceFault::Corrupt => ShardState::Corrupt,
+            };
+            let EncodingRecord {
+                volume, datafile, ..
+            } = self.record;
+            Some(ShardReport {
+                volume,
+                datafile,
+                shard,
+                backend: self.record.shards[shard as usize].backend,
+                state,
+                by_scrub: false,
+            })
+        })
+    }
+
+    /// `None` if only backends do not answer, which is said once for all stripes.
+    fn describe(&self) -> Option<String> {
+        let shard = |report: ShardReport| {
+            format!(
+                "shard {} on backend {} is {:?}",
+                report.shard, report.backend, report.state
+            )
+            .to_lowercase()
+        };
+        let mut parts: Vec<_> = self.reports().map(shard).collect();
+        parts.extend(
+            self.below_policy
+                .then(|| "it is below the policy".to_owned()),
+        );
+        parts.extend(
+            (!self.lost.is_empty())
+                .then(|| format!("{} of its chunks cannot be read", self.lost.len())),
+        );
+        (!parts.is_empty())
+            .then(|| format!("datafile {}: {}", self.record.datafile, parts.join("; ")))
+    }
+}
+
+pub(super) struct StripeChecker<'a> {
+    pub(super) context: &'a TransferContext,
+    pub(super) options: &'a FsckOptions<'a>,
+}
+
+impl StripeChecker<'_> {
+    /// Adds to the report, and returns the stripes that stay bad.
+    pub(super) async fn run(
+        &self,
+        report: &mut FsckReport,
+    ) -> Result<BTreeMap<DatafileId, BadStripe>, MountError> {
+        let cluster = &self.context.cluster;
+        let backends = cluster
+            .backends()
+            .await
+            .map_err(MountError::metad("list the backends"))?;
+        let clients = ShardClients::new(&backends, self.options.identity)
+            .map_err(|error| MountError::Identity(error.to_string()))?;
+        let records = self.records().await?;
+        let count = (0..records.len())
+            .take_while(|taken| {
+                (*taken as f64) < records.len() as f64 * self.options.read_percent / 100.0
+            })
+            .count();
+        let read: BTreeMap<_, _> = records
+            .choose_multiple(&mut rand::rng(), count)
+            .map(|record| (record.datafile, record.plain_bytes))
+            .collect();
+        (report.datafiles, report.read_bytes) = (records.len() as u64, read.values().sum());
+        let mut bad = self.check_all(&clients, records, &read).await;
+        let mut changed_at = Instant::now();
+        let mut reported = BTreeSet::new();
+        // Only what has not changed since it was checked is bad: shards move, and datafiles are released.
+        while !bad.is_empty() {
+            let mut changed = Vec::new();
+            let mut before = std::mem::take(&mut bad);
+            for record in self.records().await? {
+                match before.remove(&record.datafile) {
+                    Some(stripe) if stripe.record == record => {
+                        drop(bad.insert(record.datafile, stripe))
+                    }
+                    Some(_) => changed.push(record),
+                    None => {}
+                }
+            }
+            if !changed.is_empty() {
+                bad.append(&mut self.check_all(&clients, changed, &read).await);
+                changed_at = Instant::now();
+            }
+            let repairable: Vec<_> = bad
+                .values()
+                .filter(|stripe| stripe.lost.is_empty() && stripe.describe().is_some())
+                .collect();
+            if !self.options.repair
+                || repairable.is_empty()
+                || changed_at.elapsed() > REPAIR_STALL_MAX
+            {
+                break;
+            }
+            let new = repairable
+                .into_iter()
+                .filter(|stripe| reported.insert(stripe.record.datafile));
+            for reports in new
+                .flat_map(BadStripe::reports)
+                .collect::<Vec<_>>()
+                .chunks(REPORTS_PER_REQUEST)
+            {
+                let sent = cluster
+                    .mutate(
+                        Mutation::ReportShards {
+                            reports: reports.to_vec(),
+                        },
+                        COMMIT_DEADLINE,
+                    )
+                    .await;
+                sent.map_err(MountError::metad("report bad shards"))?;
+            }
+            tokio::time::sleep(REPAIR_LOOK_EVERY).await;
+        }
+        report.repaired = reported.iter().filter(|id| !bad.contains_key(id)).count() as u64;
+        report.problems.extend(
+            clients
+                .failed()
+                .iter()
+                .map(|(id, error)| format!("the shards on backend {id} were not checked: {error}")),
+        );
+        report
+            .problems
+            .extend(bad.values().filter_map(BadStripe::describe));
+        Ok(bad)
+    }
+
+    async fn records(&self) -> Result<Vec<EncodingRecord>, MountError> {
+        all_records(self.context.cluster.as_ref(), self.context.volume, None)
+            .await
+            .map_err(MountError::metad("list the volume's records"))
+    }
+
+    async fn check_all(
+        &self,
+        clients: &ShardClients,
+        records: Vec<EncodingRecord>,
+        read: &BTreeMap<DatafileId, u64>,
+    ) -> BTreeMap<DatafileId, BadStripe> {
+        let (total, mut done, mut bad) = (
+            records.iter().map(|record| record.plain_bytes).sum(),
+            0,
+            BTreeMap::new(),
+        );
+        let mut checks = stream::iter(records)
+            .map(|record| self.check(clients, read.contains_key(&record.datafile), record))
+            .buffer_unordered(STRIPES_MAX);
+        while let Some(stripe) = checks.next().await {
+            done += stripe.record.plain_bytes;
+            (self.options.progress)(done, total);
+            if stripe.describe().is_some() {
+                bad.insert(stripe.record.datafile, stripe);
+            }
+        }
+        bad
+    }
+
+    async fn check(&self, clients: &ShardClients, read: bool, record: EncodingRecord) -> BadStripe {
+        let mut lost: BTreeSet<_> =
+            (0..record.plain_bytes.div_ceil(record.chunk_bytes.into())).collect();
+        let (mut shards, key) = (Vec::new(), self.context.key.lock().clone());
+        if let Ok(health) = StripeHealth::check(clients, &record, read).await {
+            shards.extend(health.bad_shards());
+            if !read && health.can_read(0..record.object_bytes) {
+                lost.clear();
+            } else if let Ok(object) = StoredObject::open(clients, &record, &key).await {
+                for chunk in 0..object.header.chunks() {
+                    if health.can_read(object.header.object_range(chunk..chunk + 1))
+                        && (!read || object.chunk(chunk).await.is_ok())
+                    {
+                        lost.remove(&chunk.into());
+                    }
+                }
+            }
+        }
+        BadStripe {
+            below_policy: !meets_policy(self.context, &record),
+            record,
+            shards,
+            lost,
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Links meta datafiles to the history of a volume. Pure.
+
+use qsfs_zstor::id::{DatafileId, Epoch};
+use std::collections::BTreeMap;
+
+/// The operations in a meta datafile.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct MetaSpan {
+    pub(super) id: DatafileId,
+    pub(super) epoch: Epoch,
+    /// `None` for a checkpoint.
+    pub(super) first: Option<u64>,
+    pub(super) last: u64,
+}
+
+/// The indexes of the spans that can be replayed, each with that of the span before it, if it needs one.
+pub(super) type Links = BTreeMap<usize, Option<usize>>;
+
+/// The spans must be in the order of their ids.
+pub(super) fn predecessors(spans: &[MetaSpan]) -> Links {
+    let (mut links, mut checkpoints) = (Links::new(), Vec::new());
+    let mut journals_by_end = BTreeMap::<u64, Vec<usize>>::new();
+    for (at, span) in spans.iter().enumerate() {
+        let Some(first) = span.first else {
+            checkpoints.push(at);
+            links.insert(at, None);
+            continue;
+        };
+        let candidates = journals_by_end
+            .get(&(first - 1))
+            .into_iter()
+            .flatten()
+            .chain(&checkpoints);
+        let fits = |other: &MetaSpan| {
+            other.id < span.id && other.epoch <= span.epoch && other.last + 1 >= first
+        };
+        // The checkpoint of a former writer comes last: it may have operations that the takeover did not get. If it was never committed,
+        // the journals before it are still there.
+        let rank = |other: &MetaSpan| {
+            (
+                other.first.is_some() || other.epoch == span.epoch,
+                other.epoch,
+                other.id,
+            )
+        };
+        let before = candidates
+            .filter(|other| first > 1 && fits(&spans[**other]))
+            .max_by_key(|other| rank(&spans[**other]))
+            .copied();
+        if first == 1 || before.is_some() {
+            links.insert(at, before);
+            journals_by_end.entry(span.last).or_default().push(at);
+        }
+    }
+    links
+}
+
+/// The spans to replay for this head, in order.
+pub(super) fn chain_to(head: usize, spans: &[MetaSpan], links: &Links) -> Vec<MetaSpan> {
+    let mut chain: Vec<_> = std::iter::successors(Some(head), |at| links[at])
+        .map(|at| spans[at])
+        .collect();
+    chain.reverse();
+    chain
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The ids that lead to the last of these spans: id, epoch, first operation or 0, last operation.
+    fn chain(spans: &[[u64; 4]]) -> Option<Vec<u64>> {
+        let span = |&[id, epoch, first, last]: &[u64; 4]| MetaSpan {
+            id: DatafileId(id),
+            epoch: Epoch(epoch),
+            first: (first > 0).then_some(first),
+            last,
+        };
+        let spans: Vec<_> = spans.iter().map(span).collect();
+        let (links, head) = (predecessors(&spans), spans.len() - 1);
+        links.contains_key(&head).then(|| {
+            chain_to(head, &spans, &links)
+                .iter()
+                .map(|span| span.id.0)
+                .collect()
+        })
+    }
+
+    #[test]
+    fn a_chain_begins_at_the_newest_checkpoint_and_has_no_gap() {
+        assert_eq!(
+            chain(&[[1, 1, 1, 9], [3, 1, 0, 12], [4, 1, 10, 20], [6, 2, 21, 30]]),
+            Some(vec![3, 4, 6])
+        );
+        assert_eq!(chain(&[[3, 1, 0, 12], [4, 2, 10, 20]]), Some(vec![3, 4]));
+        assert_eq!(chain(&[[1, 1, 1, 9], [6, 1, 21, 30]]), None);
+    }
+
+    #[test]
+    fn what_a_former_writer_did_not_commit_is_left_out() {
+        assert_eq!(
+            chain(&[
+                [1, 1, 1, 9],
+                [3, 1, 10, 20],
+                [4, 1, 0, 25],
+                [5, 2, 10, 20],
+                [6, 2, 21, 22]
+            ]),
+            Some(vec![1, 5, 6])
+        );
+    }
+}

@@ -1,0 +1,89 @@
+//! Changes pieces on the backends without the knowledge of the metadata service.
+
+use super::ThreeLocations;
+use qsfs_proto::api::Volume;
+use qsfs_proto::client::MetadClient;
+use qsfs_proto::context::Context;
+use qsfs_shards::ShardClients;
+use qsfs_zstor::codec::Stripe;
+use qsfs_zstor::id::{BackendId, ClientId, DatafileId, Stream};
+use qsfs_zstor::piece::PieceKey;
+use qsfs_zstor::record::EncodingRecord;
+use tokio::runtime::Runtime;
+
+/// Connections with the rights of the admin.
+pub struct Backends {
+    /// To the backends.
+    pub clients: ShardClients,
+    /// The volume `files`.
+    pub volume: Volume,
+    metad: MetadClient,
+    /// Runs the connections.
+    pub runtime: Runtime,
+}
+
+impl Backends {
+    /// Connects.
+    pub fn of(cluster: &ThreeLocations) -> Self {
+        let runtime = Runtime::new().expect("a runtime");
+        let context = Context::load(&cluster.path("admin/cluster.toml")).expect("a cluster file");
+        let (clients, volume, metad) = runtime.block_on(async {
+            let metad = context
+                .client(ClientId::random(&mut rand::rng()))
+                .expect("a client");
+            let clients = ShardClients::new(
+                &metad.backends().await.expect("backends"),
+                context.identity(),
+            );
+            (
+                clients.expect("clients"),
+                metad.volumes().await.expect("volumes").remove(0),
+                metad,
+            )
+        });
+        Self {
+            clients,
+            volume,
+            metad,
+            runtime,
+        }
+    }
+
+    /// The last datafile with contents of files.
+    pub fn newest_data(&self) -> (EncodingRecord, Stripe) {
+        let records = self
+            .runtime
+            .block_on(self.metad.list_records(
+                self.volume.id,
+                Some(Stream::Data),
+                DatafileId(0),
+                1_000,
+            ))
+            .expect("records");
+        let record = records.last().cloned().expect("data");
+        let stripe = Stripe::of(&record).expect("a valid record");
+        (record, stripe)
+    }
+
+    /// Stores a value as a piece.
+    pub fn set(&self, backend: BackendId, key: PieceKey, value: Vec<u8>) {
+        let set = async {
+            self.clients
+                .client(backend)?
+                .set(&key.to_bytes(), value.into())
+                .await
+        };
+        self.runtime.block_on(set).expect("an admin may write");
+    }
+
+    /// Deletes a piece of this record.
+    pub fn delete(&self, record: &EncodingRecord, key: PieceKey) {
+        let delete = async {
+            self.clients
+                .client(record.shards[key.shard as usize].backend)?
+                .delete(&key.to_bytes())
+                .await
+        };
+        self.runtime.block_on(delete).expect("an admin may delete");
+    }
+}

@@ -1,0 +1,330 @@
+//! The label of the cluster: all that a recovery needs besides the pieces. Every hosted backend has a copy.
+//!
+//! It holds the key of the certificate authority, the state without records, and the records of the
+//! [stored backups](crate::stored_backup). It is encrypted with a key that is derived from that of the certificate authority. That key
+//! is added once for each recovery kit that may open the label.
+
+use crate::backup::key_path;
+use crate::state::State;
+use crate::state::kv::{Kv, KvError, MemoryKv, RowKey, prefix_end};
+use crate::state::row::{PAGE_ROWS, Table};
+use crate::state_machine::{StateMachineError, snapshot};
+use futures::future::join_all;
+use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_disk::media::DiskMedia;
+use qsfs_proto::api::{Backend, Head, Intent, Role, Secret, Volume};
+use qsfs_proto::ca::CertificateAuthority;
+use qsfs_shards::{ShardClients, ShardsError};
+use qsfs_zstor::codec::MessagePlace;
+use qsfs_zstor::id::{BackendId, Epoch, VolumeId};
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::record::EncodingRecord;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+/// The digit is the version.
+const MAGIC: &[u8] = b"QSFSLAB1";
+const KEY_CONTEXT: &str = "QSFS 2026-12-25 v1 key of the cluster label";
+const PLACE: MessagePlace = MessagePlace {
+    volume: VolumeId::from_bytes([0; 16]),
+    epoch: Epoch(0),
+    series: 0,
+    number: 0,
+};
+/// Lifetime of the admin certificate for the backends. It exists only in memory, and must outlast the longest recovery.
+const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// What does not follow from the records, and is still of use after a recovery.
+const TABLES: [Table; 12] = [
+    Table::Agent,
+    Table::AgentName,
+    Table::Backend,
+    Table::Single,
+    Table::Client,
+    Table::FencedClient,
+    Table::RemovedVolume,
+    Table::Member,
+    Table::VolumeName,
+    Table::Volume,
+    Table::Tail,
+    Table::Recovery,
+];
+
+/// Why a label or a stored backup cannot be written or read.
+#[derive(Debug, thiserror::Error)]
+pub enum LabelError {
+    /// A row cannot be read.
+    #[error(transparent)]
+    State(#[from] KvError),
+    /// A local file cannot be used.
+    #[error(transparent)]
+    File(#[from] StateMachineError),
+    /// The backends failed.
+    #[error(transparent)]
+    Shards(#[from] ShardsError),
+    /// Any other reason.
+    #[error("{0}")]
+    Other(String),
+}
+
+pub(crate) fn other(error: impl ToString) -> LabelError {
+    LabelError::Other(error.to_string())
+}
+
+/// A backup on the backends.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StoredBackup {
+    /// When it was made, in ms since the epoch.
+    pub time_ms: u64,
+    /// The parts of its file.
+    pub parts: Vec<EncodingRecord>,
+}
+
+/// See the module.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ClusterLabel {
+    /// When it was written, in ms since the epoch. It rises from label to label.
+    pub time_ms: u64,
+    authority_key: Secret,
+    rows: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The oldest first.
+    pub backups: Vec<StoredBackup>,
+    /// Parts of old and of unfinished backups, whose pieces are to be deleted.
+    pub(crate) garbage: Vec<EncodingRecord>,
+}
+
+/// The key for the secret of a kit, or for the PEM text of the certificate authority's key, however its lines were saved.
+pub fn key_of(secret: &str) -> VolumeKey {
+    VolumeKey::from_bytes(blake3::derive_key(
+        KEY_CONTEXT,
+        qsfs_proto::text::compact(secret).as_bytes(),
+    ))
+}
+
+/// One hosted backend of each agent.
+pub(crate) fn one_per_agent(backends: &[Backend]) -> Vec<BackendId> {
+    let hosted = backends.iter().filter(|backend| backend.address.tls);
+    hosted
+        .map(|backend| (backend.agent, backend.id))
+        .collect::<BTreeMap<_, _>>()
+        .into_values()
+        .collect()
+}
+
+impl ClusterLabel {
+    /// A label of this state, without backups.
+    pub(crate) fn new<K: Kv>(state: &State<K>, authority_key: Secret) -> Result<Self, KvError> {
+        let mut rows = Vec::new();
+        for table in TABLES {
+            let prefix = [table as u8];
+            rows.extend(
+                state
+                    .range(&prefix, &prefix_end(&prefix), usize::MAX)?
+                    .into_iter()
+                    .map(|(key, value)| (key.to_vec(), value)),
+            );
+        }
+        Ok(Self {
+            time_ms: 0,
+            authority_key,
+            rows,
+            backups: Vec::new(),
+            garbage: Vec::new(),
+        })
+    }
+
+    /// The key of the label and of the backups.
+    pub(crate) fn key(&self) -> VolumeKey {
+        key_of(&self.authority_key.0)
+    }
+
+    fn kv(&self) -> MemoryKv {
+        let mut kv = MemoryKv::default();
+        kv.commit(
+            self.rows
+                .iter()
+                .map(|(key, value)| (RowKey::from_slice(key), Some(value.clone()))),
+        );
+        kv
+    }
+
+    /// The state without records.
+    pub fn state(&self) -> State<MemoryKv> {
+        State::new(self.kv())
+    }
+
+    /// The volumes whose kits open it.
+    pub(crate) fn kit_secrets(&self) -> Result<BTreeMap<VolumeId, Secret>, KvError> {
+        let (state, mut secrets) = (self.state(), BTreeMap::new());
+        for Volume { id, .. } in state.kept_volumes()? {
+            secrets.extend(
+                state
+                    .volume_recovery(id)?
+                    .label_secret()
+                    .map(|secret| (id, secret)),
+            );
+        }
+        Ok(secrets)
+    }
+
+    pub(crate) fn seal(&self) -> Result<Vec<u8>, LabelError> {
+        let (own, rng) = (self.key(), &mut rand::rng());
+        let mut messages = vec![
+            PLACE
+                .seal(&own, &postcard::to_stdvec(self).map_err(other)?, rng)
+                .map_err(other)?,
+        ];
+        for secret in self.kit_secrets()?.values() {
+            messages.push(
+                PLACE
+                    .seal(&key_of(&secret.0), own.expose(), rng)
+                    .map_err(other)?,
+            );
+        }
+        postcard::to_extend(&messages, MAGIC.to_vec()).map_err(other)
+    }
+
+    /// Opens a label with a key from [`key_of`]; `None` if that does not fit or the label is damaged.
+    pub fn open(sealed: &[u8], key: &VolumeKey) -> Option<Self> {
+        let messages: Vec<&[u8]> = postcard::from_bytes(sealed.strip_prefix(MAGIC)?).ok()?;
+        let (body, keys) = messages.split_first()?;
+        let own = keys
+            .iter()
+            .find_map(|message| PLACE.open(key, message)?.try_into().ok())
+            .map(VolumeKey::from_bytes);
+        postcard::from_bytes(&PLACE.open(own.as_ref().unwrap_or(key), body)?).ok()
+    }
+
+    fn authority(&self) -> Result<CertificateAuthority, LabelError> {
+        let cluster = self
+            .state()
+            .cluster()?
+            .ok_or_else(|| other("the label belongs to no cluster"))?;
+        CertificateAuthority::from_pem(&cluster.ca_pem, &self.authority_key).map_err(other)
+    }
+
+    /// The backends that are not retired.
+    pub fn backends(&self) -> Result<Vec<Backend>, LabelError> {
+        let mut backends = self.state().backends()?;
+        backends.retain(|backend| backend.intent != Intent::Retire);
+        Ok(backends)
+    }
+
+    /// Clients of these backends, with the rights of an admin.
+    pub fn clients(&self, backends: &[Backend]) -> Result<ShardClients, LabelError> {
+        let admin = self
+            .authority()?
+            .issue_for(Role::Admin, "backup", CERTIFICATE_LIFE)
+            .map_err(other)?;
+        ShardClients::new(backends, &admin).map_err(other)
+    }
+
+    /// The newest of this label and those on these backends.
+    pub async fn newest(&self, backends: &[Backend]) -> Result<Self, LabelError> {
+        let (clients, key) = (self.clients(backends)?, self.key());
+        let hosted: Vec<_> = backends
+            .iter()
+            .filter(|backend| backend.address.tls)
+            .map(|backend| backend.id)
+            .collect();
+        let read = async |id| Self::open(&clients.client(id).ok()?.label().await.ok()??, &key);
+        let labels = join_all(hosted.into_iter().map(read))
+            .await
+            .into_iter()
+            .flatten();
+        Ok(labels.fold(self.clone(), |newest, label| {
+            if label.time_ms > newest.time_ms {
+                label
+            } else {
+                newest
+            }
+        }))
+    }
+
+    /// The addresses of the metadata nodes that answer.
+    pub async fn answering_metads(&self) -> Result<Vec<String>, LabelError> {
+        let addresses = self
+            .state()
+            .members()?
+            .into_iter()
+            .map(|member| member.address)
+            .collect();
+        Ok(
+            crate::disaster_recovery::LiveMetads::probe(&self.authority()?, addresses)
+                .await
+                .map_err(other)?
+                .answering,
+        )
+    }
+
+    /// Writes the key of the certificate authority beside a backup.
+    pub(crate) fn save_key(&self, backup: &Path) -> Result<(), LabelError> {
+        atomic_file::replace(
+            &key_path(backup),
+            self.authority_key.0.as_bytes(),
+            FileMode::Private,
+        )
+        .map_err(other)
+    }
+
+    /// Writes a backup with these records and heads, which [`restore`](fn@crate::restore) takes.
+    pub fn write_backup(
+        &self,
+        records: &[EncodingRecord],
+        heads: &BTreeMap<VolumeId, Head>,
+        path: &Path,
+    ) -> Result<(), LabelError> {
+        let mut kv = self.kv();
+        let mut state = State::new(&kv);
+        for volume in state.volumes()? {
+            let head = heads.get(&volume.id).copied().unwrap_or_default();
+            state.put_volume(&Volume { head, ..volume });
+        }
+        kv.commit(state.into_changes().0);
+        for page in records.chunks(PAGE_ROWS) {
+            let mut state = State::new(&kv);
+            page.iter().try_for_each(|record| state.add(record))?;
+            kv.commit(state.into_changes().0);
+        }
+        let mut rows = kv
+            .rows()
+            .iter()
+            .map(|(key, value)| (key.clone(), value.clone()));
+        snapshot::write_to(&DiskMedia, path, &Default::default(), || {
+            Ok(rows.by_ref().take(PAGE_ROWS).collect())
+        })?;
+        self.save_key(path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of a cluster with one volume, whose secret is `kit`.
+    const GOLDEN: &[u8] = include_bytes!("label-v1.bin");
+
+    #[test]
+    fn version_1_opens_with_a_kit_or_the_key_of_the_authority() {
+        for secret in ["kit", "two\nlines\n", " two\r\nlines"] {
+            let label = ClusterLabel::open(GOLDEN, &key_of(secret)).expect(secret);
+            assert_eq!((label.time_ms, label.backups[0].time_ms), (9, 8));
+            assert_eq!(
+                label.state().volumes().expect("rows")[0].name.as_str(),
+                "photos"
+            );
+        }
+        assert!(ClusterLabel::open(GOLDEN, &key_of("other")).is_none());
+    }
+
+    #[test]
+    fn a_damaged_label_does_not_open() {
+        for at in 0..GOLDEN.len() {
+            let mut damaged = GOLDEN.to_vec();
+            damaged[at] ^= 0x80;
+            assert!(ClusterLabel::open(&damaged, &key_of("kit")).is_none());
+            assert!(ClusterLabel::open(&GOLDEN[..at], &key_of("kit")).is_none());
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! The task of the leader that keeps the label current and stores backups.
+
+use crate::backup::INTERVAL;
+use crate::label::{ClusterLabel, LabelError, StoredBackup, one_per_agent, other};
+use crate::node::planning::leader_memory::LeaderMemory;
+use crate::state::State;
+use crate::state::kv::{Kv, KvError};
+use crate::state_machine::{StateMachine, StateMachineError};
+use futures::future::join_all;
+use qsfs_proto::api::{Backend, Intent, Secret, Verdict};
+use qsfs_shards::{NewObject, ShardClients};
+use qsfs_zstor::codec::ObjectIds;
+use qsfs_zstor::id::{DatafileId, Epoch, Salt, Stream, VolumeId};
+use qsfs_zstor::placement::{Candidate, choose};
+use qsfs_zstor::policy::Policy;
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::io::AsyncReadExt;
+use tokio::task::spawn_blocking;
+
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Time from a change of the setup, or a failure, to the next backup. Changes often come in groups.
+const BACKUP_DELAY: Duration = Duration::from_secs(60);
+const PART_BYTES: u64 = 32 << 20;
+/// Backups that are kept.
+const KEPT: usize = 24;
+/// Most parts that wait for their deletion. Older ones are on backends that did not come back.
+const GARBAGE_MAX: usize = 256;
+
+/// What the status shows.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct StoredBackupState {
+    pub(crate) newest_ms: u64,
+    /// The volumes whose kits open the label.
+    pub(crate) kits: BTreeSet<VolumeId>,
+    /// Since when no backup could be stored, and the last reason.
+    pub(crate) failing: Option<(Instant, String)>,
+}
+
+pub(crate) struct BackupWriter {
+    pub(crate) machine: StateMachine,
+    pub(crate) memory: Arc<LeaderMemory>,
+    pub(crate) authority_key: Secret,
+    pub(crate) data: PathBuf,
+}
+
+/// All that makes a new label necessary: not heads and leases, which change all the time.
+fn setup<K: Kv>(state: &State<K>) -> Result<blake3::Hash, KvError> {
+    let mut volumes = Vec::new();
+    for mut volume in state.kept_volumes()? {
+        (volume.lease, volume.head) = Default::default();
+        let recovery = state.volume_recovery(volume.id)?;
+        volumes.push((
+            recovery.drills.every_ms,
+            recovery.label_secret(),
+            state.tail(volume.id)?.fsync,
+            volume,
+        ));
+    }
+    let all = (
+        volumes,
+        state.removed_volumes()?,
+        state.backends()?,
+        state.members()?,
+        state.settings()?,
+        state.fenced_clients()?,
+    );
+    Ok(blake3::hash(&crate::state::row::encode(&all)))
+}
+
+/// Writes a label to all agents, and fails unless most of them take it.
+async fn publish(
+    label: &mut ClusterLabel,
+    backends: &[Backend],
+    clients: &ShardClients,
+) -> Result<(), LabelError> {
+    label.time_ms += 1;
+    let sealed = label.seal()?;
+    let write = async |id| clients.client(id)?.set_label(&sealed).await;
+    let mut outcomes = join_all(one_per_agent(backends).into_iter().map(write)).await;
+    // One agent that is full or not upgraded yet must not stop the backups.
+    outcomes.sort_by_key(Result::is_err);
+    outcomes.swap_remove(outcomes.len() / 2).map_err(other)
+}
+
+impl BackupWriter {
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self) {
+        let (mut written, mut due) = (None, Instant::now() + BACKUP_DELAY);
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let backends = self.connected_backends();
+            if one_per_agent(&backends).is_empty() {
+                (written, due) = (None, Instant::now() + BACKUP_DELAY);
+                continue;
+            }
+            let term = self.memory.with_term(|term| term.facts.leader_since_ms);
+            let present = Some((
+                term,
+                self.machine.read(|state| setup(state).ok()),
+                one_per_agent(&backends),
+            ));
+            let with_backup = Instant::now() >= due;
+            if present == written && !with_backup {
+                continue;
+            }
+            let outcome = self.update(&backends, with_backup).await;
+            let soon = Instant::now() + BACKUP_DELAY;
+            due = match (with_backup, &outcome) {
+                (false, _) => due.min(soon),
+                (true, Ok(())) => Instant::now() + INTERVAL,
+                (true, Err(_)) => soon,
+            };
+            written = present;
+            self.memory.with_term(|term| match (outcome, &mut term.stored_backup.failing) {
+                (Ok(()), failing) => drop(failing.take_if(|_| with_backup)),
+                (Err(error), failing) => {
+                    tracing::info!(%error, "the label or a backup cannot be stored on the backends; it is tried again");
+                    failing.get_or_insert((Instant::now(), String::new())).1 = error.to_string();
+                }
+            });
+        }
+    }
+
+    /// The healthy backends of the agents that report to this leader. A cluster that was restored as a test has none, and so leaves the
+    /// labels of the real one alone.
+    fn connected_backends(&self) -> Vec<Backend> {
+        let Some(agents) = self
+            .memory
+            .with_term(|term| term.sessions.keys().copied().collect::<BTreeSet<_>>())
+        else {
+            return Vec::new();
+        };
+        let mut backends = self
+            .machine
+            .read(|state| state.backends())
+            .unwrap_or_default();
+        backends.retain(|backend| {
+            agents.contains(&backend.agent)
+                && backend.verdict == Verdict::Up
+                && backend.intent != Intent::Retire
+        });
+        backends
+    }
+
+    async fn update(&self, backends: &[Backend], with_backup: bool) -> Result<(), LabelError> {
+        let mut label = self
+            .machine
+            .read(|state| ClusterLabel::new(state, self.authority_key.clone()))?;
+        let (former, clients) = (label.newest(backends).await?, label.clients(backends)?);
+        label.time_ms = former
+            .time_ms
+            .max(self.machine.environment().clock.now_ms());
+        (label.backups, label.garbage) = (former.backups, former.garbage);
+        // Backups are as safe as the safest volume. Without a volume, the label has everything.
+        let policies = label
+            .state()
+            .kept_volumes()?
+            .into_iter()
+            .map(|volume| volume.policy);
+        let policy = policies.max_by_key(|policy| {
+            (
+                policy.survive_locations,
+                policy.survive_nodes,
+                policy.geometry.parity(),
+            )
+        });
+        publish(&mut label, backends, &clients).await?;
+        self.show(&label)?;
+        if let Some(policy) = policy.filter(|_| with_backup) {
+            delete_garbage(&mut label, &clients).await?;
+            self.store_backup(&mut label, policy, backends, &clients)
+                .await?;
+            label.garbage.extend(
+                surplus(&mut label.backups)
+                    .into_iter()
+                    .flat_map(|backup| backup.parts),
+            );
+            publish(&mut label, backends, &clients).await?;
+            self.show(&label)?;
+        }
+        Ok(())
+    }
+
+    fn show(&self, label: &ClusterLabel) -> Result<(), LabelError> {
+        let kits = label.kit_secrets()?.into_keys().collect();
+        let newest_ms = label.backups.last().map_or(0, |backup| backup.time_ms);
+        self.memory.with_term(|term| {
+            (term.stored_backup.kits, term.stored_backup.newest_ms) = (kits, newest_ms)
+        });
+        Ok(())
+    }
+
+    async fn store_backup(
+        &self,
+        label: &mut ClusterLabel,
+        policy: Policy,
+        backends: &[Backend],
+        clients: &ShardClients,
+    ) -> Result<(), LabelError> {
+        let (machine, data) = (self.machine.clone(), self.data.clone());
+        let mut file = tokio::fs::File::from(
+            spawn_blocking(move || copy_state(&machine, &data))
+                .await
+                .map_err(other)??,
+        );
+        let cluster = label
+            .state()
+            .cluster()?
+            .ok_or_else(|| other("there is no cluster"))?
+            .id;
+        let (time_ms, first_part) = (label.time_ms, label.garbage.len());
+        loop {
+            let mut plain = Vec::new();
+            if (&mut file)
+                .take(PART_BYTES)
+                .read_to_end(&mut plain)
+                .await
+                .map_err(other)?
+                == 0
+            {
+                break;
+            }
+            let ids = ObjectIds {
+                volume: VolumeId::from_bytes(*cluster.as_bytes()),
+                stream: Stream::Data,
+                datafile: DatafileId(time_ms),
+                epoch: Epoch(0),
+                salt: Salt::random(&mut rand::rng()),
+            };
+            let key = label.key();
+            let object =
+                spawn_blocking(move || NewObject::encode(&key, ids, policy.geometry, &plain))
+                    .await
+                    .map_err(other)??;
+            let none = vec![None; policy.geometry.total()];
+            let placement = choose(
+                &policy,
+                policy.geometry,
+                object.stripe.layout().shard_bytes(),
+                &self.candidates(backends),
+                &none,
+            );
+            let record = object.record(
+                &placement
+                    .map_err(|unplaceable| other(unplaceable.missing))?
+                    .backends,
+            )?;
+            // First, so that the pieces are deleted if this backup is never finished.
+            label.garbage.push(record.clone());
+            publish(label, backends, clients).await?;
+            object.store(clients, &record).await?;
+        }
+        label.backups.push(StoredBackup {
+            time_ms,
+            parts: label.garbage.split_off(first_part),
+        });
+        Ok(())
+    }
+
+    fn candidates(&self, backends: &[Backend]) -> Vec<Candidate> {
+        let candidate = |backend: &Backend| {
+            let free_bytes = self
+                .memory
+                .with_term(|term| Some(term.facts.backends.get(&backend.id)?.free_bytes))??;
+            (backend.intent == Intent::Serve).then(|| Candidate {
+                backend: backend.id,
+                location: backend.location.clone(),
+                node: backend.node.clone(),
+                free_bytes,
+            })
+        };
+        backends.iter().filter_map(candidate).collect()
+    }
+}
+
+/// Writes and verifies a backup, and returns it as a file without a name.
+fn copy_state(machine: &StateMachine, data: &Path) -> Result<fs::File, LabelError> {
+    let dir = data.join("backups/outgoing");
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&dir)
+        .map_err(StateMachineError::io("create", &dir))?;
+    let path = dir.join("backup");
+    let copy = || {
+        machine.copy_to(&path)?;
+        crate::backup::verify(&path).map_err(other)?;
+        Ok(fs::File::open(&path).map_err(StateMachineError::io("open", &path))?)
+    };
+    let file = copy();
+    let _ = fs::remove_dir_all(&dir);
+    file
+}
+
+async fn delete_garbage(
+    label: &mut ClusterLabel,
+    clients: &ShardClients,
+) -> Result<(), LabelError> {
+    for record in std::mem::take(&mut label.garbage) {
+        if !clients.delete(&record).await? {
+            label.garbage.push(record);
+        }
+    }
+    label
+        .garbage
+        .drain(..label.garbage.len().saturating_sub(GARBAGE_MAX));
+    Ok(())
+}
+
+/// Takes out all backups but the last one of each of the newest [`KEPT`] hours.
+fn surplus(backups: &mut Vec<StoredBackup>) -> Vec<StoredBackup> {
+    let mut hours = BTreeSet::new();
+    let is_kept = |backup: &StoredBackup| {
+        hours.insert(u128::from(backup.time_ms) / INTERVAL.as_millis()) && hours.len() <= KEPT
+    };
+    let (kept, surplus): (Vec<_>, _) = backups.drain(..).rev().partition(is_kept);
+    backups.extend(kept.into_iter().rev());
+    surplus
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_changes_within_an_hour_do_not_push_out_older_backups() {
+        let minutes = (0..30).map(|hour| hour * 60).chain(1_741..1_790);
+        let mut backups: Vec<_> = minutes
+            .map(|minute| StoredBackup {
+                time_ms: minute * 60_000,
+                parts: Vec::new(),
+            })
+            .collect();
+        assert_eq!(surplus(&mut backups).len(), 79 - KEPT);
+        assert_eq!(
+            [0, KEPT - 1].map(|at| backups[at].time_ms / 60_000),
+            [6 * 60, 1_789]
+        );
+    }
+}

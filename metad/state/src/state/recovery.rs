@@ -1,0 +1,70 @@
+//! What is kept for disasters: the secret with which the kit of a volume opens the label of the cluster, and its drills.
+
+use super::kv::{Kv, KvError, RowKey};
+use super::row::{Key, Table};
+use super::{ApplyCommandError, State};
+use qsfs_types::api::{Applied, DrillResult, Drills, MetadError, Mutation, Secret};
+use qsfs_zstor::id::VolumeId;
+use serde::{Deserialize, Serialize};
+
+/// Longest secret, and the length to which the problem of a drill is cut.
+const TEXT_BYTES_MAX: usize = 1_024;
+
+/// The row of one volume.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct VolumeRecovery {
+    secret: Option<Secret>,
+    kit_refused: bool,
+    /// Its drills.
+    pub drills: Drills,
+}
+
+impl VolumeRecovery {
+    /// The secret of its kit, if that may open the label.
+    pub fn label_secret(self) -> Option<Secret> {
+        self.secret.filter(|_| !self.kit_refused)
+    }
+}
+
+pub(super) fn key(id: VolumeId) -> RowKey {
+    Key::of(Table::Recovery).bytes(id.as_bytes()).done()
+}
+
+pub(super) fn change<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    mutation: &Mutation,
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
+    state.existing_volume(id)?;
+    let mut row = state.volume_recovery(id)?;
+    match mutation {
+        Mutation::SetLabelSecret { epoch, secret, .. } if secret.0.len() <= TEXT_BYTES_MAX => {
+            state.volume_for_writer(id, *epoch)?;
+            row.secret = Some(secret.clone());
+        }
+        Mutation::SetKitRecovery { allowed, .. } => row.kit_refused = !allowed,
+        Mutation::ScheduleDrills { every_ms, .. } => {
+            (row.drills.every_ms, row.drills.scheduled_ms) = (*every_ms, now_ms)
+        }
+        Mutation::RecordDrill { result, .. } => {
+            let problem =
+                result.problem[..result.problem.floor_char_boundary(TEXT_BYTES_MAX)].to_owned();
+            row.drills.last = Some(DrillResult {
+                ended_ms: now_ms,
+                problem,
+                ..*result
+            });
+        }
+        _ => return Err(MetadError::Invalid("the secret is too long".into()).into()),
+    }
+    state.put_row(key(id), &row);
+    Ok(Applied::Done)
+}
+
+impl<K: Kv> State<K> {
+    /// The row of a volume.
+    pub fn volume_recovery(&self, id: VolumeId) -> Result<VolumeRecovery, KvError> {
+        Ok(self.row(&key(id))?.unwrap_or_default())
+    }
+}

@@ -1,0 +1,107 @@
+//! `qsfs fsck`: verify a whole volume.
+
+use crate::exit::{self, CommandError};
+use crate::scratch::{KitArguments, ScratchVolume, until_interrupted};
+use crate::table::{print, print_json, printable};
+use crate::{progress, units};
+use clap::Args;
+use qsfs_fuse_client::fsck::{FsckOptions, FsckReport, check};
+use qsfs_fuse_client::run::run_unmounted;
+use std::path::Path;
+
+/// Arguments of `qsfs fsck`.
+#[derive(Debug, Args)]
+pub(crate) struct FsckArguments {
+    #[command(flatten)]
+    volume: KitArguments,
+    /// Also read and decrypt the data, or this percentage of the datafiles
+    #[arg(long, value_name = "PERCENT", num_args = 0..=1, require_equals = true, default_missing_value = "100", value_parser = parse_percent)]
+    read_data: Option<f64>,
+    /// Rebuild missing and corrupt shards, and wait for it
+    #[arg(long)]
+    repair: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+fn parse_percent(text: &str) -> Result<f64, String> {
+    let number = text.trim().trim_end_matches('%').trim().parse().ok();
+    number
+        .filter(|percent| (0.0..=100.0).contains(percent))
+        .ok_or("write a number from 0 to 100".to_owned())
+}
+
+/// Runs `qsfs fsck`.
+pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+    let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
+    let bar = progress::bytes("reading names");
+    let progress = |done, total| {
+        bar.set_message("checking shards");
+        bar.set_length(total);
+        bar.set_position(done);
+    };
+    let options = FsckOptions {
+        identity: scratch.context.identity(),
+        read_percent: arguments.read_data.unwrap_or(0.0),
+        repair: arguments.repair,
+        progress: &progress,
+    };
+    let checked = until_interrupted(run_unmounted(scratch.options.clone(), async |session| {
+        check(session, &options).await
+    }))
+    .await?;
+    bar.finish_and_clear();
+    let report = checked
+        .flatten()
+        .map_err(|error| CommandError::new(error.exit_code(), error.to_string()))?;
+    if arguments.json {
+        print_json("fsck", &report)?
+    } else {
+        print(&render(&report))?
+    }
+    let (code, text) = if !(report.unreadable_files.is_empty()
+        && report.unreadable_snapshots.is_empty())
+    {
+        (
+            exit::TOO_FEW_SHARDS,
+            "some data cannot be read; bring backends back, or restore or remove what is listed",
+        )
+    } else if report.problems.is_empty() {
+        return Ok(());
+    } else if arguments.repair {
+        (
+            exit::FINDINGS,
+            "problems remain, but all files can be read; see `qsfs status`",
+        )
+    } else {
+        (
+            exit::FINDINGS,
+            "there are problems, but all files can be read; run this again with --repair",
+        )
+    };
+    Err(CommandError::new(code, text).into())
+}
+
+fn render(report: &FsckReport) -> String {
+    let mut lines = report.problems.clone();
+    lines.extend(
+        report
+            .unreadable_files
+            .iter()
+            .map(|path| format!("cannot be read: {path}")),
+    );
+    lines.extend(report.unreadable_snapshots.iter().map(|name| {
+        format!(
+            "cannot be read: earlier versions of files in snapshot {name}, and perhaps before it"
+        )
+    }));
+    let FsckReport {
+        inodes,
+        datafiles,
+        repaired,
+        ..
+    } = report;
+    lines.push(format!("checked {inodes} files and directories in {datafiles} datafiles, decrypted {}; repaired {repaired}, problems {}", units::bytes(report.read_bytes), report.problems.len()));
+    lines.iter().map(|line| printable(line) + "\n").collect()
+}

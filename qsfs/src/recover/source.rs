@@ -1,0 +1,109 @@
+//! Finds and opens the label of the cluster, and fetches the newest stored backup.
+
+use crate::exit::{self, CommandError};
+use crate::units;
+use anyhow::{Context as _, bail};
+use clap::Args;
+use qsfs_fuse_client::kit::RecoveryKit;
+use qsfs_metad::label::{ClusterLabel, key_of};
+use qsfs_proto::api::LABEL_FILE;
+use qsfs_proto::context::Context;
+use qsfs_shards::{ShardClients, agent_client};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// What opens the label.
+#[derive(Debug, Args)]
+pub(crate) struct LabelKeys {
+    /// Recovery kits of the volumes
+    #[arg(long = "kit", value_name = "FILE", num_args = 1..)]
+    kits: Vec<PathBuf>,
+    /// A copy of ca-key.pem of a metadata node, if no kit may recover the cluster
+    #[arg(long, value_name = "FILE")]
+    authority_key: Option<PathBuf>,
+}
+
+impl LabelKeys {
+    pub(super) fn kits(&self) -> anyhow::Result<Vec<RecoveryKit>> {
+        self.kits
+            .iter()
+            .map(|path| Ok(RecoveryKit::load(path)?))
+            .collect()
+    }
+
+    /// Opens the label at `source`, and returns the newest one that any of its agents has.
+    pub(crate) async fn open(
+        &self,
+        source: &str,
+        cluster: Option<&Path>,
+    ) -> anyhow::Result<ClusterLabel> {
+        let mut keys: Vec<_> = self
+            .kits()?
+            .iter()
+            .flat_map(|kit| kit.key.generations())
+            .map(|key| key_of(&key.label_secret()))
+            .collect();
+        if let Some(path) = &self.authority_key {
+            keys.push(key_of(&qsfs_proto::text::decode(
+                &fs::read(path).with_context(|| format!("reading {}", path.display()))?,
+            )));
+        }
+        let sealed = read_label(source.trim(), cluster).await?;
+        let Some(mut label) = keys.iter().find_map(|key| ClusterLabel::open(&sealed, key)) else {
+            let text = format!(
+                "the label of the cluster at {source} does not open; give the current recovery kit of a volume with --kit, or --authority-key. If it is damaged, use another backend"
+            );
+            return Err(CommandError::new(exit::WRONG_KEY, text).into());
+        };
+        // A newer label may name further agents.
+        loop {
+            let newest = label.newest(&label.backends()?).await?;
+            if newest.time_ms == label.time_ms {
+                return Ok(label);
+            }
+            label = newest;
+        }
+    }
+}
+
+async fn read_label(source: &str, cluster: Option<&Path>) -> anyhow::Result<Vec<u8>> {
+    let path = Path::new(source);
+    if path.exists() || source.contains('/') || !source.contains(':') {
+        let file = if path.is_dir() {
+            path.join(LABEL_FILE)
+        } else {
+            path.to_owned()
+        };
+        return fs::read(&file).with_context(|| {
+            format!(
+                "reading {}, which should be in the directory of a backend",
+                file.display()
+            )
+        });
+    }
+    let ask = async {
+        let label = agent_client(source, Context::find(cluster)?.identity())?
+            .label()
+            .await?;
+        label.context("it has none")
+    };
+    Ok(ask.await.with_context(|| format!("asking the agent at {source} for the label of the cluster, which needs an admin's cluster file; without one, give the directory of a backend or a copy of its file {LABEL_FILE}"))?.into())
+}
+
+/// Fetches the newest backup that can be read.
+pub(crate) async fn fetch_backup(
+    label: &ClusterLabel,
+    clients: &ShardClients,
+    to: &Path,
+) -> anyhow::Result<()> {
+    for backup in label.backups.iter().rev() {
+        match qsfs_metad::stored_backup::fetch(label, backup, clients, to).await {
+            Ok(()) => return Ok(()),
+            Err(error) => tracing::warn!(
+                "the backup of {} cannot be read: {error}",
+                units::date(backup.time_ms)
+            ),
+        }
+    }
+    bail!("the backends have no backup that can be read; `qsfs recover --from-backends` needs none")
+}

@@ -1,0 +1,90 @@
+//! `qsfs fsck`.
+
+use crate::filled_cluster::assert_has;
+use crate::losses::start;
+use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
+use serde_json::Value;
+use std::fs;
+
+pub(crate) fn unreadable(cluster: &mut ThreeLocations) -> Vec<String> {
+    let mut report: Value =
+        serde_json::from_str(&cluster.run("fsck files --json").code_is(14).stdout).unwrap();
+    serde_json::from_value(report["fsck"]["unreadable_files"].take()).unwrap()
+}
+
+#[test]
+fn bad_shards_are_found_and_repaired() {
+    let Some(mut cluster) = start() else { return };
+    cluster.run("fsck files").ok();
+    cluster.run("fsck nothing").code_is(10);
+    cluster.change_files();
+    let backends = Backends::of(&cluster);
+    let (record, stripe) = backends.newest_data();
+    backends.delete(&record, stripe.piece_key(0, 0));
+    // Only the contents of this parity piece are wrong.
+    let (backend, key) = (record.shards[5].backend, stripe.piece_key(5, 0));
+    let mut value = backends
+        .runtime
+        .block_on(async { backends.clients.client(backend)?.get(&key.to_bytes()).await })
+        .unwrap()
+        .unwrap()
+        .to_vec();
+    value[1_000] ^= 1;
+    backends.set(backend, key, value);
+    assert_has(
+        &cluster.run("fsck files").code_is(3).stdout,
+        &["shard 0", "missing"],
+    );
+    assert_has(
+        &cluster.run("fsck files --read-data").code_is(3).stdout,
+        &["shard 5", "corrupt"],
+    );
+    assert_has(
+        &cluster.run("fsck files --read-data --repair").ok().stdout,
+        &["repaired 1"],
+    );
+    assert_has(
+        &cluster.run("fsck files --read-data=100%").ok().stdout,
+        &["problems 0"],
+    );
+}
+
+#[test]
+fn exactly_the_files_that_cannot_be_read_are_named() {
+    let Some(mut cluster) = start() else { return };
+    cluster.shell(
+        "mkdir mnt/d && for n in $(seq 10 49); do head -c 500000 /dev/urandom > mnt/d/$n; done",
+    );
+    cluster.run("sync ~/mnt").ok();
+    let backends = Backends::of(&cluster);
+    let (record, stripe) = backends.newest_data();
+    for shard in [1, 4, 5] {
+        backends.delete(&record, stripe.piece_key(shard, 1));
+    }
+    let named = unreadable(&mut cluster);
+    cluster.run("cache evict --all ~/mnt").ok();
+    let failing: Vec<_> = (10..50)
+        .map(|number| format!("d/{number}"))
+        .filter(|name| fs::read(cluster.path("mnt").join(name)).is_err())
+        .collect();
+    assert_eq!(named, failing);
+    assert!((1..40).contains(&named.len()));
+}
+
+#[test]
+fn a_busy_writer_causes_no_false_alarm_in_fsck_or_drill() {
+    let Some(cluster) = start() else { return };
+    let run = |line| cluster.admin.run(cluster.words(line)).ok();
+    std::thread::scope(|scope| {
+        let checks = scope.spawn(|| {
+            for _ in 0..4 {
+                run("fsck files --read-data=50");
+                run("drill files");
+            }
+        });
+        while !checks.is_finished() {
+            cluster.shell("cd mnt && mkdir new && for n in 1 2 3; do head -c 300000 /dev/urandom > new/$n; done && rm -rf old && mv new old && date >> log");
+            run("sync ~/mnt");
+        }
+    });
+}

@@ -1,0 +1,160 @@
+//! All metadata nodes are lost: `recover --from-backends` and `metad restore --from-backends`.
+
+use crate::filled_cluster::assert_has;
+use crate::losses::start;
+use nix::sys::signal::Signal;
+use qsfs_jepsen_tests::losses::{Backends, Loss, ThreeLocations};
+use qsfs_jepsen_tests::wait::{holds, wait_for};
+use qsfs_zstor::piece::encode_piece;
+
+fn lose_metads_and_client(cluster: &mut ThreeLocations) {
+    cluster.cause(&Loss {
+        metads: vec![0, 1, 2],
+        client: true,
+        ..Loss::default()
+    });
+}
+
+fn recover_line(cluster: &ThreeLocations) -> String {
+    format!(
+        "recover --from-backends ~/{}/a --kit ~/files.kit {}",
+        cluster.agents[0],
+        cluster.metad_options(0)
+    )
+}
+
+#[test]
+fn a_recovery_resumes_and_says_what_it_does_not_use() {
+    let Some(mut cluster) = start() else { return };
+    let (line, backends) = (recover_line(&cluster), Backends::of(&cluster));
+    cluster.change_files();
+    // One piece is destroyed, and another exists twice with different contents.
+    let (record, stripe) = backends.newest_data();
+    backends.set(
+        record.shards[0].backend,
+        stripe.piece_key(0, 0),
+        vec![7; 500],
+    );
+    let other = encode_piece(
+        &stripe,
+        1,
+        0,
+        &vec![7; stripe.layout().shard_bytes().try_into().unwrap()],
+    );
+    backends.set(
+        record.shards[2].backend,
+        stripe.piece_key(1, 0),
+        other.to_vec(),
+    );
+    cluster.run("snapshot create ~/mnt kept").ok();
+    cluster.shell("cp -r expected kept");
+    cluster.change_files();
+    cluster.run(&line).fails_naming(&["still answer"]);
+    lose_metads_and_client(&mut cluster);
+
+    // While an agent hangs, the recovery cannot end before it is killed.
+    cluster.signal(&cluster.agents[2], Signal::SIGSTOP);
+    cluster.spawn("recovery", &format!("{line} --apply"));
+    wait_for("saved progress", || {
+        holds(
+            !cluster
+                .shell("find *.recovery-* -name 'backend-*' -size +500c || true")
+                .is_empty(),
+            "none",
+        )
+    });
+    cluster.kill("recovery");
+    cluster.signal(&cluster.agents[2], Signal::SIGCONT);
+
+    assert_has(
+        &cluster.run(&line).ok().stdout,
+        &[
+            "continuing with",
+            "1 damaged pieces",
+            "contradicts the others",
+            "nothing was changed",
+        ],
+    );
+    cluster.run(&format!("{line} --apply")).ok();
+    cluster.serve_first_metad();
+    cluster.mount();
+    cluster.check_files();
+    cluster.shell("diff -r kept mnt/.snapshots/kept && ! ls -d *.recovery-*");
+    cluster.run("fsck files --read-data --repair").ok();
+}
+
+#[test]
+fn a_loss_beyond_the_policy_must_be_accepted_and_its_files_are_named() {
+    let Some(mut cluster) = start() else { return };
+    let (line, backends) = (recover_line(&cluster), Backends::of(&cluster));
+    cluster.shell("head -c 100000 /dev/urandom > mnt/gone");
+    cluster.run("sync ~/mnt").ok();
+    let (record, stripe) = backends.newest_data();
+    (0..4).for_each(|_| cluster.change_files());
+    lose_metads_and_client(&mut cluster);
+    (0..3).for_each(|shard| backends.delete(&record, stripe.piece_key(shard, 0)));
+    assert_has(
+        &cluster.run(&format!("{line} --apply")).code_is(3).stdout,
+        &["MISSING", "too few shards"],
+    );
+    cluster.run(&format!("{line} --apply --accept-loss")).ok();
+    cluster.serve_first_metad();
+    cluster.mount();
+    assert_eq!(crate::fsck::unreadable(&mut cluster), ["gone"]);
+    cluster.shell("rm mnt/gone");
+    cluster.change_files();
+    cluster.check_files();
+    cluster.run("fsck files").ok();
+}
+
+#[test]
+fn a_backup_reaches_the_backends_by_itself_and_survives_a_location() {
+    let Some(mut cluster) = start() else { return };
+    cluster.change_files();
+    cluster
+        .run("volume create guest --policy 4+2 --kit ~/guest.kit")
+        .ok();
+    cluster
+        .run("volume set guest --kit-recovers-cluster no")
+        .ok();
+    let changed_ms = u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+    cluster.wait_status("a backup", |status| {
+        status["last_stored_backup_ms"].as_u64() > Some(changed_ms)
+    });
+    assert_has(&cluster.run("status").ok().stdout, &["on the backends"]);
+    let token = cluster.run("token create --role client").ok().stdout;
+    cluster
+        .run(&format!("--cluster ~/guest.toml client join {token}"))
+        .ok();
+    cluster.shell("cp m0/ca-key.pem .");
+    lose_metads_and_client(&mut cluster);
+    cluster.cause(&Loss {
+        agent: Some(0),
+        ..Loss::default()
+    });
+
+    let line = format!(
+        "metad restore --from-backends {} {}",
+        cluster.agent_address(1),
+        cluster.metad_options(0)
+    );
+    cluster
+        .run(&format!("{line} --kit ~/guest.kit"))
+        .code_is(12);
+    cluster
+        .run(&format!("--cluster ~/guest.toml {line} --kit ~/files.kit"))
+        .fails_naming(&["admin"]);
+    assert_has(
+        &cluster
+            .run(&format!("{line} --authority-key ~/ca-key.pem"))
+            .ok()
+            .stdout,
+        &["2 volumes"],
+    );
+    cluster
+        .run(&format!("{line} --kit ~/files.kit --apply"))
+        .ok();
+    cluster.serve_first_metad();
+    cluster.mount();
+    cluster.check_files();
+}

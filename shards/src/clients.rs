@@ -1,0 +1,172 @@
+//! Connections to all backends, and single pieces.
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt};
+use parking_lot::Mutex;
+use qsfs_proto::api::{Backend, BackendAddress};
+use qsfs_proto::identity::Identity;
+use qsfs_proto::tls::{AGENT_SERVER_NAME, TlsError, client_config};
+use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, ZdbClient};
+use qsfs_zstor::codec::Stripe;
+use qsfs_zstor::id::BackendId;
+use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceHeader, PieceKey, verify_piece};
+use std::collections::BTreeMap;
+
+const _: () = assert!(qsfs_zdb::server::PEEK_BYTES == PIECE_HEADER_BYTES);
+/// Headers in one request. A hard disk seeks to each of them well within the deadline.
+const PEEK_KEYS: usize = 256;
+/// Whole pieces that are read at once from a backend that cannot send headers alone.
+const GETS_MAX: usize = 8;
+
+/// Why a piece cannot be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PieceFault {
+    /// Its backend does not answer.
+    Unreachable,
+    /// Its backend does not have it.
+    Missing,
+    /// It does not verify.
+    Corrupt,
+}
+
+fn tls(identity: &Identity) -> Result<ClientTls, TlsError> {
+    Ok(ClientTls {
+        config: client_config(identity)?,
+        server_name: AGENT_SERVER_NAME.to_owned(),
+    })
+}
+
+/// A client of an agent whose backends are not known.
+pub fn agent_client(endpoint: &str, identity: &Identity) -> Result<ZdbClient, TlsError> {
+    Ok(ZdbClient::new(ClientConfig {
+        tls: Some(tls(identity)?),
+        ..ClientConfig::new(endpoint, "")
+    }))
+}
+
+/// The backends for one job. One that has failed is not asked again, so that it costs one timeout only.
+pub struct ShardClients {
+    clients: BTreeMap<BackendId, ZdbClient>,
+    failed: Mutex<BTreeMap<BackendId, ClientError>>,
+}
+
+impl ShardClients {
+    /// Connects when a backend is first used.
+    pub fn new(backends: &[Backend], identity: &Identity) -> Result<Self, TlsError> {
+        let tls = tls(identity)?;
+        let connect = |address: &BackendAddress| {
+            ZdbClient::new(ClientConfig {
+                password: address
+                    .password
+                    .as_ref()
+                    .map(|password| Password::new(&password.0)),
+                tls: address.tls.then(|| tls.clone()),
+                ..ClientConfig::new(&address.endpoint, &address.namespace)
+            })
+        };
+        Ok(Self {
+            clients: backends
+                .iter()
+                .map(|backend| (backend.id, connect(&backend.address)))
+                .collect(),
+            failed: Mutex::default(),
+        })
+    }
+
+    /// The client of a backend that has not failed.
+    pub fn client(&self, backend: BackendId) -> Result<&ZdbClient, ClientError> {
+        if let Some(error) = self.failed.lock().get(&backend) {
+            return Err(error.clone());
+        }
+        self.clients
+            .get(&backend)
+            .ok_or_else(|| ClientError::Unreachable {
+                endpoint: backend.to_string(),
+                reason: "it is not in service".to_owned(),
+            })
+    }
+
+    /// The backends that have failed, and why.
+    pub fn failed(&self) -> BTreeMap<BackendId, ClientError> {
+        self.failed.lock().clone()
+    }
+
+    pub(crate) fn note_failed(&self, backend: BackendId, error: ClientError) -> PieceFault {
+        self.failed.lock().insert(backend, error);
+        PieceFault::Unreachable
+    }
+
+    async fn get(&self, backend: BackendId, key: PieceKey) -> Result<Bytes, PieceFault> {
+        match self
+            .client(backend)
+            .map_err(|_| PieceFault::Unreachable)?
+            .get(&key.to_bytes())
+            .await
+        {
+            Ok(value) => value.ok_or(PieceFault::Missing),
+            Err(ClientError::Corrupt { .. }) => Err(PieceFault::Corrupt),
+            Err(error) => Err(self.note_failed(backend, error)),
+        }
+    }
+
+    /// Reads and verifies a piece, and returns its header and its payload.
+    pub(crate) async fn piece(
+        &self,
+        backend: BackendId,
+        stripe: &Stripe,
+        key: PieceKey,
+    ) -> Result<(PieceHeader, Bytes), PieceFault> {
+        let value = self.get(backend, key).await?;
+        let (header, _) = verify_piece(&value).map_err(|_| PieceFault::Corrupt)?;
+        header
+            .expect(stripe, key.shard, key.piece)
+            .map_err(|_| PieceFault::Corrupt)?;
+        Ok((header, value.slice(PIECE_HEADER_BYTES..)))
+    }
+
+    /// Reads the headers of these pieces, each with its bytes.
+    pub(crate) async fn headers(
+        &self,
+        backend: BackendId,
+        keys: &[PieceKey],
+    ) -> Vec<Result<(PieceHeader, Bytes), PieceFault>> {
+        let mut starts = Vec::new();
+        for keys in keys.chunks(PEEK_KEYS) {
+            let raw: Vec<_> = keys.iter().map(PieceKey::to_bytes).collect();
+            let raw: Vec<&[u8]> = raw.iter().map(|key| &key[..]).collect();
+            match async { self.client(backend)?.peek(&raw).await }.await {
+                Ok(found) => starts.extend(
+                    found
+                        .into_iter()
+                        .map(|start| start.ok_or(PieceFault::Missing)),
+                ),
+                // An attached 0-db, or an older agent.
+                Err(ClientError::Refused { .. }) => {
+                    let start = async |key| {
+                        self.get(backend, key)
+                            .await
+                            .map(|value| value.iter().take(PIECE_HEADER_BYTES).copied().collect())
+                    };
+                    starts.extend(
+                        stream::iter(keys.to_vec())
+                            .map(start)
+                            .buffered(GETS_MAX)
+                            .collect::<Vec<_>>()
+                            .await,
+                    );
+                }
+                Err(error) => {
+                    starts.extend(vec![Err(self.note_failed(backend, error)); keys.len()])
+                }
+            }
+        }
+        let decode = |(start, key): (Result<Bytes, PieceFault>, &PieceKey)| {
+            let start = start?;
+            let header = PieceHeader::decode(&start)
+                .ok()
+                .filter(|header| header.key() == *key);
+            Ok((header.ok_or(PieceFault::Corrupt)?, start))
+        };
+        starts.into_iter().zip(keys).map(decode).collect()
+    }
+}

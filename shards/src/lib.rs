@@ -1,0 +1,40 @@
+//! Reads, checks and stores stripes directly on the backends, for work that cannot rely on metad: backups of the metadata, their
+//! recovery, and `fsck`. Unlike a mount, it caches nothing and reports nothing.
+
+mod clients;
+mod health;
+mod object;
+pub mod scan;
+pub mod stripes;
+
+pub use clients::{PieceFault, ShardClients, agent_client};
+pub use health::StripeHealth;
+pub use object::{NewObject, StoredObject};
+
+use qsfs_zstor::codec::{ChunkError, CoderError, ObjectError, StripeError, TooFewShards};
+
+/// Why a stripe cannot be read or stored.
+#[derive(Debug, thiserror::Error)]
+pub enum ShardsError {
+    /// Too many pieces are missing, damaged or out of reach.
+    #[error(transparent)]
+    TooFewShards(#[from] TooFewShards),
+    /// The record is invalid.
+    #[error("record: {0}")]
+    Stripe(#[from] StripeError),
+    /// The header does not authenticate.
+    #[error("object header: {0}")]
+    Header(#[from] ObjectError),
+    /// A chunk does not authenticate.
+    #[error(transparent)]
+    Chunk(#[from] ChunkError),
+    /// A row cannot be reconstructed.
+    #[error(transparent)]
+    Coder(#[from] CoderError),
+    /// A backend failed.
+    #[error(transparent)]
+    Backend(#[from] qsfs_zdb::client::ClientError),
+    /// The progress cannot be saved or read.
+    #[error(transparent)]
+    Progress(#[from] qsfs_disk::datafile::DatafileError),
+}

@@ -1,0 +1,186 @@
+//! Whole objects: encrypts and stores them, reads and decrypts them, and deletes them.
+
+use crate::{ShardClients, ShardsError};
+use futures::future::{join_all, try_join_all};
+use qsfs_zstor::codec::{
+    CHUNK_BYTES, ChunkOpener, ChunkSealer, EncodedPiece, ObjectHeader, ObjectIds, PIECE_BYTES,
+    PieceRef, ReadPlan, ShardHashes, Stripe, StripeEncoder,
+};
+use qsfs_zstor::id::BackendId;
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::policy::Geometry;
+use qsfs_zstor::record::EncodingRecord;
+use std::convert::Infallible;
+use std::ops::Range;
+
+fn index(offset: u64) -> usize {
+    usize::try_from(offset).unwrap_or(usize::MAX)
+}
+
+/// An object that is encoded in memory.
+pub struct NewObject {
+    /// Its ids and sizes.
+    pub stripe: Stripe,
+    rows: Vec<Vec<EncodedPiece>>,
+}
+
+impl NewObject {
+    /// The salt in `ids` must be new.
+    pub fn encode(
+        key: &VolumeKey,
+        ids: ObjectIds,
+        geometry: Geometry,
+        plain: &[u8],
+    ) -> Result<Self, ShardsError> {
+        let (sealer, mut chunks) = (ChunkSealer::new(key, &ids, CHUNK_BYTES), Vec::new());
+        let entries = (0..)
+            .zip(plain.chunks(CHUNK_BYTES as usize))
+            .map(|(number, chunk)| sealer.seal(number, chunk, &mut chunks));
+        let header = ObjectHeader::new(
+            ids,
+            CHUNK_BYTES,
+            plain.len() as u64,
+            entries.collect::<Result<_, _>>()?,
+        )?;
+        let object = [header.encode(key), chunks].concat();
+        let encoder = StripeEncoder::new(Stripe::of_object(&header, geometry, PIECE_BYTES)?);
+        let read = |offset, part: &mut [u8]| -> Result<(), Infallible> {
+            part.copy_from_slice(&object[index(offset)..][..part.len()]);
+            Ok(())
+        };
+        let Ok(rows) = (0..encoder.rows())
+            .map(|row| encoder.encode_row(row, read))
+            .collect();
+        Ok(Self {
+            stripe: *encoder.stripe(),
+            rows,
+        })
+    }
+
+    /// Its record, with one backend for each shard.
+    pub fn record(&self, backends: &[BackendId]) -> Result<EncodingRecord, ShardsError> {
+        let mut hashes = ShardHashes::new(&self.stripe);
+        self.rows
+            .iter()
+            .flatten()
+            .for_each(|piece| hashes.add(&piece.header));
+        Ok(self
+            .stripe
+            .record(&hashes.all().unwrap_or_default(), backends)?)
+    }
+
+    /// Stores all pieces where its record says.
+    pub async fn store(
+        &self,
+        clients: &ShardClients,
+        record: &EncodingRecord,
+    ) -> Result<(), ShardsError> {
+        for row in &self.rows {
+            let mut sets = Vec::new();
+            for (piece, shard) in row.iter().zip(&record.shards) {
+                sets.push(async {
+                    clients
+                        .client(shard.backend)?
+                        .set(&piece.header.key().to_bytes(), piece.value.clone())
+                        .await
+                });
+            }
+            try_join_all(sets).await?;
+        }
+        Ok(())
+    }
+}
+
+/// An object on the backends whose header was read.
+pub struct StoredObject<'a> {
+    clients: &'a ShardClients,
+    record: &'a EncodingRecord,
+    /// Its header.
+    pub header: ObjectHeader,
+    opener: ChunkOpener,
+}
+
+impl<'a> StoredObject<'a> {
+    /// Reads and authenticates the header.
+    pub async fn open(
+        clients: &'a ShardClients,
+        record: &'a EncodingRecord,
+        key: &VolumeKey,
+    ) -> Result<Self, ShardsError> {
+        let stripe = Stripe::of(record)?;
+        let bytes = clients
+            .read(record, 0..stripe.object_header_bytes() as u64)
+            .await?;
+        let (header, key) = stripe.open_header(key, &bytes)?;
+        Ok(Self {
+            clients,
+            record,
+            opener: ChunkOpener::new(&key, header.ids()),
+            header,
+        })
+    }
+
+    /// Reads and decrypts one chunk.
+    pub async fn chunk(&self, chunk: u32) -> Result<Vec<u8>, ShardsError> {
+        let cipher = self
+            .clients
+            .read(self.record, self.header.object_range(chunk..chunk + 1))
+            .await?;
+        Ok(self.opener.open(
+            chunk,
+            self.header.entry(chunk),
+            self.header.plain_bytes_of(chunk),
+            cipher,
+        )?)
+    }
+}
+
+impl ShardClients {
+    async fn read(
+        &self,
+        record: &EncodingRecord,
+        range: Range<u64>,
+    ) -> Result<Vec<u8>, ShardsError> {
+        let stripe = Stripe::of(record)?;
+        let mut plan = ReadPlan::new(stripe.layout(), range);
+        loop {
+            let needed = plan.needed()?;
+            if needed.is_empty() {
+                return Ok(plan.assemble());
+            }
+            let read = |PieceRef { shard, piece }| {
+                self.piece(
+                    record.shards[shard].backend,
+                    &stripe,
+                    stripe.piece_key(u32::try_from(shard).unwrap_or(u32::MAX), piece),
+                )
+            };
+            for (found, piece) in join_all(needed.iter().copied().map(read))
+                .await
+                .into_iter()
+                .zip(needed)
+            {
+                match found {
+                    Ok((_, payload)) => plan.supply(piece, payload),
+                    Err(_) => plan.fail(piece),
+                }
+            }
+        }
+    }
+
+    /// Deletes the pieces of a stripe as far as it can, and returns whether all are gone. It needs the rights of an admin.
+    pub async fn delete(&self, record: &EncodingRecord) -> Result<bool, ShardsError> {
+        let (stripe, mut all_gone) = (Stripe::of(record)?, true);
+        for (index, shard) in (0..).zip(&record.shards) {
+            for key in stripe.shard_keys(index) {
+                if let Err(error) =
+                    async { self.client(shard.backend)?.delete(&key.to_bytes()).await }.await
+                {
+                    self.note_failed(shard.backend, error);
+                    all_gone = false;
+                }
+            }
+        }
+        Ok(all_gone)
+    }
+}

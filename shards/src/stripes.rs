@@ -1,0 +1,208 @@
+//! Makes encoding records from the shards that a scan has found.
+//!
+//! A record needs the hashes of all shards. That of a missing shard comes from an earlier record, or else from reading the whole stripe.
+
+use crate::scan::{FoundShard, KIND_PROGRESS, open_progress};
+use crate::{ShardClients, ShardsError};
+use futures::future::join_all;
+use futures::stream::{self, StreamExt};
+use qsfs_zstor::codec::{ShardHashes, Stripe, StripeCoder};
+use qsfs_zstor::id::{BackendId, Salt, ShardHash};
+use qsfs_zstor::piece::{PieceHeader, encode_piece};
+use qsfs_zstor::record::{EncodingRecord, ShardState};
+use std::collections::{BTreeSet, HashMap};
+use std::path::Path;
+
+/// Stripes that are read at once, each with one row in memory.
+const READS_MAX: usize = 32;
+
+/// A stripe on the backends.
+#[derive(Debug, Clone)]
+pub struct FoundStripe {
+    /// Its ids and sizes.
+    pub stripe: Stripe,
+    /// Its record; `None` if too few shards are left to know all hashes.
+    pub record: Option<EncodingRecord>,
+    /// Whether all of it can be read now.
+    pub readable: bool,
+    /// Number of its shards that are complete.
+    pub complete: usize,
+    /// Whole shards that contradict the others, and are not used.
+    pub contradicting: Vec<FoundShard>,
+}
+
+/// Makes the records. `known` has earlier records by their salts. Missing shards are assigned to `backends`, to be rebuilt.
+pub async fn assemble(
+    clients: &ShardClients,
+    found: HashMap<Stripe, Vec<FoundShard>>,
+    mut known: HashMap<Salt, EncodingRecord>,
+    backends: &[BackendId],
+    work_dir: &Path,
+    progress: &dyn Fn(u64),
+) -> Result<Vec<FoundStripe>, ShardsError> {
+    let mut saved = open_progress(&work_dir.join("records"), |record| {
+        known.extend(
+            postcard::from_bytes(record).map(|record: EncodingRecord| (record.salt, record)),
+        );
+    })?;
+    let one = async |(stripe, shards): (Stripe, Vec<FoundShard>)| {
+        let earlier = known
+            .get(&stripe.ids().salt)
+            .filter(|record| Stripe::of(record) == Ok(stripe));
+        let agreed = agreed_hashes(&stripe, &shards);
+        let hashes: Option<Vec<_>> = match earlier {
+            Some(record) => Some(record.shards.iter().map(|shard| shard.hash).collect()),
+            None => agreed.iter().copied().collect(),
+        };
+        let must_read =
+            hashes.is_none() || agreed.iter().flatten().count() < stripe.layout().geometry().data();
+        let read = if must_read {
+            read_hashes(clients, &stripe, &shards, &agreed).await
+        } else {
+            None
+        };
+        let (readable, is_new) = (!must_read || read.is_some(), hashes.is_none());
+        let mut found = FoundStripe {
+            stripe,
+            record: None,
+            readable,
+            complete: agreed.iter().flatten().count(),
+            contradicting: Vec::new(),
+        };
+        if let Some(hashes) = hashes.or(read) {
+            let (contradicting, fitting): (_, Vec<_>) = shards.into_iter().partition(|copy| {
+                copy.hash
+                    .is_some_and(|hash| hash != hashes[copy.shard as usize])
+            });
+            found.contradicting = contradicting;
+            found.record = place(
+                &stripe,
+                &hashes,
+                &fitting,
+                earlier,
+                backends,
+                &clients.failed().into_keys().collect(),
+            );
+        }
+        (found, is_new)
+    };
+    let (mut stripes, mut all) = (
+        stream::iter(found).map(one).buffer_unordered(READS_MAX),
+        Vec::new(),
+    );
+    while let Some((found, is_new)) = stripes.next().await {
+        if let (Some(record), true) = (&found.record, is_new) {
+            saved.append(
+                KIND_PROGRESS,
+                &[&postcard::to_stdvec(record).expect("plain data always encodes")],
+            )?;
+        }
+        all.push(found);
+        progress(1);
+    }
+    Ok(all)
+}
+
+/// For each shard, the hash that all its complete copies have.
+fn agreed_hashes(stripe: &Stripe, shards: &[FoundShard]) -> Vec<Option<ShardHash>> {
+    let agreed = |index| {
+        let mut hashes = shards
+            .iter()
+            .filter(|copy| copy.shard as usize == index)
+            .filter_map(|copy| copy.hash);
+        hashes
+            .next()
+            .filter(|first| hashes.all(|other| other == *first))
+    };
+    (0..stripe.layout().geometry().total())
+        .map(agreed)
+        .collect()
+}
+
+/// Computes the hashes of all shards, from those whose copies do not contradict each other.
+async fn read_hashes(
+    clients: &ShardClients,
+    stripe: &Stripe,
+    shards: &[FoundShard],
+    agreed: &[Option<ShardHash>],
+) -> Option<Vec<ShardHash>> {
+    let geometry = stripe.layout().geometry();
+    let mut sources: Vec<_> = shards
+        .iter()
+        .filter(|copy| copy.hash == agreed[copy.shard as usize])
+        .collect();
+    sources.sort_by_key(|copy| (copy.hash.is_none(), copy.shard));
+    sources.dedup_by_key(|copy| copy.shard);
+    let (coder, mut hashes) = (StripeCoder::new(geometry), ShardHashes::new(stripe));
+    for row in 0..stripe.layout().pieces_per_shard() {
+        let (mut pieces, mut rest) = (Vec::new(), &sources[..]);
+        while pieces.len() < geometry.data() {
+            let asked = rest.split_off(..geometry.data() - pieces.len())?.iter();
+            pieces.extend(
+                join_all(asked.map(|copy| {
+                    clients.piece(copy.backend, stripe, stripe.piece_key(copy.shard, row))
+                }))
+                .await
+                .into_iter()
+                .flatten(),
+            );
+        }
+        pieces.iter().for_each(|(header, _)| hashes.add(header));
+        let present: Vec<_> = pieces
+            .iter()
+            .map(|(header, payload)| (header.shard() as usize, &payload[..]))
+            .collect();
+        let wanted: Vec<_> = (0..geometry.total())
+            .filter(|shard| present.iter().all(|(there, _)| there != shard))
+            .collect();
+        for (payload, shard) in coder
+            .reconstruct(&present, &wanted)
+            .ok()?
+            .iter()
+            .zip(wanted)
+        {
+            hashes.add(
+                &PieceHeader::decode(&encode_piece(stripe, shard.try_into().ok()?, row, payload))
+                    .ok()?,
+            );
+        }
+    }
+    hashes.all()
+}
+
+/// A shard that was not found is put where it probably is: where it was before, or else on a backend that did not answer.
+fn place(
+    stripe: &Stripe,
+    hashes: &[ShardHash],
+    shards: &[FoundShard],
+    earlier: Option<&EncodingRecord>,
+    backends: &[BackendId],
+    silent: &BTreeSet<BackendId>,
+) -> Option<EncodingRecord> {
+    let mut record = stripe
+        .record(hashes, &vec![BackendId(0); hashes.len()])
+        .ok()?;
+    let mut used: Vec<_> = shards.iter().map(|copy| copy.backend).collect();
+    for (index, shard) in record.shards.iter_mut().enumerate() {
+        let best = shards
+            .iter()
+            .filter(|copy| copy.shard as usize == index)
+            .max_by_key(|copy| (copy.hash.is_some(), backends.contains(&copy.backend)));
+        if best.is_none_or(|copy| copy.hash.is_none()) {
+            shard.state = ShardState::Missing;
+        }
+        let before = earlier.map(|record| record.shards[index].backend);
+        let rank = |backend: &&BackendId| {
+            (
+                used.iter().filter(|used| used == backend).count(),
+                before != Some(**backend),
+                !silent.contains(backend),
+            )
+        };
+        shard.backend = best
+            .map(|copy| copy.backend)
+            .or_else(|| backends.iter().min_by_key(rank).copied())?;
+        used.push(shard.backend);
+    }
+    Some(record)
+}

@@ -1,0 +1,97 @@
+//! Commands that only the servers of agents know, so that these need no second port.
+//!
+//! | command | needs the right to | meaning |
+//! | --- | --- | --- |
+//! | `TAIL key request` | set the key | a request about the tail of a volume |
+//! | `PEEK key…` | get the keys | the first bytes of the values, not verified |
+//! | `LABEL [value]` | do everything | gets or sets the label of the cluster; needs no namespace |
+
+use super::resp::{RespValue, engine_error};
+use super::session::ClientSession;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use std::sync::Arc;
+
+/// Bytes of each value that `PEEK` returns: the header of a piece.
+pub const PEEK_BYTES: usize = 160;
+
+/// What the agent does for its server.
+pub trait AgentHandler: Send + Sync + std::fmt::Debug {
+    /// Memory to reserve for the answer to a request about a tail; 0 if it is small.
+    fn tail_answer_bytes_max(&self, request: &[u8]) -> usize;
+
+    /// Carries out a request about a tail on a connection that has selected this namespace.
+    fn tail(&self, namespace: &str, key: &[u8], request: Bytes) -> BoxFuture<'static, Bytes>;
+
+    /// The label, if there is one. Blocking.
+    fn label(&self) -> Option<Bytes>;
+
+    /// Stores the label durably; false if that fails. Blocking.
+    fn set_label(&self, label: &[u8]) -> bool;
+}
+
+fn handler(session: &ClientSession) -> Result<Arc<dyn AgentHandler>, RespValue> {
+    session
+        .server
+        .config
+        .agent
+        .clone()
+        .ok_or(RespValue::error("Command not supported"))
+}
+
+async fn blocking(
+    work: impl FnOnce() -> Result<RespValue, RespValue> + Send + 'static,
+) -> Result<RespValue, RespValue> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or(Err(RespValue::error("Internal Error")))
+}
+
+pub(super) async fn tail(
+    session: &ClientSession,
+    request: &[Bytes],
+) -> Result<RespValue, RespValue> {
+    let (handler, [_, key, request]) = (handler(session)?, request) else {
+        return Err(RespValue::error("Invalid arguments"));
+    };
+    Ok(RespValue::Bulk(
+        handler
+            .tail(session.writable()?.name(), key, request.clone())
+            .await,
+    ))
+}
+
+pub(super) async fn peek(
+    session: &ClientSession,
+    request: &[Bytes],
+) -> Result<RespValue, RespValue> {
+    handler(session)?;
+    let (namespace, keys) = (Arc::clone(session.readable()?), request[1..].to_vec());
+    blocking(move || {
+        let start = |key: &Bytes| {
+            Ok(namespace
+                .peek(key, PEEK_BYTES)?
+                .map_or(RespValue::Nil, RespValue::Bulk))
+        };
+        let starts = namespace
+            .is_alive()
+            .and_then(|()| keys.iter().map(start).collect());
+        starts
+            .map(RespValue::Array)
+            .map_err(|error| engine_error(&error))
+    })
+    .await
+}
+
+pub(super) async fn label(
+    session: &ClientSession,
+    request: &[Bytes],
+) -> Result<RespValue, RespValue> {
+    let (handler, new) = (handler(session)?, request.get(1).cloned());
+    blocking(move || match new {
+        None => Ok(handler.label().map_or(RespValue::Nil, RespValue::Bulk)),
+        Some(label) if handler.set_label(&label) => Ok(RespValue::ok()),
+        Some(_) => Err(RespValue::error("No backend can store the label")),
+    })
+    .await
+}
