@@ -59,3 +59,7 @@ deb:
 # Test that package in a container image and on six machines with systemd; needs root
 test-deb:
     packaging/test/run
+
+# Write the plain Kubernetes manifests from the Helm chart
+manifests:
+    helm template qsfs packaging/kubernetes/chart -n qsfs > packaging/kubernetes/qsfs.yaml

@@ -31,6 +31,7 @@ pub mod store_api;
 pub mod tail;
 #[cfg(test)]
 pub(crate) mod testing;
+pub mod tree_copy;
 pub mod unpushed;
 pub mod volume_store;
 

@@ -216,10 +216,14 @@ pub async fn run(
     };
     let write_back = || {
         if let Err(error) = handle.drop_kernel_pages() {
-            tracing::warn!(%error, "changes through mappings may miss the handover");
+            tracing::warn!(%error, "changes through mappings may miss a handover or a snapshot");
         }
     };
-    tokio::join!(serving, session.change_roles(write_back, &ending));
+    tokio::join!(
+        serving,
+        session.change_roles(write_back, &ending),
+        ending.run_until_cancelled(session.serve_snapshot_requests(write_back))
+    );
     let outcome = shut_down(&options, &session, &handle).await;
     stop.cancel();
     let _ = std::fs::remove_file(dir.control_socket());

@@ -20,6 +20,7 @@ mod mount;
 mod quotas;
 mod renewal;
 mod roles;
+mod snapshot_requests;
 mod snapshot_schedule;
 mod snapshots;
 mod space_report;

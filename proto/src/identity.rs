@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | metad | Raft id |
 //! | agent | `LOCATION/NODE` |
-//! | client | id of the volume that it may access, or `*` for all |
+//! | client | id of the volume that it may access, `*` for all, or [`provisioner`] |
 //! | admin | name |
 //!
 //! Invariant: the certificate of an [`Identity`] is valid, was signed by its CA, and belongs to its key. It may have expired.
@@ -16,6 +16,7 @@
 mod client_name;
 mod files;
 mod live;
+pub mod provisioner;
 
 pub use client_name::{METAD_CLIENT_NAME, client_name, client_name_of_pem, new_client_name};
 pub use files::{CA_FILE, CERT_FILE, KEY_FILE, NEXT_KEY_FILE, write_private};
@@ -197,7 +198,7 @@ impl PeerIdentity {
         let good = match self.role {
             Role::Metad => self.metad_id().is_some(),
             Role::Agent => self.agent_place().is_some(),
-            Role::Client => self.volume_scope().is_some(),
+            Role::Client => self.volume_scope().is_some() || self.is_provisioner(),
             Role::Admin => self.subject.parse::<NodeName>().is_ok(),
         };
         if good && self.subject.len() <= SUBJECT_BYTES_MAX {

@@ -12,6 +12,7 @@ mod limits;
 mod watch;
 
 use accept::{AcceptedConnection, ConnectedPeer, authenticated, incoming};
+pub use authorization::may_access_volume;
 use grpc::{GrpcService, call_span, check_member, check_metad, check_version};
 use limits::MeterRequests;
 

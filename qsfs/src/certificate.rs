@@ -19,8 +19,8 @@ use std::time::Duration;
 /// Directory with the certificate, below the data directory of a metad or an agent.
 const IDENTITY_DIR: &str = "identity";
 
-/// Subject of the admin certificate that `qsfs metad bootstrap` creates.
-const ADMIN_NAME: &str = "admin";
+/// Role and subject of the admin certificate that `qsfs metad bootstrap` creates.
+pub(crate) const ADMIN: (Role, &str) = (Role::Admin, "admin");
 
 /// Advice for a cluster file whose certificate has expired.
 pub(crate) const ADVICE: &str = "for a client, create a token (`qsfs token create --role client`) and run `qsfs certificate renew \
@@ -196,14 +196,24 @@ async fn certificate_lifetime(data: &Path, present: &Identity) -> anyhow::Result
 /// Creates a missing cluster file for the admin. Read access to the data of a metad suffices, because it holds
 /// the certificate authority.
 async fn create_admin_file(path: &Path, data: &Path) -> anyhow::Result<Identity> {
-    let (node, metad, authority) = DataDir::read(data)?;
-    let lifetime = certificate_lifetime(data, &metad).await?;
-    let admin = authority.issue_for(Role::Admin, ADMIN_NAME, lifetime)?;
-    let mut endpoints = vec![node.advertise];
-    endpoints.extend(DataDir::peers_of(data)?);
-    Context::new(endpoints, admin.clone(), None).save(path)?;
+    let admin = create_cluster_file(path, data, ADMIN).await?;
     print(&format!("new cluster file: {}\n", path.display()))?;
     Ok(admin)
+}
+
+/// Writes a cluster file for this role and subject, signed by the authority in the data directory of a metad.
+pub(crate) async fn create_cluster_file(
+    path: &Path,
+    data: &Path,
+    (role, subject): (Role, &str),
+) -> anyhow::Result<Identity> {
+    let (node, metad, authority) = DataDir::read(data)?;
+    let lifetime = certificate_lifetime(data, &metad).await?;
+    let identity = authority.issue_for(role, subject, lifetime)?;
+    let mut endpoints = vec![node.advertise];
+    endpoints.extend(DataDir::peers_of(data)?);
+    Context::new(endpoints, identity.clone(), None).save(path)?;
+    Ok(identity)
 }
 
 async fn renew_with_token(context: &Context, token: &str) -> anyhow::Result<Identity> {

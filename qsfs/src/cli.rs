@@ -6,7 +6,7 @@ use crate::{
     key, location, metad, mount, quota, scrub, snapshot, status, support_bundle, sync, table,
     token, top, umount, version, volume, web, zdb,
 };
-use crate::{drill, fsck, recover};
+use crate::{csi, drill, fsck, kubernetes, recover};
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use std::ffi::OsString;
@@ -97,6 +97,11 @@ pub(crate) enum QsfsCommand {
     Fsck(fsck::FsckArguments),
     /// Rehearse the recovery of a volume from its kit alone
     Drill(drill::DrillArguments),
+    /// Serve volumes to Kubernetes, as a driver for the Container Storage Interface
+    Csi(csi::CsiArguments),
+    /// Set up the pods of a cluster in Kubernetes
+    #[command(subcommand)]
+    Kubernetes(kubernetes::KubernetesCommand),
     /// Rebuild the metadata service from the backends, after all its nodes were lost
     Recover(recover::RecoverArguments),
     /// Limit what a directory may hold
@@ -226,6 +231,8 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::Snapshot(command) => snapshot::run(&command, cluster).await?,
         QsfsCommand::Gc(arguments) => gc::run(&arguments, cluster).await?,
         QsfsCommand::Fsck(arguments) => fsck::run(&arguments, cluster).await?,
+        QsfsCommand::Csi(arguments) => csi::run(arguments, cluster).await?,
+        QsfsCommand::Kubernetes(command) => kubernetes::run(command, cluster).await?,
         QsfsCommand::Drill(arguments) => drill::run(&arguments, cluster).await?,
         QsfsCommand::Recover(arguments) => recover::run(arguments, cluster).await?,
         QsfsCommand::Quota(command) => quota::run(&command).await?,

@@ -12,6 +12,8 @@ pub(crate) const ERROR: u8 = 1;
 pub(crate) const USAGE: u8 = 2;
 /// Done, but findings remain.
 pub(crate) const FINDINGS: u8 = 3;
+/// The volume does not exist.
+pub(crate) const NO_SUCH_VOLUME: u8 = 10;
 /// Another client writes the volume.
 pub(crate) const HELD: u8 = 11;
 /// The key or kit does not belong to the volume.

@@ -94,7 +94,7 @@ pub(crate) struct VolumeAccess {
 }
 
 /// Parses a rule such as `24h,7d,4w,12m`.
-fn parse_keep(text: &str) -> Result<KeepRule, String> {
+pub(crate) fn parse_keep(text: &str) -> Result<KeepRule, String> {
     let text = text.trim().to_ascii_lowercase();
     let mut rule = KeepRule::default();
     if text == "none" {

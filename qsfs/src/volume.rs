@@ -155,7 +155,7 @@ pub(crate) struct VolumeSettingArguments {
 
 impl VolumeSettingArguments {
     /// Sets what is not part of [`VolumeSettings`], whose format is fixed.
-    async fn set_others(
+    pub(crate) async fn set_others(
         &self,
         connection: &ClusterConnection,
         volume: VolumeId,
@@ -171,7 +171,7 @@ impl VolumeSettingArguments {
         }
     }
 
-    fn apply_to(&self, settings: VolumeSettings) -> VolumeSettings {
+    pub(crate) fn apply_to(&self, settings: VolumeSettings) -> VolumeSettings {
         VolumeSettings {
             push_interval_ms: self
                 .push_interval
@@ -182,7 +182,7 @@ impl VolumeSettingArguments {
     }
 }
 
-fn parse_survive(text: &str) -> Result<Survive, String> {
+pub(crate) fn parse_survive(text: &str) -> Result<Survive, String> {
     let bad = || format!("{text:?} is not of the form location=1,node=1");
     let mut survive = Survive::default();
     for part in text.split(',') {
@@ -288,7 +288,7 @@ pub(crate) async fn create(
     Ok(*volume)
 }
 
-async fn write_kit(
+pub(crate) async fn write_kit(
     connection: &ClusterConnection,
     volume: &Volume,
     path: &Path,
@@ -309,7 +309,7 @@ async fn write_kit(
     Ok(())
 }
 
-async fn choose_policy(
+pub(crate) async fn choose_policy(
     connection: &ClusterConnection,
     geometry: Option<Geometry>,
     survive: Option<Survive>,
@@ -330,7 +330,7 @@ async fn choose_policy(
 }
 
 /// Backends that accept shards now or may soon do so again, as metad counts them.
-async fn candidates(connection: &ClusterConnection) -> anyhow::Result<Vec<Candidate>> {
+pub(crate) async fn candidates(connection: &ClusterConnection) -> anyhow::Result<Vec<Candidate>> {
     let facts = connection.client().backend_facts().await?;
     let free: BTreeMap<BackendId, u64> = facts
         .iter()

@@ -93,6 +93,11 @@ impl ThreeLocations {
             .start(name, &words.iter().map(String::as_str).collect::<Vec<_>>());
     }
 
+    /// The process of a machine.
+    pub fn pid(&self, name: &str) -> i32 {
+        self.daemons.pid(name)
+    }
+
     /// Sends a signal to the process of a machine.
     pub fn signal(&self, name: &str, signal: Signal) {
         process::signal(self.daemons.pid(name), signal);

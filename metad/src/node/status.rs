@@ -28,8 +28,9 @@ use certificates::Certificates;
 use findings::{StatusInputs, VolumeInputs};
 use qsfs_proto::api::Drills;
 use qsfs_proto::api::FollowerReport;
+use qsfs_proto::api::Role;
 use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict, Volume};
-use qsfs_proto::identity::{PeerIdentity, VolumeScope};
+use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::status::{
     BackendStatus, LossBudget, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
     StatusVerdict, VolumeStatus,
@@ -80,8 +81,10 @@ pub(super) async fn gather(
         None => follower_view(consensus, scans).await,
     };
     let mut state = consensus.machine().read(state_view)?;
-    if let Some(VolumeScope::One(own)) = caller.volume_scope() {
-        state.volumes.retain(|(volume, ..)| volume.id == own);
+    if caller.role == Role::Client {
+        state
+            .volumes
+            .retain(|(volume, ..)| qsfs_proto::server::may_access_volume(caller, volume.id));
     }
     let members = members::list(consensus.raft(), network, &state.members);
     let nodes: Vec<_> = members

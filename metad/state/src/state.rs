@@ -402,6 +402,11 @@ fn mutate<K: Kv>(
         Mutation::SetFsync { volume, mode } => {
             tails::change(state, *volume, |tail| tail.fsync = *mode)
         }
+        Mutation::RequestSnapshot {
+            volume,
+            request,
+            done,
+        } => tails::request_snapshot(state, *volume, request, *done),
         Mutation::SetHandover { volume, handover } => {
             tails::change(state, *volume, |tail| tail.handover = *handover)
         }

@@ -5,6 +5,7 @@
 //! calls.
 
 use crate::api::{MetadError, Mutation, Role};
+use crate::identity::provisioner;
 use crate::identity::{PeerIdentity, VolumeScope};
 use crate::query::Query;
 use crate::watch::{Change, WatchRequest};
@@ -18,6 +19,8 @@ enum Allowed<'a> {
     Data(&'a [VolumeId]),
     /// Clients with access to this volume.
     Volume(VolumeId),
+    /// The provisioner of this volume.
+    Provisioner(VolumeId),
     /// Agents and clients.
     Members,
 }
@@ -30,13 +33,13 @@ fn refused(caller: &PeerIdentity, why: &str) -> MetadError {
 }
 
 /// Whether the caller may access a volume and see that it exists.
-pub(super) fn may_access_volume(caller: &PeerIdentity, volume: VolumeId) -> bool {
+pub fn may_access_volume(caller: &PeerIdentity, volume: VolumeId) -> bool {
     match caller.role {
         Role::Admin | Role::Agent => true,
         Role::Client => match caller.volume_scope() {
             Some(VolumeScope::All) => true,
             Some(VolumeScope::One(own)) => own == volume,
-            None => false,
+            None => caller.is_provisioner() && provisioner::owns(volume),
         },
         Role::Metad => false,
     }
@@ -50,6 +53,9 @@ fn permit(caller: &PeerIdentity, allowed: &Allowed<'_>) -> Result<(), MetadError
         (Allowed::Members, Role::Client) => (true, &[]),
         (Allowed::Data(volumes), Role::Agent | Role::Client) => (true, volumes),
         (Allowed::Volume(volume), Role::Client) => (true, std::slice::from_ref(volume)),
+        (Allowed::Provisioner(volume), _) => {
+            (caller.is_provisioner(), std::slice::from_ref(volume))
+        }
         (Allowed::Admin | Allowed::Volume(_), Role::Agent) => (false, &[]),
         (Allowed::Admin | Allowed::Agent, Role::Client) => (false, &[]),
     };
@@ -72,20 +78,24 @@ pub(super) fn permit_mutation(
 ) -> Result<(), MetadError> {
     let reported: Vec<VolumeId>;
     let allowed = match mutation {
-        Mutation::CreateVolume { .. }
-        | Mutation::AlterVolume { .. }
-        | Mutation::DeleteVolume { .. }
-        | Mutation::SetBackendIntent { .. }
+        Mutation::CreateVolume { id: volume, .. }
+        | Mutation::AlterVolume { volume, .. }
+        | Mutation::DeleteVolume { volume }
+        | Mutation::RemoveVolume { volume, .. }
+        | Mutation::SetFsync { volume, .. }
+        | Mutation::SetKitRecovery {
+            volume,
+            allowed: false,
+        } => Allowed::Provisioner(*volume),
+        Mutation::SetBackendIntent { .. }
         | Mutation::SetSettings(_)
         | Mutation::CreateToken { .. }
         | Mutation::RevokeToken { .. }
         | Mutation::SetCertificateLife { .. }
-        | Mutation::RemoveVolume { .. }
         | Mutation::UndeleteVolume { .. }
         | Mutation::PurgeVolume { .. }
         | Mutation::RenameVolume { .. }
         | Mutation::SetPolicy { .. }
-        | Mutation::SetFsync { .. }
         | Mutation::SetKitRecovery { .. }
         | Mutation::SetMemberAddress { .. }
         | Mutation::FenceClients { .. }
@@ -100,6 +110,7 @@ pub(super) fn permit_mutation(
         | Mutation::SetLabelSecret { volume, .. }
         | Mutation::ScheduleDrills { volume, .. }
         | Mutation::RecordDrill { volume, .. }
+        | Mutation::RequestSnapshot { volume, .. }
         | Mutation::AbandonStripes { volume, .. }
         | Mutation::ReleaseDatafiles { volume, .. } => Allowed::Volume(*volume),
         Mutation::SwapShard { .. }
@@ -165,6 +176,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
             Allowed::Data(&one)
         }
         Query::Placement { volume, .. } => Allowed::Volume(*volume),
+        Query::IssueClientCertificate { volume: Some(volume), .. } => Allowed::Provisioner(*volume),
         Query::BackendShards { .. } => Allowed::Agent,
         Query::Tokens
         | Query::Clients

@@ -137,6 +137,8 @@ table!(mutations: Mutation;
         Mutation::SetLabelSecret { volume: own(), epoch: Epoch(1), secret: crate::api::Secret(String::new()) };
     Mutation::SetKitRecovery { .. } => ADMIN, Mutation::SetKitRecovery { volume: own(), allowed: true };
     Mutation::ScheduleDrills { .. } => VOLUME, Mutation::ScheduleDrills { volume: own(), every_ms: 0 };
+    Mutation::RequestSnapshot { .. } => VOLUME, Mutation::RequestSnapshot {
+        volume: own(), request: crate::api::SnapshotRequest { name: "s".parse().unwrap(), remove: false }, done: false };
     Mutation::RecordDrill { .. } => VOLUME, Mutation::RecordDrill { volume: own(), result: Default::default() };
     Mutation::RotateKey { .. } => VOLUME,
         Mutation::RotateKey { volume: own(), epoch: Epoch(1), key_id: KeyId::from_bytes([2; 16]) };

@@ -87,6 +87,7 @@ wire_oneof!(Mutation in mutation;
         SetKitRecovery = SetKitRecovery { volume, allowed },
         ScheduleDrills = ScheduleDrills { volume, every_ms },
         RecordDrill = RecordDrill { volume, result },
+        RequestSnapshot = RequestSnapshot { volume, request, done },
     }
     values { SetSettings }
     units {}

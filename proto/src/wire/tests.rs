@@ -7,8 +7,8 @@ use crate::api::{
     ClientReport, ClusterSettings, DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head,
     Intent, JoinGrant, JoinRequest, KnownClient, Lease, Member, MetadError, Mutation,
     OperationTotal, PlacementAnswer, ProcessReport, RebuildJob, RemovedVolume, RemovedVolumes,
-    Role, Secret, SegmentId, ShardReport, TailLog, TailReport, TailSegment, TokenInfo, Verdict,
-    Volume, VolumeSettings, VolumeTail,
+    Role, Secret, SegmentId, ShardReport, SnapshotRequest, TailLog, TailReport, TailSegment,
+    TokenInfo, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -291,9 +291,11 @@ arb_struct!(TailLog {
     segments
 });
 arb_struct!(Handover { epoch, to });
+arb_struct!(SnapshotRequest { name, remove });
 arb_struct!(VolumeTail {
     fsync,
     handover,
+    snapshot_request,
     log
 });
 arb_struct!(TailReport {
@@ -546,6 +548,7 @@ arb_enum!(Mutation:
     |r| Self::SetLabelSecret { volume: Arb::arb(r), epoch: Arb::arb(r), secret: Arb::arb(r) },
     |r| Self::SetKitRecovery { volume: Arb::arb(r), allowed: Arb::arb(r) },
     |r| Self::ScheduleDrills { volume: Arb::arb(r), every_ms: Arb::arb(r) },
+    |r| Self::RequestSnapshot { volume: Arb::arb(r), request: Arb::arb(r), done: Arb::arb(r) },
     |r| Self::RecordDrill { volume: Arb::arb(r), result: Arb::arb(r) },
     |r| Self::RotateKey { volume: Arb::arb(r), epoch: Arb::arb(r), key_id: Arb::arb(r) },
     |r| Self::GiveUpBackend { backend: Arb::arb(r), drain: Arb::arb(r) },

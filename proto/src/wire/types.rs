@@ -5,8 +5,8 @@ use crate::api::{
     AddressCheck, Agent, Backend, BackendAddress, BackendFacts, ClientReport, ClusterSettings,
     DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head, Intent, KnownClient, Lease,
     Member, OperationTotal, PlacementAnswer, ProcessReport, RemovedVolume, RemovedVolumes, Role,
-    SegmentId, ShardReport, TailLog, TailReport, TailSegment, TokenInfo, Verdict, Volume,
-    VolumeSettings, VolumeTail,
+    SegmentId, ShardReport, SnapshotRequest, TailLog, TailReport, TailSegment, TokenInfo, Verdict,
+    Volume, VolumeSettings, VolumeTail,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -215,9 +215,11 @@ wire_struct!(TailLog {
     segments
 });
 wire_struct!(Handover { epoch, to });
+wire_struct!(SnapshotRequest { name, remove });
 wire_struct!(VolumeTail {
     fsync,
     handover,
+    snapshot_request,
     log
 });
 wire_struct!(TailReport {

@@ -27,8 +27,8 @@ pub use recovery::{DrillResult, Drills, LABEL_FILE};
 pub use request_id::RequestId;
 pub use settings::{ClusterSettings, RESTORED_GRACE_MS, VolumeSettings};
 pub use tail::{
-    FollowerReport, FsyncMode, Handover, SEGMENTS_MAX, SegmentId, TailLog, TailReport, TailSegment,
-    VolumeTail,
+    FollowerReport, FsyncMode, Handover, SEGMENTS_MAX, SegmentId, SnapshotRequest, TailLog,
+    TailReport, TailSegment, VolumeTail,
 };
 pub use volume::{
     ClientReport, Head, Lease, PlacementAnswer, RemovedVolume, RemovedVolumes, Volume,

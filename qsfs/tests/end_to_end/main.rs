@@ -11,6 +11,7 @@ mod agents;
 mod busy_mount;
 mod certificates;
 mod cluster_changes;
+mod csi;
 mod documentation;
 mod drill;
 mod elections;

@@ -188,7 +188,8 @@ impl Directory for Service {
         let mut all: Vec<_> = nodes.collect();
         self.memory
             .with_term(|term| all.extend(term.processes.values().cloned()));
-        let sees_mounts = !matches!(caller.volume_scope(), Some(VolumeScope::One(_)));
+        let sees_mounts =
+            !matches!(caller.volume_scope(), Some(VolumeScope::One(_))) && !caller.is_provisioner();
         all.retain(|report| {
             report.received_ms + REPORT_LIFE_MS > now_ms && (sees_mounts || report.role != "mount")
         });

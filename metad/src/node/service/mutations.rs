@@ -148,6 +148,7 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::SetLabelSecret { volume, .. } => ("set_label_secret", of_volume(volume)),
         Mutation::SetKitRecovery { volume, .. } => ("set_kit_recovery", of_volume(volume)),
         Mutation::ScheduleDrills { volume, .. } => ("schedule_drills", of_volume(volume)),
+        Mutation::RequestSnapshot { volume, .. } => ("request_snapshot", of_volume(volume)),
         Mutation::RecordDrill { volume, .. } => ("record_drill", of_volume(volume)),
         Mutation::RotateKey { volume, epoch, .. } => ("rotate_key", of_writer(volume, epoch)),
         Mutation::GiveUpBackend { backend, .. } => ("give_up_backend", of_backend(backend)),

@@ -119,6 +119,7 @@ impl Command {
                 | Mutation::SetKitRecovery { .. }
                 | Mutation::ScheduleDrills { .. }
                 | Mutation::RecordDrill { .. }
+                | Mutation::RequestSnapshot { .. }
                 | Mutation::SetHandover { .. },
             ) => 6,
             Self::Group(entries) => {

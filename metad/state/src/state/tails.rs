@@ -3,6 +3,7 @@
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
 use super::{ApplyCommandError, State};
+use qsfs_types::api::SnapshotRequest;
 use qsfs_types::api::{Applied, MetadError, SEGMENTS_MAX, TailLog, VolumeTail};
 use qsfs_zstor::id::{Epoch, VolumeId};
 
@@ -23,6 +24,19 @@ pub(super) fn change<K: Kv>(
     edit(&mut tail);
     state.put_row(key(id), &tail);
     Ok(Applied::Done)
+}
+
+/// Sets or ends the request. The end of an earlier one leaves a later one alone.
+pub(super) fn request_snapshot<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    request: &SnapshotRequest,
+    done: bool,
+) -> Result<Applied, ApplyCommandError> {
+    change(state, id, |tail| match done {
+        true => drop(tail.snapshot_request.take_if(|open| open == request)),
+        false => tail.snapshot_request = Some(request.clone()),
+    })
 }
 
 /// Replaces the log. A writer that was taken over cannot, so it cannot escape its fenced segments.

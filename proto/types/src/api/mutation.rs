@@ -4,7 +4,7 @@ use super::{
     BackendAddress, ClientReport, ClusterSettings, Head, Intent, Role, ShardReport, Volume,
     VolumeSettings,
 };
-use super::{DrillResult, FsyncMode, Handover, Secret, TailLog};
+use super::{DrillResult, FsyncMode, Handover, Secret, SnapshotRequest, TailLog};
 use qsfs_zstor::id::{
     AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, LocationName, MetadId, NodeName,
     VolumeId, VolumeName,
@@ -277,6 +277,15 @@ pub enum Mutation {
         volume: VolumeId,
         /// Its outcome.
         result: DrillResult,
+    },
+    /// Client: ask the writer for a change of the snapshots, in the place of an earlier request.
+    RequestSnapshot {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// The change.
+        request: SnapshotRequest,
+        /// From the writer: the change is committed, which ends this request.
+        done: bool,
     },
 }
 

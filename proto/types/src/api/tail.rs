@@ -85,6 +85,8 @@ pub struct VolumeTail {
     pub handover: Option<Handover>,
     /// Where the tail is.
     pub log: TailLog,
+    /// What another machine asks of the writer. It is here because mounts read this row anyway.
+    pub snapshot_request: Option<SnapshotRequest>,
 }
 
 /// What a writer reports about its tail.
@@ -126,4 +128,13 @@ impl FollowerReport {
     pub fn follows(&self, volume: VolumeId) -> bool {
         self.volume_id == volume.to_string()
     }
+}
+
+/// A snapshot that the writer is asked to make or to remove.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotRequest {
+    /// Its name, with the limits of a volume's name.
+    pub name: qsfs_zstor::id::VolumeName,
+    /// Remove it.
+    pub remove: bool,
 }

@@ -1,0 +1,23 @@
+{{- define "unprivileged" -}}
+securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+{{- end }}
+
+{{- define "user" -}}
+securityContext: {runAsUser: 7400, runAsGroup: 7400, fsGroup: 7400, fsGroupChangePolicy: OnRootMismatch}
+{{- end }}
+
+{{- define "probe" -}}
+livenessProbe: {httpGet: {path: /healthz, port: 9808}, timeoutSeconds: 5, failureThreshold: 6}
+{{- end }}
+
+{{/* A container of the Kubernetes storage project: the values, its name, and its options. */}}
+{{- define "sidecar" -}}
+{{- $all := (first .).sidecars }}{{ $name := index . 1 -}}
+- name: {{ $name }}
+  image: {{ $all.registry }}/{{ $name }}:{{ get $all $name }}
+  args: {{ prepend (rest (rest .)) "--csi-address=/run/csi/csi.sock" | toJson }}
+  resources: {{ toJson $all.resources }}
+  {{ include "unprivileged" . }}
+  volumeMounts:
+    - {name: socket, mountPath: /run/csi}
+{{- end }}

@@ -1,0 +1,102 @@
+{{- range $role, $port := dict "metad" 7400 "agent" 7410 }}
+{{- $values := get $.Values $role }}
+{{- if $values.replicas }}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: qsfs-{{ $role }}, namespace: {{ $.Release.Namespace }}}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: qsfs-{{ $role }}}
+  ports: [{name: qsfs, port: {{ $port }}}, {name: metrics, port: 9400}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: qsfs-{{ $role }}, namespace: {{ $.Release.Namespace }}}
+spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {app: qsfs-{{ $role }}}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: qsfs-{{ $role }}, namespace: {{ $.Release.Namespace }}}
+spec:
+  serviceName: qsfs-{{ $role }}
+  replicas: {{ $values.replicas }}
+  podManagementPolicy: Parallel
+  minReadySeconds: 30
+  selector: {matchLabels: {app: qsfs-{{ $role }}}}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: {{ $values.disk }}}}
+        {{- with $values.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+  template:
+    metadata: {labels: {app: qsfs-{{ $role }}}}
+    spec:
+      serviceAccountName: qsfs-{{ $role }}
+      priorityClassName: system-cluster-critical
+      {{ include "user" . }}
+      nodeSelector: {{ toJson $values.nodeSelector }}
+      topologySpreadConstraints:
+        - topologyKey: {{ $.Values.locationLabel }}
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector: {matchLabels: {app: qsfs-{{ $role }}}}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {matchLabels: {app: qsfs-{{ $role }}}}
+      volumes:
+        - name: admin
+          secret: {secretName: qsfs-admin, optional: {{ eq $role "metad" }}, defaultMode: 0440}
+      initContainers:
+        - name: join
+          image: {{ quote $.Values.image }}
+          args:
+            - kubernetes
+            - join
+            - {{ $role }}
+            - --cluster=/etc/qsfs/cluster.toml
+            - --pod=$(POD)
+            - --node=$(NODE)
+            - --label={{ $.Values.locationLabel }}
+            - --data=/var/lib/qsfs/{{ $role }}
+            - --
+            - --advertise=$(POD).qsfs-{{ $role }}.{{ $.Release.Namespace }}.svc:{{ $port }}
+            {{- with $values.capacity }}
+            - --backend=/var/lib/qsfs/backend={{ . }}
+            {{- end }}
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          resources: {{ toJson $values.resources }}
+          {{ include "unprivileged" . }}
+          volumeMounts: [{name: data, mountPath: /var/lib/qsfs}, {name: admin, mountPath: /etc/qsfs}]
+      containers:
+        - name: {{ $role }}
+          image: {{ quote $.Values.image }}
+          args: [{{ $role }}, serve, --data=/var/lib/qsfs/{{ $role }}, "--metrics=0.0.0.0:9400"]
+          startupProbe: {tcpSocket: {port: {{ $port }}}, failureThreshold: 180}
+          readinessProbe: {tcpSocket: {port: {{ $port }}}}
+          livenessProbe: {httpGet: {path: /metrics, port: 9400}, timeoutSeconds: 5, failureThreshold: 12}
+          resources: {{ toJson $values.resources }}
+          {{ include "unprivileged" . }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/qsfs}
+        {{- if eq $role "metad" }}
+            - {name: admin, mountPath: /etc/qsfs}
+        - name: secrets
+          image: {{ quote $.Values.image }}
+          args: [kubernetes, secrets, --authority=/var/lib/qsfs/metad, --namespace={{ $.Release.Namespace }}]
+          resources: {{ toJson $.Values.sidecars.resources }}
+          {{ include "unprivileged" . }}
+          volumeMounts: [{name: data, mountPath: /var/lib/qsfs}]
+        {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,49 @@
+{{- $plugin := print .Values.kubeletDir "/plugins/csi.qsfs" }}
+{{- range $name := list "mounts" "node" }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: qsfs-{{ $name }}, namespace: {{ $.Release.Namespace }}}
+spec:
+  {{- if eq $name "mounts" }}
+  # The mounts of a node end with this pod, so it is never replaced by itself and has no liveness probe.
+  updateStrategy: {type: OnDelete}
+  {{- end }}
+  selector: {matchLabels: {app: qsfs-{{ $name }}}}
+  template:
+    metadata: {labels: {app: qsfs-{{ $name }}}}
+    spec:
+      automountServiceAccountToken: false
+      priorityClassName: system-node-critical
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations: [{operator: Exists}]
+      {{- if eq $name "mounts" }}
+      # A mount looks up the processes that call it, and the init process of the node reaps it.
+      hostPID: true
+      {{- end }}
+      volumes:
+        - {name: kubelet, hostPath: {path: {{ $.Values.kubeletDir }}, type: Directory}}
+        - {name: state, hostPath: {path: /var/lib/qsfs-csi, type: DirectoryOrCreate}}
+        - {name: socket, hostPath: {path: {{ $plugin }}, type: DirectoryOrCreate}}
+        - {name: registry, hostPath: {path: {{ $.Values.kubeletDir }}/plugins_registry, type: Directory}}
+      containers:
+        - name: driver
+          image: {{ quote $.Values.image }}
+          securityContext: {privileged: true}
+          env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+          volumeMounts:
+            - {name: kubelet, mountPath: {{ $.Values.kubeletDir }}, mountPropagation: Bidirectional}
+            - {name: state, mountPath: /var/lib/qsfs-csi}
+            - {name: socket, mountPath: /run/csi}
+        {{- if eq $name "mounts" }}
+          args: [csi, --node, --endpoint=/run/csi/mounts.sock, --cache-limit={{ $.Values.mounts.cache }}]
+          resources: {{ toJson $.Values.mounts.resources }}
+        {{- else }}
+          args: [csi, --node, --endpoint=/run/csi/csi.sock, --mounter=/run/csi/mounts.sock, --node-id=$(NODE)]
+          resources: {{ toJson $.Values.sidecars.resources }}
+          {{ include "probe" . }}
+        {{- include "sidecar" (list $.Values "livenessprobe" "--http-endpoint=:9808") | nindent 8 }}
+        {{- include "sidecar" (list $.Values "csi-node-driver-registrar" (print "--kubelet-registration-path=" $plugin "/csi.sock")) | nindent 8 }}
+            - {name: registry, mountPath: /registration}
+        {{- end }}
+{{- end }}

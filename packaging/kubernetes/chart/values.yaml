@@ -1,0 +1,43 @@
+# Built from packaging/Containerfile. The default can never be pulled from a public registry.
+image: localhost/qsfs:0.1.0
+# The label of nodes whose values become locations.
+locationLabel: topology.kubernetes.io/zone
+kubeletDir: /var/lib/kubelet
+
+# With 0 replicas of both, the driver uses a cluster outside of Kubernetes.
+metad:
+  replicas: 3
+  # The class of its disk, best a local one. Empty is the default class, which must not be qsfs.
+  storageClass: ""
+  disk: 20Gi
+  nodeSelector: {}
+  resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 4Gi}}
+agent:
+  replicas: 3
+  storageClass: ""
+  disk: 100Gi
+  # What it may store there. Tails need up to 4 GiB more.
+  capacity: 90GiB
+  nodeSelector: {}
+  resources: {requests: {cpu: 250m, memory: 256Mi}, limits: {memory: 2Gi}}
+
+controller:
+  resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 4Gi}}
+mounts:
+  # For each volume, in /var/lib/qsfs-csi of its node.
+  cache: 10GiB
+  # For all volumes of a node. A busy one needs up to 512 MiB; at the limit, all are killed.
+  resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 16Gi}}
+
+storageClass:
+  reclaimPolicy: Delete
+  parameters: {survive: location=1}
+
+sidecars:
+  registry: registry.k8s.io/sig-storage
+  csi-provisioner: v5.2.0
+  csi-resizer: v1.13.2
+  csi-snapshotter: v8.2.0
+  csi-node-driver-registrar: v2.13.0
+  livenessprobe: v2.15.0
+  resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 512Mi}}

@@ -1,0 +1,235 @@
+//! Plays kubelet, provisioner and snapshotter for a controller and the nodes `n1`, `n2` and `n3`.
+
+use super::api::MockApi;
+use parking_lot::Mutex;
+use qsfs_csi::{self as csi, Mode, controller_client::ControllerClient, node_client::NodeClient};
+use qsfs_jepsen_tests::losses::ThreeLocations;
+use qsfs_jepsen_tests::wait_for;
+use std::sync::Arc;
+use tokio::runtime::Runtime;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Response, Status};
+
+pub(super) struct Orchestrator {
+    pub(super) cluster: ThreeLocations,
+    pub(super) api: Arc<Mutex<MockApi>>,
+    port: u16,
+    runtime: Runtime,
+}
+
+pub(super) fn capability(mode: Mode) -> csi::Capability {
+    csi::Capability {
+        block: None,
+        filesystem: Some(csi::Filesystem::default()),
+        access: Some(csi::Access { mode: mode.into() }),
+    }
+}
+
+pub(super) fn mebibytes(count: i64) -> Option<csi::CapacityRange> {
+    Some(csi::CapacityRange {
+        required_bytes: count << 20,
+        limit_bytes: 0,
+    })
+}
+
+pub(super) fn id(id: &str) -> csi::Id {
+    csi::Id { id: id.into() }
+}
+
+/// A request for 20 MiB. The source is the id of a volume or a snapshot, or empty.
+pub(super) fn claim(name: &str, source: &str) -> csi::NewVolume {
+    let (is_snapshot, source) = (
+        source.contains('@'),
+        (!source.is_empty()).then(|| id(source)),
+    );
+    let source = source.map(|id| csi::Source {
+        snapshot: is_snapshot.then(|| id.clone()),
+        volume: (!is_snapshot).then_some(id),
+    });
+    csi::NewVolume {
+        name: name.into(),
+        capacity: mebibytes(20),
+        capabilities: vec![capability(Mode::SingleNodeWriter)],
+        source,
+        ..Default::default()
+    }
+}
+
+/// Repeats a call while its code asks for that.
+#[track_caller]
+pub(super) fn retried<T>(mut call: impl FnMut() -> Result<T, Status>) -> T {
+    wait_for("a call", || match call() {
+        Err(status) if matches!(status.code(), Code::Aborted | Code::Unavailable) => Err(status),
+        other => Ok(other),
+    })
+    .unwrap()
+}
+
+impl Orchestrator {
+    /// `None` outside of the sandbox, which ends all bind mounts.
+    pub(super) fn start(test: &str) -> Option<Self> {
+        let mut cluster = qsfs_jepsen_tests::metad::sandbox::is_inside(&format!("csi::{test}"))
+            .then(crate::losses::start)??;
+        cluster
+            .run("kubernetes certificate --authority ~/m0 --to ~/provisioner.toml")
+            .ok();
+        let (runtime, api) = (Runtime::new().unwrap(), Arc::default());
+        let port = runtime.block_on(MockApi::serve(Arc::clone(&api), &cluster.path("")));
+        let mut this = Self {
+            cluster,
+            api,
+            port,
+            runtime,
+        };
+        ["controller", "n1", "n2", "n3"]
+            .into_iter()
+            .for_each(|name| this.start_driver(name));
+        Some(this)
+    }
+
+    pub(super) fn start_driver(&mut self, name: &str) {
+        let controller = format!(
+            "--controller --cluster ~/provisioner.toml --api-host 127.0.0.1 --api-port {} --service-account ~",
+            self.port
+        );
+        let role = if name == "controller" {
+            &controller
+        } else {
+            "--node"
+        };
+        self.cluster.spawn(name, &format!("csi {role} --endpoint unix://~/{name}.sock --state-dir ~/{name} --log-level debug,h2=warn"));
+        retried(|| {
+            self.call(
+                csi::identity_client::IdentityClient::new(self.channel(name)).probe(csi::Empty {}),
+            )
+        });
+    }
+
+    pub(super) fn restart(&mut self, name: &str) {
+        self.cluster.kill(name);
+        self.start_driver(name);
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.cluster.path(name).display().to_string()
+    }
+
+    fn channel(&self, name: &str) -> Channel {
+        let _inside = self.runtime.enter();
+        Endpoint::try_from(format!("unix://{}.sock", self.path(name)))
+            .unwrap()
+            .connect_lazy()
+    }
+
+    pub(super) fn call<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        self.runtime.block_on(call).map(Response::into_inner)
+    }
+
+    pub(super) fn controller(&self) -> ControllerClient<Channel> {
+        ControllerClient::new(self.channel("controller"))
+    }
+
+    fn node(&self, name: &str) -> NodeClient<Channel> {
+        NodeClient::new(self.channel(name))
+    }
+
+    pub(super) fn create(&self, request: csi::NewVolume) -> Result<(), Status> {
+        self.call(self.controller().create_volume(request))
+            .map(drop)
+    }
+
+    pub(super) fn delete(&self, volume: &str) -> Result<(), Status> {
+        self.call(self.controller().delete_volume(id(volume)))
+            .map(drop)
+    }
+
+    pub(super) fn snapshot(&self, volume: &str, name: &str) -> Result<(), Status> {
+        self.call(self.controller().create_snapshot(csi::NewSnapshot {
+            volume: volume.into(),
+            name: name.into(),
+        }))
+        .map(|made| assert!(made.snapshot.unwrap().ready))
+    }
+
+    pub(super) fn delete_snapshot(&self, snapshot: &str) -> Result<(), Status> {
+        self.call(self.controller().delete_snapshot(id(snapshot)))
+            .map(drop)
+    }
+
+    pub(super) fn kit(&self, secret: &str) -> String {
+        String::from_utf8(
+            data_encoding::BASE64
+                .decode(
+                    self.api.lock().secrets[secret]["data"]["kit"]
+                        .as_str()
+                        .unwrap()
+                        .as_bytes(),
+                )
+                .unwrap(),
+        )
+        .unwrap()
+    }
+
+    /// At `~/NODE-VOLUME`.
+    pub(super) fn stage(&self, node: &str, volume: &str, mode: Mode) -> Result<(), Status> {
+        let request = csi::Stage {
+            volume: volume.into(),
+            path: self.path(&format!("{node}-{volume}")),
+            capability: Some(capability(mode)),
+            secrets: [("kit".into(), self.kit(volume))].into(),
+        };
+        self.call(self.node(node).node_stage_volume(request))
+            .map(drop)
+    }
+
+    /// At `~/POD`.
+    pub(super) fn publish(
+        &self,
+        node: &str,
+        volume: &str,
+        pod: &str,
+        mode: Mode,
+    ) -> Result<(), Status> {
+        let request = csi::Publish {
+            volume: volume.into(),
+            staging_path: self.path(&format!("{node}-{volume}")),
+            path: self.path(pod),
+            capability: Some(capability(mode)),
+            read_only: false,
+        };
+        self.call(self.node(node).node_publish_volume(request))
+            .map(drop)
+    }
+
+    fn at(&self, volume: &str, dir: &str) -> csi::VolumePath {
+        csi::VolumePath {
+            volume: volume.into(),
+            path: self.path(dir),
+        }
+    }
+
+    pub(super) fn unpublish(&self, node: &str, volume: &str, pod: &str) -> Result<(), Status> {
+        self.call(self.node(node).node_unpublish_volume(self.at(volume, pod)))
+            .map(drop)
+    }
+
+    pub(super) fn unstage(&self, node: &str, volume: &str) -> Result<(), Status> {
+        self.call(
+            self.node(node)
+                .node_unstage_volume(self.at(volume, &format!("{node}-{volume}"))),
+        )
+        .map(drop)
+    }
+
+    pub(super) fn statistics(
+        &self,
+        node: &str,
+        volume: &str,
+        pod: &str,
+    ) -> Result<csi::Statistics, Status> {
+        self.call(self.node(node).node_get_volume_stats(self.at(volume, pod)))
+    }
+}
