@@ -83,10 +83,7 @@ pub(super) fn permit_mutation(
         | Mutation::DeleteVolume { volume }
         | Mutation::RemoveVolume { volume, .. }
         | Mutation::SetFsync { volume, .. }
-        | Mutation::SetKitRecovery {
-            volume,
-            allowed: false,
-        } => Allowed::Provisioner(*volume),
+        | Mutation::SetKitRecovery { volume, .. } => Allowed::Provisioner(*volume),
         Mutation::SetBackendIntent { .. }
         | Mutation::SetSettings(_)
         | Mutation::CreateToken { .. }
@@ -96,7 +93,6 @@ pub(super) fn permit_mutation(
         | Mutation::PurgeVolume { .. }
         | Mutation::RenameVolume { .. }
         | Mutation::SetPolicy { .. }
-        | Mutation::SetKitRecovery { .. }
         | Mutation::SetMemberAddress { .. }
         | Mutation::FenceClients { .. }
         | Mutation::SetVolumeGrace { .. } => Allowed::Admin,

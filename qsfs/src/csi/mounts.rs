@@ -101,8 +101,14 @@ impl Mounts {
         let text = request.secrets.get(KIT).ok_or_else(|| Status::invalid_argument("the recovery kit is missing; the storage class needs csi.storage.k8s.io/node-stage-secret-name"))?;
         let kit = RecoveryKit::parse(text, Path::new("in the secret"))
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        // A reader must neither show nor delete what a fenced writer has left here.
+        let suffix = if request.capability.as_ref().is_some_and(is_read_only) {
+            ".ro"
+        } else {
+            ""
+        };
         Ok(StagedVolume {
-            dir: self.dir.join("mounts").join(kit.volume_id.to_string()),
+            dir: self.dir.join(format!("mounts/{}{suffix}", kit.volume_id)),
             kit,
             request,
         })

@@ -341,6 +341,10 @@ fn a_volume_leaves_a_dead_node() {
     signal_mount(&k8s, "n2-a", Signal::SIGKILL);
     k8s.unpublish("n2", "a", "new").unwrap();
     retried(|| k8s.unstage("n2", "a"));
+    k8s.stage("n1", "a", READER).unwrap();
+    k8s.cluster.shell("grep third n1-a/file");
+    k8s.unstage("n1", "a").unwrap();
+    k8s.cluster.shell("test -d n1/mounts/*/state");
     k8s.stage("n1", "a", WRITER).unwrap();
     assert_eq!(k8s.cluster.shell("cat n1-a/file"), "first\nsecond\nthird\n");
     k8s.cluster.signal(&k8s.cluster.agents[0], Signal::SIGKILL);
