@@ -13,6 +13,8 @@ pub(crate) struct UnpushedData {
     pub(crate) bytes: u64,
     /// Whether it is on its way to the backends.
     pub(crate) closed: bool,
+    /// At its rate so far, it is full a second after its first byte.
+    pub(crate) fills_quickly: bool,
 }
 
 impl LocalStore {
@@ -70,11 +72,20 @@ impl LocalStore {
 
     /// `None` if the datafile is committed.
     pub(crate) fn unpushed_data(&self, id: DatafileId) -> Option<UnpushedData> {
-        let open = self.open_data.read().get(&id).map(|open| open.bytes());
-        if let Some(bytes) = open {
+        let open = self
+            .open_data
+            .read()
+            .get(&id)
+            .map(|open| (open.bytes(), open.first_byte_ms()));
+        if let Some((bytes, first_byte_ms)) = open {
+            let (limit, age_ms) = (
+                self.settings().datafile_bytes,
+                super::now_ms().abs_diff(first_byte_ms),
+            );
             return Some(UnpushedData {
                 bytes,
-                closed: bytes >= self.settings().datafile_bytes,
+                closed: bytes >= limit,
+                fills_quickly: bytes * 1_000 >= limit.saturating_mul(age_ms),
             });
         }
         let file = self
@@ -84,6 +95,7 @@ impl LocalStore {
         Some(UnpushedData {
             bytes: file.bytes,
             closed: true,
+            fills_quickly: false,
         })
     }
 

@@ -181,6 +181,7 @@ impl Replicator {
         let limits = BatchLimits {
             sequence,
             bytes: self.entry_bytes,
+            remote_fsync: remote,
             push_works: self.pusher.status().blocked.is_none(),
         };
         let mut source = self.source.clone();

@@ -27,6 +27,8 @@ pub(super) struct BatchLimits {
     pub(super) bytes: usize,
     /// Whether it is of use to wait for a push.
     pub(super) push_works: bool,
+    /// Whether an `fsync` may be waiting. Otherwise a datafile that is about to be closed counts as closed.
+    pub(super) remote_fsync: bool,
 }
 
 /// The items of one entry, all of one journal.
@@ -146,7 +148,7 @@ impl TailSource {
                 continue;
             };
             if limits.push_works
-                && file.closed
+                && (file.closed || file.fills_quickly && !limits.remote_fsync)
                 && file.bytes.saturating_sub(sent) >= sent.max(LEFT_TO_PUSH_BYTES)
             {
                 return Ok(false);
