@@ -91,7 +91,8 @@ fn fsck() -> Result<()> {
         if [10, 100, 1_000].contains(&thousands) {
             cluster.run("sync ~/mnt").ok();
             println!(
-                "fsck {thousands},000 files: {:.1} s",
+                "fsck {} files: {:.1} s",
+                thousands * 1_000,
                 seconds(&cluster, "fsck files")
             );
         }

@@ -4,6 +4,7 @@
 //! marks, between which the table is written.
 
 mod cluster;
+mod everyday;
 mod files;
 mod memory_fs;
 mod mount;

@@ -1,189 +1,157 @@
 //! Measures file operations on a mount, a plain directory and a memory filesystem in the same run.
 
 use crate::cluster::{self, Cluster};
-use crate::files::{self, Small};
+use crate::everyday;
+use crate::files;
 use crate::memory_fs::MemoryFs;
 use crate::report::{Report, Row};
 use anyhow::Result;
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 /// Number of files in the repository that is cloned.
-const REPOSITORY_FILES: usize = 2_000;
+const REPOSITORY_FILES: usize = 4_650;
 
-struct Measured {
-    write: f64,
-    warm: f64,
-    local: f64,
-    random: f64,
-    small: Small,
-    clone: f64,
-    write_cpu: f64,
-    small_cpu: f64,
-}
+/// Bytes that are written before a busy measurement, and pushed during it.
+const BUSY_BYTES: u64 = 512 << 20;
+const IDLE_TIME: Duration = Duration::from_secs(20);
+const LOCAL_READ: &str = "sequential read, kernel pages dropped";
 
 /// Runs all measurements in one directory. `cpu` returns the CPU-seconds of the processes that serve it. `settle` waits until they have
-/// no background work, which would share the processor with the reads.
+/// no background work.
 fn measure(
     dir: &Path,
-    repository: &Path,
+    root: &Path,
     bytes: u64,
     cpu: &dyn Fn() -> Result<f64>,
     settle: &dyn Fn() -> Result<()>,
-) -> Result<Measured> {
-    let file = dir.join("sequential");
-    let gib = bytes as f64 / f64::from(1u32 << 30);
+) -> Result<Vec<Row>> {
+    let (file, gib) = (dir.join("sequential"), bytes as f64 / f64::from(1u32 << 30));
     let before = cpu()?;
-    let write = files::write_sequential(&file, bytes, 11)?;
-    let write_cpu = (cpu()? - before) / gib;
+    let write = Row::new(
+        "sequential write, 1 MiB blocks, fsync at the end",
+        "MB/s",
+        files::write_sequential(&file, bytes, 11)?,
+    );
+    let mut rows = vec![Row {
+        cpu: Some((cpu()? - before) / gib),
+        predecessor: Some(51.0),
+        ..write
+    }];
     settle()?;
     // Some machines take pages back from the cache within seconds, so the file is read into it once more.
     files::read_sequential(&file)?;
-    let warm = files::read_sequential(&file)?;
-    files::drop_pages(&file)?;
-    let local = files::read_sequential(&file)?;
-    files::drop_pages(&file)?;
-    let random = files::read_random(&file)?;
-    let before = cpu()?;
-    let small = files::small_files(dir)?;
-    let small_cpu = cpu()? - before;
-    let clone = files::clone(repository, &dir.join("clone"))?;
-    fs::remove_dir_all(dir.join("clone"))?;
-    Ok(Measured {
-        write,
-        warm,
-        local,
-        random,
-        small,
-        clone,
-        write_cpu,
-        small_cpu,
-    })
-}
-
-/// Adds one row per measurement, with the three results side by side.
-fn compare(plain: &Measured, memory: &Measured, ours: &Measured, report: &mut Report) {
-    let mut row = |what: &str, unit, plain, memory, ours, cpu, predecessor| {
-        let what = what.to_owned();
-        report.row(Row {
-            what,
-            unit,
-            plain: Some(plain),
-            memory: Some(memory),
-            ours,
-            cpu,
-            predecessor,
-        });
+    rows.push(Row {
+        predecessor: Some(231.0),
+        ..Row::new(
+            "sequential read, warm",
+            "MB/s",
+            files::read_sequential(&file)?,
+        )
+    });
+    let mut idle_and_busy = |what: &str, unit, work: &dyn Fn() -> Result<f64>| {
+        for (suffix, filler) in [("", 0), (", busy", BUSY_BYTES)] {
+            files::drop_pages(&file)?;
+            files::write_sequential(&dir.join("filler"), filler, 17)?;
+            rows.push(Row::new(&format!("{what}{suffix}"), unit, work()?));
+            settle()?;
+        }
+        anyhow::Ok(())
     };
-    row(
-        "sequential write, 1 MiB blocks, fsync at the end",
-        "MB/s",
-        plain.write,
-        memory.write,
-        ours.write,
-        Some(ours.write_cpu),
-        Some(51.0),
-    );
-    row(
-        "sequential read, warm",
-        "MB/s",
-        plain.warm,
-        memory.warm,
-        ours.warm,
-        None,
-        Some(231.0),
-    );
-    row(
-        "sequential read, kernel pages dropped (local datafiles)",
-        "MB/s",
-        plain.local,
-        memory.local,
-        ours.local,
-        None,
-        Some(231.0),
-    );
-    row(
+    idle_and_busy(LOCAL_READ, "MB/s", &|| files::read_sequential(&file))?;
+    idle_and_busy(
         "4 KiB random read, kernel pages dropped",
         "reads/s",
-        plain.random,
-        memory.random,
-        ours.random,
-        None,
-        None,
-    );
-    let cpu = Some(ours.small_cpu);
-    row(
-        "10,000 files of 4 KiB: create+write+close",
-        "files/s",
-        plain.small.create,
-        memory.small.create,
-        ours.small.create,
-        cpu,
-        Some(1265.0),
-    );
-    row(
-        "10,000 files: stat",
-        "files/s",
-        plain.small.stat,
-        memory.small.stat,
-        ours.small.stat,
-        None,
-        None,
-    );
-    row(
-        "10,000 files: read",
-        "files/s",
-        plain.small.read,
-        memory.small.read,
-        ours.small.read,
-        None,
-        None,
-    );
-    row(
-        "10,000 files: unlink",
-        "files/s",
-        plain.small.unlink,
-        memory.small.unlink,
-        ours.small.unlink,
-        None,
-        None,
-    );
-    row(
-        "git clone of 2,000 files",
+        &|| files::read_random(&file),
+    )?;
+    idle_and_busy("sqlite, WAL, one fsync each", "commits/s", &|| {
+        everyday::sqlite_commits(dir)
+    })?;
+    let (before, small) = (cpu()?, files::small_files(dir)?);
+    rows.push(Row {
+        cpu: Some(cpu()? - before),
+        predecessor: Some(1265.0),
+        ..Row::new(
+            "10,000 files of 4 KiB: create+write+close",
+            "files/s",
+            small.create,
+        )
+    });
+    let mut add = |what, unit, rate| {
+        rows.push(Row::new(what, unit, rate));
+        settle()
+    };
+    add("10,000 files: stat", "files/s", small.stat)?;
+    add("10,000 files: read", "files/s", small.read)?;
+    add("10,000 files: unlink", "files/s", small.unlink)?;
+    add(
+        "`git clone` of 4,650 files",
         "clones/s",
-        1.0 / plain.clone,
-        1.0 / memory.clone,
-        1.0 / ours.clone,
-        None,
-        None,
-    );
+        1.0 / files::clone(&root.join("repository"), &dir.join("clone"))?,
+    )?;
+    add(
+        "`tar x` of 20,000 files",
+        "files/s",
+        everyday::extract(&root.join("archive"), dir)?,
+    )?;
+    add(
+        "`rm -rf` of 20,000 files",
+        "files/s",
+        everyday::remove_extracted(dir)?,
+    )?;
+    add(
+        "4 KiB random write, fsync every 32",
+        "writes/s",
+        everyday::write_random(dir)?,
+    )?;
+    Ok(rows)
 }
 
 /// Runs the whole comparison with a file of `bytes`.
 pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
     let repository = root.join("repository");
     files::make_repository(&repository, REPOSITORY_FILES)?;
+    everyday::make_archive(&root.join("archive"))?;
     let this = || Ok(cluster::cpu_seconds("self"));
     let nothing = || Ok(());
 
     let plain_dir = root.join("plain");
     fs::create_dir_all(&plain_dir)?;
-    let plain = measure(&plain_dir, &repository, bytes, &this, &nothing)?;
+    let plain = measure(&plain_dir, root, bytes, &this, &nothing)?;
 
     let memory_dir = root.join("memory");
     fs::create_dir_all(&memory_dir)?;
     let session = MemoryFs::mount(&memory_dir)?;
-    let memory = measure(&memory_dir, &repository, bytes, &this, &nothing);
+    let memory = measure(&memory_dir, root, bytes, &this, &nothing);
     session.umount_and_join()?;
     let memory = memory?;
 
     let cluster = Cluster::start(&root.join("ours"), &[])?;
     let all = || Ok(cluster.cpu_seconds()? + cluster::cpu_seconds("self"));
     let push = || cluster.sync().map(drop);
-    let ours = measure(&cluster.mount(), &repository, bytes, &all, &push)?;
+    let before = cluster.cpu_seconds()?;
+    std::thread::sleep(IDLE_TIME);
+    report.row(Row::new(
+        "idle cluster with a mount",
+        "% of a core",
+        (cluster.cpu_seconds()? - before) / IDLE_TIME.as_secs_f64() * 100.0,
+    ));
+    let ours = measure(&cluster.mount(), root, bytes, &all, &push)?;
     let gib = bytes as f64 / f64::from(1u32 << 30);
 
-    compare(&plain, &memory, &ours, report);
+    for ((row, plain), memory) in ours.into_iter().zip(&plain).zip(&memory) {
+        report.row(Row {
+            plain: Some(plain.ours),
+            memory: Some(memory.ours),
+            ..row
+        });
+    }
+    let local = |rows: &[Row]| {
+        rows.iter()
+            .find(|row| row.what == LOCAL_READ)
+            .map(|row| row.ours)
+    };
 
     cluster.sync()?;
     cluster.evict()?;
@@ -192,8 +160,8 @@ pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
     report.row(Row {
         what: "sequential read, evicted".into(),
         unit: "MB/s",
-        plain: Some(plain.local),
-        memory: Some(memory.local),
+        plain: local(&plain),
+        memory: local(&memory),
         ours: evicted,
         cpu: Some((all()? - before) / gib),
         predecessor: Some(75.0),

@@ -21,6 +21,21 @@ pub(crate) struct Row {
     pub(crate) predecessor: Option<f64>,
 }
 
+impl Row {
+    /// A result without comparisons.
+    pub(crate) fn new(what: &str, unit: &'static str, ours: f64) -> Self {
+        Self {
+            what: what.to_owned(),
+            unit,
+            plain: None,
+            memory: None,
+            ours,
+            cpu: None,
+            predecessor: None,
+        }
+    }
+}
+
 /// All measurements.
 #[derive(Default)]
 pub(crate) struct Report {

@@ -29,15 +29,7 @@ pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
         for (option, turns) in OPTIONS.iter().zip(&mut results) {
             turns.sort_by(|one, other| one[index].total_cmp(&other[index]));
             let what = format!("{work}, `{option}`, median of {TURNS}");
-            report.row(Row {
-                what,
-                unit,
-                plain: None,
-                memory: None,
-                ours: turns[TURNS / 2][index],
-                cpu: None,
-                predecessor: None,
-            });
+            report.row(Row::new(&what, unit, turns[TURNS / 2][index]));
         }
     }
     Ok(())
