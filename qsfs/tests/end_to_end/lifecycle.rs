@@ -7,6 +7,7 @@ use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::CommandOutput;
 use qsfs_jepsen_tests::crash_consistency::{self, CrashHistory, DirectoryModel};
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::tree::{TreeOptions, build, compare, files_below};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
@@ -424,9 +425,15 @@ fn mount_dies(cluster: &DevCluster) {
 
 fn client_machine_lost(cluster: &DevCluster, tree: &Path) {
     cluster.sync();
+    fs::write(cluster.mount().join("never-pushed"), b"in the tail").unwrap();
     let picture = programs::picture(cluster.mount());
-    let late = cluster.mount().join("never-pushed");
-    fs::write(&late, b"lost with the machine").unwrap();
+    // A follower shows only what the tail has.
+    let follower = ClientMachine::mount(cluster, 1, &["-o", "ro"]);
+    wait_for("the tail", || {
+        let seen = fs::read(follower.dir.join("never-pushed")).unwrap_or_default();
+        holds(seen == b"in the tail", "it is behind")
+    });
+    on(cluster, &["umount"], &follower.dir).ok();
     let state = cluster.data().join("mount/data");
     let old = cluster.scratch("old-machine");
     cluster.kill(&["mount"]);
@@ -450,7 +457,7 @@ fn client_machine_lost(cluster: &DevCluster, tree: &Path) {
     bare.ok();
     assert_same_tree(tree, &elsewhere.join("tree"));
     assert_eq!(programs::picture(&elsewhere), picture);
-    assert!(!elsewhere.join("never-pushed").exists());
+    assert!(elsewhere.join("never-pushed").exists());
     fs::write(elsewhere.join("new-writer"), b"writes on").unwrap();
     on(cluster, &["sync"], &elsewhere).ok();
     // The old writer is refused, because the volume is held or because it was fenced. Its data is never merged

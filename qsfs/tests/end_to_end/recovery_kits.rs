@@ -279,7 +279,14 @@ fn unpushed_data_of_a_fenced_writer_is_listed() {
     }
     let cluster = start();
     let (old, state) = (cluster.path("old"), cluster.path("old-state"));
-    let mount_old = || cluster.mount(&cluster.qsfs, "old", &["--state-dir", &state]);
+    // With a tail, the new writer would get these files.
+    let mount_old = || {
+        cluster.mount(
+            &cluster.qsfs,
+            "old",
+            &["--state-dir", &state, "--tail-rate=off"],
+        )
+    };
     let fresh = mount_old().ok();
     assert!(!fresh.stderr.contains("not pushed"), "{fresh:?}");
     let nothing = cluster.qsfs.run(["cache", "status", &old]).ok();
@@ -345,7 +352,14 @@ fn a_fenced_client_exports_its_unpushed_files() {
     }
     let cluster = start();
     let (old, state) = (cluster.path("old"), cluster.path("old-state"));
-    let mount_old = || cluster.mount(&cluster.qsfs, "old", &["--state-dir", &state]);
+    // With a tail, the new writer would get these files.
+    let mount_old = || {
+        cluster.mount(
+            &cluster.qsfs,
+            "old",
+            &["--state-dir", &state, "--tail-rate=off"],
+        )
+    };
     let export = |more: &[&str]| {
         let export = ["cache", "export", "--state-dir", &state];
         cluster.qsfs.run([&export, more].concat())
