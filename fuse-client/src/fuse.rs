@@ -23,6 +23,7 @@ mod opened;
 mod syncer;
 #[cfg(test)]
 mod tests;
+mod workers;
 mod write_retry;
 
 pub use mount_table::mounts_of;
@@ -34,6 +35,7 @@ use crate::namespace::Time;
 use adapter::Adapter;
 use fuser::{Config, INodeNo, MountOption, Notifier, Session, SessionACL};
 use opened::OpenedInodes;
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,8 +43,6 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-/// Threads that handle requests.
-const WORKER_THREADS: usize = 4;
 /// The kernel's read-ahead per open file, set after mounting.
 const READ_AHEAD_KIB: u32 = 4096;
 /// Time for which the kernel caches names and attributes if the mount is the only writer.
@@ -210,12 +210,14 @@ pub fn mount(
         ended_sender,
     )
     .map_err(io("start the threads for"))?;
-    let notify_slot = adapter.notifier_slot();
+    let (notify_slot, workers) = (adapter.notifier_slot(), adapter.workers());
     let session = Session::new(adapter, &mount_point, &config)
         .map_err(|source| explain(&mount_point, source))?;
     let notifier = session.notifier();
     // Set before the first request is handled.
     let _ = notify_slot.set(notifier.clone());
+    let device = session.as_fd().try_clone_to_owned();
+    workers.set_device(device.map_err(io("duplicate the FUSE descriptor of"))?);
     let session = session.spawn().map_err(io("start the workers for"))?;
     // When dropped, fuser's session would unmount whatever is mounted at this path, possibly another filesystem.
     // Leaking it costs one descriptor until the process ends. `MountedVolume` unmounts only this mount.
@@ -264,7 +266,7 @@ fn config(options: &FuseOptions, read_only: bool) -> Config {
         Access::OwnerAndRoot => SessionACL::RootAndOwner,
         Access::Everybody => SessionACL::All,
     };
-    config.n_threads = Some(WORKER_THREADS);
+    config.n_threads = Some(workers::WORKER_THREADS);
     config.clone_fd = true;
     config
 }

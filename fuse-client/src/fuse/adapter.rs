@@ -9,6 +9,7 @@ use super::convert::{answer, caller, file_attr, file_type, ino, nothing, now, ti
 use super::holes::{HoleSeeker, MappableFiles, SeekRequest};
 use super::opened::OpenedInodes;
 use super::syncer::FsyncThread;
+use super::workers::{BusyWorker, Workers};
 use super::write_retry::{WriteRetry, wait_for_space};
 use crate::filesystem::{AttributeChange, FileSystem, NewMode, Seek, is_acl};
 use crate::namespace::{RenameMode, XattrMode};
@@ -21,8 +22,8 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
     Request, TimeOrNow, WriteFlags,
 };
-use qsfs_metrics::Histogram;
-use std::cell::RefCell;
+use qsfs_metrics::{Histogram, HistogramTimer};
+use std::cell::{Cell, RefCell};
 use std::ffi::OsStr;
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
@@ -32,9 +33,12 @@ use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tracing::Span;
+use tracing::span::EnteredSpan;
 
 /// Largest write request, and about the size of read requests.
 const REQUEST_BYTES_MAX: u32 = 1 << 20;
+/// A read of this size is usually read-ahead, of which the kernel sends several at once.
+const LONG_READ_BYTES: u32 = 64 << 10;
 /// Most background requests, such as read-ahead, that the kernel may send before it gets answers.
 const BACKGROUND_REQUESTS_MAX: u16 = 64;
 /// Most bytes copied by one request: the largest number of whole pages that the 32-bit answer can express.
@@ -47,6 +51,8 @@ const STATFS_BLOCK_BYTES: u32 = 4096;
 thread_local! {
     /// Buffer for reads that are answered by this worker thread.
     static READ_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    /// The last request that made this worker thread forget inodes.
+    static LAST_FORGET: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Implements FUSE requests with a [`FileSystem`].
@@ -65,6 +71,7 @@ pub(super) struct Adapter {
     checks_flags: bool,
     opened: Arc<OpenedInodes>,
     mappable: MappableFiles,
+    workers: Arc<Workers>,
     syncer: FsyncThread,
     hole_seeker: HoleSeeker,
     write_retry: WriteRetry,
@@ -96,6 +103,7 @@ impl Adapter {
             checks_flags: false,
             opened,
             mappable: MappableFiles::default(),
+            workers: Arc::default(),
             notifier,
             ended,
         })
@@ -103,6 +111,10 @@ impl Adapter {
 
     pub(super) fn notifier_slot(&self) -> Arc<OnceLock<Notifier>> {
         Arc::clone(&self.notifier)
+    }
+
+    pub(super) fn workers(&self) -> Arc<Workers> {
+        Arc::clone(&self.workers)
     }
 
     /// How long the kernel may cache the names of a directory. Those of snapshots change without its knowledge.
@@ -128,13 +140,29 @@ impl Adapter {
     }
 }
 
-/// Notes that the mount is in use, enters the span of a request and starts its timer. A request that is answered later takes the timer along.
-macro_rules! begin_request {
+/// Held while a worker handles a request. The fields are dropped in this order, so the wait for the next request is not timed.
+struct BegunRequest<'a> {
+    /// A request that is answered later takes it along.
+    timer: HistogramTimer,
+    _span: EnteredSpan,
+    _worker: BusyWorker<'a>,
+}
+
+/// Notes that the mount is in use, enters the span of a request and starts its timer.
+macro_rules! time_request {
     ($adapter:ident, $op:literal, $inode:expr $(, $field:ident = $value:expr)*) => {{
         $adapter.filesystem.store().note_request();
         static DURATIONS: LazyLock<Histogram> = LazyLock::new(|| qsfs_metrics::requests("fuse", $op));
         let span = tracing::debug_span!("fuse", op = $op, ino = $inode.0 $(, $field = $value)*);
         (span.entered(), DURATIONS.start_timer())
+    }};
+}
+
+/// As `time_request`, and counts the worker as busy.
+macro_rules! begin_request {
+    ($adapter:ident, $request:ident, $($rest:tt)*) => {{
+        let (_span, timer) = time_request!($adapter, $($rest)*);
+        BegunRequest { timer, _span, _worker: $adapter.workers.begin($request.pid()) }
     }};
 }
 
@@ -179,8 +207,8 @@ impl Filesystem for Adapter {
         self.ended.send_replace(true);
     }
 
-    fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let _begun = begin_request!(self, "lookup", parent);
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let _begun = begin_request!(self, request, "lookup", parent);
         match self.filesystem.lookup(ino(parent), name.as_bytes()) {
             Ok(Some(found)) => reply.entry(&self.name_ttl(parent), &self.attr(&found), GENERATION),
             Ok(None) if self.exclusive && !ino(parent).is_snapshot_list() => {
@@ -191,21 +219,26 @@ impl Filesystem for Adapter {
         }
     }
 
-    fn forget(&self, _request: &Request, file: INodeNo, _lookups: u64) {
-        let _begun = begin_request!(self, "forget", file);
+    fn forget(&self, request: &Request, file: INodeNo, _lookups: u64) {
+        let timed = time_request!(self, "forget", file);
         // The kernel always forgets all lookups of an inode at once. If it needs the inode again, it opens it again.
         self.opened.forget(file.0);
         self.filesystem.forget(ino(file));
+        drop(timed);
+        // fuser calls this for each inode of a batch, so the worker must not step aside, and polls only once.
+        if LAST_FORGET.replace(request.unique().0) != request.unique().0 {
+            self.workers.poll();
+        }
     }
 
     fn getattr(
         &self,
-        _request: &Request,
+        request: &Request,
         file: INodeNo,
         _handle: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        let _begun = begin_request!(self, "getattr", file);
+        let _begun = begin_request!(self, request, "getattr", file);
         self.reply_attr("getattr", self.filesystem.getattr(ino(file)), reply);
     }
 
@@ -227,7 +260,7 @@ impl Filesystem for Adapter {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let _begun = begin_request!(self, "setattr", file);
+        let _begun = begin_request!(self, request, "setattr", file);
         if let Err(error) = handle.map_or(Ok(()), |handle| self.filesystem.check_period(handle.0)) {
             return reply.error(answer("setattr", &error));
         }
@@ -247,8 +280,8 @@ impl Filesystem for Adapter {
         self.reply_attr("setattr", outcome, reply);
     }
 
-    fn readlink(&self, _request: &Request, file: INodeNo, reply: ReplyData) {
-        let _begun = begin_request!(self, "readlink", file);
+    fn readlink(&self, request: &Request, file: INodeNo, reply: ReplyData) {
+        let _begun = begin_request!(self, request, "readlink", file);
         match self.filesystem.readlink(ino(file)) {
             Ok(target) => reply.data(&target),
             Err(error) => reply.error(answer("readlink", &error)),
@@ -265,7 +298,7 @@ impl Filesystem for Adapter {
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let _begun = begin_request!(self, "mknod", parent);
+        let _begun = begin_request!(self, request, "mknod", parent);
         let caller = caller(request);
         let made = self.filesystem.mknod(
             ino(parent),
@@ -286,7 +319,7 @@ impl Filesystem for Adapter {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        let _begun = begin_request!(self, "mkdir", parent);
+        let _begun = begin_request!(self, request, "mkdir", parent);
         let caller = caller(request);
         let made = self.filesystem.mkdir(
             ino(parent),
@@ -298,14 +331,14 @@ impl Filesystem for Adapter {
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _begun = begin_request!(self, "unlink", parent);
+        let _begun = begin_request!(self, request, "unlink", parent);
         let caller = caller(request);
         let outcome = self.filesystem.unlink(ino(parent), name.as_bytes(), caller);
         reply_empty("unlink", outcome, reply);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _begun = begin_request!(self, "rmdir", parent);
+        let _begun = begin_request!(self, request, "rmdir", parent);
         let caller = caller(request);
         let outcome = self.filesystem.rmdir(ino(parent), name.as_bytes(), caller);
         reply_empty("rmdir", outcome, reply);
@@ -319,7 +352,7 @@ impl Filesystem for Adapter {
         target: &Path,
         reply: ReplyEntry,
     ) {
-        let _begun = begin_request!(self, "symlink", parent);
+        let _begun = begin_request!(self, request, "symlink", parent);
         let made = self.filesystem.symlink(
             ino(parent),
             name.as_bytes(),
@@ -339,7 +372,7 @@ impl Filesystem for Adapter {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let _begun = begin_request!(self, "rename", parent);
+        let _begun = begin_request!(self, request, "rename", parent);
         let whiteout = flags.contains(RenameFlags::RENAME_WHITEOUT);
         let flags = flags - RenameFlags::RENAME_WHITEOUT;
         let mode = if flags.is_empty() {
@@ -370,15 +403,15 @@ impl Filesystem for Adapter {
         name: &OsStr,
         reply: ReplyEntry,
     ) {
-        let _begun = begin_request!(self, "link", file);
+        let _begun = begin_request!(self, request, "link", file);
         let made = self
             .filesystem
             .link(ino(file), ino(parent), name.as_bytes(), caller(request));
         self.reply_entry("link", made, reply);
     }
 
-    fn open(&self, _request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _begun = begin_request!(self, "open", file);
+    fn open(&self, request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        let _begun = begin_request!(self, request, "open", file);
         let checked = self.filesystem.check_open(ino(file), flags.0);
         if let Err(error) = checked.and_then(|()| self.filesystem.open(ino(file))) {
             return reply.error(answer("open", &error));
@@ -401,7 +434,7 @@ impl Filesystem for Adapter {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let _begun = begin_request!(self, "create", parent);
+        let _begun = begin_request!(self, request, "create", parent);
         let caller = caller(request);
         match self.filesystem.create(
             ino(parent),
@@ -426,16 +459,20 @@ impl Filesystem for Adapter {
 
     fn read(
         &self,
-        _request: &Request,
+        request: &Request,
         file: INodeNo,
         _handle: FileHandle,
         offset: u64,
         size: u32,
-        _flags: OpenFlags,
+        flags: OpenFlags,
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let (_span, timer) = begin_request!(self, "read", file, offset = offset, length = size);
+        let begun = begin_request!(self, request, "read", file, offset = offset, length = size);
+        // Direct reads may be asynchronous, and then come several at once as well.
+        if size >= LONG_READ_BYTES || flags.0 & libc::O_DIRECT != 0 {
+            self.workers.call_back();
+        }
         READ_BUFFER.with_borrow_mut(|buffer| {
             let size = size as usize;
             if buffer.len() < size {
@@ -448,9 +485,12 @@ impl Filesystem for Adapter {
             }
             match outcome {
                 Ok(read) if read.missing.is_empty() => reply.data(&buffer[..read.bytes]),
-                Ok(read) => {
-                    self.read_remote((file, offset), std::mem::take(buffer), read, (reply, timer))
-                }
+                Ok(read) => self.read_remote(
+                    (file, offset),
+                    std::mem::take(buffer),
+                    read,
+                    (reply, begun.timer),
+                ),
                 Err(error) => reply.error(answer("read", &error)),
             }
         });
@@ -468,13 +508,19 @@ impl Filesystem for Adapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (_span, timer) =
-            begin_request!(self, "write", file, offset = offset, length = data.len());
+        let begun = begin_request!(
+            self,
+            request,
+            "write",
+            file,
+            offset = offset,
+            length = data.len()
+        );
         if let Err(error) = self.filesystem.check_period(handle.0) {
             return reply.error(answer("write", &error));
         }
         let request = WriteRequest {
-            _timer: timer,
+            _timer: begun.timer,
             filesystem: Arc::clone(&self.filesystem),
             notifier: Arc::clone(&self.notifier),
             file,
@@ -511,7 +557,7 @@ impl Filesystem for Adapter {
 
     fn release(
         &self,
-        _request: &Request,
+        request: &Request,
         file: INodeNo,
         _handle: FileHandle,
         flags: OpenFlags,
@@ -519,7 +565,7 @@ impl Filesystem for Adapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let _begun = begin_request!(self, "release", file);
+        let _begun = begin_request!(self, request, "release", file);
         if self.mappable.released(file.0, flags.0) {
             self.forget_blocks(file);
         }
@@ -528,18 +574,18 @@ impl Filesystem for Adapter {
 
     fn fsync(
         &self,
-        _request: &Request,
+        request: &Request,
         file: INodeNo,
         _handle: FileHandle,
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let (_span, timer) = begin_request!(self, "fsync", file);
-        self.syncer.sync(reply, timer);
+        let begun = begin_request!(self, request, "fsync", file);
+        self.syncer.sync(reply, begun.timer);
     }
 
-    fn opendir(&self, _request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _begun = begin_request!(self, "opendir", file);
+    fn opendir(&self, request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        let _begun = begin_request!(self, request, "opendir", file);
         self.note_access(file, flags);
         match self.filesystem.opendir(ino(file)) {
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
@@ -549,13 +595,13 @@ impl Filesystem for Adapter {
 
     fn readdir(
         &self,
-        _request: &Request,
+        request: &Request,
         file: INodeNo,
         handle: FileHandle,
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let _begun = begin_request!(self, "readdir", file);
+        let _begun = begin_request!(self, request, "readdir", file);
         let outcome = self
             .filesystem
             .readdir(ino(file), handle.0, offset, false, &mut |line| {
@@ -580,13 +626,13 @@ impl Filesystem for Adapter {
 
     fn readdirplus(
         &self,
-        _request: &Request,
+        request: &Request,
         file: INodeNo,
         handle: FileHandle,
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let _begun = begin_request!(self, "readdirplus", file);
+        let _begun = begin_request!(self, request, "readdirplus", file);
         let outcome = self
             .filesystem
             .readdir(ino(file), handle.0, offset, true, &mut |line| {
@@ -622,31 +668,31 @@ impl Filesystem for Adapter {
 
     fn releasedir(
         &self,
-        _request: &Request,
+        request: &Request,
         file: INodeNo,
         handle: FileHandle,
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        let _begun = begin_request!(self, "releasedir", file);
+        let _begun = begin_request!(self, request, "releasedir", file);
         self.filesystem.releasedir(handle.0);
         reply.ok();
     }
 
     fn fsyncdir(
         &self,
-        _request: &Request,
+        request: &Request,
         file: INodeNo,
         _handle: FileHandle,
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let (_span, timer) = begin_request!(self, "fsyncdir", file);
-        self.syncer.sync(reply, timer);
+        let begun = begin_request!(self, request, "fsyncdir", file);
+        self.syncer.sync(reply, begun.timer);
     }
 
-    fn statfs(&self, _request: &Request, file: INodeNo, reply: ReplyStatfs) {
-        let _begun = begin_request!(self, "statfs", file);
+    fn statfs(&self, request: &Request, file: INodeNo, reply: ReplyStatfs) {
+        let _begun = begin_request!(self, request, "statfs", file);
         let (capacity, inodes, free_inodes) = self.filesystem.statfs_of(ino(file));
         let block = u64::from(STATFS_BLOCK_BYTES);
         let free = capacity.free_bytes / block;
@@ -672,7 +718,7 @@ impl Filesystem for Adapter {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let _begun = begin_request!(self, "setxattr", file);
+        let _begun = begin_request!(self, request, "setxattr", file);
         let mode = match flags {
             libc::XATTR_CREATE => XattrMode::Create,
             libc::XATTR_REPLACE => XattrMode::Replace,
@@ -692,26 +738,26 @@ impl Filesystem for Adapter {
 
     fn getxattr(
         &self,
-        _request: &Request,
+        request: &Request,
         file: INodeNo,
         name: &OsStr,
         size: u32,
         reply: ReplyXattr,
     ) {
-        let _begun = begin_request!(self, "getxattr", file);
+        let _begun = begin_request!(self, request, "getxattr", file);
         let value = self.filesystem.getxattr(ino(file), name.as_bytes());
         reply_xattr("getxattr", value, size, reply);
     }
 
     fn listxattr(&self, request: &Request, file: INodeNo, size: u32, reply: ReplyXattr) {
-        let _begun = begin_request!(self, "listxattr", file);
+        let _begun = begin_request!(self, request, "listxattr", file);
         let names = self.filesystem.listxattr(ino(file));
         let names = names.map(|names| readable_xattrs(names, request));
         reply_xattr("listxattr", names, size, reply);
     }
 
     fn removexattr(&self, request: &Request, file: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _begun = begin_request!(self, "removexattr", file);
+        let _begun = begin_request!(self, request, "removexattr", file);
         let caller = caller(request);
         let outcome = self
             .filesystem
@@ -739,7 +785,7 @@ impl Filesystem for Adapter {
         _output_bytes: u32,
         reply: ReplyIoctl,
     ) {
-        let _begun = begin_request!(self, "ioctl", file);
+        let _begun = begin_request!(self, request, "ioctl", file);
         let asked = FlagsRequest::decode(command, input).filter(|_| self.checks_flags);
         let asked = match asked {
             Some(Ok(asked)) => asked,
@@ -776,7 +822,7 @@ impl Filesystem for Adapter {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let _begun = begin_request!(self, "fallocate", file);
+        let _begun = begin_request!(self, request, "fallocate", file);
         if let Err(error) = self.filesystem.check_period(handle.0) {
             return reply.error(answer("fallocate", &error));
         }
@@ -789,14 +835,14 @@ impl Filesystem for Adapter {
 
     fn lseek(
         &self,
-        _request: &Request,
+        request: &Request,
         file: INodeNo,
         _handle: FileHandle,
         offset: i64,
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let _begun = begin_request!(self, "lseek", file);
+        let _begun = begin_request!(self, request, "lseek", file);
         let what = match whence {
             libc::SEEK_DATA => Seek::Data,
             libc::SEEK_HOLE => Seek::Hole,
@@ -833,7 +879,7 @@ impl Filesystem for Adapter {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let _begun = begin_request!(self, "copy_file_range", to);
+        let _begun = begin_request!(self, request, "copy_file_range", to);
         if let Err(error) = self.filesystem.check_period(to_handle.0) {
             return reply.error(answer("copy_file_range", &error));
         }
