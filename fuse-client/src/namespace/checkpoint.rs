@@ -6,7 +6,7 @@
 
 use super::operation::{FORMAT_FIRST, RECORD_VERSION};
 use super::rows::{META_KEY, MetaRow};
-use super::table::{Layer, NamespaceTable, Replacement, TableError};
+use super::table::{NamespaceTable, Replacement, TableError};
 use super::{Namespace, NamespaceError};
 use fjall::Slice;
 
@@ -121,18 +121,19 @@ impl<'a> Loader<'a> {
             Some(_) => return Err(NamespaceError::Checkpoint("a batch is too long")),
             None => return Err(NamespaceError::Batch { version: 0 }),
         };
-        let mut layer = Layer::new();
         while !rest.is_empty() {
             let (key, value, after) =
                 split(rest).ok_or(NamespaceError::Checkpoint("a batch is cut short"))?;
             if key == META_KEY {
                 self.meta = Some(value.into());
+            } else if self.rows.accepts(key) {
+                self.rows.push(key, value)?;
             } else {
-                layer.insert(key.to_vec(), Some(value.into()));
+                return Err(NamespaceError::Checkpoint("its rows are not in order"));
             }
             rest = after;
         }
-        Ok(self.rows.write(&layer)?)
+        Ok(())
     }
 
     /// Completes the load and returns the applied sequence, which must match that of the checkpoint.
@@ -141,9 +142,7 @@ impl<'a> Loader<'a> {
             .meta
             .ok_or(NamespaceError::Checkpoint("it has no meta row"))?;
         let decoded = MetaRow::decode(&meta).map_err(TableError::from)?;
-        self.rows
-            .write(&Layer::from([(META_KEY.to_vec(), Some(meta))]))?;
-        self.namespace.table.replace(self.rows)?;
+        self.namespace.table.replace(self.rows, meta)?;
         self.namespace.set_meta(decoded)?;
         Ok(decoded.applied_sequence)
     }

@@ -146,14 +146,14 @@ pub(super) fn overlapping(
     end: u64,
     limit: usize,
 ) -> Result<Vec<FileExtent>, TableError> {
-    let mut found = Vec::new();
-    if let Some(extent) = before(rows, ino, start)?
-        && extent.end() > start
-    {
-        found.push(extent);
-    }
+    // One extent often has the whole range. Then no scan is needed, which costs as much as several lookups.
+    let first = match beginning_at(rows, ino, start)? {
+        Some(extent) => Some(extent).filter(|_| start < end),
+        None => before(rows, ino, start)?.filter(|extent| extent.end() > start),
+    };
+    let mut found = Vec::from_iter(first);
     rows.scan(
-        &extent_key(ino, start),
+        &extent_key(ino, first.map_or(start, |first| first.end())),
         &extent_key(ino, end),
         &mut |key, value| {
             if found.len() >= limit {
@@ -225,7 +225,7 @@ pub(super) fn cut(
         inode.tail = None;
     }
     let mut freed = BTreeMap::<DatafileId, u64>::new();
-    for extent in overlapping(draft, ino, start, end, usize::MAX)? {
+    for extent in overlapping(draft, ino, start, end.min(inode.size), usize::MAX)? {
         let gone = extent.end().min(end) - extent.start.max(start);
         *freed.entry(extent.datafile).or_default() += gone;
         if extent.start < start {
@@ -318,7 +318,7 @@ pub(super) fn drain(
     }
     inode.tail = None;
     let mut freed = BTreeMap::<DatafileId, u64>::new();
-    for extent in overlapping(draft, ino, 0, u64::MAX, limit)? {
+    for extent in overlapping(draft, ino, 0, inode.size, limit)? {
         *freed.entry(extent.datafile).or_default() += extent.bytes;
         draft.delete(extent_key(ino, extent.start));
     }

@@ -22,7 +22,7 @@ impl Namespace {
 
     /// Data datafiles with their live bytes. Includes those without live bytes that were not released yet.
     pub fn live_datafiles(&self) -> Result<Vec<(DatafileId, u64)>, NamespaceError> {
-        Ok(live_datafiles(&self.table.view())?.into_iter().collect())
+        Ok(live_datafiles(|| self.table.view())?.into_iter().collect())
     }
 
     /// Data datafiles that nothing refers to and that were not released yet.
@@ -161,7 +161,7 @@ impl Namespace {
         if inode.allocated == 0 || start >= inode.size {
             return Ok(Some((inode.size, Vec::new())));
         }
-        let extents = extents::overlapping(&view, ino, start, end, usize::MAX)?;
+        let extents = extents::overlapping(&view, ino, start, end.min(inode.size), usize::MAX)?;
         Ok(Some((inode.size, extents)))
     }
 

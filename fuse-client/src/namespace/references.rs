@@ -23,15 +23,28 @@ pub enum Owner {
     Snapshot(FormerExtent),
 }
 
+/// Rows with live bytes that are read from one view. Operations wait while a view of the table exists.
+const LIVE_ROWS_AT_ONCE: usize = 4_096;
+
 /// The live bytes that were counted with every operation: those of files and those that only snapshots need.
-pub(super) fn live_datafiles(rows: &impl ReadRows) -> Result<LiveBytes, TableError> {
+pub(super) fn live_datafiles<R: ReadRows>(view: impl Fn() -> R) -> Result<LiveBytes, TableError> {
     let mut counted = LiveBytes::new();
-    for (from, to) in [(b"l", b"m"), (b"s", b"t")] {
-        rows.scan(from, to, &mut |key, value| {
-            let bytes: u64 = rows::decode(key, value)?;
-            *counted.entry(DatafileId(number_in(key, 1)?)).or_default() += bytes;
-            Ok(ControlFlow::Continue(()))
-        })?;
+    // In this order, bytes that move from a file to a snapshot in the meantime are not missed.
+    for (first, to) in [(b"l", b"m"), (b"s", b"t")] {
+        let mut next = Some(first.to_vec());
+        while let Some(from) = next.take() {
+            let mut read = 0;
+            view().scan(&from, to, &mut |key, value| {
+                if read == LIVE_ROWS_AT_ONCE {
+                    next = Some(key.to_vec());
+                    return Ok(ControlFlow::Break(()));
+                }
+                read += 1;
+                let bytes: u64 = rows::decode(key, value)?;
+                *counted.entry(DatafileId(number_in(key, 1)?)).or_default() += bytes;
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
     }
     Ok(counted)
 }
@@ -89,6 +102,6 @@ impl Namespace {
         if flow.is_break() {
             return Ok(None);
         }
-        Ok(Some(live_datafiles(&rows)?))
+        Ok(Some(live_datafiles(|| &rows)?))
     }
 }

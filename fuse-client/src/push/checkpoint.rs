@@ -19,6 +19,8 @@ use qsfs_zstor::id::DatafileId;
 pub const JOURNAL_BYTES_MIN: u64 = 32 << 20;
 /// ... and so many times the bytes of the last checkpoint.
 pub const CHECKPOINT_FACTOR: u64 = 4;
+/// Beyond this size, journals may grow only to that fraction of the checkpoint: a takeover replays them, which is slower than loading it.
+const LONG_JOURNAL_BYTES: u64 = 256 << 20;
 
 /// Why no checkpoint was taken. The next seal tries again.
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +38,9 @@ pub enum CheckpointError {
 
 /// Whether a checkpoint is due.
 pub const fn due(journal_bytes: u64, last_checkpoint_bytes: u64) -> bool {
+    if journal_bytes >= LONG_JOURNAL_BYTES {
+        return journal_bytes >= last_checkpoint_bytes / CHECKPOINT_FACTOR;
+    }
     journal_bytes >= JOURNAL_BYTES_MIN
         && journal_bytes >= last_checkpoint_bytes.saturating_mul(CHECKPOINT_FACTOR)
 }
@@ -103,5 +108,7 @@ mod tests {
             JOURNAL_BYTES_MIN / CHECKPOINT_FACTOR
         ));
         assert!(!due(JOURNAL_BYTES_MIN, JOURNAL_BYTES_MIN));
+        assert!(due(LONG_JOURNAL_BYTES, 4 * LONG_JOURNAL_BYTES));
+        assert!(!due(LONG_JOURNAL_BYTES, 5 * LONG_JOURNAL_BYTES));
     }
 }

@@ -165,6 +165,59 @@ fn replay_skips_known_records_and_refuses_gaps() {
 }
 
 #[test]
+fn a_checkpoint_that_is_loaded_in_several_parts_is_whole_and_must_be_in_order() {
+    let (fs, _store, dir) = fresh(1 << 20);
+    let (ino, caller) = (file(&fs, b"a"), crate::fuse::own_caller());
+    for number in 0..600_u32 {
+        let (name, value) = (
+            format!("user.{number}"),
+            number.to_le_bytes().repeat(16_000),
+        );
+        fs.setxattr(
+            ino,
+            name.as_bytes(),
+            &value,
+            crate::namespace::XattrMode::Any,
+            caller,
+        )
+        .unwrap();
+    }
+    let dump = |namespace: &Namespace| -> Vec<_> {
+        namespace.dump().unwrap().map(Result::unwrap).collect()
+    };
+    let (batches, other) = (
+        dump(fs.namespace()),
+        Namespace::open(&dir.path().join("other")).unwrap(),
+    );
+    let mut loader = other.load().unwrap();
+    loader.rows(&batches[1]).unwrap();
+    let refused = loader.rows(&batches[0]).unwrap_err().to_string();
+    assert!(refused.contains("not in order"), "{refused}");
+    drop(loader);
+    let mut loader = other.load().unwrap();
+    batches.iter().for_each(|batch| loader.rows(batch).unwrap());
+    loader.finish().unwrap();
+    drop(other);
+    assert!(dump(&Namespace::open(&dir.path().join("other")).unwrap()) == batches);
+}
+
+#[test]
+fn thousands_of_datafiles_are_each_counted_once() {
+    let (fs, _store, _dir) = fresh(1);
+    fs.write(
+        file(&fs, b"a"),
+        0,
+        &[1; 9_000],
+        false,
+        crate::fuse::own_caller(),
+    )
+    .unwrap();
+    let live = fs.namespace().live_datafiles().unwrap();
+    assert_eq!(live.len(), 9_000);
+    assert!(live.iter().all(|(_, bytes)| *bytes == 1));
+}
+
+#[test]
 fn an_interrupted_load_changes_nothing() {
     let (fs, _store, dir) = fresh(1 << 20);
     let ino = file(&fs, b"a");

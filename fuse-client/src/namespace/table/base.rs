@@ -8,7 +8,7 @@
 use super::{KeyRange, Layer, TableError, storage};
 use crate::namespace::rows::{self, META_KEY};
 use fjall::config::PartitioningPolicy;
-use fjall::{Database, Keyspace, KeyspaceCreateOptions};
+use fjall::{Database, Keyspace, KeyspaceCreateOptions, Slice};
 use nix::sys::statvfs::statvfs;
 use std::path::Path;
 
@@ -34,7 +34,8 @@ impl Base {
     pub(super) fn open(dir: &Path) -> Result<Self, TableError> {
         let db = Database::builder(dir)
             .cache_size(CACHE_BYTES)
-            .worker_threads(2)
+            // With two, the first one spins for as long as a compaction waits for the second.
+            .worker_threads(1)
             .max_cached_files(Some(OPEN_FILES_MAX))
             .max_journaling_size(64 << 20)
             .open()
@@ -106,6 +107,19 @@ impl Base {
             }
         }
         batch.commit().map_err(storage("write the namespace store"))
+    }
+
+    /// Writes rows with ascending keys directly to a new file, which is much faster than a layer.
+    pub(super) fn ingest(
+        &self,
+        rows: impl Iterator<Item = (Slice, Slice)>,
+    ) -> Result<(), TableError> {
+        let failed = storage("load rows into the namespace store");
+        let mut ingestion = self.rows.start_ingestion().map_err(&failed)?;
+        for (key, value) in rows {
+            ingestion.write(key, value).map_err(&failed)?;
+        }
+        ingestion.finish().map_err(failed)
     }
 
     /// The sum of the numbers in these rows.

@@ -1,10 +1,20 @@
 //! Replaces all rows at once, while readers use the table.
 
-use super::{Base, HELD_KEYS, LIVE_KEYS, Layer, NamespaceTable, TableError};
+use super::{Base, HELD_KEYS, LIVE_KEYS, Layer, META_KEY, NamespaceTable, TableError};
+use fjall::Slice;
 use std::sync::atomic::Ordering;
 
+/// Rows are collected until they take about so much memory, and then written as one file.
+const PENDING_BYTES_MAX: usize = 32 << 20;
+/// Memory of a row besides its key and value.
+const ROW_OVERHEAD_BYTES: usize = 64;
+
 /// Rows that nobody sees yet.
-pub(in crate::namespace) struct Replacement(Base);
+pub(in crate::namespace) struct Replacement {
+    base: Base,
+    pending: Vec<(Slice, Slice)>,
+    pending_bytes: usize,
+}
 
 impl std::fmt::Debug for Replacement {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -13,9 +23,28 @@ impl std::fmt::Debug for Replacement {
 }
 
 impl Replacement {
-    /// Adds rows. The meta row must be the last.
-    pub(in crate::namespace) fn write(&self, layer: &Layer) -> Result<(), TableError> {
-        self.0.write(layer)
+    /// Whether this key may come next: keys must ascend.
+    pub(in crate::namespace) fn accepts(&self, key: &[u8]) -> bool {
+        key > self.pending.last().map_or(&[][..], |(last, _)| last)
+    }
+
+    /// Adds a row that it [accepts](Self::accepts).
+    pub(in crate::namespace) fn push(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), TableError> {
+        if self.pending_bytes >= PENDING_BYTES_MAX {
+            self.write_pending()?;
+        }
+        self.pending_bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
+        self.pending.push((key.into(), value.into()));
+        Ok(())
+    }
+
+    fn write_pending(&mut self) -> Result<(), TableError> {
+        self.pending_bytes = 0;
+        self.base.ingest(self.pending.drain(..))
     }
 }
 
@@ -23,14 +52,23 @@ impl NamespaceTable {
     /// Begins without rows. Nothing may be committed until [`Self::replace`].
     pub(in crate::namespace) fn replacement(&self) -> Result<Replacement, TableError> {
         self.flush()?;
-        Ok(Replacement(self.base()?.successor()?))
+        Ok(Replacement {
+            base: self.base()?.successor()?,
+            pending: Vec::new(),
+            pending_bytes: 0,
+        })
     }
 
     /// Makes the new rows visible instead of all others.
     pub(in crate::namespace) fn replace(
         &self,
-        Replacement(new): Replacement,
+        mut rows: Replacement,
+        meta: Slice,
     ) -> Result<(), TableError> {
+        rows.write_pending()?;
+        let new = rows.base;
+        // Last, because it marks the keyspace as complete.
+        new.write(&Layer::from([(META_KEY.to_vec(), Some(meta))]))?;
         self.persist()?;
         let (live_bytes, held_bytes) = (new.sum(LIVE_KEYS)?, new.sum(HELD_KEYS)?);
         let old = self.shared.layers.write().base.replace(new);

@@ -44,7 +44,9 @@ fn fjall_accepts_writes_again_after_it_was_reopened() {
         [Some(70), Some(0), Some(5)]
     );
     assert_eq!(table.live_bytes(), 75);
-    table.replace(table.replacement().unwrap()).unwrap();
+    table
+        .replace(table.replacement().unwrap(), Slice::empty())
+        .unwrap();
     assert_eq!(table.live_bytes(), 0);
 }
 
