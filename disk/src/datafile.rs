@@ -375,7 +375,9 @@ impl Datafile {
 
     /// Release preallocated space that is not used.
     pub fn trim(&mut self) -> Result<(), DatafileError> {
-        if self.allocated > self.length {
+        // Not `allocated`, which lacks the zeros that the file had when it was opened.
+        let length = self.shared.file.length();
+        if length.map_err(|source| self.shared.io("measure", source))? > self.length {
             self.shared
                 .file
                 .truncate(self.length)

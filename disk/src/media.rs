@@ -123,6 +123,8 @@ pub trait MediaFile: Send + Sync + std::fmt::Debug {
         let _ = (offset, length);
         Ok(())
     }
+    /// Begin to write all changed pages to the disk, without waiting. The next sync reports errors.
+    fn start_write_out(&self) {}
     /// Make the content and length durable.
     fn sync_data(&self) -> io::Result<()>;
     /// Reserve disk space and extend the file with zeros up to `offset + length`.

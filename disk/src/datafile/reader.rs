@@ -435,6 +435,11 @@ impl SyncHandle {
         Self { shared }
     }
 
+    /// Begin to write to the disk, so that the next sync has less to wait for.
+    pub fn start_write_out(&self) {
+        self.shared.file.start_write_out();
+    }
+
     /// Make everything that was appended before this call durable. Returns the offset up to which
     /// the file is durable.
     pub fn sync(&self) -> Result<u64, DatafileError> {

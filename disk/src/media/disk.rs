@@ -124,6 +124,23 @@ impl Media for DiskMedia {
     }
 }
 
+impl DiskFile {
+    fn sync_range(&self, offset: i64, length: i64, flags: u32) -> io::Result<()> {
+        #[expect(
+            unsafe_code,
+            reason = "sync_file_range has no safe form; it takes numbers and touches no memory of ours"
+        )]
+        // SAFETY: the descriptor is open as long as `self`.
+        let done = unsafe { libc::sync_file_range(self.0.as_raw_fd(), offset, length, flags) };
+        let error = io::Error::last_os_error();
+        match (done, error.raw_os_error()) {
+            // If the filesystem does not support it, the next sync does the work.
+            (0, _) | (_, Some(libc::ENOSYS | libc::EOPNOTSUPP | libc::ESPIPE)) => Ok(()),
+            _ => Err(error),
+        }
+    }
+}
+
 impl MediaFile for DiskFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         self.0.read_at(buffer, offset)
@@ -182,18 +199,12 @@ impl MediaFile for DiskFile {
         let offset = i64::try_from(offset).map_err(invalid)?;
         let length = i64::try_from(length).map_err(invalid)?;
         let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-        #[expect(
-            unsafe_code,
-            reason = "sync_file_range has no safe form; it takes numbers and touches no memory of ours"
-        )]
-        // SAFETY: the descriptor is open as long as `self`.
-        let done = unsafe { libc::sync_file_range(self.0.as_raw_fd(), offset, length, flags) };
-        let error = io::Error::last_os_error();
-        match (done, error.raw_os_error()) {
-            // If the filesystem does not support it, the next sync does the work.
-            (0, _) | (_, Some(libc::ENOSYS | libc::EOPNOTSUPP | libc::ESPIPE)) => Ok(()),
-            _ => Err(error),
-        }
+        self.sync_range(offset, length, flags)
+    }
+
+    fn start_write_out(&self) {
+        // Only the flags that wait take a write error from the file, so the next sync still gets it.
+        let _ = self.sync_range(0, 0, libc::SYNC_FILE_RANGE_WRITE);
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -105,6 +105,7 @@ pub(super) fn encode_paced(
         plain.read(offset, buf)?;
         let mut out = Vec::new();
         let entry = sealer.seal(chunk, buf, &mut out)?;
+        out.shrink_to_fit();
         if let Some((_turn, begun)) = paced {
             std::thread::sleep(pause_after(begun));
         }
@@ -132,8 +133,8 @@ pub(super) fn encode_paced(
             } else {
                 odd.recv().map_err(|_| EncodeError::Thread)??
             };
-            spool.write_at(&bytes, at).map_err(EncodeError::Spool)?;
-            at += bytes.len() as u64;
+            spool.put(bytes, at).map_err(EncodeError::Spool)?;
+            at += u64::from(entry.cipher_bytes);
             entries.push(entry);
         }
         drop(odd);

@@ -4,6 +4,7 @@
 
 use parking_lot::RwLock;
 use qsfs_disk::media::{Media, MediaFile, OpenMode};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,8 +18,9 @@ static SERIAL: AtomicU64 = AtomicU64::new(0);
 /// See the module.
 #[derive(Debug)]
 pub enum Spool {
-    /// An object of up to [`MEMORY_BYTES_MAX`].
-    Memory(RwLock<Vec<u8>>),
+    /// An object of up to [`MEMORY_BYTES_MAX`], in parts by offset. The allocator reuses such parts, while one large buffer would
+    /// cost a page fault for every 4 KiB.
+    Memory(RwLock<BTreeMap<u64, Vec<u8>>>),
     /// A larger one.
     File(Box<dyn MediaFile>),
 }
@@ -27,8 +29,7 @@ impl Spool {
     /// A spool for an object of at most `bytes`.
     pub fn new(media: &Arc<dyn Media>, dir: &Path, bytes: u64) -> io::Result<Self> {
         if bytes <= MEMORY_BYTES_MAX {
-            let capacity = usize::try_from(bytes).unwrap_or(0);
-            return Ok(Self::Memory(RwLock::new(Vec::with_capacity(capacity))));
+            return Ok(Self::Memory(RwLock::default()));
         }
         media.create_dir_all(dir)?;
         let path = dir.join(format!(
@@ -44,35 +45,55 @@ impl Spool {
         Ok(Self::File(file))
     }
 
-    /// Writes at an offset.
+    /// Writes at an offset. The bytes must not overlap those of another call.
     pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.put(bytes.to_vec(), offset)
+    }
+
+    /// As [`Self::write_at`], without a copy.
+    pub(super) fn put(&self, bytes: Vec<u8>, offset: u64) -> io::Result<()> {
         match self {
-            Self::Memory(memory) => {
-                let mut memory = memory.write();
-                let at = usize::try_from(offset).map_err(io::Error::other)?;
-                if memory.len() < at + bytes.len() {
-                    memory.resize(at + bytes.len(), 0);
-                }
-                memory[at..at + bytes.len()].copy_from_slice(bytes);
+            Self::Memory(parts) => {
+                parts.write().insert(offset, bytes);
                 Ok(())
             }
-            Self::File(file) => file.write_all_at(bytes, offset),
+            Self::File(file) => file.write_all_at(&bytes, offset),
         }
     }
 
     /// Fills `buf` from an offset.
-    pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        match self {
-            Self::Memory(memory) => {
-                let memory = memory.read();
-                let at = usize::try_from(offset).map_err(io::Error::other)?;
-                let from = memory
-                    .get(at..at + buf.len())
-                    .ok_or(io::ErrorKind::UnexpectedEof)?;
-                buf.copy_from_slice(from);
-                Ok(())
-            }
-            Self::File(file) => file.read_exact_at(buf, offset),
+    pub fn read_at(&self, mut offset: u64, mut buf: &mut [u8]) -> io::Result<()> {
+        let parts = match self {
+            Self::Memory(parts) => parts.read(),
+            Self::File(file) => return file.read_exact_at(buf, offset),
+        };
+        while !buf.is_empty() {
+            let part = parts.range(..=offset).next_back();
+            let mut rest = part
+                .and_then(|(start, part)| part.get(usize::try_from(offset - start).ok()?..))
+                .filter(|rest| !rest.is_empty())
+                .ok_or(io::ErrorKind::UnexpectedEof)?;
+            let read = io::Read::read(&mut rest, buf)?;
+            (offset, buf) = (offset + read as u64, &mut buf[read..]);
         }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    #[test]
+    fn reads_cross_parts_but_no_gap() {
+        let spool = Spool::Memory(RwLock::default());
+        for (bytes, offset) in [(&b"cde"[..], 2), (b"ab", 0), (b"g", 6)] {
+            spool.write_at(bytes, offset).unwrap();
+        }
+        let mut read = [0; 4];
+        spool.read_at(1, &mut read).unwrap();
+        assert_eq!(&read, b"bcde");
+        assert!(spool.read_at(3, &mut read).is_err() && spool.read_at(6, &mut read).is_err());
     }
 }

@@ -30,6 +30,11 @@ pub const KIND_CHECKPOINT_END: u8 = 4;
 /// Bytes read and written at once after a failed sync.
 const STORE_AGAIN_BYTES: usize = 1 << 20;
 
+/// Zeros are written after the end of an active datafile when fewer than these are left ...
+const ZEROS_MIN: usize = 32 << 10;
+/// ... and then so many.
+const ZEROS_BYTES: usize = 256 << 10;
+
 /// Header of the meta datafile with this id.
 pub const fn meta_header(id: DatafileId) -> DatafileHeader {
     DatafileHeader {
@@ -100,7 +105,12 @@ impl OpenData {
 
     /// Whether bytes were appended since the last sync.
     pub fn dirty(&self) -> bool {
-        self.synced.load(Ordering::Acquire) < self.bytes()
+        self.unsynced_bytes() > 0
+    }
+
+    pub(super) fn unsynced_bytes(&self) -> u64 {
+        let synced = self.synced.load(Ordering::Acquire);
+        self.bytes() - synced
     }
 
     /// Makes what was appended before the call durable. After a failure every call fails until `store_again`: the kernel marks pages as
@@ -114,6 +124,19 @@ impl OpenData {
         if self.synced.load(Ordering::Acquire) < bytes {
             self.file.sync_data().inspect_err(|_| *failed = true)?;
             self.synced.fetch_max(bytes, Ordering::AcqRel);
+        }
+        Ok(())
+    }
+
+    /// Cuts off the zeros that were written ahead. The datafile must be closed.
+    pub(super) fn trim(&self) -> std::io::Result<()> {
+        let bytes = self.bytes();
+        if self.file.length()? > bytes {
+            let _no_sync_runs = self.sync_failed.lock();
+            self.file.truncate(bytes)?;
+            // So that the next sync makes the new length durable.
+            self.synced
+                .fetch_min(bytes.saturating_sub(1), Ordering::AcqRel);
         }
         Ok(())
     }
@@ -180,6 +203,8 @@ pub(super) struct ActiveJournal {
 struct ActiveData {
     open: Arc<OpenData>,
     since: Instant,
+    /// End of the zeros that were written ahead.
+    zeros_end: u64,
 }
 
 /// Closed while a checkpoint is taken: no later journal may be sealed before it.
@@ -251,6 +276,23 @@ impl Active {
         (handles, newest)
     }
 
+    /// Writes zeros after the ends of both datafiles. Appending then changes neither length nor blocks, which halves the time of a
+    /// small sync. It only saves time, so errors are left to the next append.
+    pub(super) fn fill_ahead(&self) {
+        if let Some(journal) = self.journal.lock().as_mut()
+            && journal.file.ahead_bytes() < ZEROS_MIN as u64
+        {
+            let _ = journal.file.fill_ahead(ZEROS_BYTES as u64);
+        }
+        if let Some(data) = self.data.lock().as_mut()
+            && data.zeros_end < data.open.bytes() + ZEROS_MIN as u64
+        {
+            let from = data.zeros_end.max(data.open.bytes());
+            let _ = data.open.file.write_all_at(&vec![0; ZEROS_BYTES], from);
+            data.zeros_end = from + ZEROS_BYTES as u64;
+        }
+    }
+
     /// After a failed sync, see [`Datafile::resume`].
     pub(super) fn resume_journal(&self) -> Result<(), DatafileError> {
         match self.journal.lock().as_mut() {
@@ -297,6 +339,7 @@ impl LocalStore {
         if active.is_none() {
             *active = Some(ActiveData {
                 open: self.new_data(false)?,
+                zeros_end: 0,
                 since: Instant::now(),
             });
         }

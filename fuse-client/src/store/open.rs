@@ -317,7 +317,8 @@ impl Scan<'_> {
         for (id, mut journal) in journals {
             let path = journal.path().to_owned();
             journal
-                .mark()
+                .trim()
+                .and_then(|()| journal.mark())
                 .map_err(|error| datafile_error("seal", &path, error))?;
             self.seal(id, Stream::Meta, &path, journal.len(), last)?;
         }

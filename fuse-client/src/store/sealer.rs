@@ -288,6 +288,8 @@ impl LocalStore {
     /// Makes the contents durable, then the checksums, then renames the file.
     fn seal_data(&self, open: &Arc<OpenData>) -> Result<Option<Arc<LocalFile>>, StoreError> {
         self.check_running()?;
+        open.trim()
+            .map_err(|source| io_error("trim", &open.path, source))?;
         open.sync()
             .map_err(|source| match io_error("sync", &open.path, source) {
                 // After a failed fsync, unlike on a full disk, trying again is not enough: see `resume`.
@@ -330,7 +332,8 @@ impl LocalStore {
     ) -> Result<Option<Arc<LocalFile>>, StoreError> {
         self.check_running()?;
         let path = file.path().to_owned();
-        file.mark()
+        file.trim()
+            .and_then(|()| file.mark())
             .map_err(|error| datafile_error("seal", &path, error))?;
         let name = DatafileName {
             id: meta.id,

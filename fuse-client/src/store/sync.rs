@@ -5,7 +5,13 @@
 use super::{LocalStore, datafile_error, io_error};
 use crate::store_api::StoreError;
 use parking_lot::{Condvar, Mutex};
-use std::sync::atomic::Ordering;
+use qsfs_disk::datafile::SyncHandle;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A round is small if it syncs at most so much data.
+const SMALL_BYTES: u64 = 64 << 10;
+/// After so many small rounds in a row, more are expected.
+const SMALL_ROUNDS_MIN: u64 = 16;
 
 #[derive(Debug, Default)]
 struct SyncState {
@@ -18,6 +24,7 @@ struct SyncState {
 pub(super) struct Rounds {
     state: Mutex<SyncState>,
     ended: Condvar,
+    small_in_a_row: AtomicU64,
 }
 
 impl LocalStore {
@@ -52,6 +59,11 @@ impl LocalStore {
         let (journals, reached) = self.active.journals_to_sync(&self.sealer);
         let mut data: Vec<_> = self.open_data.read().values().cloned().collect();
         data.retain(|open| !open.unfinished_copy.load(Ordering::Acquire));
+        self.prepare_for_small_rounds(data.iter().map(|open| open.unsynced_bytes()).sum());
+        // The disk writes the journal while the data is synced.
+        if data.iter().any(|open| open.dirty()) {
+            journals.iter().for_each(SyncHandle::start_write_out);
+        }
         let mut names = false;
         for open in &data {
             open.sync()
@@ -79,6 +91,16 @@ impl LocalStore {
             tracing::warn!(%error, "the synced point cannot be written");
         }
         Ok(())
+    }
+
+    /// Counts a round that syncs so much data.
+    fn prepare_for_small_rounds(&self, bytes: u64) {
+        let small = &self.rounds.small_in_a_row;
+        if bytes > SMALL_BYTES {
+            small.store(0, Ordering::Relaxed);
+        } else if small.fetch_add(1, Ordering::Relaxed) >= SMALL_ROUNDS_MIN {
+            self.active.fill_ahead();
+        }
     }
 
     /// Whether something may not be durable yet.

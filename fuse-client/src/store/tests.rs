@@ -6,7 +6,7 @@ use super::open::{OpenContext, OpenError, Opened, open};
 use super::*;
 use crate::store_api::DataExtent;
 use proptest::prelude::*;
-use qsfs_disk::media::{DiskFault, SimMedia};
+use qsfs_disk::media::{DiskFault, OpenMode, SimMedia};
 use std::time::Instant;
 
 /// A journal record of the tests: its sequence and the data it names.
@@ -477,4 +477,95 @@ fn a_sealed_datafile_can_be_taken_when_the_wait_for_it_ends() {
         assert_eq!(events.try_recv(), Some(StoreEvent::Sealed));
         store.stop();
     }
+}
+
+fn write_and_sync(store: &LocalStore, sequence: u64) -> Result<(), StoreError> {
+    let extents = store.append_data(&contents(sequence, 300))?;
+    store.append_journal(&record(sequence, &extents))?;
+    store.sync()
+}
+
+/// The bytes of all local datafiles on the disk.
+fn bytes_on_disk(store: &LocalStore) -> u64 {
+    let names = open::local_names(store.media(), store.dir()).unwrap();
+    let length = |name| {
+        let file = store
+            .media()
+            .open(&store.dir().datafile(name), OpenMode::Read);
+        file.unwrap().length().unwrap()
+    };
+    names.into_iter().map(length).sum()
+}
+
+#[test]
+fn zeros_that_were_written_ahead_cost_no_record_and_are_never_sealed() {
+    const BEFORE: u64 = 16;
+    for after in 0..60 {
+        let sim = SimMedia::new();
+        let store = open_on(&sim).unwrap().store;
+        (0..BEFORE).for_each(|sequence| write_and_sync(&store, sequence).unwrap());
+        assert!(bytes_on_disk(&store) < 10_000);
+        sim.inject(DiskFault::CrashAfter(after));
+        let more =
+            (BEFORE..BEFORE + 4).take_while(|sequence| write_and_sync(&store, *sequence).is_ok());
+        let synced = BEFORE + more.count() as u64;
+        assert!(sim.crashed() || bytes_on_disk(&store) > 500_000);
+        store.rotate();
+        if matches!(
+            store.wait_sealed(Instant::now() + Duration::from_secs(20)),
+            Ok(true)
+        ) && !sim.crashed()
+        {
+            assert_eq!(bytes_on_disk(&store), store.local_bytes());
+        }
+        store.stop();
+
+        let store = open_on(&sim.restart(after)).unwrap().store;
+        let found = records(&store);
+        assert!(
+            found.len() as u64 >= synced,
+            "power failed after {after} steps"
+        );
+        for (at, (sequence, extents)) in (0..).zip(&found) {
+            assert_eq!((*sequence, read(&store, extents)), (at, contents(at, 300)));
+        }
+        assert_eq!(
+            bytes_on_disk(&store),
+            store.local_bytes(),
+            "after {after} steps"
+        );
+    }
+}
+
+#[test]
+fn a_push_can_wait_only_while_the_tail_has_its_data_and_nobody_needs_it() {
+    let store = open_on(&SimMedia::new()).unwrap().store;
+    let seal = |bytes| {
+        store.append_data(&contents(0, bytes)).unwrap();
+        assert!(
+            store
+                .wait_sealed(Instant::now() + Duration::from_secs(20))
+                .unwrap()
+        );
+        store.take_sealed().remove(0)
+    };
+    let can_wait = |file: &LocalFile, lag_ms| loop {
+        let now = now_ms();
+        store.note_replicated(Some(now - lag_ms));
+        let can = store.push_can_wait(file);
+        // This thread may have been held up.
+        if now_ms() - now < 100 {
+            break can;
+        }
+    };
+    let (first, second) = (seal(20_000), seal(20_000));
+    assert!(!store.push_can_wait(&first), "there is no tail");
+    assert!(can_wait(&first, 0) && !can_wait(&first, 1_000));
+    store.hold_writers(Some("the cache is full".to_owned()));
+    assert!(!can_wait(&first, 0));
+    store.hold_writers(None);
+    store.note_awaited(first.name.id);
+    assert!(!can_wait(&first, 0) && can_wait(&second, 0));
+    seal(40_000);
+    assert!(!can_wait(&second, 0), "too much waits");
 }
