@@ -9,6 +9,7 @@ use qsfs_proto::client::MetadClient;
 use qsfs_proto::status::Finding;
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Records per page of [`Cluster::list_records`].
@@ -190,7 +191,21 @@ pub async fn all_records(
     records_after(cluster, volume, stream, DatafileId(0)).await
 }
 
-/// The same for the datafiles after this one.
+/// Reads the records of all datafiles from `first` on, and of those before it only the wanted ones.
+pub(crate) async fn records_from(
+    cluster: &dyn Cluster,
+    volume: VolumeId,
+    first: DatafileId,
+    wanted: BTreeSet<DatafileId>,
+) -> Result<Vec<EncodingRecord>, MetadError> {
+    let older: Vec<_> = wanted.range(..first).copied().collect();
+    let mut records = cluster.records(volume, &older).await?;
+    let after = DatafileId(first.0.saturating_sub(1));
+    records.extend(records_after(cluster, volume, None, after).await?);
+    Ok(records)
+}
+
+/// As [`all_records`], for the datafiles after this one.
 pub(crate) async fn records_after(
     cluster: &dyn Cluster,
     volume: VolumeId,

@@ -54,6 +54,8 @@ const SCAN_SHARE: u32 = 20;
 const AUDIT_SHARE: u32 = 100;
 /// The same for both on a volume that is nearly full.
 const URGENT_SHARE: u32 = 2;
+/// With more datafiles than this, reading their counters is paced like an audit.
+const MANY_DATAFILES: usize = 10_000;
 /// After this time a rewrite ends, so that what it has freed is released. It goes on for longer if scans are slow.
 const REWRITE_TIME: Duration = Duration::from_secs(15);
 /// Time for which a datafile is left alone that could not be read.
@@ -92,6 +94,8 @@ struct Pace {
     last_scan: Option<(Instant, Duration)>,
     /// The same for the last audit.
     last_audit: Option<(Instant, Duration)>,
+    /// The same for the last look at the counters of all datafiles.
+    last_look: Option<(Instant, Duration)>,
     /// The newest operation and the number of committed datafiles at the last complete audit.
     audited: Option<(u64, usize)>,
     /// The datafile with which the next audit begins.
@@ -161,7 +165,7 @@ impl Compaction {
 
     /// Confirms with a scan which datafiles are unused, if that is quick. Blocking.
     pub fn confirm_unused(&self) -> Result<(), CompactionError> {
-        if !self.committed.unconfirmed()?.is_empty() && self.expected_scan() <= QUICK {
+        if self.expected_scan() <= QUICK && !self.committed.unconfirmed()?.is_empty() {
             self.scan(Vec::new(), &CancellationToken::new())?;
         }
         Ok(())
@@ -171,8 +175,14 @@ impl Compaction {
     /// the journal for it. Blocking.
     pub fn run(&self, cancelled: &CancellationToken) -> Result<bool, CompactionError> {
         let _running = self.running.lock();
+        // With very many datafiles, even finding out that nothing is due takes long.
+        let last_look = self.pace.lock().last_look;
+        if self.committed.count() > MANY_DATAFILES && !self.may_scan(last_look, AUDIT_SHARE) {
+            return Ok(false);
+        }
         let pressure = self.pressure();
         self.audit_if_due(cancelled)?;
+        let begun = Instant::now();
         let copy_bytes_max = self.volume_store.copy_bytes_max();
         let chosen = match self.local.copies_must_wait() {
             true => Vec::new(),
@@ -180,6 +190,7 @@ impl Compaction {
         };
         let last_scan = self.pace.lock().last_scan;
         let none_dead = self.committed.unconfirmed()?.is_empty();
+        self.pace.lock().last_look = Some((Instant::now(), begun.elapsed()));
         if (chosen.is_empty() && none_dead) || !self.may_scan(last_scan, SCAN_SHARE) {
             return Ok(false);
         }

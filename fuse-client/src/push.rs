@@ -112,15 +112,37 @@ impl Pusher {
         committed: Arc<CommittedData>,
         shutdown: tokio_util::sync::CancellationToken,
     ) -> (Self, tokio::task::JoinHandle<()>) {
+        Self::start_after(
+            context,
+            head,
+            std::future::ready(below_policy),
+            committed,
+            shutdown,
+        )
+    }
+
+    /// As [`Self::start`], but the task first waits for the datafiles that are below policy. Commands wait as well.
+    pub(crate) fn start_after(
+        context: TransferContext,
+        head: Head,
+        below_policy: impl Future<Output = BTreeSet<DatafileId>> + Send + 'static,
+        committed: Arc<CommittedData>,
+        shutdown: tokio_util::sync::CancellationToken,
+    ) -> (Self, tokio::task::JoinHandle<()>) {
         let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
         let (status, watched) = watch::channel(PushStatus {
             head,
-            below_policy: Arc::new(below_policy),
             ..PushStatus::default()
         });
         let store_changed = Arc::new(Notify::new());
-        let worker = PushWorker::new(context, committed, head, status);
-        let task = tokio::spawn(worker.run(Arc::clone(&store_changed), inbox, shutdown));
+        let worker = PushWorker::new(context, committed, head, status.clone());
+        let changed = Arc::clone(&store_changed);
+        let task = tokio::spawn(async move {
+            if let Some(below_policy) = shutdown.run_until_cancelled(below_policy).await {
+                status.send_modify(|status| status.below_policy = Arc::new(below_policy));
+                worker.run(changed, inbox, shutdown).await;
+            }
+        });
         let pusher = Self {
             store_changed,
             commands,

@@ -17,7 +17,7 @@ use crate::error::MountError;
 use crate::fetch::{FetchError, Fetcher};
 use crate::namespace::Namespace;
 use crate::store::StoreSettings;
-use crate::store::append::meta_header;
+use crate::store::append::{KIND_RECORD, meta_header};
 use crate::store::fenced_data::set_aside;
 use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::{OpenContext, Opened, local_names, open};
@@ -49,7 +49,8 @@ pub struct RecoverFrom {
     pub media: Arc<dyn Media>,
     /// The volume, read after the lease was acquired.
     pub volume: Volume,
-    /// All its records.
+    /// Its records: at least those of the meta stream from `recover_from` on, of all datafiles after the head, of local datafiles, and of
+    /// those that unpushed journals name.
     pub records: Arc<Vec<EncodingRecord>>,
     /// The newest epoch under which the local state was complete.
     pub last_epoch: Epoch,
@@ -84,6 +85,33 @@ pub struct Recovered {
     pub namespace: Arc<Namespace>,
     /// What recovery did.
     pub report: RecoveryReport,
+}
+
+/// The datafiles in a state directory, and those that its unpushed journals name. Blocking.
+pub(crate) fn local_datafiles(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+) -> Result<BTreeSet<DatafileId>, MountError> {
+    let mut all = BTreeSet::new();
+    for name in local_names(media, dir)? {
+        all.insert(name.id);
+        if name.stream == Stream::Data || name.stage == Stage::Pushed {
+            continue;
+        }
+        // Opening the store reports what cannot be read.
+        let _ = Datafile::inspect(
+            media,
+            &dir.datafile(name),
+            meta_header(name.id),
+            &mut |frame| {
+                if frame.kind == KIND_RECORD {
+                    let extents = Namespace::record_extents(frame.payload).unwrap_or_default();
+                    all.extend(extents.iter().map(|extent| extent.datafile));
+                }
+            },
+        );
+    }
+    Ok(all)
 }
 
 /// Recovers a volume from its state directory and the cluster.

@@ -1,7 +1,7 @@
 //! A session: everything that a mounted volume needs besides the kernel's mount.
 //!
 //! ```text
-//! begin: acquire the lease -> read the records -> recover -> take over the tail -> start push    (then `run` mounts the filesystem)
+//! begin: acquire the lease -> recover -> take over the tail -> take the inventory -> start push  (then `run` mounts the filesystem)
 //! end:   push what is at risk -> stop -> set aside what is left if fenced -> release the lease
 //! ```
 //!
@@ -14,6 +14,7 @@ mod failover;
 mod follower;
 mod info;
 mod inputs;
+mod inventory;
 mod keys;
 mod lost;
 mod mount;
@@ -193,15 +194,14 @@ impl Session {
         if let Some(lease) = &lease {
             keys::announce(cluster.as_ref(), lease, &parts.dir, &parts.key).await?;
         }
-        let mut inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
-        let (view, records) = (inputs.view.clone(), std::mem::take(&mut inputs.records));
+        let inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
+        let view = inputs.view.clone();
         let (session, events) = Self::assemble(&parts, options, inputs, lease.as_ref())?;
         let mount = &session.mount;
-        mount.committed.replace(&records);
         // Operations after a gap cannot be read, and must not be overwritten.
         match (&kept, &mount.gap) {
             (Some(kept), None) => {
-                session.start_pushing(kept, &view, records).await?;
+                session.start_pushing(kept, &view).await?;
                 mount
                     .checkpoint_wanted
                     .store(must_close_gap(&session.recovery), Ordering::Release);

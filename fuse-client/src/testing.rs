@@ -55,6 +55,8 @@ pub(crate) struct World {
     pub(crate) lose_commit_answers: usize,
     pub(crate) unreachable: bool,
     pub(crate) refuse_commits: bool,
+    /// Refuses to list the records of both streams from the beginning.
+    pub(crate) refuse_full_lists: bool,
     pub(crate) commits: usize,
     pub(crate) began_anew: u64,
     pub(crate) tail: VolumeTail,
@@ -421,6 +423,9 @@ impl Cluster for FakeCluster {
         limit: u32,
     ) -> Result<Vec<EncodingRecord>, MetadError> {
         let world = self.reachable()?;
+        if world.refuse_full_lists && (stream, after) == (None, DatafileId(0)) {
+            return Err(MetadError::Unreachable("on purpose".to_owned()));
+        }
         let wanted = |record: &&EncodingRecord| stream.is_none_or(|stream| record.stream == stream);
         Ok(world
             .records

@@ -56,13 +56,18 @@ impl CommittedData {
     }
 
     /// Adds what was committed.
-    pub(super) fn add<'a>(&self, records: impl IntoIterator<Item = &'a EncodingRecord>) {
+    pub(crate) fn add<'a>(&self, records: impl IntoIterator<Item = &'a EncodingRecord>) {
         self.datafiles.lock().extend(data_of(records));
     }
 
     /// All with their sizes.
     pub fn all(&self) -> BTreeMap<DatafileId, DatafileSize> {
         self.datafiles.lock().clone()
+    }
+
+    /// Their number.
+    pub(crate) fn count(&self) -> usize {
+        self.datafiles.lock().len()
     }
 
     /// All sizes together.

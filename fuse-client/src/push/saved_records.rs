@@ -33,6 +33,26 @@ fn path(dir: &StateDir) -> PathBuf {
     dir.root().join(FILE)
 }
 
+/// Records that are to replace the saved ones. All calls block.
+pub(crate) struct RecordsDraft(Datafile);
+
+impl RecordsDraft {
+    pub(crate) fn create(media: &Arc<dyn Media>, dir: &StateDir) -> Result<Self, DatafileError> {
+        let path = path(dir).with_extension("new");
+        // If one that was left behind cannot be removed, creating fails.
+        let _ = media.remove(&path);
+        Ok(Self(Datafile::create(media, &path, HEADER)?))
+    }
+
+    pub(crate) fn with<'a>(
+        mut self,
+        records: impl Iterator<Item = &'a EncodingRecord>,
+    ) -> Result<Self, DatafileError> {
+        append(&mut self.0, records)?;
+        Ok(self)
+    }
+}
+
 /// See the module. Saves nothing until [`Self::replace`] was called, which a follower does not do.
 #[derive(Debug, Default)]
 pub struct SavedRecords(Mutex<Option<Datafile>>);
@@ -77,19 +97,26 @@ impl SavedRecords {
         dir: &StateDir,
         records: impl Iterator<Item = &'a EncodingRecord>,
     ) -> Result<(), DatafileError> {
-        let mut saved = None;
-        atomic_file::replace_with(&**media, &path(dir), |temporary| {
-            let file = saved.insert(Datafile::create(media, temporary, HEADER)?);
-            append(file, records)
-        })?;
-        *self.0.lock() = saved;
+        self.install(media, dir, RecordsDraft::create(media, dir)?.with(records)?)
+    }
+
+    /// As [`Self::replace`], with records that were written before.
+    pub(crate) fn install(
+        &self,
+        media: &Arc<dyn Media>,
+        dir: &StateDir,
+        RecordsDraft(file): RecordsDraft,
+    ) -> Result<(), DatafileError> {
+        file.sync()?;
+        atomic_file::rename(&**media, file.path(), &path(dir))?;
+        *self.0.lock() = Some(file);
         Ok(())
     }
 
     /// Adds records, durably. Blocking.
     pub fn add(&self, records: &[EncodingRecord]) -> Result<(), DatafileError> {
         match &mut *self.0.lock() {
-            Some(file) => append(file, records.iter()),
+            Some(file) => append(file, records.iter()).and_then(|()| file.sync()),
             None => Ok(()),
         }
     }
@@ -103,14 +130,11 @@ fn append<'a>(
     let data: Vec<&EncodingRecord> = records
         .filter(|record| record.stream == Stream::Data)
         .collect();
-    if data.is_empty() {
-        return Ok(());
-    }
     for some in data.chunks(FRAME_RECORDS) {
         let encoded = postcard::to_stdvec(some).expect("plain data types always encode");
         file.append(KIND_RECORDS, &[&[VERSION], &encoded])?;
     }
-    file.sync()
+    Ok(())
 }
 
 #[cfg(test)]

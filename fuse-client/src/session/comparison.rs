@@ -66,18 +66,18 @@ impl Comparison {
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
         let records = all_records(cluster, context.volume, None).await;
         let mut records = records.map_err(MountError::metad("list the volume's records"))?;
+        let datafiles: Arc<BTreeSet<_>> =
+            Arc::new(records.iter().map(|record| record.datafile).collect());
         let known = KnownRecords {
             head: volume.head,
-            datafiles: Arc::new(records.iter().map(|record| record.datafile).collect()),
+            datafiles: Arc::clone(&datafiles),
         };
         let again = self.pusher.take_back(known).await?;
-        let lost = complete(
-            context,
-            epoch,
-            &mut records,
-            self.mount.filesystem.namespace(),
-        )
-        .await?;
+        let namespace = self.mount.filesystem.namespace();
+        let mut missing = live_elsewhere(context, namespace)?;
+        missing.retain(|id, _| !datafiles.contains(id));
+        let (given, lost) = give_saved(context, epoch, missing, namespace).await?;
+        records.extend(given);
         let file = {
             let mut file = self.client_file.lock();
             file.set_epoch(epoch);
@@ -110,26 +110,31 @@ fn is_free(volume: &Volume, began_anew: u64, held: Epoch, client: ClientId) -> b
     held < Epoch(began_anew) && (untouched || ours)
 }
 
-/// Gives metad the saved records of datafiles that files use, that are not local and that it has no record of. Adds them to `records`, and
-/// returns what is lost.
-pub(super) async fn complete(
+/// The datafiles that files use and that are not local, with their live bytes. Each must have a record. Blocking.
+pub(super) fn live_elsewhere(
+    context: &TransferContext,
+    namespace: &Namespace,
+) -> Result<BTreeMap<DatafileId, u64>, MountError> {
+    let store = &context.store;
+    let live = namespace.live_datafiles()?.into_iter();
+    Ok(live
+        .filter(|(id, bytes)| {
+            *bytes > 0 && !store.is_open(*id) && store.catalog().get(*id).is_none()
+        })
+        .collect())
+}
+
+/// Gives metad the saved records of these datafiles, of which it has none. Returns the records that it took, and what is lost.
+pub(super) async fn give_saved(
     context: &TransferContext,
     epoch: Epoch,
-    records: &mut Vec<EncodingRecord>,
+    mut missing: BTreeMap<DatafileId, u64>,
     namespace: &Arc<Namespace>,
-) -> Result<LostContents, MountError> {
-    let known: BTreeSet<DatafileId> = records.iter().map(|record| record.datafile).collect();
-    let mut missing: BTreeMap<DatafileId, u64> = namespace.live_datafiles()?.into_iter().collect();
-    let store = &context.store;
-    missing.retain(|id, bytes| {
-        *bytes > 0
-            && !known.contains(id)
-            && !store.is_open(*id)
-            && store.catalog().get(*id).is_none()
-    });
+) -> Result<(Vec<EncodingRecord>, LostContents), MountError> {
     if missing.is_empty() {
-        return Ok(LostContents::default());
+        return Ok(Default::default());
     }
+    let store = &context.store;
     let (media, dir) = (Arc::clone(store.media()), store.dir().clone());
     let saved = tokio::task::spawn_blocking(move || SavedRecords::load(&media, &dir)).await;
     let mut saved = saved.map_err(|error| MountError::Task(error.to_string()))?;
@@ -160,8 +165,7 @@ pub(super) async fn complete(
             tracing::warn!(%error, "missing shards could not be reported; the next scrub finds them");
         }
     }
-    records.extend(given);
-    LostContents::find(missing, namespace).await
+    Ok((given, LostContents::find(missing, namespace).await?))
 }
 
 /// Waits until agents that joined after the backup have registered again, which gives their backends other ids. Until then their shards would

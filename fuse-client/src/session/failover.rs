@@ -4,7 +4,6 @@ use super::Session;
 use super::follower::Follower;
 use super::renewal::KeptLease;
 use super::view::VolumeView;
-use crate::cluster::all_records;
 use crate::error::MountError;
 use crate::fuse::{FOLLOWER_TTL, own_caller};
 use crate::kit::RecoveryKit;
@@ -121,8 +120,6 @@ impl Session {
         let cluster = self.context.cluster.as_ref();
         let view = VolumeView::read(cluster, self.volume.id).await?;
         self.check_standby(&view)?;
-        let records = all_records(cluster, self.volume.id, None).await;
-        let records = records.map_err(MountError::metad("list the volume's records"))?;
         let backends = &self.context.backends;
         let measured = async {
             backends.refresh(Duration::ZERO).await?;
@@ -142,7 +139,7 @@ impl Session {
             file.set_epoch(self.epoch());
             file.save(self.local().dir())
         })?;
-        self.start_pushing(kept, &view, records).await
+        self.start_pushing(kept, &view).await
     }
 
     /// Fails if only a new mount can write correctly.

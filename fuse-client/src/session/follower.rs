@@ -1,7 +1,7 @@
 //! A follower: a read-only session that applies what the writer pushes, and then its tail.
 
 use super::view::VolumeView;
-use crate::cluster::records_after;
+use crate::cluster::{records_after, records_from};
 use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::namespace::Namespace;
@@ -121,12 +121,11 @@ impl Follower {
         Ok(())
     }
 
-    /// Fences the former writer, and makes all that it has left part of the local store. `view` and the `committed` datafiles must have
-    /// been read under the new lease. Returns the log to continue.
+    /// Fences the former writer, and makes all that it has left part of the local store. `view` must have been read under the new lease.
+    /// Returns the log to continue.
     pub(super) async fn take_over(
         &mut self,
         view: &VolumeView,
-        committed: &BTreeSet<DatafileId>,
         writer: (ClientId, Epoch),
         may_discard: MayDiscard,
     ) -> Result<TailLog, MountError> {
@@ -141,7 +140,8 @@ impl Follower {
                 other => other?,
             }
         }
-        self.receiver.check_data(committed)?;
+        let committed = self.committed(&view.volume).await?;
+        self.receiver.check_data(&committed)?;
         // metad first: if it refuses, this is still a follower. A crash in between leaves less than the tail, which the next mount notices.
         let log = take_over(
             TailLink::of(&self.context).as_ref(),
@@ -150,8 +150,16 @@ impl Follower {
             self.namespace.applied_sequence(),
         )
         .await?;
-        block_in_place(|| self.receiver.adopt(committed))?;
+        block_in_place(|| self.receiver.adopt(&committed))?;
         Ok(log)
+    }
+
+    /// The committed datafiles that a takeover must know: the newest ones, and those that the tail has or names.
+    async fn committed(&self, volume: &Volume) -> Result<BTreeSet<DatafileId>, MountError> {
+        let (head, wanted) = (volume.head.datafile, self.receiver.datafiles()?);
+        let records = records_from(self.context.cluster.as_ref(), volume.id, head, wanted).await;
+        let records = records.map_err(MountError::metad("list the volume's records"))?;
+        Ok(records.iter().map(|record| record.datafile).collect())
     }
 
     async fn follow_head(&mut self, volume: &Volume) -> Result<(), MountError> {

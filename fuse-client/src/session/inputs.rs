@@ -1,32 +1,30 @@
-//! The first steps of a session: reads the volume and its records, and recovers the state directory.
+//! The first steps of a session: reads the volume and the records that recovery needs, and recovers the state directory.
 
 use super::view::VolumeView;
 use super::{SessionParts, fitted_settings};
 use crate::backends::Backends;
-use crate::cluster::all_records;
+use crate::cluster::{records_after, records_from};
 use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::lease::HeldLease;
 use crate::namespace::Namespace;
 use crate::push::saved_records::SavedRecords;
-use crate::push::transfer::TransferContext;
-use crate::push::unfinished;
-use crate::recover::{RecoverFrom, Recovered, recover_as, take_back};
+use crate::recover::{RecoverFrom, Recovered, local_datafiles, recover_as, take_back};
 use crate::store::layout::{DatafileName, Stage};
 use crate::store::open::local_names;
 use crate::tail::link::TailLink;
 use qsfs_proto::api::Volume;
 use qsfs_tail::reader::TailReader;
-use qsfs_zstor::id::Stream;
+use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::task::block_in_place;
 
 /// What the session reads and recovers before it starts anything.
 pub(super) struct MountInputs {
     pub(super) view: VolumeView,
-    pub(super) records: Vec<EncodingRecord>,
-    /// When the cluster began anew that has these records; 0 if never.
+    /// When the cluster began anew whose records were read; 0 if never.
     pub(super) began_anew: u64,
     pub(super) backends: Arc<Backends>,
     pub(super) fetcher: Arc<Fetcher>,
@@ -46,8 +44,7 @@ impl MountInputs {
         let volume = view.volume.clone();
         // Before the records are listed: if the cluster begins anew after this, the next renewal finds out.
         let began_anew = cluster.began_anew();
-        let records = all_records(cluster.as_ref(), id, None).await;
-        let records = Arc::new(records.map_err(MountError::metad("list the volume's records"))?);
+        let records = Arc::new(records_for_recovery(parts, &volume).await?);
         take_back_unknown(parts, &records, began_anew).await?;
         let connector = Arc::clone(&parts.connector);
         let backends = Arc::new(Backends::new(Arc::clone(&cluster), connector));
@@ -111,13 +108,33 @@ impl MountInputs {
         }
         Ok(Self {
             view,
-            records: Arc::unwrap_or_clone(records),
             began_anew,
             backends,
             fetcher,
             recovered,
         })
     }
+}
+
+/// See [`RecoverFrom::records`].
+async fn records_for_recovery(
+    parts: &SessionParts,
+    volume: &Volume,
+) -> Result<Vec<EncodingRecord>, MountError> {
+    let (cluster, head) = (parts.cluster.as_ref(), volume.head);
+    let mut wanted = block_in_place(|| local_datafiles(&parts.media, &parts.dir))?;
+    let read = async {
+        let after = DatafileId(head.recover_from.0.saturating_sub(1));
+        let mut records = records_after(cluster, volume.id, Some(Stream::Meta), after).await?;
+        records.retain(|record| record.datafile < head.datafile);
+        for record in &records {
+            wanted.remove(&record.datafile);
+        }
+        records.extend(records_from(cluster, volume.id, head.datafile, wanted).await?);
+        Ok(records)
+    };
+    read.await
+        .map_err(MountError::metad("list the volume's records"))
 }
 
 /// Whether another writer has left something since this state directory was last used.
@@ -171,23 +188,4 @@ async fn take_back_unknown(
     }
     parts.client_file.set_began_anew(began_anew);
     parts.client_file.save(&parts.dir)
-}
-
-/// Saves the records in the state directory: see [`SavedRecords`].
-pub(super) async fn save_records(
-    context: &TransferContext,
-    records: &mut Vec<EncodingRecord>,
-) -> Result<(), MountError> {
-    let (context, all) = (context.clone(), std::mem::take(records));
-    let save = move || {
-        let (media, dir) = (context.store.media(), context.store.dir());
-        unfinished::forget_others(&context.store);
-        if let Err(error) = context.saved_records.replace(media, dir, all.iter()) {
-            tracing::warn!(%error, "the records of committed datafiles cannot be saved; they are needed only if metad is restored from a backup");
-        }
-        all
-    };
-    let saved = tokio::task::spawn_blocking(save).await;
-    *records = saved.map_err(|error| MountError::Task(error.to_string()))?;
-    Ok(())
 }

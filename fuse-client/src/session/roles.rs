@@ -1,19 +1,17 @@
 //! Starts and stops what a session does as a follower and as the writer. Every writer begins as a follower that takes over.
 
-use super::comparison::{self, Comparison};
+use super::comparison::Comparison;
 use super::event_loop::EventLoop;
-use super::inputs::save_records;
+use super::inventory::Inventory;
 use super::renewal::KeptLease;
 use super::task::SessionTask;
 use super::view::VolumeView;
 use super::{Session, follower};
 use crate::error::MountError;
 use crate::push::Pusher;
-use crate::push::policy::meets_policy;
 use crate::store::StoreEvents;
 use crate::tail::replicator::Replicator;
 use qsfs_tail::reader::MayDiscard;
-use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -68,13 +66,12 @@ impl Session {
         self.follower.lock().await.look(&view).await
     }
 
-    /// Takes over the tail, and starts push and replication. `view` and `records` must have been read under this lease. The filesystem
+    /// Takes over the tail, and starts push and replication. `view` must have been read under this lease. The filesystem
     /// is not writable yet.
     pub(super) async fn start_pushing(
         &self,
         kept: &KeptLease,
         view: &VolumeView,
-        mut records: Vec<EncodingRecord>,
     ) -> Result<(), MountError> {
         let (context, mount, namespace) = (&self.context, &self.mount, self.filesystem.namespace());
         let epoch = kept.lease.epoch.get();
@@ -84,26 +81,23 @@ impl Session {
             options if options.standby => MayDiscard::Nothing,
             _ => MayDiscard::NotRequired,
         };
-        let committed = records.iter().map(|record| record.datafile).collect();
         let log = self
             .follower
             .lock()
             .await
-            .take_over(view, &committed, (self.client, epoch), may_discard)
+            .take_over(view, (self.client, epoch), may_discard)
             .await?;
-        *mount.lost.lock() = comparison::complete(context, epoch, &mut records, namespace).await?;
-        save_records(context, &mut records).await?;
-        mount.committed.replace(&records);
-
-        let below_policy = records
-            .iter()
-            .filter(|record| !meets_policy(context, record))
-            .map(|record| record.datafile);
+        let inventory = Inventory {
+            context: context.clone(),
+            mount: Arc::clone(mount),
+            epoch,
+        };
+        let below_policy = inventory.begin().await?;
         let cancelled = CancellationToken::new();
-        let (pusher, push) = Pusher::start(
+        let (pusher, push) = Pusher::start_after(
             context.clone(),
             view.volume.head,
-            below_policy.collect(),
+            below_policy,
             Arc::clone(&mount.committed),
             cancelled.clone(),
         );

@@ -6,12 +6,15 @@ use crate::control::{Progress, Synced};
 use crate::lease;
 use crate::push::policy::{below_policy, can_meet_policy};
 use crate::push::{Pusher, SettleError, seal_now};
+use crate::store::layout::Stage;
 use qsfs_proto::api::MetadError;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time between progress reports.
 const PROGRESS_EVERY: Duration = Duration::from_millis(250);
+/// Time that the push task gets to answer even if the deadline has passed.
+const ANSWER_WAIT_MIN: Duration = Duration::from_secs(2);
 /// Why older datafiles are below policy.
 const OLDER: &str = "backends that hold shards of them are down or lost: see `qsfs status`";
 /// Time between checks whether re-silvering has finished.
@@ -70,7 +73,12 @@ impl Session {
         let target = seal_now(self.local(), deadline)
             .await
             .map_err(SyncError::Seal)?;
-        pusher.retry_now().await?;
+        let until = deadline.max(Instant::now() + ANSWER_WAIT_MIN);
+        let retried = tokio::time::timeout_at(until.into(), pusher.retry_now()).await;
+        retried.map_err(|_| SettleError::Deadline {
+            waiting: self.local().catalog().all().iter().filter(|file| file.name.stage == Stage::Sealed).count(),
+            why: "the records of the volume are still being read, or the local disk does not answer; try again".to_owned(),
+        })??;
         loop {
             let until = deadline.min(Instant::now() + PROGRESS_EVERY);
             let settled = pusher.settled(target, until).await;

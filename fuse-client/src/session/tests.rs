@@ -5,6 +5,7 @@
 mod compaction;
 mod event_loop;
 mod followers;
+mod inventory;
 mod restored;
 mod tail;
 mod unfinished;

@@ -136,6 +136,16 @@ impl TailReceiver {
         Ok(())
     }
 
+    /// The datafiles that were received, and those that the records name.
+    pub(crate) fn datafiles(&self) -> Result<BTreeSet<DatafileId>, TailError> {
+        let mut all: BTreeSet<_> = self.datafiles.keys().copied().collect();
+        for record in self.records.values() {
+            let extents = Namespace::record_extents(record).map_err(TailError::local)?;
+            all.extend(extents.iter().map(|extent| extent.datafile));
+        }
+        Ok(all)
+    }
+
     /// Checks that the data of all records is here or in these committed datafiles.
     pub(crate) fn check_data(&mut self, committed: &BTreeSet<DatafileId>) -> Result<(), TailError> {
         for record in self.records.values() {

@@ -1,0 +1,114 @@
+//! The inventory: a new writer reads all records of its volume once, page by page, before it pushes or releases anything.
+//!
+//! It tells compaction what is committed, finds datafiles that are below policy or lost, and saves the records in the state directory.
+//! On a large volume, programs use the mount in the meantime.
+
+use super::comparison::{give_saved, live_elsewhere};
+use super::mount::Mount;
+use crate::cluster::{RECORDS_PAGE, may_lack_records};
+use crate::error::MountError;
+use crate::push::policy::meets_policy;
+use crate::push::saved_records::RecordsDraft;
+use crate::push::transfer::TransferContext;
+use crate::push::unfinished;
+use futures::future::{BoxFuture, FutureExt};
+use qsfs_disk::datafile::DatafileError;
+use qsfs_zstor::id::{DatafileId, Epoch};
+use qsfs_zstor::record::EncodingRecord;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::block_in_place;
+
+/// A volume that has had fewer datafiles is mounted after its inventory, so that the mount reports lost contents from the start.
+const SMALL_VOLUME_DATAFILES: u64 = 10_000;
+/// Pause after metad did not answer.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+
+/// See the module.
+pub(super) struct Inventory {
+    pub(super) context: TransferContext,
+    pub(super) mount: Arc<Mount>,
+    pub(super) epoch: Epoch,
+}
+
+impl Inventory {
+    /// Returns a future with the datafiles below policy. It is ready unless the inventory may be taken while the volume is mounted.
+    pub(super) async fn begin(
+        self,
+    ) -> Result<BoxFuture<'static, BTreeSet<DatafileId>>, MountError> {
+        // After a restore, files may be unreadable until the inventory has given metad their records.
+        if self.context.store.last_id().0 < SMALL_VOLUME_DATAFILES || self.is_restored() {
+            return Ok(std::future::ready(self.take().await?).boxed());
+        }
+        Ok(self.take_with_retries().boxed())
+    }
+
+    fn is_restored(&self) -> bool {
+        may_lack_records(self.context.cluster.as_ref())
+    }
+
+    async fn take_with_retries(self) -> BTreeSet<DatafileId> {
+        // A restore in the meantime ends the attempts: the comparison that follows it lists the records, and needs the push task.
+        while !self.is_restored() && self.context.store.fenced().is_none() {
+            match self.take().await {
+                Ok(below_policy) => return below_policy,
+                Err(error) => {
+                    tracing::warn!(%error, "nothing is pushed until the records of the volume are read; it is retried");
+                }
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        BTreeSet::new()
+    }
+
+    async fn take(&self) -> Result<BTreeSet<DatafileId>, MountError> {
+        let (context, namespace) = (&self.context, self.mount.filesystem.namespace());
+        let (media, dir) = (context.store.media(), context.store.dir());
+        let mut unlisted = block_in_place(|| live_elsewhere(context, namespace))?;
+        let mut draft = block_in_place(|| RecordsDraft::create(media, dir));
+        let mut below_policy = BTreeSet::new();
+        self.mount.committed.replace([]);
+        let mut after = DatafileId(0);
+        loop {
+            let page = context
+                .cluster
+                .list_records(context.volume, None, after, RECORDS_PAGE);
+            let page = page
+                .await
+                .map_err(MountError::metad("list the volume's records"))?;
+            let Some(last) = page.last() else { break };
+            after = last.datafile;
+            for record in &page {
+                unlisted.remove(&record.datafile);
+            }
+            draft = self.add(&page, draft, &mut below_policy);
+        }
+        let (given, lost) = give_saved(context, self.epoch, unlisted, namespace).await?;
+        *self.mount.lost.lock() = lost;
+        draft = self.add(&given, draft, &mut below_policy);
+        block_in_place(|| {
+            unfinished::forget_others(&context.store);
+            if let Err(error) =
+                draft.and_then(|draft| context.saved_records.install(media, dir, draft))
+            {
+                tracing::warn!(%error, "the records of committed datafiles cannot be saved; they are needed only if metad is restored from a backup");
+            }
+        });
+        Ok(below_policy)
+    }
+
+    fn add(
+        &self,
+        records: &[EncodingRecord],
+        draft: Result<RecordsDraft, DatafileError>,
+        below_policy: &mut BTreeSet<DatafileId>,
+    ) -> Result<RecordsDraft, DatafileError> {
+        self.mount.committed.add(records);
+        let below = records
+            .iter()
+            .filter(|record| !meets_policy(&self.context, record));
+        below_policy.extend(below.map(|record| record.datafile));
+        block_in_place(|| draft?.with(records.iter()))
+    }
+}
