@@ -20,6 +20,10 @@ use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_proto::context::Context;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Longest wait for a mount to name its control socket.
+const FIND_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Subcommands of `qsfs snapshot`.
 #[derive(Debug, Subcommand)]
@@ -155,9 +159,16 @@ pub(crate) async fn mount_of(
     // Another cluster may have a volume of the same name.
     let wanted = Context::locate(cluster).and_then(|path| Context::load(&path));
     let wanted = wanted.ok().map(|context| context.cluster().to_string());
-    let mut read_only = None;
+    let (mut read_only, mut silent) = (None, None);
     for root in mounts_of(&name) {
-        let Ok(found) = find(&root) else { continue };
+        // The kernel waits for a stopped mount without a limit.
+        let asked = root.clone();
+        let found = tokio::task::spawn_blocking(move || find(&asked));
+        let Ok(found) = tokio::time::timeout(FIND_WAIT_MAX, found).await else {
+            silent = Some(root);
+            continue;
+        };
+        let Ok(found) = found? else { continue };
         let client = Client::new(found.socket);
         let Ok(Answer::Report(report)) = client.ask(&Request::Report, |_| {}).await else {
             continue;
@@ -171,6 +182,12 @@ pub(crate) async fn mount_of(
             return Ok(Some(client));
         }
         read_only = Some(client);
+    }
+    if let Some(root) = silent {
+        bail!(
+            "the mount at {} does not answer, and may be the writer of {name}; continue or end its process, then try again",
+            root.display()
+        );
     }
     Ok(read_only)
 }
