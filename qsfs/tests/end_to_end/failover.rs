@@ -43,6 +43,20 @@ fn wait_for_text(client: &ClientMachine, name: &str, text: &str) {
     });
 }
 
+/// A backend that has the tail of this writer, and its node.
+fn first_member(cluster: &DevCluster, writer: &ClientMachine) -> (u64, String) {
+    let member = wait_for("a member", || {
+        writer.status(cluster)["tail"]["backends"][0]
+            .as_u64()
+            .ok_or("none")
+    });
+    let mut backends = cluster.status().unwrap().backends.into_iter();
+    (
+        member,
+        backends.find(|backend| backend.id == member).unwrap().node,
+    )
+}
+
 fn hand_over(cluster: &DevCluster, to: &ClientMachine) {
     let listed = wait_for("the standby in the status", || {
         cluster
@@ -118,19 +132,8 @@ fn remote_fsync_replaces_a_member_and_degrades_only_if_it_may() {
         .ok();
     let writer = ClientMachine::mount(&cluster, 1, &["--takeover"]);
     write_durably(&writer.dir, "first", "1");
-    let member = wait_for("a member", || {
-        writer.status(&cluster)["tail"]["backends"][0]
-            .as_u64()
-            .ok_or("none")
-    });
-    let backend = cluster
-        .status()
-        .unwrap()
-        .backends
-        .into_iter()
-        .find(|backend| backend.id == member)
-        .unwrap();
-    let agent = cluster.pid(&backend.node).unwrap();
+    let (_, node) = first_member(&cluster, &writer);
+    let agent = cluster.pid(&node).unwrap();
     process::signal(agent, Signal::SIGSTOP);
     write_durably(&writer.dir, "second", "2");
     process::signal(agent, Signal::SIGCONT);
@@ -152,6 +155,31 @@ fn remote_fsync_replaces_a_member_and_degrades_only_if_it_may() {
             "degraded",
         )
     });
+}
+
+#[test]
+fn a_member_whose_disk_is_full_is_replaced() {
+    if !nix::unistd::geteuid().is_root() {
+        return println!("skipped: only root may mount a small disk");
+    }
+    let Some(cluster) = start() else { return };
+    let writer = ClientMachine::mount(&cluster, 1, &["--takeover", "--fsync", "remote"]);
+    write_durably(&writer.dir, "first", "1");
+    let (member, node) = first_member(&cluster, &writer);
+    let on_tails = |command: &str| {
+        shell(
+            cluster.data(),
+            &format!("for dir in {node}/data/backend-*/tails; do {command} $dir; done"),
+        )
+    };
+    on_tails("mount -t tmpfs -o size=1m full");
+    write_durably(&writer.dir, "second", "2");
+    on_tails("umount -l");
+    let members = writer.status(&cluster)["tail"]["backends"].take();
+    assert!(members[0] != member && members[1] != member, "{members}");
+    drop(writer);
+    let next = ClientMachine::mount(&cluster, 2, &["--takeover"]);
+    assert_eq!(shell(&next.dir, "cat first second"), "12");
 }
 
 #[test]
