@@ -14,6 +14,10 @@ bench *ARGS:
 bench-space *ARGS:
     cargo bench -p qsfs --bench space -- {{ARGS}}
 
+# Measure a mount with 10 million files, and one with a million datafiles
+bench-growth *ARGS:
+    cargo bench -p qsfs --bench growth -- {{ARGS}}
+
 # Measure `qsfs recover` and `qsfs fsck` on large volumes
 bench-recovery *ARGS:
     cargo bench -p qsfs --bench recovery -- {{ARGS}}

@@ -37,14 +37,8 @@ fn print_row(cluster: &Cluster, size: usize, mut snapshot_ms: Vec<f64>) -> Resul
     );
     cluster.sync()?;
     let memory = cluster.peak_mib("mount")?;
-    let data = cluster.data().display().to_string();
-    let dev = |verb| {
-        cluster
-            .qsfs(&["dev", verb, "mount", "--data-dir", &data])
-            .map(drop)
-    };
-    dev("kill")?;
-    let mount_s = ms(|| dev("start"))? / 1e3;
+    cluster.dev("kill", "mount")?;
+    let mount_s = ms(|| cluster.dev("start", "mount"))? / 1e3;
     let today = ms(|| list(&cluster.mount().join("0")))?;
     let past = ms(|| list(&cluster.mount().join("0/.snapshots/0")))?;
     println!(

@@ -8,6 +8,15 @@ use std::time::{Duration, Instant};
 
 /// The binary under measurement.
 pub(crate) const QSFS: &str = env!("CARGO_BIN_EXE_qsfs");
+/// Arguments for the intervals that a real cluster has. Those of `qsfs dev` are shorter, to show failures quickly.
+pub(crate) const USUAL_INTERVALS: &[&str] = &[
+    "--heartbeat",
+    "1s",
+    "--down-after",
+    "15s",
+    "--lost-after",
+    "10m",
+];
 const START_DEADLINE: Duration = Duration::from_secs(90);
 
 /// A running cluster.
@@ -79,6 +88,18 @@ impl Cluster {
             );
         }
         Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Runs `qsfs dev kill` or `qsfs dev start` for a process.
+    pub(crate) fn dev(&self, verb: &str, process: &str) -> Result<()> {
+        self.qsfs(&[
+            "dev",
+            verb,
+            process,
+            "--data-dir",
+            &self.data().display().to_string(),
+        ])
+        .map(drop)
     }
 
     /// Runs `qsfs sync`, and returns its duration in seconds.

@@ -3,6 +3,7 @@
 //! Usage: `cargo bench -p qsfs --bench whole -- [mount|tail|memory|shards ...] [--mib N] [--write FILE]`. FILE is a page with two
 //! marks, between which the table is written.
 
+#[expect(dead_code, reason = "other benchmarks use more of it")]
 mod cluster;
 mod everyday;
 mod files;

@@ -127,7 +127,7 @@ pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
     session.umount_and_join()?;
     let memory = memory?;
 
-    let cluster = Cluster::start(&root.join("ours"), &[])?;
+    let cluster = Cluster::start(&root.join("ours"), cluster::USUAL_INTERVALS)?;
     let all = || Ok(cluster.cpu_seconds()? + cluster::cpu_seconds("self"));
     let push = || cluster.sync().map(drop);
     let before = cluster.cpu_seconds()?;
