@@ -53,7 +53,8 @@ fn measure(
     let mut idle_and_busy = |what: &str, unit, work: &dyn Fn() -> Result<f64>| {
         for (suffix, filler) in [("", 0), (", busy", BUSY_BYTES)] {
             files::drop_pages(&file)?;
-            files::write_sequential(&dir.join("filler"), filler, 17)?;
+            // A new file each time: freeing the space of the last one would be background work, too.
+            files::write_sequential(&dir.join(format!("filler {what}{suffix}")), filler, 17)?;
             rows.push(Row::new(&format!("{what}{suffix}"), unit, work()?));
             settle()?;
         }

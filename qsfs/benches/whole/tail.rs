@@ -1,6 +1,8 @@
 //! The cost of the tail: the same work without it, with it, and with remote `fsync`, in turns.
+//!
+//! The speed of a write depends on what ran before it, so each option comes first equally often.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, USUAL_INTERVALS};
 use crate::files;
 use crate::report::{Report, Row};
 use anyhow::Result;
@@ -15,14 +17,19 @@ const WORK: [(&str, &str); 3] = [
     ("create files of 4 KiB", "files/s"),
     ("append 4 KiB and fsync", "calls/s"),
 ];
-const TURNS: usize = 7;
+const TURNS: usize = 15;
 const APPENDS: u32 = 500;
 
 pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
     let mut results = OPTIONS.map(|_| Vec::new());
-    for turn in 0..TURNS * OPTIONS.len() {
-        let (dir, index) = (root.join("tail"), turn % OPTIONS.len());
-        results[index].push(measure(&dir, OPTIONS[index], bytes)?);
+    for turn in 0..TURNS {
+        let dir = root.join("tail");
+        let cluster = Cluster::start(&dir, USUAL_INTERVALS)?;
+        cluster.qsfs(&["umount", &cluster.mount().display().to_string()])?;
+        for index in (turn..turn + OPTIONS.len()).map(|index| index % OPTIONS.len()) {
+            results[index].push(measure(&cluster, OPTIONS[index], bytes / 2)?);
+        }
+        drop(cluster);
         fs::remove_dir_all(dir)?;
     }
     for (index, (work, unit)) in WORK.into_iter().enumerate() {
@@ -35,35 +42,32 @@ pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-fn measure(root: &Path, option: &str, bytes: u64) -> Result<[f64; 3]> {
-    let cluster = Cluster::start(root, &[])?;
-    let dir = root.join("measured");
-    fs::create_dir(&dir)?;
-    let [first, second, kit, state] = [
+fn measure(cluster: &Cluster, option: &str, bytes: u64) -> Result<[f64; 3]> {
+    let [at, kit, state] = [
         cluster.mount(),
-        dir.clone(),
         cluster.data().join("volume.kit"),
-        root.join("state"),
+        cluster.data().join("state"),
     ]
     .map(|path| path.display().to_string());
-    cluster.qsfs(&["umount", &first])?;
     cluster.qsfs(&[
         "mount",
         "dev",
-        &second,
+        &at,
         "--kit",
         &kit,
         "--state-dir",
         &state,
         option,
     ])?;
+    let dir = cluster.mount().join(option);
     let measured = work(&dir, bytes);
-    cluster.qsfs(&["umount", &second])?;
+    cluster.qsfs(&["umount", &at])?;
     eprintln!("{option}: {measured:.0?}");
     measured
 }
 
 fn work(dir: &Path, bytes: u64) -> Result<[f64; 3]> {
+    fs::create_dir(dir)?;
     let (mut file, begun) = (File::create(dir.join("log"))?, Instant::now());
     for _ in 0..APPENDS {
         file.write_all(&[1; 4096])?;
