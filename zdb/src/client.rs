@@ -8,13 +8,15 @@
 //! - If the answer to a SET or DEL is missing, the result is [`ClientError::Timeout`]: the outcome
 //!   is *unknown*.
 
+mod answer;
 mod connection;
+mod pipeline;
 mod pool;
-mod size_limit;
 
 pub(crate) use connection::secure_hash;
 
 use bytes::Bytes;
+use pipeline::Request;
 use pool::{Pool, RequestClass, Retry};
 use redis::Value;
 use std::sync::Arc;
@@ -213,11 +215,10 @@ impl ZdbClient {
 
     /// Get the value of a key; `None` if the key does not exist.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
-        let mut command = redis::cmd("GET");
-        command.arg(key);
+        let request = Request::new(&[b"GET", key]);
         let answer = self
             .pool
-            .request(&command, RequestClass::Data(GET_RESERVE_BYTES), Retry::Once)
+            .request(request, RequestClass::Data(GET_RESERVE_BYTES), Retry::Once)
             .await;
         match answer {
             Ok(Value::Nil) => Ok(None),
@@ -232,14 +233,10 @@ impl ZdbClient {
 
     /// Set a key. If the server syncs its writes, the value is durable when this returns `Ok`.
     pub async fn set(&self, key: &[u8], value: Bytes) -> Result<(), ClientError> {
-        let mut command = redis::Cmd::with_capacity(3, value.len() + key.len() + 16);
-        command.arg("SET").arg(key).arg(&value[..]);
+        let class = RequestClass::Data(value.len());
+        let request = Request::with_last(&[b"SET", key], value);
         // SET is idempotent, so it can be repeated on a new connection.
-        match self
-            .pool
-            .request(&command, RequestClass::Data(value.len()), Retry::Once)
-            .await?
-        {
+        match self.pool.request(request, class, Retry::Once).await? {
             Value::Nil | Value::BulkString(_) | Value::Okay => Ok(()),
             other => Err(self.unexpected_answer("SET", &other)),
         }
@@ -247,13 +244,9 @@ impl ZdbClient {
 
     /// Append a value to a sequential namespace and return its new key.
     pub async fn append(&self, value: Bytes) -> Result<Bytes, ClientError> {
-        let mut command = redis::Cmd::with_capacity(3, value.len() + 16);
-        command.arg("SET").arg(&b""[..]).arg(&value[..]);
-        match self
-            .pool
-            .request(&command, RequestClass::Data(value.len()), Retry::Never)
-            .await?
-        {
+        let class = RequestClass::Data(value.len());
+        let request = Request::with_last(&[b"SET", b""], value);
+        match self.pool.request(request, class, Retry::Never).await? {
             Value::BulkString(id) => Ok(Bytes::from(id)),
             other => Err(self.unexpected_answer("SET", &other)),
         }
@@ -261,11 +254,10 @@ impl ZdbClient {
 
     /// Delete a key; `false` if it did not exist.
     pub async fn delete(&self, key: &[u8]) -> Result<bool, ClientError> {
-        let mut command = redis::cmd("DEL");
-        command.arg(key);
+        let request = Request::new(&[b"DEL", key]);
         match self
             .pool
-            .request(&command, RequestClass::Data(0), Retry::Never)
+            .request(request, RequestClass::Data(0), Retry::Never)
             .await
         {
             Ok(_) => Ok(true),
@@ -276,11 +268,10 @@ impl ZdbClient {
 
     /// True if the key exists.
     pub async fn exists(&self, key: &[u8]) -> Result<bool, ClientError> {
-        let mut command = redis::cmd("EXISTS");
-        command.arg(key);
+        let request = Request::new(&[b"EXISTS", key]);
         match self
             .pool
-            .request(&command, RequestClass::Data(0), Retry::Once)
+            .request(request, RequestClass::Data(0), Retry::Once)
             .await?
         {
             Value::Int(count) => Ok(count > 0),
@@ -291,11 +282,10 @@ impl ZdbClient {
     /// Let the server verify a value without sending it: `None` if there is no such key,
     /// `Some(false)` if the value is corrupt.
     pub async fn check(&self, key: &[u8]) -> Result<Option<bool>, ClientError> {
-        let mut command = redis::cmd("CHECK");
-        command.arg(key);
+        let request = Request::new(&[b"CHECK", key]);
         match self
             .pool
-            .request(&command, RequestClass::Data(0), Retry::Once)
+            .request(request, RequestClass::Data(0), Retry::Once)
             .await?
         {
             Value::Nil => Ok(None),
@@ -306,13 +296,13 @@ impl ZdbClient {
 
     /// Get the next page of keys after a cursor (`None`: from the start); `None` at the end.
     pub async fn scan(&self, cursor: Option<&[u8]>) -> Result<Option<ScanPage>, ClientError> {
-        let mut command = redis::cmd("SCAN");
-        if let Some(cursor) = cursor {
-            command.arg(cursor);
-        }
+        let request = match cursor {
+            Some(cursor) => Request::new(&[b"SCAN", cursor]),
+            None => Request::new(&[b"SCAN"]),
+        };
         match self
             .pool
-            .request(&command, RequestClass::Control, Retry::Once)
+            .request(request, RequestClass::Control, Retry::Once)
             .await
         {
             Ok(answer) => match scan_page(answer) {
@@ -326,11 +316,10 @@ impl ZdbClient {
 
     /// Get the cursor of a key, to continue a scan after it; `None` if the key does not exist.
     pub async fn cursor(&self, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
-        let mut command = redis::cmd("KEYCUR");
-        command.arg(key);
+        let request = Request::new(&[b"KEYCUR", key]);
         match self
             .pool
-            .request(&command, RequestClass::Data(0), Retry::Once)
+            .request(request, RequestClass::Data(0), Retry::Once)
             .await
         {
             Ok(Value::BulkString(cursor)) => Ok(Some(Bytes::from(cursor))),
@@ -342,11 +331,10 @@ impl ZdbClient {
 
     /// Get information about the namespace.
     pub async fn nsinfo(&self) -> Result<NsInfo, ClientError> {
-        let mut command = redis::cmd("NSINFO");
-        command.arg(self.pool.namespace());
+        let request = Request::new(&[b"NSINFO", self.pool.namespace().as_bytes()]);
         match self
             .pool
-            .request(&command, RequestClass::Control, Retry::Once)
+            .request(request, RequestClass::Control, Retry::Once)
             .await?
         {
             Value::BulkString(text) => Ok(parse_nsinfo(&String::from_utf8_lossy(&text))),
@@ -356,9 +344,9 @@ impl ZdbClient {
 
     /// Check that the server answers.
     pub async fn ping(&self) -> Result<(), ClientError> {
-        let command = redis::cmd("PING");
+        let request = Request::new(&[b"PING"]);
         self.pool
-            .request(&command, RequestClass::Control, Retry::Once)
+            .request(request, RequestClass::Control, Retry::Once)
             .await
             .map(|_| ())
     }
@@ -373,11 +361,10 @@ impl ZdbClient {
 
     /// Get the first [`PEEK_BYTES`](crate::server::PEEK_BYTES) of up to 1,023 values from an agent, which does not verify them.
     pub async fn peek(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, ClientError> {
-        let mut command = redis::cmd("PEEK");
-        command.arg(keys);
+        let request = Request::new(&[&[&b"PEEK"[..]], keys].concat());
         match self
             .pool
-            .request(&command, RequestClass::Data(0), Retry::Once)
+            .request(request, RequestClass::Data(0), Retry::Once)
             .await?
         {
             Value::Array(starts) if starts.len() == keys.len() => {
@@ -399,12 +386,9 @@ impl ZdbClient {
 
     /// Send any command and return the raw answer, for tools and tests.
     pub async fn command(&self, arguments: &[&[u8]]) -> Result<Value, ClientError> {
-        let mut command = redis::Cmd::new();
-        for argument in arguments {
-            command.arg(argument);
-        }
+        let request = Request::new(arguments);
         self.pool
-            .request(&command, RequestClass::Control, Retry::Never)
+            .request(request, RequestClass::Control, Retry::Never)
             .await
     }
 

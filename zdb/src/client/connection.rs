@@ -1,11 +1,9 @@
-//! One connection: a TCP or unix stream, optionally with TLS, with the namespace selected. The
-//! redis crate multiplexes requests over it.
+//! One connection: a TCP or unix stream, optionally with TLS, with the namespace selected.
 
-use super::size_limit::SizeLimited;
+use super::pipeline::{Pipeline, Request};
 use super::{ClientConfig, ClientError, Password};
 use crate::keepalive::enable_keepalive;
-use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, ProtocolVersion, RedisConnectionInfo, RedisError, Value};
+use redis::{ServerError, Value};
 use sha1::{Digest, Sha1};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -24,7 +22,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> AsyncStream for T {}
 /// A connection with its namespace selected. Dropping it closes it.
 #[derive(Debug)]
 pub(super) struct ZdbConnection {
-    pub(super) redis: MultiplexedConnection,
+    pub(super) pipeline: Pipeline,
     driver: JoinHandle<()>,
     /// Distinguishes this connection from its replacement.
     pub(super) generation: u64,
@@ -51,19 +49,9 @@ impl ZdbConnection {
     }
 
     async fn establish(config: &ClientConfig, generation: u64) -> Result<Self, ClientError> {
-        let stream = dial(config).await?;
-        let info = RedisConnectionInfo::default()
-            .set_protocol(ProtocolVersion::RESP2)
-            .set_skip_set_lib_name();
-        // The pool enforces deadlines, because it must also drop the connection.
-        let settings = AsyncConnectionConfig::new()
-            .set_response_timeout(None)
-            .set_connection_timeout(None);
-        let (redis, driver) = MultiplexedConnection::new_with_config(&info, stream, settings)
-            .await
-            .map_err(|error| unreachable(config, error.to_string()))?;
-        let mut connection = Self {
-            redis,
+        let (pipeline, driver) = Pipeline::new(dial(config).await?);
+        let connection = Self {
+            pipeline,
             driver: tokio::spawn(driver),
             generation,
         };
@@ -78,27 +66,25 @@ impl ZdbConnection {
         self.driver.is_finished()
     }
 
-    async fn select(&mut self, config: &ClientConfig) -> Result<(), ClientError> {
-        let mut select = redis::cmd("SELECT");
-        select.arg(&config.namespace);
-        if let Some(password) = &config.password {
-            match self.challenge(config).await? {
+    async fn select(&self, config: &ClientConfig) -> Result<(), ClientError> {
+        let namespace = config.namespace.as_bytes();
+        let select = match &config.password {
+            None => Request::new(&[b"SELECT", namespace]),
+            Some(password) => match self.challenge(config).await? {
                 Some(nonce) => {
-                    select.arg("SECURE").arg(secure_hash(&nonce, password));
+                    let proof = secure_hash(&nonce, password);
+                    Request::new(&[b"SELECT", namespace, b"SECURE", proof.as_bytes()])
                 }
-                None => {
-                    select.arg(password.expose());
-                }
-            }
-        }
-        self.handshake(config, &select).await.map(|_| ())
+                None => Request::new(&[b"SELECT", namespace, password.expose().as_bytes()]),
+            },
+        };
+        self.handshake(config, select).await.map(|_| ())
     }
 
     /// Get a nonce for SECURE authentication; `None` if the server does not support it.
-    async fn challenge(&mut self, config: &ClientConfig) -> Result<Option<String>, ClientError> {
-        let mut command = redis::cmd("AUTH");
-        command.arg("SECURE").arg("CHALLENGE");
-        match self.handshake(config, &command).await {
+    async fn challenge(&self, config: &ClientConfig) -> Result<Option<String>, ClientError> {
+        let request = Request::new(&[b"AUTH", b"SECURE", b"CHALLENGE"]);
+        match self.handshake(config, request).await {
             Ok(Value::SimpleString(nonce)) => Ok(Some(nonce)),
             // After any other error, do not fall back to sending the password in plain text.
             Err(ClientError::Refused { text, .. }) if KNOWS_NO_SECURE.contains(&&text[..]) => {
@@ -113,40 +99,26 @@ impl ZdbConnection {
     }
 
     async fn handshake(
-        &mut self,
+        &self,
         config: &ClientConfig,
-        command: &redis::Cmd,
+        request: Request,
     ) -> Result<Value, ClientError> {
-        match self.redis.send_packed_command(command).await {
+        match self.pipeline.send(request).await {
             Ok(Value::ServerError(error)) => Err(ClientError::Refused {
                 endpoint: config.endpoint.clone(),
-                text: server_text(error.code(), error.details()),
+                text: server_text(&error),
             }),
             Ok(value) => Ok(value),
-            Err(error) => Err(match refusal(&error) {
-                Some(text) => ClientError::Refused {
-                    endpoint: config.endpoint.clone(),
-                    text,
-                },
-                None => unreachable(config, error.to_string()),
-            }),
+            Err(reason) => Err(unreachable(config, reason)),
         }
     }
 }
 
-/// The text of an error answer; `None` if the error is a broken connection.
-pub(super) fn refusal(error: &RedisError) -> Option<String> {
-    if error.is_io_error() || error.is_unrecoverable_error() {
-        return None;
-    }
-    Some(server_text(error.code()?, error.detail()))
-}
-
 /// Join the parts of an error text, which the redis crate splits at the first space.
-pub(super) fn server_text(code: &str, detail: Option<&str>) -> String {
-    match detail {
-        Some(detail) => format!("{code} {detail}"),
-        None => code.to_owned(),
+pub(super) fn server_text(error: &ServerError) -> String {
+    match error.details() {
+        Some(details) => format!("{} {details}", error.code()),
+        None => error.code().to_owned(),
     }
 }
 
@@ -185,7 +157,7 @@ async fn start_tls<S: AsyncStream + 'static>(
     stream: S,
 ) -> Result<Box<dyn AsyncStream>, ClientError> {
     let Some(tls) = &config.tls else {
-        return Ok(Box::new(SizeLimited::new(stream)));
+        return Ok(Box::new(stream));
     };
     let name = rustls::pki_types::ServerName::try_from(tls.server_name.clone())
         .map_err(|error| unreachable(config, error.to_string()))?;
@@ -193,5 +165,5 @@ async fn start_tls<S: AsyncStream + 'static>(
         .connect(name, stream)
         .await
         .map_err(|error| unreachable(config, format!("TLS handshake: {error}")))?;
-    Ok(Box::new(SizeLimited::new(stream)))
+    Ok(Box::new(stream))
 }

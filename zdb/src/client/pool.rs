@@ -1,7 +1,8 @@
 //! The connections to one namespace. Enforces deadlines and the byte budget, and replaces failed
 //! connections.
 
-use super::connection::{ZdbConnection, refusal, server_text};
+use super::connection::{ZdbConnection, server_text};
+use super::pipeline::{Pipeline, Request};
 use super::{ClientConfig, ClientError};
 use redis::Value;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -91,10 +92,10 @@ impl Pool {
         &self.config.namespace
     }
 
-    /// Send a command and wait for its answer. An error answer becomes an error.
+    /// Send a request and wait for its answer. An error answer becomes an error.
     pub(super) async fn request(
         &self,
-        command: &redis::Cmd,
+        request: Request,
         class: RequestClass,
         retry: Retry,
     ) -> Result<Value, ClientError> {
@@ -105,26 +106,19 @@ impl Pool {
         let mut broken = None;
         loop {
             let first = broken.is_none();
-            let (mut redis, generation) = match (self.connected(slot).await, broken) {
+            let (pipeline, generation) = match (self.connected(slot).await, broken) {
                 (Ok(connection), _) => connection,
                 // The first attempt may have been executed, so the outcome is unknown.
                 (Err(_), Some(reason)) => return Err(self.error(RequestFailure::Broken(reason))),
                 (Err(error), None) => return Err(error),
             };
-            let answer = tokio::time::timeout(
-                self.config.request_timeout,
-                redis.send_packed_command(command),
-            )
-            .await;
+            let answer =
+                tokio::time::timeout(self.config.request_timeout, pipeline.send(request.clone()))
+                    .await;
             let failure = match answer {
-                Ok(Ok(Value::ServerError(error))) => {
-                    RequestFailure::Refused(server_text(error.code(), error.details()))
-                }
+                Ok(Ok(Value::ServerError(error))) => RequestFailure::Refused(server_text(&error)),
                 Ok(Ok(value)) => return Ok(value),
-                Ok(Err(error)) => match refusal(&error) {
-                    Some(text) => RequestFailure::Refused(text),
-                    None => RequestFailure::Broken(error.to_string()),
-                },
+                Ok(Err(reason)) => RequestFailure::Broken(reason),
                 Err(_) => RequestFailure::TimedOut,
             };
             if !matches!(failure, RequestFailure::Refused(_)) {
@@ -174,10 +168,7 @@ impl Pool {
         }
     }
 
-    async fn connected(
-        &self,
-        slot: &ConnectionSlot,
-    ) -> Result<(redis::aio::MultiplexedConnection, u64), ClientError> {
+    async fn connected(&self, slot: &ConnectionSlot) -> Result<(Pipeline, u64), ClientError> {
         let requested_at = Instant::now();
         let mut state = slot.state.lock().await;
         if state
@@ -208,7 +199,7 @@ impl Pool {
             }
         }
         match &state.connection {
-            Some(connection) => Ok((connection.redis.clone(), connection.generation)),
+            Some(connection) => Ok((connection.pipeline.clone(), connection.generation)),
             None => Err(self.error(RequestFailure::Broken("no connection".to_owned()))),
         }
     }
