@@ -334,3 +334,23 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn listing_frames_does_not_read_large_ones_that_follow_small_ones() {
+    let bytes_read = || -> u64 {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        counters.split_whitespace().nth(1).unwrap().parse().unwrap()
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let media: Arc<dyn Media> = Arc::new(DiskMedia);
+    let mut datafile = Datafile::create(&media, &dir.path().join("f"), HEADER).unwrap();
+    for bytes in [1 << 20, 300, 300].repeat(16) {
+        datafile.append(1, &[&vec![7; bytes]]).unwrap();
+    }
+    let (mut frames, mut listed, before) = (datafile.reader().frame_infos(0), 0, bytes_read());
+    while let Some(frame) = frames.next_info() {
+        listed += usize::from(frame.is_ok());
+    }
+    assert_eq!(listed, 48);
+    assert!(bytes_read() - before < datafile.len() / 10);
+}

@@ -260,12 +260,11 @@ impl Window {
                 prefix: None,
             });
         }
-        // Skip large frames, but read many small ones at once. Void frames occur between large
-        // ones, so they change nothing.
+        // Skip large frames, but read many small ones at once. A few small ones occur between large
+        // ones, so the reads grow step by step.
         self.read_bytes = match header.frame_bytes() {
             LARGE_FRAME_BYTES.. => HEAD_BYTES,
-            _ if header.kind == KIND_VOID => self.read_bytes,
-            _ => WINDOW_BYTES,
+            _ => (2 * self.read_bytes).min(WINDOW_BYTES),
         };
         Ok(ScanStep::Frame { header, end })
     }

@@ -15,6 +15,9 @@ const EARLY_ROTATION_PART: u64 = 8;
 /// its full size.
 const FILL_AHEAD_BYTES: u64 = 1 << 20;
 const FILL_AHEAD_PART: u64 = 8;
+/// After a large append, so many small ones do not extend it. A shard usually ends with a small
+/// piece, and the next large one would overwrite the zeros.
+const SMALL_APPENDS_AFTER_LARGE: u8 = 4;
 
 impl DatafileStore {
     /// Append entries in order and rotate when a datafile is full. If an entry cannot be written,
@@ -95,7 +98,13 @@ impl DatafileStore {
         let bytes: u64 = run.iter().map(PlannedEntry::frame_bytes).sum();
         let ahead = writer.active.ahead_bytes();
         let room = self.datafile_bytes.saturating_sub(writer.active.len());
-        if bytes <= ahead || bytes > fill / 4 || room < fill * 2 {
+        let follows_large = writer.appends_until_fill > 0;
+        if bytes > fill / 4 {
+            writer.appends_until_fill = SMALL_APPENDS_AFTER_LARGE;
+            return;
+        }
+        writer.appends_until_fill -= u8::from(follows_large);
+        if follows_large || bytes <= ahead || room < fill * 2 {
             return;
         }
         if let Err(error) = writer.active.fill_ahead(fill) {

@@ -107,6 +107,8 @@ pub(super) struct ActiveDatafile {
     pub(super) counters: NamespaceCounters,
     pub(super) free_space: FreeSpace,
     pub(super) header_copies: HeaderCopies,
+    /// Small appends that must still come before the datafile is extended ahead again.
+    pub(super) appends_until_fill: u8,
 }
 
 impl ActiveDatafile {
@@ -227,6 +229,7 @@ impl DatafileStore {
                 counters: loaded.counters,
                 free_space: FreeSpace::default(),
                 header_copies: loaded.header_copies,
+                appends_until_fill: 0,
             }),
             next_file: AtomicU32::new(loaded.next_file),
             sync: options.sync,

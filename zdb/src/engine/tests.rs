@@ -529,3 +529,23 @@ fn a_closed_namespace_changes_nothing() {
     assert_eq!(media.operations(), before);
     assert_eq!(namespace.get_blocking(b"a").unwrap().unwrap(), "1");
 }
+
+#[test]
+fn zeros_are_written_ahead_for_many_small_values_but_not_for_one_between_large_ones() {
+    let media = SimMedia::new();
+    let options = EngineOptions {
+        datafile_bytes: 64 << 20,
+        ..options(Arc::new(media.clone()))
+    };
+    let engine = Engine::open(options).unwrap();
+    let namespace = engine.add_namespace(NamespaceOptions::new("ns", DIR));
+    let namespace = namespace.unwrap();
+    let length = || media.contents(&datafiles(&media)[0]).unwrap().len();
+    set(&namespace, b"large", &vec![1; 1 << 20]).unwrap();
+    set(&namespace, b"small", b"value").unwrap();
+    assert!(length() < (1 << 20) + (64 << 10));
+    for key in 0..8 {
+        set(&namespace, &[key], b"value").unwrap();
+    }
+    assert!(length() > 2 << 20);
+}
