@@ -217,7 +217,6 @@ pub async fn seal_now(store: &Arc<LocalStore>, deadline: Instant) -> Result<Data
         store.sync().map_err(|error| error.to_string())?;
         store.rotate();
         let target = store.last_id();
-        store.note_awaited(target);
         match store.wait_sealed(deadline) {
             Ok(true) => Ok(target),
             Ok(false) => Err(LATE.to_owned()),

@@ -33,7 +33,6 @@ pub mod synced_point;
 mod tests;
 mod unpushed;
 mod unreadable;
-mod urgency;
 
 use crate::store_api::StoreError;
 use append::{Active, CheckpointGate, OpenData};
@@ -122,7 +121,8 @@ pub struct LocalStore {
     read_only: AtomicBool,
     unreadable: unreadable::Unreadable,
     counters: StoreCounters,
-    urgency: urgency::Urgency,
+    /// When a program last used the mount, ms since the Unix epoch.
+    last_request_ms: AtomicU64,
 }
 
 impl std::fmt::Debug for LocalStore {
@@ -165,7 +165,7 @@ impl LocalStore {
             read_only: AtomicBool::new(false),
             unreadable: unreadable::Unreadable::default(),
             counters: StoreCounters::default(),
-            urgency: urgency::Urgency::default(),
+            last_request_ms: AtomicU64::new(0),
         });
         sealer::start(&store);
         (store, receiver)

@@ -4,8 +4,8 @@
 //! one is chosen for its shard, which is stored again from the spool; the other shards are kept. A transfer succeeds only if every piece was
 //! acknowledged as durable.
 //!
-//! What the tail has and what compaction has copied is not at risk. While programs use the mount, it is pushed piece by piece with pauses,
-//! unless something waits for it.
+//! Copies that compaction has made are not at risk. While programs use the mount, they are pushed piece by piece with pauses, unless
+//! something waits for them.
 
 use super::encode::{EncodeError, encode_paced};
 use super::saved_records::SavedRecords;
@@ -114,8 +114,9 @@ impl TransferContext {
     /// Whether the push of this datafile may take its time now.
     fn may_pause(&self, file: &LocalFile) -> bool {
         let space = || volume_space(&self.backends, &self.store, self.policy().geometry);
-        self.store.is_in_use()
-            && self.store.push_can_wait(file)
+        file.copies
+            && self.store.is_in_use()
+            && self.store.queued_bytes() == 0
             && !space().is_some_and(VolumeSpace::is_low)
     }
 }

@@ -3,10 +3,13 @@
 
 use super::append::OpenData;
 use super::sealer::Close;
-use super::{LocalStore, io_error};
+use super::{LocalStore, io_error, now_ms};
 use crate::store_api::{DataExtent, StoreError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// The mount counts as in use for this long after a request.
+const IN_USE_MS: u64 = 200;
 
 /// A datafile that compaction writes. It is deleted if it is dropped before [`CopyWriter::close`].
 #[derive(Debug)]
@@ -17,6 +20,15 @@ pub struct CopyWriter {
 }
 
 impl LocalStore {
+    pub(crate) fn note_request(&self) {
+        self.last_request_ms.store(now_ms(), Ordering::Relaxed);
+    }
+
+    /// Whether programs use the mount now, which copies at full speed would slow down.
+    pub(crate) fn is_in_use(&self) -> bool {
+        now_ms().abs_diff(self.last_request_ms.load(Ordering::Relaxed)) < IN_USE_MS
+    }
+
     /// Bytes of sealed datafiles that wait to be pushed, without copies.
     pub(crate) fn queued_bytes(&self) -> u64 {
         self.catalog.unpushed(false).bytes

@@ -536,36 +536,3 @@ fn zeros_that_were_written_ahead_cost_no_record_and_are_never_sealed() {
         );
     }
 }
-
-#[test]
-fn a_push_can_wait_only_while_the_tail_has_its_data_and_nobody_needs_it() {
-    let store = open_on(&SimMedia::new()).unwrap().store;
-    let seal = |bytes| {
-        store.append_data(&contents(0, bytes)).unwrap();
-        assert!(
-            store
-                .wait_sealed(Instant::now() + Duration::from_secs(20))
-                .unwrap()
-        );
-        store.take_sealed().remove(0)
-    };
-    let can_wait = |file: &LocalFile, lag_ms| loop {
-        let now = now_ms();
-        store.note_replicated(Some(now - lag_ms));
-        let can = store.push_can_wait(file);
-        // This thread may have been held up.
-        if now_ms() - now < 100 {
-            break can;
-        }
-    };
-    let (first, second) = (seal(20_000), seal(20_000));
-    assert!(!store.push_can_wait(&first), "there is no tail");
-    assert!(can_wait(&first, 0) && !can_wait(&first, 1_000));
-    store.hold_writers(Some("the cache is full".to_owned()));
-    assert!(!can_wait(&first, 0));
-    store.hold_writers(None);
-    store.note_awaited(first.name.id);
-    assert!(!can_wait(&first, 0) && can_wait(&second, 0));
-    seal(40_000);
-    assert!(!can_wait(&second, 0), "too much waits");
-}

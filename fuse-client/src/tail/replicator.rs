@@ -161,11 +161,7 @@ impl Replicator {
         });
         if !on || (self.round.is_none() && reached >= newest) {
             self.round = None;
-            let durable = self.progress.with(|state| {
-                state.unsent_since_ms = begun_ms;
-                on && state.durable >= newest
-            });
-            store.note_replicated(durable.then_some(begun_ms));
+            self.progress.with(|state| state.unsent_since_ms = begun_ms);
             return Ok(());
         }
         let across_locations = self.context.policy.lock().survive_locations > 0;
@@ -199,10 +195,7 @@ impl Replicator {
         self.round = Some((sequence, begun_ms));
         let pause = match (batch.items.is_empty(), batch.rest_since_ms) {
             (true, None) => Duration::ZERO,
-            (true, Some(_)) => {
-                self.context.store.note_replicated(None);
-                PUSH_LOOK_EVERY
-            }
+            (true, Some(_)) => PUSH_LOOK_EVERY,
             (false, _) => self.send(source.journal, &batch).await?,
         };
         self.source = source;
@@ -237,11 +230,6 @@ impl Replicator {
             self.entry_bytes = (self.entry_bytes * 2).min(ENTRY_BYTES_MAX);
         }
         // What a failed member had has one copy less until it is pushed.
-        if sent.is_err() {
-            self.context
-                .store
-                .note_awaited(self.context.store.last_id());
-        }
         if sent.is_err()
             || (self.source.journal == journal && self.source.journal_bytes >= SEAL_BYTES)
         {
@@ -255,9 +243,6 @@ impl Replicator {
 
     fn end_round(&mut self, sequence: u64, begun_ms: u64, durable: bool) {
         self.round = None;
-        self.context
-            .store
-            .note_replicated(durable.then_some(begun_ms));
         self.progress.with(|state| {
             (state.sent, state.unsent_since_ms) = (sequence, begun_ms);
             if durable {
@@ -296,9 +281,6 @@ impl Replicator {
             |id| backends.living_site(id).is_none() || !backends.hosted().contains(&id);
         if self.writer.members().iter().copied().any(is_leaving) {
             self.writer.close();
-            self.context
-                .store
-                .note_awaited(self.context.store.last_id());
             self.context.store.seal_soon(self.source.journal);
         }
         let is_idle = self.writer.stored_bytes() == 0 && self.last_entry.elapsed() > IDLE_MAX;
