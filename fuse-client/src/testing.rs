@@ -57,6 +57,8 @@ pub(crate) struct World {
     pub(crate) refuse_commits: bool,
     /// Refuses to list the records of both streams from the beginning.
     pub(crate) refuse_full_lists: bool,
+    /// Where the last listing of meta datafiles began.
+    pub(crate) metas_listed_after: DatafileId,
     pub(crate) commits: usize,
     pub(crate) began_anew: u64,
     pub(crate) tail: VolumeTail,
@@ -422,7 +424,10 @@ impl Cluster for FakeCluster {
         after: DatafileId,
         limit: u32,
     ) -> Result<Vec<EncodingRecord>, MetadError> {
-        let world = self.reachable()?;
+        let mut world = self.reachable()?;
+        if stream == Some(Stream::Meta) {
+            world.metas_listed_after = after;
+        }
         if world.refuse_full_lists && (stream, after) == (None, DatafileId(0)) {
             return Err(MetadError::Unreachable("on purpose".to_owned()));
         }

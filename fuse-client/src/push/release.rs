@@ -6,24 +6,25 @@ use super::transfer::TransferContext;
 use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_proto::client::RECORDS_MAX;
 use qsfs_zstor::id::{DatafileId, Stream};
+use std::ops::Range;
 use std::time::Duration;
 
 /// Meta datafiles listed at once.
 const PAGE: u32 = 64;
 
-/// Releases dead data datafiles, and meta datafiles older than the checkpoint `meta_before`.
+/// Releases dead data datafiles, and the meta datafiles in a range that ends at a checkpoint. Returns whether it succeeded.
 pub(super) async fn release(
     context: &TransferContext,
     dead: Vec<DatafileId>,
-    meta_before: DatafileId,
+    metas: Range<DatafileId>,
     committed: &CommittedData,
-) {
-    let released = release_metas(context, meta_before).await;
+) -> bool {
+    let released = release_metas(context, metas).await;
     let released = match released {
         Ok(()) => release_all(context, &dead).await,
         Err(error) => Err(error),
     };
-    match released {
+    match &released {
         Ok(()) => {
             committed.release(&dead);
             // So that this space is known to return. A failure does no harm: the event loop refreshes it as well.
@@ -34,25 +35,29 @@ pub(super) async fn release(
             tracing::warn!(datafiles = ?dead, %error, "dead datafiles cannot be released now; this is retried after the next seal")
         }
     }
+    released.is_ok()
 }
 
-/// Releases those that metad lists, not those that are local: after it was restored from a backup it may list others.
+/// Releases those that metad lists, not those that are local: after it was restored from a backup it may list others. To list them,
+/// metad passes over the records of all data datafiles from the start of the range.
 async fn release_metas(
     context: &TransferContext,
-    meta_before: DatafileId,
+    metas: Range<DatafileId>,
 ) -> Result<(), MetadError> {
-    loop {
+    let after = DatafileId(metas.start.0.saturating_sub(1));
+    while !metas.is_empty() {
         let page = context
             .cluster
-            .list_records(context.volume, Some(Stream::Meta), DatafileId(0), PAGE)
+            .list_records(context.volume, Some(Stream::Meta), after, PAGE)
             .await?;
         let ids = page.iter().map(|record| record.datafile);
-        let old: Vec<DatafileId> = ids.filter(|id| *id < meta_before).collect();
+        let old: Vec<DatafileId> = ids.filter(|id| metas.contains(id)).collect();
         if old.is_empty() {
-            return Ok(());
+            break;
         }
         release_all(context, &old).await?;
     }
+    Ok(())
 }
 
 async fn release_all(

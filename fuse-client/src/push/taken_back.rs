@@ -38,6 +38,7 @@ impl Pusher {
 impl PushWorker {
     pub(super) async fn take_back(&mut self, known: KnownRecords) -> TakenBack {
         self.restores += 1;
+        self.metas_from = Arc::default();
         let (store, datafiles) = (Arc::clone(&self.context.store), known.datafiles);
         let unmark = move || unmark(&store, &datafiles);
         let again = tokio::task::spawn_blocking(unmark)

@@ -9,6 +9,7 @@ use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, watch};
 use tracing::{Instrument, Span};
@@ -52,6 +53,8 @@ pub(super) struct PushWorker {
     wake_at: Option<Instant>,
     /// How often metad was found restored from a backup. Answers from before that do not count.
     pub(super) restores: u64,
+    /// metad lists no meta datafile below this id.
+    pub(super) metas_from: Arc<AtomicU64>,
 }
 
 impl PushWorker {
@@ -74,6 +77,7 @@ impl PushWorker {
             started: Instant::now(),
             wake_at: None,
             restores: 0,
+            metas_from: Arc::default(),
         }
     }
 
@@ -356,9 +360,13 @@ impl PushWorker {
 
     fn start_release(&self, dead: Vec<DatafileId>, meta_before: DatafileId) {
         let (context, committed) = (Arc::clone(&self.context), Arc::clone(&self.committed));
+        let metas_from = Arc::clone(&self.metas_from);
         tokio::spawn(async move {
             let dead = committed.still_dead(&dead);
-            release::release(&context, dead, meta_before, &committed).await;
+            let metas = DatafileId(metas_from.load(Ordering::Relaxed))..meta_before;
+            if release::release(&context, dead, metas, &committed).await {
+                metas_from.fetch_max(meta_before.0, Ordering::Relaxed);
+            }
         });
     }
 }

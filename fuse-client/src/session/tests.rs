@@ -667,6 +667,28 @@ async fn recovery_begins_at_a_checkpoint_and_the_dead_are_released() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_journals_are_released_without_listing_the_whole_volume_each_time() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let session = begin(&cluster, temp.path()).await;
+    until("the listing begins at an earlier checkpoint", async || {
+        write(&session, "a", b"text");
+        let (store, filesystem) = (Arc::clone(session.local()), Arc::clone(&session.filesystem));
+        let take = move || checkpoint::take(&store, filesystem.namespace()).unwrap();
+        let taken = tokio::task::spawn_blocking(take).await.unwrap();
+        sync(&session).await.unwrap();
+        let is_old =
+            |record: &EncodingRecord| record.stream == Stream::Meta && record.datafile < taken;
+        until("older journals are released", async || {
+            !cluster.0.lock().records.values().any(is_old)
+        })
+        .await;
+        cluster.0.lock().metas_listed_after > DatafileId(0)
+    })
+    .await;
+    session.end(soon(), &|_| {}).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_sees_what_the_writer_pushes_and_refuses_writes() {
     let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
     let data = contents(10, 200_000);
