@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! kernel -- 4 worker threads --> Adapter -- directly -----> FileSystem
-//!                                   |------ sync thread --> fsync (one sync for all waiting requests)
+//!                                   |------ one worker ---> fsync (one sync for all waiting requests)
 //!                                   |------ lseek thread -> holes of files that may be written through mappings
 //!                                   '------ tokio --------> reads from backends, writes that wait for disk space
 //! ```
 //!
-//! No worker thread waits for the network or for a disk to sync. A writer has the volume for itself, so the kernel may
+//! Only the worker that syncs waits for the network or for a disk to sync. A writer has the volume for itself, so the kernel may
 //! cache names, attributes and pages without limit. On a follower or standby, it may do so for half a second.
 //!
 //! Every request runs in a tracing span `fuse` of level debug, also in the threads and tasks that continue it.
@@ -23,7 +23,8 @@ mod opened;
 mod syncer;
 #[cfg(test)]
 mod tests;
-mod workers;
+#[doc(hidden)] // Public only for the benchmark, whose memory filesystem waits in the same way.
+pub mod workers;
 mod write_retry;
 
 pub use mount_table::mounts_of;

@@ -22,6 +22,8 @@ pub(crate) struct MemoryStore {
     pub(crate) fetches: AtomicU64,
     pub(crate) prefetched: AtomicU64,
     pub(crate) syncs: AtomicU64,
+    /// Syncs hang while this is locked.
+    pub(crate) disk: Mutex<()>,
 }
 
 impl MemoryStore {
@@ -36,6 +38,7 @@ impl MemoryStore {
             fetches: AtomicU64::new(0),
             prefetched: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
+            disk: Mutex::default(),
         }
     }
 
@@ -109,6 +112,7 @@ impl Store for MemoryStore {
 
     fn sync(&self) -> Result<(), StoreError> {
         self.syncs.fetch_add(1, Ordering::Relaxed);
+        drop(self.disk.lock());
         Ok(())
     }
 

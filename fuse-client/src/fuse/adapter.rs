@@ -8,7 +8,7 @@ use super::caller_identity::readable_xattrs;
 use super::convert::{answer, caller, file_attr, file_type, ino, nothing, now, time_change};
 use super::holes::{HoleSeeker, MappableFiles, SeekRequest};
 use super::opened::OpenedInodes;
-use super::syncer::FsyncThread;
+use super::syncer::Syncer;
 use super::workers::{BusyWorker, Workers};
 use super::write_retry::{WriteRetry, wait_for_space};
 use crate::filesystem::{AttributeChange, FileSystem, NewMode, Seek, is_acl};
@@ -72,7 +72,7 @@ pub(super) struct Adapter {
     opened: Arc<OpenedInodes>,
     mappable: MappableFiles,
     workers: Arc<Workers>,
-    syncer: FsyncThread,
+    syncer: Syncer,
     hole_seeker: HoleSeeker,
     write_retry: WriteRetry,
     notifier: Arc<OnceLock<Notifier>>,
@@ -92,7 +92,7 @@ impl Adapter {
         let notifier = Arc::default();
         Ok(Self {
             exclusive: filesystem.is_exclusive(),
-            syncer: FsyncThread::start(Arc::clone(&filesystem))?,
+            syncer: Syncer::default(),
             hole_seeker: HoleSeeker::start(Arc::clone(&filesystem), Arc::clone(&notifier))?,
             write_retry: WriteRetry::new(Arc::clone(&filesystem), runtime.clone()),
             filesystem,
@@ -581,7 +581,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let begun = begin_request!(self, request, "fsync", file);
-        self.syncer.sync(reply, begun.timer);
+        self.syncer.sync(&self.filesystem, reply, begun.timer);
     }
 
     fn opendir(&self, request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
@@ -688,7 +688,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let begun = begin_request!(self, request, "fsyncdir", file);
-        self.syncer.sync(reply, begun.timer);
+        self.syncer.sync(&self.filesystem, reply, begun.timer);
     }
 
     fn statfs(&self, request: &Request, file: INodeNo, reply: ReplyStatfs) {

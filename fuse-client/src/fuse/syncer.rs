@@ -1,11 +1,11 @@
-//! The sync thread. All requests that arrive during one sync are answered by the next one.
+//! Answers `fsync`. The worker that gets a request syncs, unless another one does already. All requests that arrive during one sync are
+//! answered by the next one, so syncs occupy one worker at most.
 
 use crate::filesystem::FileSystem;
 use crate::fuse::convert::answer;
 use fuser::ReplyEmpty;
+use parking_lot::Mutex;
 use qsfs_metrics::HistogramTimer;
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
 use tracing::Span;
 
 struct SyncRequest {
@@ -15,45 +15,42 @@ struct SyncRequest {
     _timer: HistogramTimer,
 }
 
-/// Sends fsync requests to the sync thread, which ends when this is dropped. The queue contains at most one request per
-/// process that waits in `fsync`.
-pub(super) struct FsyncThread {
-    queue: Sender<SyncRequest>,
+/// See the module.
+#[derive(Default)]
+pub(super) struct Syncer {
+    /// The requests for the next sync, at most one per thread that waits in `fsync`. `None` while no worker syncs.
+    waiting: Mutex<Option<Vec<SyncRequest>>>,
 }
 
-impl FsyncThread {
-    pub(super) fn start(filesystem: Arc<FileSystem>) -> std::io::Result<Self> {
-        let (queue, requests) = channel();
-        std::thread::Builder::new()
-            .name("fsync".into())
-            .spawn(move || run(&filesystem, &requests))?;
-        Ok(Self { queue })
-    }
-
-    pub(super) fn sync(&self, reply: ReplyEmpty, _timer: HistogramTimer) {
-        let span = Span::current();
-        if let Err(unsent) = self.queue.send(SyncRequest {
+impl Syncer {
+    pub(super) fn sync(&self, filesystem: &FileSystem, reply: ReplyEmpty, _timer: HistogramTimer) {
+        let mut waiting = self.waiting.lock();
+        let another_worker_syncs = waiting.is_some();
+        waiting.get_or_insert_default().push(SyncRequest {
             reply,
-            span,
+            span: Span::current(),
             _timer,
-        }) {
-            unsent.0.reply.error(fuser::Errno::EIO);
+        });
+        drop(waiting);
+        if another_worker_syncs {
+            return;
         }
-    }
-}
-
-fn run(filesystem: &FileSystem, requests: &Receiver<SyncRequest>) {
-    while let Ok(first) = requests.recv() {
-        let _span = first.span.clone().entered();
-        let waiting: Vec<SyncRequest> = std::iter::once(first).chain(requests.try_iter()).collect();
-        match filesystem.sync() {
-            Ok(()) => waiting.into_iter().for_each(|request| request.reply.ok()),
-            Err(error) => {
-                let errno = answer("fsync", &error);
-                for request in waiting {
-                    request.reply.error(errno);
+        while let Some(requests) = self.take_waiting() {
+            let _span = requests[0].span.clone().entered();
+            let outcome = filesystem.sync().map_err(|error| answer("fsync", &error));
+            for request in requests {
+                match outcome {
+                    Ok(()) => request.reply.ok(),
+                    Err(errno) => request.reply.error(errno),
                 }
             }
         }
+    }
+
+    /// After `None`, the worker of the next request syncs.
+    fn take_waiting(&self) -> Option<Vec<SyncRequest>> {
+        let mut waiting = self.waiting.lock();
+        waiting.take_if(|requests| requests.is_empty());
+        waiting.as_mut().map(std::mem::take)
     }
 }

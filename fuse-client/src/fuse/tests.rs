@@ -1,6 +1,7 @@
 //! Tests with a real mount over a store in memory. Without `/dev/fuse` they print that they were skipped.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use super::workers::WORKER_THREADS;
 use super::{FuseOptions, MountFlags, MountHandle, check_mount_point, mount, own_caller};
 use crate::filesystem::testing::MemoryStore;
 use crate::filesystem::{FileSystem, FileSystemOptions};
@@ -90,6 +91,30 @@ fn run(command: &mut Command) -> String {
         String::from_utf8_lossy(&output.stderr)
     );
     String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[test]
+fn a_sync_that_hangs_holds_up_only_syncs_and_answers_no_later_one() {
+    let Some(mounted) = Mounted::new() else {
+        return;
+    };
+    let syncs = || mounted.store.syncs.load(Ordering::Relaxed);
+    let create = |number| fs::File::create(mounted.path.join(format!("{number}"))).unwrap();
+    let files: Vec<_> = (0..3 * WORKER_THREADS).map(create).collect();
+    std::thread::scope(|scope| {
+        let disk = mounted.store.disk.lock();
+        let mut callers = Vec::new();
+        for file in &files {
+            callers.push(scope.spawn(|| file.sync_all().unwrap()));
+            while syncs() == 0 {
+                std::thread::yield_now();
+            }
+            fs::write(mounted.path.join("other"), "text").unwrap();
+        }
+        assert!(syncs() == 1 && !callers.iter().any(|caller| caller.is_finished()));
+        drop(disk);
+    });
+    assert!(syncs() > 1);
 }
 
 /// Runs a Python script in the mount, if Python is installed.

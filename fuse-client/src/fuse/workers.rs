@@ -13,7 +13,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 /// Threads that handle requests.
-pub(super) const WORKER_THREADS: usize = 4;
+pub const WORKER_THREADS: usize = 4;
 /// Longest wait for the next request, and so the most processor time that a request wastes.
 const POLL_MAX: Duration = Duration::from_micros(50);
 /// A program counts as alone after so many requests in a row.
@@ -33,7 +33,7 @@ struct Activity {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Workers {
+pub struct Workers {
     activity: Mutex<Activity>,
     needed: Condvar,
     /// The FUSE device, once it is known. The worker that polls holds the lock.
@@ -41,15 +41,17 @@ pub(super) struct Workers {
 }
 
 /// A worker that handles a request. When this is dropped, it polls or steps aside.
-pub(super) struct BusyWorker<'a>(&'a Workers);
+#[derive(Debug)]
+pub struct BusyWorker<'a>(&'a Workers);
 
 impl Workers {
-    pub(super) fn set_device(&self, device: OwnedFd) {
+    /// Sets the FUSE device. No worker polls before.
+    pub fn set_device(&self, device: OwnedFd) {
         *self.device.lock() = Some(device);
     }
 
     /// Counts a request of a thread. The caller is 0 for the kernel itself, and for all programs outside of the mount's container.
-    pub(super) fn begin(&self, caller: u32) -> BusyWorker<'_> {
+    pub fn begin(&self, caller: u32) -> BusyWorker<'_> {
         let mut activity = self.activity.lock();
         activity.occupied += 1;
         activity.in_a_row += u64::from(caller != 0);
@@ -67,7 +69,7 @@ impl Workers {
     }
 
     /// Returns when a request waits or the time is over. Other threads get the processor in the meantime.
-    pub(super) fn poll(&self) {
+    pub fn poll(&self) {
         let device = self.device.try_lock();
         let Some(Some(device)) = device.as_deref() else {
             return;
