@@ -15,9 +15,11 @@ mod tail;
 
 use anyhow::{Context, Result, bail};
 use report::Report;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const PARTS: [&str; 4] = ["mount", "tail", "shards", "memory"];
+/// Runs of the parts whose single results vary too much.
+const TURNS: usize = 3;
 
 /// `--write` replaces the text between these two lines.
 const BEGIN: &str = "<!-- measured: begin -->";
@@ -54,13 +56,13 @@ fn wanted() -> Result<Wanted> {
 fn main() -> Result<()> {
     let wanted = wanted()?;
     let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
-    let mut report = Report::default();
+    let (mut report, bytes) = (Report::default(), wanted.mib << 20);
     for part in &wanted.parts {
         eprintln!("== {part}");
         match part.as_str() {
-            "mount" => mount::run(root.path(), wanted.mib << 20, &mut report)?,
-            "tail" => tail::run(root.path(), wanted.mib << 20, &mut report)?,
-            "shards" => shards::run(root.path(), wanted.mib << 20, &mut report)?,
+            "mount" => in_turns(root.path(), bytes, &mut report, mount::run)?,
+            "tail" => tail::run(root.path(), bytes, &mut report)?,
+            "shards" => in_turns(root.path(), bytes, &mut report, shards::run)?,
             _ => mount::memory(root.path(), 4 << 30, &mut report)?,
         }
     }
@@ -79,6 +81,21 @@ fn main() -> Result<()> {
             .with_context(|| format!("{} has no lines {BEGIN} and {END}", path.display()))?;
         std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
     }
+    Ok(())
+}
+
+/// Runs a part several times, each in an empty directory, and reports the medians.
+fn in_turns(
+    root: &Path,
+    bytes: u64,
+    report: &mut Report,
+    part: fn(&Path, u64, &mut Report) -> Result<()>,
+) -> Result<()> {
+    let mut turns: [Report; TURNS] = Default::default();
+    for turn in &mut turns {
+        part(tempfile::tempdir_in(root)?.path(), bytes, turn)?;
+    }
+    report.add_medians(&turns);
     Ok(())
 }
 

@@ -1,4 +1,5 @@
-//! A filesystem in memory on the same FUSE crate, which shows the cost of the kernel and the crate alone.
+//! A filesystem in memory on the same FUSE crate, which shows the cost of the kernel and the crate alone. Its workers wait
+//! for requests as those of a mount do. It has neither permissions nor extended attributes, so it gets the fewest requests possible.
 
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
@@ -6,11 +7,13 @@ use fuser::{
     ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
     ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
+use qsfs_fuse_client::fuse::workers::{WORKER_THREADS, Workers};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::io;
+use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 const TTL: Duration = Duration::from_secs(60);
@@ -104,7 +107,10 @@ impl Tree {
 }
 
 /// The filesystem: a map protected by one lock.
-pub(crate) struct MemoryFs(Mutex<Tree>);
+pub(crate) struct MemoryFs {
+    tree: Mutex<Tree>,
+    workers: Arc<Workers>,
+}
 
 impl MemoryFs {
     /// Mounts an empty filesystem with the settings of a real mount.
@@ -116,13 +122,20 @@ impl MemoryFs {
             MountOption::FSName("memory".into()),
             MountOption::Subtype("bench".into()),
         ];
-        config.n_threads = Some(4);
+        config.n_threads = Some(WORKER_THREADS);
         config.clone_fd = true;
-        fuser::spawn_mount(Self(Mutex::new(tree)), at, &config)
+        let workers = Arc::<Workers>::default();
+        let filesystem = Self {
+            tree: Mutex::new(tree),
+            workers: Arc::clone(&workers),
+        };
+        let session = fuser::Session::new(filesystem, at, &config)?;
+        workers.set_device(session.as_fd().try_clone_to_owned()?);
+        session.spawn()
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Tree) -> T) -> T {
-        work(&mut self.0.lock().expect("no holder panics"))
+        work(&mut self.tree.lock().expect("no holder panics"))
     }
 }
 
@@ -134,14 +147,16 @@ impl Filesystem for MemoryFs {
         Ok(())
     }
 
-    fn lookup(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let _busy = self.workers.begin(req.pid());
         match self.with(|tree| tree.child(parent, name).map(|node| node.attr)) {
             Some(attr) => reply.entry(&TTL, &attr, Generation(0)),
             None => reply.error(Errno::ENOENT),
         }
     }
 
-    fn getattr(&self, _req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        let _busy = self.workers.begin(req.pid());
         match self.with(|tree| tree.nodes.get(&ino.0).map(|node| node.attr)) {
             Some(attr) => reply.attr(&TTL, &attr),
             None => reply.error(Errno::ENOENT),
@@ -150,7 +165,7 @@ impl Filesystem for MemoryFs {
 
     fn setattr(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         mode: Option<u32>,
         _uid: Option<u32>,
@@ -166,6 +181,7 @@ impl Filesystem for MemoryFs {
         _flags: Option<fuser::BsdFileFlags>,
         reply: ReplyAttr,
     ) {
+        let _busy = self.workers.begin(req.pid());
         let attr = self.with(|tree| {
             let node = tree.nodes.get_mut(&ino.0)?;
             if let Some(size) = size {
@@ -185,13 +201,14 @@ impl Filesystem for MemoryFs {
 
     fn mkdir(
         &self,
-        _req: &Request,
+        req: &Request,
         parent: INodeNo,
         name: &OsStr,
         _mode: u32,
         _umask: u32,
         reply: ReplyEntry,
     ) {
+        let _busy = self.workers.begin(req.pid());
         match self.with(|tree| tree.add_child(parent, name, FileType::Directory, 0o755)) {
             Some(attr) => reply.entry(&TTL, &attr, Generation(0)),
             None => reply.error(Errno::ENOENT),
@@ -200,12 +217,13 @@ impl Filesystem for MemoryFs {
 
     fn symlink(
         &self,
-        _req: &Request,
+        req: &Request,
         parent: INodeNo,
         name: &OsStr,
         target: &Path,
         reply: ReplyEntry,
     ) {
+        let _busy = self.workers.begin(req.pid());
         let attr = self.with(|tree| {
             let attr = tree.add_child(parent, name, FileType::Symlink, 0o777)?;
             tree.nodes.get_mut(&attr.ino.0)?.content =
@@ -218,14 +236,16 @@ impl Filesystem for MemoryFs {
         }
     }
 
-    fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
+    fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
+        let _busy = self.workers.begin(req.pid());
         match self.with(|tree| tree.nodes.get(&ino.0).map(|node| node.content.clone())) {
             Some(target) => reply.data(&target),
             None => reply.error(Errno::ENOENT),
         }
     }
 
-    fn unlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let _busy = self.workers.begin(req.pid());
         if self.with(|tree| tree.remove_child(parent, name)) {
             reply.ok()
         } else {
@@ -239,7 +259,7 @@ impl Filesystem for MemoryFs {
 
     fn rename(
         &self,
-        _req: &Request,
+        req: &Request,
         parent: INodeNo,
         name: &OsStr,
         newparent: INodeNo,
@@ -247,6 +267,7 @@ impl Filesystem for MemoryFs {
         _flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
+        let _busy = self.workers.begin(req.pid());
         self.with(|tree| {
             let number = tree.nodes.get_mut(&parent.0)?.entries.remove(name)?;
             let target = tree.nodes.get_mut(&newparent.0)?;
@@ -258,12 +279,13 @@ impl Filesystem for MemoryFs {
 
     fn link(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         newparent: INodeNo,
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
+        let _busy = self.workers.begin(req.pid());
         let attr = self.with(|tree| {
             tree.nodes
                 .get_mut(&newparent.0)?
@@ -279,13 +301,14 @@ impl Filesystem for MemoryFs {
         }
     }
 
-    fn open(&self, _req: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, req: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        let _busy = self.workers.begin(req.pid());
         reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
     }
 
     fn create(
         &self,
-        _req: &Request,
+        req: &Request,
         parent: INodeNo,
         name: &OsStr,
         _mode: u32,
@@ -293,6 +316,7 @@ impl Filesystem for MemoryFs {
         _flags: i32,
         reply: ReplyCreate,
     ) {
+        let _busy = self.workers.begin(req.pid());
         match self.with(|tree| tree.add_child(parent, name, FileType::RegularFile, 0o644)) {
             Some(attr) => {
                 reply.created(
@@ -309,7 +333,7 @@ impl Filesystem for MemoryFs {
 
     fn read(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         _fh: FileHandle,
         offset: u64,
@@ -318,6 +342,7 @@ impl Filesystem for MemoryFs {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        let _busy = self.workers.begin(req.pid());
         self.with(|tree| match tree.nodes.get(&ino.0) {
             Some(node) => {
                 let from = usize::try_from(offset)
@@ -332,7 +357,7 @@ impl Filesystem for MemoryFs {
 
     fn write(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         _fh: FileHandle,
         offset: u64,
@@ -342,6 +367,7 @@ impl Filesystem for MemoryFs {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
+        let _busy = self.workers.begin(req.pid());
         let written = self.with(|tree| {
             let node = tree.nodes.get_mut(&ino.0)?;
             let from = usize::try_from(offset).ok()?;
@@ -361,45 +387,60 @@ impl Filesystem for MemoryFs {
 
     fn flush(
         &self,
-        _req: &Request,
+        req: &Request,
         _ino: INodeNo,
         _fh: FileHandle,
         _lock_owner: LockOwner,
         reply: ReplyEmpty,
     ) {
+        let _busy = self.workers.begin(req.pid());
         reply.error(Errno::ENOSYS);
     }
 
     fn fsync(
         &self,
-        _req: &Request,
+        req: &Request,
         _ino: INodeNo,
         _fh: FileHandle,
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
+        let _busy = self.workers.begin(req.pid());
         reply.ok();
     }
 
-    fn getxattr(
+    fn release(
         &self,
-        _req: &Request,
+        req: &Request,
         _ino: INodeNo,
-        _name: &OsStr,
-        _size: u32,
-        reply: ReplyXattr,
+        _fh: FileHandle,
+        _flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
     ) {
+        let _busy = self.workers.begin(req.pid());
+        reply.ok();
+    }
+
+    fn forget(&self, _req: &Request, _ino: INodeNo, _lookups: u64) {
+        self.workers.poll();
+    }
+
+    fn getxattr(&self, req: &Request, _ino: INodeNo, _name: &OsStr, _size: u32, reply: ReplyXattr) {
+        let _busy = self.workers.begin(req.pid());
         reply.error(Errno::ENOSYS);
     }
 
     fn readdir(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         _fh: FileHandle,
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
+        let _busy = self.workers.begin(req.pid());
         self.with(|tree| {
             let Some(node) = tree.nodes.get(&ino.0) else {
                 return;

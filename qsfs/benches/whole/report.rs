@@ -49,6 +49,26 @@ impl Report {
         self.rows.push(row);
     }
 
+    /// Adds the median of each result. All turns must have the same rows.
+    pub(crate) fn add_medians(&mut self, turns: &[Self]) {
+        for (index, first) in turns[0].rows.iter().enumerate() {
+            let median = |result: fn(&Row) -> Option<f64>| {
+                let all = turns.iter().filter_map(|turn| result(&turn.rows[index]));
+                let mut all: Vec<f64> = all.collect();
+                all.sort_by(f64::total_cmp);
+                all.get(all.len() / 2).copied()
+            };
+            self.rows.push(Row {
+                what: first.what.clone(),
+                plain: median(|row| row.plain),
+                memory: median(|row| row.memory),
+                ours: median(|row| Some(row.ours)).unwrap_or(first.ours),
+                cpu: median(|row| row.cpu),
+                ..*first
+            });
+        }
+    }
+
     /// Formats the table as Markdown.
     pub(crate) fn markdown(&self) -> String {
         let mut text = String::from(
