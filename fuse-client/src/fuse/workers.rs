@@ -5,7 +5,7 @@
 //! still wake another one for every request, so the others step aside while only one program sends short requests.
 //!
 //! Workers that have stepped aside return when a second program or a long request arrives, and when no request begins
-//! for [`ASIDE_LOOK_EVERY`]. That is the case if the mount is idle, or if the last worker is held up.
+//! for a few milliseconds. That is the case if the mount is idle, or if the last worker is held up.
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use parking_lot::{Condvar, Mutex};
