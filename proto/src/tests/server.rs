@@ -228,7 +228,9 @@ async fn clients_and_servers_of_another_ca_or_role_are_refused() {
 
 #[tokio::test]
 async fn single_calls_and_those_in_a_stream_are_handled_in_a_span() {
-    let _subscriber = tracing::subscriber::set_default(tracing_subscriber::registry());
+    // Global, because tracing caches for all threads whether a span is wanted, and asks only the thread that enters it first.
+    tracing::subscriber::set_global_default(tracing_subscriber::registry()).unwrap();
+    tracing::callsite::rebuild_interest_cache();
     let cluster = TestCluster::new();
     let node = TestNode::start(&cluster, 1).await;
     cluster.lead(Some(&node));
