@@ -44,8 +44,11 @@ async fn release_metas(
     context: &TransferContext,
     metas: Range<DatafileId>,
 ) -> Result<(), MetadError> {
+    if metas.is_empty() {
+        return Ok(());
+    }
     let after = DatafileId(metas.start.0.saturating_sub(1));
-    while !metas.is_empty() {
+    loop {
         let page = context
             .cluster
             .list_records(context.volume, Some(Stream::Meta), after, PAGE)
@@ -53,11 +56,10 @@ async fn release_metas(
         let ids = page.iter().map(|record| record.datafile);
         let old: Vec<DatafileId> = ids.filter(|id| metas.contains(id)).collect();
         if old.is_empty() {
-            break;
+            return Ok(());
         }
         release_all(context, &old).await?;
     }
-    Ok(())
 }
 
 async fn release_all(
