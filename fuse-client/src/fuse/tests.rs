@@ -103,10 +103,12 @@ fn a_sync_that_hangs_holds_up_only_syncs_and_answers_no_later_one() {
     let files: Vec<_> = (0..3 * WORKER_THREADS).map(create).collect();
     std::thread::scope(|scope| {
         let disk = mounted.store.disk.lock();
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
         let mut callers = Vec::new();
         for file in &files {
             callers.push(scope.spawn(|| file.sync_all().unwrap()));
             while syncs() == 0 {
+                assert!(std::time::Instant::now() < deadline, "no sync begins");
                 std::thread::yield_now();
             }
             fs::write(mounted.path.join("other"), "text").unwrap();

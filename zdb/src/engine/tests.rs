@@ -531,7 +531,7 @@ fn a_closed_namespace_changes_nothing() {
 }
 
 #[test]
-fn zeros_are_written_ahead_for_many_small_values_but_not_for_one_between_large_ones() {
+fn zeros_are_written_ahead_for_many_small_values_but_not_for_one_after_a_large_one() {
     let media = SimMedia::new();
     let options = EngineOptions {
         datafile_bytes: 64 << 20,
