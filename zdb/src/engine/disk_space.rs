@@ -237,9 +237,15 @@ impl NamespaceInner {
                 && !self.store.has_space_for(operations)
         };
         let until = Instant::now() + SPACE_WAIT_MAX;
-        while should_wait() && Instant::now() < until {
-            self.maintenance.pause(RECHECK_INTERVAL, &should_wait);
-        }
+        let wait = || {
+            while should_wait() && Instant::now() < until {
+                self.maintenance.pause(RECHECK_INTERVAL, &should_wait);
+            }
+        };
+        wait();
+        // A thread that was already running may have decided to end before this space was needed.
+        self.start_maintenance();
+        wait();
         self.store.requested_bytes.store(0, Ordering::Relaxed);
     }
 }
