@@ -1,0 +1,1 @@
+//! Shares the network link of a process between its transfers.
