@@ -153,6 +153,18 @@ pub trait Store: Send + Sync + 'static {
         false
     }
 
+    /// Counts bytes that a program has just written, and returns how long its answer is to be delayed so that it does not
+    /// outrun the push. Zero unless much data waits to be pushed. Must be cheap.
+    fn write_delay(&self, bytes: u64) -> Duration {
+        let _ = bytes;
+        Duration::ZERO
+    }
+
+    /// Whether the push moves bytes, so that a write that was refused for lack of space should keep waiting.
+    fn room_is_coming(&self) -> bool {
+        false
+    }
+
     /// Completes when local disk space was freed, or after [`ROOM_LOOK_EVERY`], because other programs may have freed
     /// some.
     fn room_made(&self) -> BoxFuture<'static, ()> {
