@@ -10,6 +10,10 @@ test:
 bench *ARGS:
     cargo bench -p qsfs --bench whole -- {{ARGS}} --write "{{justfile_directory()}}/docs/benchmarks.md"
 
+# Measure pushes, reads and repairs over emulated links, such as `just bench-wan home push`; needs root; --help lists ARGS
+bench-wan *ARGS:
+    cargo build --release && cargo run -p qsfs-jepsen-tests --bin qsfs-bench-wan -- --program target/release/qsfs {{ARGS}}
+
 # Measure how much space a volume takes, and how much compaction copies
 bench-space *ARGS:
     cargo bench -p qsfs --bench space -- {{ARGS}}

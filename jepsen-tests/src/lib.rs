@@ -18,6 +18,7 @@
 //! - [`sim`]: a metad cluster in virtual time, reproducible from a seed
 //! - [`soak`]: a long test of a mounted volume
 //! - [`failover`]: makes writers fail under load, and checks what their standbys have
+//! - [`lab`]: three sites and two clients behind slow, distant or lossy links
 //! - [`process`]: finds running processes by their pid files
 //! - [`metad`]: histories of metad clients and their checkers
 
@@ -26,6 +27,7 @@ pub mod crash_consistency;
 pub mod daemons;
 pub mod dev_cluster;
 pub mod failover;
+pub mod lab;
 pub mod losses;
 pub mod metad;
 pub mod process;

@@ -88,6 +88,34 @@ fn detach_inherited_mounts() {
     }
 }
 
+/// Whether this process is the first one of a sandbox. If so, it prepares the sandbox for use.
+fn prepare_if_inside() -> bool {
+    // Only the first process of a pid namespace has this id.
+    if std::process::id() != 1 {
+        return false;
+    }
+    let up = Command::new("ip")
+        .args(["link", "set", "lo", "up"])
+        .status();
+    assert!(up.is_ok_and(|status| status.success()), "no loopback");
+    detach_inherited_mounts();
+    true
+}
+
+/// For programs that need a sandbox. In a sandbox it returns. Outside, it runs the program with the same arguments in a
+/// new sandbox, and exits with its exit code.
+pub fn move_inside() -> anyhow::Result<()> {
+    if prepare_if_inside() {
+        return Ok(());
+    }
+    if let Some(why) = obstacle() {
+        anyhow::bail!(why);
+    }
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    let status = start(&std::env::current_exe()?, &arguments)?.wait()?;
+    std::process::exit(status.code().unwrap_or(1));
+}
+
 /// For tests that need a sandbox. In a sandbox it returns true, and the test continues. Outside, it runs the
 /// same test in a new sandbox, waits until it has passed, and returns false. `test` is the full name of the
 /// test, as `--list` prints it.
@@ -95,13 +123,7 @@ fn detach_inherited_mounts() {
 /// # Panics
 /// If the test fails in its sandbox, or if `CI` is set on a machine that cannot create one.
 pub fn is_inside(test: &str) -> bool {
-    // Only the first process of a pid namespace has this id.
-    if std::process::id() == 1 {
-        let up = Command::new("ip")
-            .args(["link", "set", "lo", "up"])
-            .status();
-        assert!(up.is_ok_and(|status| status.success()), "no loopback");
-        detach_inherited_mounts();
+    if prepare_if_inside() {
         return true;
     }
     if let Some(why) = obstacle() {
@@ -128,5 +150,7 @@ pub fn is_inside(test: &str) -> bool {
         ended.stdout,
         ended.stderr
     );
+    // Shown with `--nocapture`.
+    print!("{}", ended.stderr);
     false
 }

@@ -1,11 +1,10 @@
 //! Makes writers fail under load, checks their standbys, and prints the times. It needs root. See `qsfs_jepsen_tests::failover`.
 
 use clap::Parser;
-use qsfs_jepsen_tests::binary::tool;
 use qsfs_jepsen_tests::failover::{WriterFault, run};
 use qsfs_jepsen_tests::metad::sandbox;
 use qsfs_jepsen_tests::{DevCluster, DevOptions};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 #[derive(Parser)]
 struct Arguments {
@@ -31,18 +30,7 @@ struct Arguments {
 
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    if std::process::id() != 1 {
-        if let Some(why) = sandbox::obstacle() {
-            anyhow::bail!(why);
-        }
-        let status = sandbox::start(
-            &std::env::current_exe()?,
-            &std::env::args().skip(1).collect::<Vec<_>>(),
-        )?
-        .wait()?;
-        std::process::exit(status.code().unwrap_or(1));
-    }
-    tool(Path::new("."), "ip", &["link", "set", "lo", "up"]).ok();
+    sandbox::move_inside()?;
     let cluster = DevCluster::start(
         &arguments.program.canonicalize()?,
         DevOptions {

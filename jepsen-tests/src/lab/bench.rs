@@ -1,0 +1,171 @@
+//! Measures how QSFS uses a link, beside what the bare link carries in the same run.
+//!
+//! Each [`BenchRow`] gets a new cluster, so that rows can be chosen freely and a failure costs one row only.
+
+mod rows;
+mod table;
+
+pub use table::markdown;
+
+use super::bare::{ping_during, tcp_rate};
+use super::{AddressPlan, LabCluster, LabHost, LabNetwork, LinkProfile};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Time for which an idle link is pinged.
+const PING_TIME: Duration = Duration::from_secs(2);
+/// Largest file that is chosen by time. All disks of the lab are in memory.
+const FILE_BYTES_MAX: u64 = 400_000_000;
+/// Bytes on the backends per byte of a file, at 4+2. Each of the three sites holds a third.
+const STORED_PER_BYTE: f64 = 1.5;
+
+/// A measurement, which gives one or more lines of the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum BenchRow {
+    /// Only the bare link, which is always measured
+    Bare,
+    /// Rate and bytes of a push, and the ping of other traffic meanwhile
+    Push,
+    /// Rate and bytes of a cold sequential read
+    Read,
+    /// Bytes of a rebuild, and cold reads meanwhile
+    Rebuild,
+    /// Bytes of `fsck --read-data`
+    Fsck,
+    /// Traffic of the leader's site at rest
+    Idle,
+    /// Remote fsync, at rest and during pushes
+    Fsync,
+    /// Copy 300 MB, lose the client and a site, and read everything on the second client
+    Disaster,
+}
+
+/// What to measure with.
+#[derive(Debug, Clone)]
+pub struct BenchOptions {
+    /// The `qsfs` to measure.
+    pub program: PathBuf,
+    /// IPv4 or IPv6.
+    pub plan: AddressPlan,
+    /// Files are as large as the bare link carries in this time.
+    pub transfer_time: Duration,
+    /// Size of the files, if it is not chosen by time.
+    pub file_bytes: Option<u64>,
+    /// A command that takes longer fails its row.
+    pub patience: Duration,
+}
+
+/// One cell of the table.
+#[derive(Debug, Clone)]
+pub struct Figure {
+    /// What was measured.
+    pub label: String,
+    /// The result.
+    pub value: String,
+}
+
+fn figure(label: &str, value: String) -> Figure {
+    Figure {
+        label: label.to_owned(),
+        value,
+    }
+}
+
+/// What the links carry without QSFS. Rates are bytes of TCP payload per second.
+struct BareLink {
+    /// From the client to all sites at once.
+    up: f64,
+    /// From all sites at once to the client.
+    down: f64,
+    /// From the client to the last site alone.
+    to_last_site: f64,
+    /// From the last site to another site.
+    from_last_site: f64,
+    /// The shortest one between the client and the first site.
+    round_trip: Duration,
+}
+
+impl BareLink {
+    fn measure(network: &LabNetwork) -> Self {
+        use LabHost::{Ams, C1, Par, Syd};
+        let pings = ping_during(network, C1, Ams, || std::thread::sleep(PING_TIME));
+        Self {
+            up: tcp_rate(network, &[C1], &LabHost::SITES),
+            down: tcp_rate(network, &LabHost::SITES, &[C1]),
+            to_last_site: tcp_rate(network, &[C1], &[Syd]),
+            from_last_site: tcp_rate(network, &[Syd], &[Par]),
+            round_trip: percentile(&pings, 0),
+        }
+    }
+
+    /// Bytes of a file per second that a push can reach.
+    fn push_limit(&self) -> f64 {
+        self.up.min(3.0 * self.to_last_site) / STORED_PER_BYTE
+    }
+
+    fn figures(&self) -> Vec<Figure> {
+        let both = |up, down| format!("{:.1} / {:.1}", mbit(up), mbit(down));
+        vec![
+            figure(
+                "bare link: round trip to the first site, ms",
+                format!("{:.0}", ms(self.round_trip)),
+            ),
+            figure(
+                "bare link: client up / down, Mbit/s",
+                both(self.up, self.down),
+            ),
+            figure(
+                "bare link: to / from the last site, Mbit/s",
+                both(self.to_last_site, self.from_last_site),
+            ),
+        ]
+    }
+}
+
+fn mbit(bytes_per_s: f64) -> f64 {
+    bytes_per_s * 8.0 / 1e6
+}
+
+fn ms(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}
+
+/// The time that so many percent of the times do not exceed; zero if there are none.
+fn percentile(times: &[Duration], percent: usize) -> Duration {
+    let mut sorted = times.to_vec();
+    sorted.sort();
+    let index = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
+    sorted.get(index).copied().unwrap_or_default()
+}
+
+/// Measures these rows over the links of a profile, and reports each figure on standard error when it is known.
+/// Returns the figures, and whether every row has ended. A row that fails gives the figure `failed`.
+pub fn run(
+    profile: &LinkProfile,
+    wanted: &[BenchRow],
+    options: &BenchOptions,
+) -> (Vec<Figure>, bool) {
+    let mut figures = Vec::new();
+    let mut report = |new: Vec<Figure>| {
+        for Figure { label, value } in &new {
+            eprintln!("  {label}: {value}");
+        }
+        figures.extend(new);
+    };
+    let bare = BareLink::measure(&LabNetwork::new(profile, options.plan));
+    report(bare.figures());
+    let mut has_all = true;
+    for row in wanted.iter().filter(|row| **row != BenchRow::Bare) {
+        let measured = catch_unwind(AssertUnwindSafe(|| {
+            let network = LabNetwork::new(profile, options.plan);
+            let mut cluster = LabCluster::start(&options.program, network);
+            cluster.patience = options.patience;
+            rows::measure(*row, &cluster, &bare, options)
+        }));
+        has_all &= measured.is_ok();
+        let name = format!("{row:?}").to_lowercase();
+        report(measured.unwrap_or_else(|_| vec![figure(&name, "failed".to_owned())]));
+    }
+    (figures, has_all)
+}

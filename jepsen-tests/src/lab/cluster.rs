@@ -1,0 +1,327 @@
+//! A cluster on the hosts of the lab, set up with the commands of the README. Its disks are in memory.
+
+use super::{LabHost, LabNetwork};
+use crate::binary::{Binary, CommandOutput, run_within};
+use crate::process;
+use crate::wait::{holds, wait_within};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use parking_lot::Mutex;
+use qsfs_proto::status::{BackendStatus, Status};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use tempfile::TempDir;
+
+/// Default time limit of a command or a wait: several times what a test needs on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(240);
+/// Number of lines of each log that a failure shows.
+const LOG_TAIL_LINES: usize = 15;
+/// Capacity of a backend.
+const CAPACITY: &str = "100GiB";
+
+/// Three metadata nodes, three agents with two disks each, and two clients. Dropping it kills all processes.
+pub struct LabCluster {
+    /// The hosts and their links.
+    pub network: LabNetwork,
+    /// Time limit of a command or a wait.
+    pub patience: Duration,
+    program: PathBuf,
+    base: TempDir,
+    /// The running processes by name, such as `ams-agent`. Each has the log `NAME.log`.
+    daemons: Mutex<BTreeMap<String, Child>>,
+}
+
+impl LabCluster {
+    /// Sets up the cluster, without a volume, and waits until all backends are up.
+    ///
+    /// # Panics
+    /// If a step fails.
+    pub fn start(program: &Path, network: LabNetwork) -> Self {
+        let base = tempfile::Builder::new().prefix("qsfs-lab-").tempdir();
+        let base = base.expect("a temporary directory can be made");
+        let (tmpfs, size) = (Some("tmpfs"), Some("size=1t"));
+        mount(tmpfs, base.path(), tmpfs, MsFlags::empty(), size).expect("root can mount");
+        let cluster = Self {
+            network,
+            patience: PATIENCE,
+            program: program.to_owned(),
+            base,
+            daemons: Mutex::default(),
+        };
+        for host in LabHost::ALL {
+            fs::create_dir(cluster.home(host)).expect("a directory can be made");
+        }
+        cluster.set_up();
+        cluster
+    }
+
+    fn set_up(&self) {
+        let first = LabHost::Ams;
+        let own = |host: LabHost, daemon: &str| {
+            format!("--location {} --data {daemon} --no-serve", host.name())
+        };
+        let bootstrap = format!("metad bootstrap {}", own(first, "metad"));
+        self.qsfs(first, &bootstrap).ok();
+        self.serve(first, "metad");
+        let join = |host, role: &str, options: &str| {
+            let token = self.wait("a join token", || {
+                let created = self.qsfs(first, &format!("token create --role {role}"));
+                holds(created.code == 0, created.stderr).map(|()| created.stdout)
+            });
+            self.qsfs(host, &format!("{role} join {token} {options}"))
+                .ok();
+        };
+        for site in [LabHost::Par, LabHost::Syd] {
+            join(site, "metad", &own(site, "metad"));
+            self.serve(site, "metad");
+        }
+        for site in LabHost::SITES {
+            let disks = format!("--backend a={CAPACITY} --backend b={CAPACITY}");
+            join(site, "agent", &format!("{} {disks}", own(site, "agent")));
+            self.serve(site, "agent");
+        }
+        for client in [LabHost::C1, LabHost::C2] {
+            join(client, "client", "");
+        }
+        self.wait("three voters and six backends", || {
+            let status = self.status(first)?;
+            let up = status.backends.iter().filter(|disk| disk.state == "up");
+            let is_ready = up.count() == 6 && status.quorum.healthy == 3;
+            holds(is_ready, format!("{status:?}"))
+        });
+    }
+
+    /// Waits for a condition within [`Self::patience`].
+    pub fn wait<T>(&self, what: &str, look: impl FnMut() -> Result<T, String>) -> T {
+        wait_within(self.patience, what, look)
+    }
+
+    /// Home and working directory of the commands of a host.
+    fn home(&self, host: LabHost) -> PathBuf {
+        self.base.path().join(host.name())
+    }
+
+    fn command(&self, host: LabHost, line: &str) -> Command {
+        let mut command = Binary::new(&self.program, self.home(host)).command();
+        command
+            .args(line.split_whitespace())
+            .env_remove("XDG_STATE_HOME")
+            .current_dir(self.home(host));
+        command
+    }
+
+    /// Runs `qsfs` on a host, with the words of `line` as arguments.
+    pub fn qsfs(&self, host: LabHost, line: &str) -> CommandOutput {
+        let mut command = self.command(host, line);
+        self.network
+            .on(host, || run_within(&mut command, self.patience))
+    }
+
+    /// `qsfs status --json` on a host, parsed.
+    pub fn status(&self, host: LabHost) -> Result<Status, String> {
+        let output = self.qsfs(host, "status --json");
+        serde_json::from_str(&output.stdout).map_err(|error| format!("{error}: {output:?}"))
+    }
+
+    fn spawn(&self, host: LabHost, daemon: &str, line: &str) {
+        let name = format!("{}-{daemon}", host.name());
+        let log = self.base.path().join(format!("{name}.log"));
+        let log = File::options().create(true).append(true).open(log);
+        let mut command = self.command(host, line);
+        command
+            .stdout(Stdio::null())
+            .stderr(log.expect("a log can be opened"));
+        let child = self.network.on(host, || command.spawn());
+        let child = child.expect("qsfs can be started");
+        self.daemons.lock().insert(name, child);
+    }
+
+    fn serve(&self, host: LabHost, daemon: &str) {
+        self.spawn(host, daemon, &format!("{daemon} serve --data {daemon}"));
+    }
+
+    /// Kills the processes whose names start with `prefix`.
+    fn kill(&self, prefix: &str) {
+        let mut daemons = self.daemons.lock();
+        for (_, mut child) in daemons.extract_if(.., |name, _| name.starts_with(prefix)) {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    /// A host is lost for good, without a word to the others.
+    pub fn lose(&self, host: LabHost) {
+        self.network.unplug(host);
+        self.kill(host.name());
+    }
+
+    /// Creates a volume that survives the loss of a location: 4 data and 2 parity shards.
+    pub fn create_volume(&self, name: &str, options: &str) {
+        let line = format!("volume create {name} --survive location=1 --kit ../{name}.kit");
+        self.qsfs(LabHost::Ams, &format!("{line} {options}")).ok();
+    }
+
+    /// Mounts a volume on a host.
+    ///
+    /// # Panics
+    /// If the mount does not appear.
+    pub fn mount(&self, host: LabHost, volume: &str, options: &str) -> LabMount<'_> {
+        let dir = self.home(host).join(volume);
+        fs::create_dir_all(&dir).expect("a mount point can be made");
+        let line = format!("mount {volume} {volume} --kit ../{volume}.kit -f {options}");
+        self.spawn(host, &format!("mount-{volume}"), &line);
+        let name = format!("{}-mount-{volume}", host.name());
+        self.wait("the mount", || {
+            let ended = self.daemons.lock().get_mut(&name).map(Child::try_wait);
+            assert!(matches!(ended, Some(Ok(None))), "{name} has ended");
+            holds(process::is_mounted(&dir), "not mounted")
+        });
+        LabMount {
+            cluster: self,
+            host,
+            volume: volume.to_owned(),
+        }
+    }
+
+    /// Creates a file outside the cluster that does not compress.
+    ///
+    /// # Panics
+    /// If memory is short.
+    pub fn noise(&self, name: &str, bytes: u64) -> PathBuf {
+        let path = self.base.path().join(format!("{name}.noise"));
+        let write = || {
+            let mut random = File::open("/dev/urandom")?.take(bytes);
+            io::copy(&mut random, &mut File::create(&path)?)
+        };
+        write().expect("a file can be written");
+        path
+    }
+
+    /// Waits until the backends report at least the shards of so many bytes of files, and returns the backends.
+    pub fn backends_holding(&self, file_bytes: u64) -> Vec<BackendStatus> {
+        self.wait("the backends to report their use", || {
+            let backends = self.status(LabHost::Ams)?.backends;
+            let used_bytes: u64 = backends.iter().map(|backend| backend.used_bytes).sum();
+            holds(used_bytes >= file_bytes * 3 / 2, used_bytes).map(|()| backends)
+        })
+    }
+
+    /// The first disk of a site dies and is replaced, which starts the rebuild of its shards. `backends` is the state
+    /// before that. Returns the backend that was lost.
+    ///
+    /// # Panics
+    /// If a step fails.
+    pub fn replace_disk(&self, site: LabHost, backends: &[BackendStatus]) -> BackendStatus {
+        let lost = backends.iter().find(|disk| disk.location == site.name());
+        let lost = lost.expect("a site has backends");
+        self.kill(&format!("{}-agent", site.name()));
+        fs::remove_dir_all(self.home(site).join("a")).expect("a disk can be removed");
+        self.serve(site, "agent");
+        let line = format!("backend replace {} c={CAPACITY}", lost.id);
+        self.wait("the agent to replace its disk", || {
+            let replaced = self.qsfs(site, &format!("{line} --data agent --apply"));
+            holds(replaced.code == 0, replaced.stderr)
+        });
+        lost.clone()
+    }
+
+    /// Whether the disk of [`Self::replace_disk`] has all shards of the lost one. It asks at the leader's site, so that
+    /// asking adds nothing to the bytes between sites.
+    pub fn is_rebuilt(&self, lost: &BackendStatus) -> Result<(), String> {
+        let status = self.status(LabHost::Ams)?;
+        let newest = status.backends.iter().max_by_key(|backend| backend.id);
+        let is_filled = newest.is_some_and(|new| new.id > 6 && new.shards >= lost.shards);
+        let is_whole = status.volumes.iter().all(|volume| volume.below_policy == 0);
+        let seen = format!("{:?} {newest:?}", status.resilver);
+        holds(is_filled && is_whole, seen)
+    }
+
+    /// The logs of all processes, by name.
+    pub fn logs(&self) -> BTreeMap<String, String> {
+        let entries = fs::read_dir(self.base.path()).into_iter().flatten();
+        let logs = entries.flatten().filter_map(|entry| {
+            let name = entry.file_name().to_str()?.strip_suffix(".log")?.to_owned();
+            Some((name, fs::read_to_string(entry.path()).ok()?))
+        });
+        logs.collect()
+    }
+}
+
+impl Drop for LabCluster {
+    fn drop(&mut self) {
+        self.kill("");
+        let logs = self.logs();
+        if std::thread::panicking() {
+            for (name, log) in &logs {
+                let skipped = log.lines().count().saturating_sub(LOG_TAIL_LINES);
+                let tail: Vec<_> = log.lines().skip(skipped).collect();
+                eprintln!("--- {name}\n{}", tail.join("\n"));
+            }
+        }
+        // This detaches the mounts of the volumes as well.
+        let _ = umount2(self.base.path(), MntFlags::MNT_DETACH);
+        if std::env::var_os("QSFS_TEST_KEEP").is_some() {
+            for (name, log) in logs {
+                let _ = fs::write(self.base.path().join(format!("{name}.log")), log);
+            }
+            self.base.disable_cleanup(true);
+            eprintln!("the logs are in {}", self.base.path().display());
+        }
+    }
+}
+
+/// A mounted volume. Each method panics if its command fails.
+pub struct LabMount<'a> {
+    cluster: &'a LabCluster,
+    host: LabHost,
+    volume: String,
+}
+
+impl LabMount<'_> {
+    /// The place on the volume of the file that has the same name as `source`.
+    pub fn path_of(&self, source: impl AsRef<Path>) -> PathBuf {
+        let dir = self.cluster.home(self.host).join(&self.volume);
+        dir.join(source.as_ref().file_name().unwrap_or_default())
+    }
+
+    fn run_on_both(&self, tool: &str, source: &Path) {
+        let mut command = Command::new(tool);
+        command.arg(source).arg(self.path_of(source));
+        run_within(&mut command, self.cluster.patience).ok();
+    }
+
+    /// Copies a file to the volume with `cp`.
+    pub fn copy(&self, source: &Path) {
+        self.run_on_both("cp", source);
+    }
+
+    /// Reads the copy of a file from start to end, and checks every byte.
+    pub fn compare(&self, source: &Path) {
+        self.run_on_both("cmp", source);
+    }
+
+    fn qsfs(&self, verb: &str) {
+        let line = format!("{verb} {}", self.volume);
+        self.cluster.qsfs(self.host, &line).ok();
+    }
+
+    /// `qsfs sync`.
+    pub fn sync(&self) {
+        self.qsfs("sync");
+    }
+
+    /// `qsfs cache evict --all`.
+    pub fn evict(&self) {
+        self.qsfs("cache evict --all");
+    }
+
+    /// `qsfs umount`.
+    pub fn unmount(self) {
+        self.qsfs("umount");
+        let name = format!("{}-mount-{}", self.host.name(), self.volume);
+        self.cluster.kill(&name);
+    }
+}
