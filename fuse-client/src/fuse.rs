@@ -220,7 +220,7 @@ pub fn mount(
     let device = session.as_fd().try_clone_to_owned();
     workers.set_device(device.map_err(io("duplicate the FUSE descriptor of"))?);
     let session = session.spawn().map_err(io("start the workers for"))?;
-    // When dropped, fuser's session would unmount whatever is mounted at this path, possibly another filesystem.
+    // When dropped, fuser's session would unmount by path and wait until the last file is closed.
     // Leaking it costs one descriptor until the process ends. `MountedVolume` unmounts only this mount.
     std::mem::forget(session);
     let volume = MountedVolume::find(&mount_point);

@@ -5,7 +5,9 @@ mod flags;
 mod setgid;
 
 use super::caller_identity::readable_xattrs;
-use super::convert::{answer, caller, file_attr, file_type, ino, nothing, now, time_change};
+use super::convert::{
+    answer, caller, creator, file_attr, file_type, ino, nothing, now, time_change,
+};
 use super::holes::{HoleSeeker, MappableFiles, SeekRequest};
 use super::opened::OpenedInodes;
 use super::syncer::Syncer;
@@ -17,13 +19,13 @@ use answers::{WriteRequest, forget_attributes, reply_empty, reply_xattr};
 use flags::FlagsRequest;
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags,
-    Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, Notifier, OpenFlags,
-    RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
-    Request, TimeOrNow, WriteFlags,
+    Forget, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, Notifier,
+    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs,
+    ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use qsfs_metrics::{Histogram, HistogramTimer};
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
@@ -51,8 +53,6 @@ const STATFS_BLOCK_BYTES: u32 = 4096;
 thread_local! {
     /// Buffer for reads that are answered by this worker thread.
     static READ_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
-    /// The last request that made this worker thread forget inodes.
-    static LAST_FORGET: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Implements FUSE requests with a [`FileSystem`].
@@ -166,6 +166,15 @@ macro_rules! begin_request {
     }};
 }
 
+impl Adapter {
+    /// The kernel always forgets all lookups of an inode at once. If it needs the inode again, it opens it again.
+    fn forget_inode(&self, file: INodeNo) {
+        let _timed = time_request!(self, "forget", file);
+        self.opened.forget(file.0);
+        self.filesystem.forget(ino(file));
+    }
+}
+
 impl Filesystem for Adapter {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         let mut wanted = vec![
@@ -203,7 +212,7 @@ impl Filesystem for Adapter {
         Ok(())
     }
 
-    fn destroy(&mut self) {
+    fn destroy(&self) {
         self.ended.send_replace(true);
     }
 
@@ -219,16 +228,14 @@ impl Filesystem for Adapter {
         }
     }
 
-    fn forget(&self, request: &Request, file: INodeNo, _lookups: u64) {
-        let timed = time_request!(self, "forget", file);
-        // The kernel always forgets all lookups of an inode at once. If it needs the inode again, it opens it again.
-        self.opened.forget(file.0);
-        self.filesystem.forget(ino(file));
-        drop(timed);
-        // fuser calls this for each inode of a batch, so the worker must not step aside, and polls only once.
-        if LAST_FORGET.replace(request.unique().0) != request.unique().0 {
-            self.workers.poll();
-        }
+    fn forget(&self, _request: &Request, file: INodeNo, _lookups: u64) {
+        self.forget_inode(file);
+        self.workers.poll();
+    }
+
+    fn batch_forget(&self, _request: &Request, files: &[Forget]) {
+        files.iter().for_each(|file| self.forget_inode(file.ino()));
+        self.workers.poll();
     }
 
     fn getattr(
@@ -258,6 +265,7 @@ impl Filesystem for Adapter {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>,
+        _clear_privileges: bool,
         reply: ReplyAttr,
     ) {
         let _begun = begin_request!(self, request, "setattr", file);
@@ -296,10 +304,11 @@ impl Filesystem for Adapter {
         mode: u32,
         umask: u32,
         rdev: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let _begun = begin_request!(self, request, "mknod", parent);
-        let caller = caller(request);
+        let caller = creator(owner);
         let made = self.filesystem.mknod(
             ino(parent),
             name.as_bytes(),
@@ -317,10 +326,11 @@ impl Filesystem for Adapter {
         name: &OsStr,
         mode: u32,
         umask: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let _begun = begin_request!(self, request, "mkdir", parent);
-        let caller = caller(request);
+        let caller = creator(owner);
         let made = self.filesystem.mkdir(
             ino(parent),
             name.as_bytes(),
@@ -350,6 +360,7 @@ impl Filesystem for Adapter {
         parent: INodeNo,
         name: &OsStr,
         target: &Path,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let _begun = begin_request!(self, request, "symlink", parent);
@@ -357,7 +368,7 @@ impl Filesystem for Adapter {
             ino(parent),
             name.as_bytes(),
             target.as_os_str().as_bytes(),
-            caller(request),
+            creator(owner),
         );
         self.reply_entry("symlink", made, reply);
     }
@@ -370,6 +381,7 @@ impl Filesystem for Adapter {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let _begun = begin_request!(self, request, "rename", parent);
@@ -386,7 +398,7 @@ impl Filesystem for Adapter {
         };
         let from = (ino(parent), name.as_bytes());
         let to = (ino(new_parent), new_name.as_bytes());
-        let caller = caller(request);
+        let caller = whiteout_owner.map_or_else(|| caller(request), creator);
         let outcome = if whiteout {
             self.filesystem.rename_whiteout(from, to, mode, caller)
         } else {
@@ -410,7 +422,14 @@ impl Filesystem for Adapter {
         self.reply_entry("link", made, reply);
     }
 
-    fn open(&self, request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        request: &Request,
+        file: INodeNo,
+        flags: OpenFlags,
+        _clear_privileges: bool,
+        reply: ReplyOpen,
+    ) {
         let _begun = begin_request!(self, request, "open", file);
         let checked = self.filesystem.check_open(ino(file), flags.0);
         if let Err(error) = checked.and_then(|()| self.filesystem.open(ino(file))) {
@@ -432,10 +451,12 @@ impl Filesystem for Adapter {
         mode: u32,
         umask: u32,
         flags: i32,
+        _clear_privileges: bool,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
         let _begun = begin_request!(self, request, "create", parent);
-        let caller = caller(request);
+        let caller = creator(owner);
         match self.filesystem.create(
             ino(parent),
             name.as_bytes(),

@@ -4,13 +4,11 @@
 //! user and group. Capabilities are never sent. The calling process waits for the answer, so both can be read from
 //! `/proc`. Few requests need this.
 
-use super::convert::now;
+use super::convert::caller;
 use crate::filesystem::Caller;
 use fuser::Request;
 use std::path::Path;
 
-/// Sent in place of a missing user or group (`FUSE_INVALID_UIDGID`).
-const NOT_SENT: u32 = u32::MAX;
 /// Inode number of the initial user namespace (`USER_NS_INIT_INO` of `linux/nsfs.h`).
 const INITIAL_USER_NAMESPACE: &str = "user:[4026531837]";
 /// `CAP_SYS_ADMIN` of `linux/capability.h`.
@@ -60,17 +58,13 @@ impl std::str::FromStr for ProcessStatus {
 /// Identifies the caller of a request that does not create a file. An unknown caller keeps the invalid user id and is
 /// therefore not treated as root.
 pub(super) fn resolve_caller(request: &Request) -> Caller {
-    let (mut uid, mut gid) = (request.uid(), request.gid());
-    if uid == NOT_SENT
+    let mut caller = caller(request);
+    if request.uid().is_none()
         && let Some(status) = ProcessStatus::of(request.pid())
     {
-        (uid, gid) = (status.uid, status.gid);
+        (caller.uid, caller.gid) = (status.uid, status.gid);
     }
-    Caller {
-        uid,
-        gid,
-        now: now(),
-    }
+    caller
 }
 
 /// Removes the extended attributes that the calling process may not read from a list of names, each of which ends with

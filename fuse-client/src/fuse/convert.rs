@@ -3,11 +3,13 @@
 use crate::errno::errno;
 use crate::filesystem::{Caller, FsError, TimeChange};
 use crate::namespace::{Attributes, Ino, Time};
-use fuser::{Errno, FileAttr, FileType, INodeNo, Request, TimeOrNow};
+use fuser::{Errno, FileAttr, FileType, INodeNo, Owner, Request, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Preferred size of reads and writes, which stdio uses as its buffer size.
 const BLOCK_BYTES: u32 = 64 << 10;
+/// User and group of a caller whom the kernel does not name. Nobody has this id, so the caller is not taken for root.
+const UNKNOWN_ID: u32 = u32::MAX;
 
 pub(super) fn now() -> Time {
     time_of(SystemTime::now())
@@ -37,25 +39,10 @@ fn time_of(time: SystemTime) -> Time {
     }
 }
 
-/// Undoes an error of fuser 0.18 for times before 1970: it decodes (-2 s, 800,000,000 ns), which is -1.2 s, as -2.8 s,
-/// because it subtracts the nanoseconds instead of adding them.
-fn requested_time(time: SystemTime) -> Time {
-    match time.duration_since(UNIX_EPOCH) {
-        Ok(_) => time_of(time),
-        Err(before) => {
-            let before = before.duration();
-            Time {
-                seconds: -i64::try_from(before.as_secs()).unwrap_or(i64::MAX),
-                nanos: before.subsec_nanos(),
-            }
-        }
-    }
-}
-
 pub(super) fn time_change(time: TimeOrNow) -> TimeChange {
     match time {
         TimeOrNow::Now => TimeChange::Now,
-        TimeOrNow::SpecificTime(time) => TimeChange::At(requested_time(time)),
+        TimeOrNow::SpecificTime(time) => TimeChange::At(time_of(time)),
     }
 }
 
@@ -73,8 +60,17 @@ fn system_time(time: Time) -> SystemTime {
 
 pub(super) fn caller(request: &Request) -> Caller {
     Caller {
-        uid: request.uid(),
-        gid: request.gid(),
+        uid: request.uid().unwrap_or(UNKNOWN_ID),
+        gid: request.gid().unwrap_or(UNKNOWN_ID),
+        now: now(),
+    }
+}
+
+/// The caller of a request that creates an inode, with the owner that the kernel has chosen for the inode.
+pub(super) fn creator(Owner { uid, gid }: Owner) -> Caller {
+    Caller {
+        uid,
+        gid,
         now: now(),
     }
 }
@@ -159,8 +155,5 @@ mod tests {
             nanos: 800_000_000,
         };
         assert_eq!(time_of(system_time(time)), time);
-        // The time as fuser 0.18 decodes it.
-        let handed = UNIX_EPOCH - Duration::new(2, 800_000_000);
-        assert_eq!(requested_time(handed), time);
     }
 }

@@ -3,9 +3,9 @@
 
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, RenameFlags,
-    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
-    ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, Owner,
+    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyOpen, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use qsfs_fuse_client::fuse::workers::{WORKER_THREADS, Workers};
 use std::collections::BTreeMap;
@@ -179,6 +179,7 @@ impl Filesystem for MemoryFs {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<fuser::BsdFileFlags>,
+        _clear_privileges: bool,
         reply: ReplyAttr,
     ) {
         let _busy = self.workers.begin(req.pid());
@@ -206,6 +207,7 @@ impl Filesystem for MemoryFs {
         name: &OsStr,
         _mode: u32,
         _umask: u32,
+        _owner: Owner,
         reply: ReplyEntry,
     ) {
         let _busy = self.workers.begin(req.pid());
@@ -221,6 +223,7 @@ impl Filesystem for MemoryFs {
         parent: INodeNo,
         name: &OsStr,
         target: &Path,
+        _owner: Owner,
         reply: ReplyEntry,
     ) {
         let _busy = self.workers.begin(req.pid());
@@ -265,6 +268,7 @@ impl Filesystem for MemoryFs {
         newparent: INodeNo,
         newname: &OsStr,
         _flags: RenameFlags,
+        _whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let _busy = self.workers.begin(req.pid());
@@ -301,7 +305,14 @@ impl Filesystem for MemoryFs {
         }
     }
 
-    fn open(&self, req: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        req: &Request,
+        _ino: INodeNo,
+        _flags: OpenFlags,
+        _clear_privileges: bool,
+        reply: ReplyOpen,
+    ) {
         let _busy = self.workers.begin(req.pid());
         reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
     }
@@ -314,6 +325,8 @@ impl Filesystem for MemoryFs {
         _mode: u32,
         _umask: u32,
         _flags: i32,
+        _clear_privileges: bool,
+        _owner: Owner,
         reply: ReplyCreate,
     ) {
         let _busy = self.workers.begin(req.pid());
@@ -424,6 +437,10 @@ impl Filesystem for MemoryFs {
     }
 
     fn forget(&self, _req: &Request, _ino: INodeNo, _lookups: u64) {
+        self.workers.poll();
+    }
+
+    fn batch_forget(&self, _req: &Request, _inodes: &[fuser::Forget]) {
         self.workers.poll();
     }
 

@@ -1,7 +1,7 @@
 //! Decides whether a process may keep the set-group-id bit of a file when it sets the file's ACL.
 //!
-//! The kernel only says so in an extended request, which fuser 0.18 cannot read. The process waits for its answer, so
-//! its groups and capabilities can be read from `/proc`.
+//! The kernel only says so in an extended request, whose flags fuser does not pass on. The process waits for its
+//! answer, so its groups and capabilities can be read from `/proc`.
 
 use std::fs;
 
