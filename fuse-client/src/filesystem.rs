@@ -26,6 +26,7 @@ pub mod snapshots;
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
+mod unnamed;
 
 pub(crate) use acl::is_acl;
 pub use attributes::{AttributeChange, TimeChange, XATTR_VALUE_BYTES_MAX};

@@ -131,7 +131,7 @@ pub struct Attributes {
     pub mtime: Time,
     /// Last change of contents or attributes.
     pub ctime: Time,
-    /// Creation.
+    /// Creation. [`Time::default`] if it is unknown, as for the root of a volume that an older program has created.
     pub btime: Time,
     /// Flags of `chattr` in the numbering of `FS_IOC_GETFLAGS`.
     pub flags: u32,

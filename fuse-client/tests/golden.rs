@@ -9,6 +9,8 @@
 mod version_2;
 #[path = "golden/version_3.rs"]
 mod version_3;
+#[path = "golden/version_4.rs"]
+mod version_4;
 
 use qsfs_disk::datafile::Datafile;
 use qsfs_disk::media::{DiskMedia, Media};

@@ -38,7 +38,7 @@ impl From<u32> for NewMode {
 
 /// Properties of a new inode, except its name and owner.
 #[derive(Default)]
-struct NewInode<'a> {
+pub(super) struct NewInode<'a> {
     mode: u32,
     umask: u32,
     rdev: u32,
@@ -46,12 +46,24 @@ struct NewInode<'a> {
 }
 
 impl NewInode<'_> {
-    fn of(kind: u32, NewMode { mode, umask }: NewMode) -> Self {
+    pub(super) fn of(kind: u32, NewMode { mode, umask }: NewMode) -> Self {
         Self {
             mode: kind | (mode & 0o7777),
             umask,
             ..Self::default()
         }
+    }
+
+    /// The actions that create it under this name, with the ACLs that it inherits.
+    pub(super) fn actions(
+        &self,
+        plan: &PlanContext<'_, '_>,
+        (parent, name): (Ino, &[u8]),
+        caller: Caller,
+    ) -> Result<ActionGroup, FsError> {
+        let (mode, acls) = acl::inherited(plan, parent, self.mode, self.umask)?;
+        let created = created(plan, (parent, name), mode, self.rdev, self.target, caller)?;
+        Ok(ActionGroup(created, acls))
     }
 }
 
@@ -127,24 +139,35 @@ impl FileSystem {
         name: &[u8],
         new: NewInode<'_>,
         caller: Caller,
-        prepare: impl FnOnce(Ino),
     ) -> Result<Attributes, FsError> {
-        let NewInode {
-            mode,
-            umask,
-            rdev,
-            target,
-        } = new;
         check_name(name)?;
-        let mut new = None;
+        let mut made = None;
         self.execute(caller.now, |plan| {
-            let (mode, acls) = acl::inherited(plan, parent, mode, umask)?;
-            let created = created(plan, (parent, name), mode, rdev, target, caller)?;
-            prepare(plan.new_ino);
-            new = Some(plan.new_ino);
-            Ok(ActionGroup(created, acls))
+            made = Some(plan.new_ino);
+            new.actions(plan, (parent, name), caller)
         })?;
-        self.getattr(new.ok_or(FsError::NotFound)?)
+        self.getattr(made.ok_or(FsError::NotFound)?)
+    }
+
+    /// Runs actions that create a file, which is open from its first moment.
+    pub(super) fn create_open(
+        &self,
+        caller: Caller,
+        actions: impl FnOnce(&PlanContext<'_, '_>) -> Result<ActionGroup, FsError>,
+    ) -> Result<Attributes, FsError> {
+        let mut opened = None;
+        let made = self.execute(caller.now, |plan| {
+            let actions = actions(plan)?;
+            self.open_files.open(plan.new_ino);
+            opened = Some(plan.new_ino);
+            Ok(actions)
+        });
+        let made = made.and_then(|()| self.getattr(opened.ok_or(FsError::NotFound)?));
+        if let (Err(_), Some(ino)) = (&made, opened) {
+            // Another thread's file may have got this inode number in the meantime, and this may be its last close.
+            self.release(ino, caller.now)?;
+        }
+        made
     }
 
     /// Creates a regular file and opens it.
@@ -155,17 +178,9 @@ impl FileSystem {
         permissions: impl Into<NewMode>,
         caller: Caller,
     ) -> Result<Attributes, FsError> {
-        let mut opened = None;
+        check_name(name)?;
         let new = NewInode::of(libc::S_IFREG, permissions.into());
-        let made = self.create_inode(parent, name, new, caller, |ino| {
-            self.open_files.open(ino);
-            opened = Some(ino);
-        });
-        if let (Err(_), Some(ino)) = (&made, opened) {
-            // Another thread's file may have got this inode number in the meantime, and this may be its last close.
-            self.release(ino, caller.now)?;
-        }
-        made
+        self.create_open(caller, |plan| new.actions(plan, (parent, name), caller))
     }
 
     /// Creates a regular or special file without opening it.
@@ -186,7 +201,7 @@ impl FileSystem {
                     rdev,
                     target: b"",
                 };
-                self.create_inode(parent, name, new, caller, |_| {})
+                self.create_inode(parent, name, new, caller)
             }
             _ => Err(FsError::Invalid("type of mknod")),
         }
@@ -201,7 +216,7 @@ impl FileSystem {
         caller: Caller,
     ) -> Result<Attributes, FsError> {
         let new = NewInode::of(libc::S_IFDIR, permissions.into());
-        self.create_inode(parent, name, new, caller, |_| {})
+        self.create_inode(parent, name, new, caller)
     }
 
     /// Creates a symlink.
@@ -219,7 +234,7 @@ impl FileSystem {
             target,
             ..NewInode::of(libc::S_IFLNK, 0o777_u32.into())
         };
-        self.create_inode(parent, name, new, caller, |_| {})
+        self.create_inode(parent, name, new, caller)
     }
 
     /// Returns the target of a symlink.
@@ -229,7 +244,7 @@ impl FileSystem {
             .ok_or(FsError::Invalid("not a symlink"))
     }
 
-    /// Adds a name to a file.
+    /// Adds a name to a file. A file that has lost its last name gets no new one.
     pub fn link(
         &self,
         ino: Ino,
@@ -238,7 +253,11 @@ impl FileSystem {
         caller: Caller,
     ) -> Result<Attributes, FsError> {
         check_name(name)?;
-        self.execute(caller.now, |_| {
+        self.execute(caller.now, |plan| {
+            let unlinked = plan.attributes(ino)?.is_some_and(|file| file.nlink == 0);
+            if unlinked && !self.open_files.is_unnamed(ino) {
+                return Err(FsError::NotFound);
+            }
             Ok(Action::Link {
                 ino,
                 parent,

@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 #[derive(Debug, Default, Clone, Copy)]
 struct OpenFile {
+    /// The file began without a name, and may get one.
+    unnamed: bool,
     count: u64,
     /// The file lost its last name while it was open.
     orphan: bool,
@@ -36,6 +38,18 @@ impl OpenFiles {
         self.files.lock().entry(ino).or_default().count += 1;
     }
 
+    /// Marks an open file that was created without a name.
+    pub(super) fn mark_unnamed(&self, ino: Ino) {
+        if let Some(file) = self.files.lock().get_mut(&ino) {
+            (file.orphan, file.unnamed) = (true, true);
+        }
+    }
+
+    /// Whether the file is open, was created without a name, and has not lost one since.
+    pub(super) fn is_unnamed(&self, ino: Ino) -> bool {
+        self.files.lock().get(&ino).is_some_and(|file| file.unnamed)
+    }
+
     /// Closes a handle. Returns true if it was the last one of a file without names.
     pub(super) fn close(&self, ino: Ino) -> bool {
         let mut files = self.files.lock();
@@ -53,7 +67,7 @@ impl OpenFiles {
     pub(super) fn orphan(&self, ino: Ino) -> bool {
         match self.files.lock().get_mut(&ino) {
             Some(file) => {
-                file.orphan = true;
+                (file.orphan, file.unnamed) = (true, false);
                 false
             }
             None => true,

@@ -5,6 +5,7 @@
 mod model;
 mod quotas;
 mod scenarios;
+mod unnamed;
 
 use super::snapshots::SNAPSHOTS_NAME;
 use super::testing::{MemoryStore, at, replayed, scratch};

@@ -14,7 +14,7 @@ mod snapshots;
 pub(crate) use attributes::FLAGS_KEPT;
 pub use attributes::XATTR_LIST_BYTES_MAX;
 
-use super::operation::{Action, Ino, Operation, RenameMode, Time};
+use super::operation::{Action, FORMAT_FIRST_LINK, Ino, Operation, RenameMode, Time};
 use super::quotas::count_usage;
 use super::rows::{
     self, CookieEntry, Dirent, Inode, MetaRow, RowError, cookie_key, dirent_key, inode_key,
@@ -338,9 +338,6 @@ impl Application<'_, '_> {
         if inode.is_dir() {
             return Err(ApplyError::LinkToDirectory);
         }
-        if inode.nlink == 0 {
-            return Err(ApplyError::NotFound);
-        }
         if inode.nlink >= LINKS_MAX {
             return Err(ApplyError::TooManyLinks);
         }
@@ -348,7 +345,12 @@ impl Application<'_, '_> {
         if self.entry(parent, name)?.is_some() {
             return Err(ApplyError::Exists);
         }
-        self.enter_directory(ino, parent, false)?;
+        let is_first = inode.nlink == 0;
+        self.enter_directory(ino, parent, is_first)?;
+        if is_first {
+            self.draft.delete(orphan_key(ino));
+            self.meta.format = self.meta.format.max(FORMAT_FIRST_LINK);
+        }
         inode.nlink += 1;
         inode.ctime = self.time;
         self.put_inode(ino, &inode);

@@ -13,7 +13,11 @@ use qsfs_zstor::id::DatafileId;
 use serde::{Deserialize, Serialize};
 
 /// Highest version of records that can be read and written.
-pub const RECORD_VERSION: u8 = 3;
+pub const RECORD_VERSION: u8 = 4;
+/// First version in which an inode without a name can be linked.
+pub(super) const FORMAT_FIRST_LINK: u8 = 4;
+/// First version with compaction, snapshots and quotas of directories.
+const FORMAT_SNAPSHOTS: u8 = 3;
 /// First version with groups of actions, flags, shared ranges and ACLs.
 pub(super) const FORMAT_GROUPS: u8 = 2;
 /// Version of a volume that uses no newer features.
@@ -110,7 +114,7 @@ pub enum Action {
         /// Target of a symlink, otherwise empty.
         target: Vec<u8>,
     },
-    /// Adds a name to an inode that is not a directory.
+    /// Adds a name to an inode that is not a directory. Version 4 if the inode has no name.
     Link {
         /// Inode number.
         ino: Ino,
@@ -377,7 +381,7 @@ impl Action {
             | Self::ContinueRestore
             | Self::SetQuota { .. }
             | Self::JoinQuota { .. }
-            | Self::LeaveQuota { .. } => RECORD_VERSION,
+            | Self::LeaveQuota { .. } => FORMAT_SNAPSHOTS,
             Self::SetFlags { .. } | Self::Share { .. } => FORMAT_GROUPS,
             // Older programs would keep the ACL but not update it together with the mode.
             Self::SetXattr { name, .. } if name.starts_with(b"system.") => FORMAT_GROUPS,
@@ -581,8 +585,11 @@ mod tests {
             longer.push(0);
             assert!(Operation::decode(&longer).is_err());
             let mut newer = record;
-            newer[0] = 4;
-            assert_eq!(Operation::decode(&newer), Err(RecordError::Version(4)));
+            newer[0] = RECORD_VERSION + 1;
+            assert_eq!(
+                Operation::decode(&newer),
+                Err(RecordError::Version(RECORD_VERSION + 1))
+            );
         }
         assert!(Operation::decode(&vec![1; RECORD_BYTES_MAX + 1]).is_err());
     }

@@ -11,7 +11,9 @@ use nix::errno::Errno;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-fn fresh(datafile_bytes: usize) -> (Arc<FileSystem>, Arc<MemoryStore>, tempfile::TempDir) {
+pub(super) fn fresh(
+    datafile_bytes: usize,
+) -> (Arc<FileSystem>, Arc<MemoryStore>, tempfile::TempDir) {
     let dir = scratch();
     let store = Arc::new(MemoryStore::new(datafile_bytes));
     let namespace = Namespace::open(&dir.path().join("names")).unwrap();

@@ -45,6 +45,10 @@ impl Application<'_, '_> {
         if let Some(mode) = mode {
             inode.set_permissions(mode);
         }
+        // No operation creates the root, but the first one of a volume gives the root its owner.
+        if ino == Ino::ROOT && self.sequence == 1 {
+            inode.btime = self.time;
+        }
         inode.atime = atime.unwrap_or(inode.atime);
         inode.mtime = mtime.unwrap_or(inode.mtime);
         inode.ctime = self.time;
