@@ -4,11 +4,13 @@
 //! kernel -- 4 worker threads --> Adapter -- directly -----> FileSystem
 //!                                   |------ one worker ---> fsync (one sync for all waiting requests)
 //!                                   |------ lseek thread -> holes of files that may be written through mappings
-//!                                   '------ tokio --------> reads from backends, writes that wait for disk space
+//!                                   '------ tokio --------> reads from backends, writes that wait or are slowed down
 //! ```
 //!
 //! Only the worker that syncs waits for the network or for a disk to sync. A writer has the volume for itself, so the kernel may
 //! cache names, attributes and pages without limit. On a follower or standby, it may do so for half a second.
+//!
+//! A request that waits is listed in `waits`, which ends the wait if the program is interrupted.
 //!
 //! Every request runs in a tracing span `fuse` of level debug, also in the threads and tasks that continue it.
 
@@ -20,9 +22,11 @@ mod mount_table;
 mod mounted;
 mod mountpoint;
 mod opened;
+mod signals;
 mod syncer;
 #[cfg(test)]
 mod tests;
+mod waits;
 #[doc(hidden)] // Public only for the benchmark, whose memory filesystem waits in the same way.
 pub mod workers;
 mod write_retry;
@@ -206,7 +210,7 @@ pub fn mount(
         runtime,
         ttl,
         config.acl == SessionACL::All,
-        options.flags.relatime,
+        options.flags,
         Arc::clone(&opened),
         ended_sender,
     )

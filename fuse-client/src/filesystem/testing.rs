@@ -7,7 +7,9 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use parking_lot::Mutex;
 use qsfs_zstor::id::DatafileId;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 /// Keeps datafiles and journal records in memory. Most tests use small datafiles, so that files span several of them.
 pub(crate) struct MemoryStore {
@@ -18,6 +20,14 @@ pub(crate) struct MemoryStore {
     keep_journal: bool,
     /// If set, no data is local and reads must fetch it.
     pub(crate) remote: AtomicBool,
+    /// Fetches hang while this is set.
+    pub(crate) away: Arc<AtomicBool>,
+    /// If set, data is refused, and room is said to be coming.
+    pub(crate) full: AtomicBool,
+    /// If set, the answers to writes are delayed for an hour.
+    pub(crate) slow: AtomicBool,
+    /// Attempts to append data.
+    pub(crate) appends: AtomicU64,
     pub(crate) fenced: AtomicBool,
     pub(crate) fetches: AtomicU64,
     pub(crate) prefetched: AtomicU64,
@@ -34,6 +44,10 @@ impl MemoryStore {
             journal: Mutex::default(),
             keep_journal: true,
             remote: AtomicBool::new(false),
+            away: Arc::default(),
+            full: AtomicBool::new(false),
+            slow: AtomicBool::new(false),
+            appends: AtomicU64::new(0),
             fenced: AtomicBool::new(false),
             fetches: AtomicU64::new(0),
             prefetched: AtomicU64::new(0),
@@ -77,6 +91,10 @@ impl MemoryStore {
 
 impl Store for MemoryStore {
     fn append_data(&self, mut data: &[u8]) -> Result<Vec<DataExtent>, StoreError> {
+        self.appends.fetch_add(1, Ordering::Relaxed);
+        if self.full.load(Ordering::Relaxed) {
+            return Err(StoreError::NoSpace("the test has filled the disk".into()));
+        }
         let mut datafiles = self.data.lock();
         let mut extents = Vec::new();
         while !data.is_empty() {
@@ -140,8 +158,12 @@ impl Store for MemoryStore {
     ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
         self.fetches.fetch_add(1, Ordering::Relaxed);
         let found = self.bytes(datafile, offset, bytes as usize);
+        let away = Arc::clone(&self.away);
         async move {
             tokio::task::yield_now().await;
+            while away.load(Ordering::Relaxed) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
             found
                 .map(Bytes::from)
                 .ok_or_else(|| StoreError::Unavailable {
@@ -150,6 +172,14 @@ impl Store for MemoryStore {
                 })
         }
         .boxed()
+    }
+
+    fn room_is_coming(&self) -> bool {
+        true
+    }
+
+    fn write_delay(&self, _bytes: u64) -> Duration {
+        Duration::from_secs(3600 * u64::from(self.slow.load(Ordering::Relaxed)))
     }
 
     fn capacity(&self) -> Capacity {

@@ -2,27 +2,33 @@
 
 mod answers;
 mod flags;
+mod handles;
 mod setgid;
+mod writes;
 
+use super::MountFlags;
 use super::caller_identity::readable_xattrs;
 use super::convert::{
-    answer, caller, creator, file_attr, file_type, ino, nothing, now, time_change,
+    answer, birth_time, caller, creator, file_type, ino, nothing, now, time_change,
 };
-use super::holes::{HoleSeeker, MappableFiles, SeekRequest};
+use super::holes::{HoleSeeker, MappableFiles, SeekRequest, reply_offset};
 use super::opened::OpenedInodes;
+use super::signals::WaitKind;
 use super::syncer::Syncer;
+use super::waits::{SharedReply, Waits};
 use super::workers::{BusyWorker, Workers};
-use super::write_retry::{WriteRetry, wait_for_space};
-use crate::filesystem::{AttributeChange, FileSystem, NewMode, Seek, is_acl};
+use super::write_retry::WriteRetry;
+use crate::filesystem::{AttributeChange, FileSystem, FsError, NewMode, Seek, is_acl};
 use crate::namespace::{RenameMode, XattrMode};
-use answers::{WriteRequest, forget_attributes, reply_empty, reply_xattr};
+use answers::{forget_attributes, reply_empty, reply_xattr};
 use flags::FlagsRequest;
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags,
     Forget, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, Notifier,
     OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs,
-    ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow,
+    WriteFlags,
 };
 use qsfs_metrics::{Histogram, HistogramTimer};
 use std::cell::RefCell;
@@ -36,6 +42,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tracing::Span;
 use tracing::span::EnteredSpan;
+use writes::WriteRequest;
 
 /// Largest write request, and about the size of read requests.
 const REQUEST_BYTES_MAX: u32 = 1 << 20;
@@ -65,13 +72,13 @@ pub(super) struct Adapter {
     /// The kernel allows id-mapped mounts of this filesystem. Then most requests do not contain the caller's user and
     /// group.
     allows_idmap: bool,
-    /// Reading updates access times as with `relatime`.
-    relatime: bool,
+    flags: MountFlags,
     /// The kernel checks who may set the flags of `chattr`.
     checks_flags: bool,
     opened: Arc<OpenedInodes>,
     mappable: MappableFiles,
     workers: Arc<Workers>,
+    waits: Arc<Waits>,
     syncer: Syncer,
     hole_seeker: HoleSeeker,
     write_retry: WriteRetry,
@@ -85,21 +92,22 @@ impl Adapter {
         runtime: Handle,
         ttl: Duration,
         allows_idmap: bool,
-        relatime: bool,
+        flags: MountFlags,
         opened: Arc<OpenedInodes>,
         ended: watch::Sender<bool>,
     ) -> std::io::Result<Self> {
         let notifier = Arc::default();
         Ok(Self {
             exclusive: filesystem.is_exclusive(),
+            waits: Arc::default(),
             syncer: Syncer::default(),
             hole_seeker: HoleSeeker::start(Arc::clone(&filesystem), Arc::clone(&notifier))?,
-            write_retry: WriteRetry::new(Arc::clone(&filesystem), runtime.clone()),
+            write_retry: WriteRetry::new(Arc::clone(filesystem.store())),
             filesystem,
             runtime,
             ttl,
             allows_idmap,
-            relatime,
+            flags,
             checks_flags: false,
             opened,
             mappable: MappableFiles::default(),
@@ -126,9 +134,16 @@ impl Adapter {
         }
     }
 
-    /// The handle of a file is the write period in which it was opened.
-    fn new_handle(&self) -> FileHandle {
-        FileHandle(self.filesystem.write_period().unwrap_or(0))
+    /// The handle of a file that is opened with these flags.
+    fn new_handle(&self, flags: i32) -> FileHandle {
+        // `O_SYNC` includes the bit of `O_DSYNC`.
+        let syncs_writes = self.flags.sync || flags & libc::O_DSYNC != 0;
+        handles::new(self.filesystem.write_period().unwrap_or(0), syncs_writes)
+    }
+
+    /// Refuses changes through a file that was opened before a handover.
+    fn check_handle(&self, handle: FileHandle) -> Result<(), FsError> {
+        self.filesystem.check_period(handles::write_period(handle))
     }
 
     fn open_flags(&self) -> FopenFlags {
@@ -216,6 +231,14 @@ impl Filesystem for Adapter {
         self.ended.send_replace(true);
     }
 
+    fn interrupt(&self, _request: &Request, interrupted: RequestId) -> Result<(), Errno> {
+        // After EAGAIN, fuser asks again for as long as the request has no answer: it may be about to wait.
+        self.waits
+            .note_signal(interrupted)
+            .then_some(())
+            .ok_or(Errno::EAGAIN)
+    }
+
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let _begun = begin_request!(self, request, "lookup", parent);
         match self.filesystem.lookup(ino(parent), name.as_bytes()) {
@@ -249,6 +272,28 @@ impl Filesystem for Adapter {
         self.reply_attr("getattr", self.filesystem.getattr(ino(file)), reply);
     }
 
+    fn statx(
+        &self,
+        request: &Request,
+        file: INodeNo,
+        _handle: Option<FileHandle>,
+        _flags: u32,
+        _mask: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        let _begun = begin_request!(self, request, "statx", file);
+        match self.filesystem.getattr(ino(file)) {
+            Ok(found) => {
+                let attributes = StatxAttr {
+                    btime: birth_time(&found),
+                    ..self.attr(&found).into()
+                };
+                reply.statx(&self.ttl, &attributes);
+            }
+            Err(error) => reply.error(answer("statx", &error)),
+        }
+    }
+
     fn setattr(
         &self,
         request: &Request,
@@ -269,7 +314,7 @@ impl Filesystem for Adapter {
         reply: ReplyAttr,
     ) {
         let _begun = begin_request!(self, request, "setattr", file);
-        if let Err(error) = handle.map_or(Ok(()), |handle| self.filesystem.check_period(handle.0)) {
+        if let Err(error) = handle.map_or(Ok(()), |handle| self.check_handle(handle)) {
             return reply.error(answer("setattr", &error));
         }
         let change = AttributeChange {
@@ -440,7 +485,7 @@ impl Filesystem for Adapter {
             self.forget_blocks(file);
         }
         self.note_access(file, flags);
-        reply.opened(self.new_handle(), self.open_flags());
+        reply.opened(self.new_handle(flags.0), self.open_flags());
     }
 
     fn create(
@@ -457,25 +502,32 @@ impl Filesystem for Adapter {
     ) {
         let _begun = begin_request!(self, request, "create", parent);
         let caller = creator(owner);
-        match self.filesystem.create(
+        let made = self.filesystem.create(
             ino(parent),
             name.as_bytes(),
             NewMode { mode, umask },
             caller,
-        ) {
-            Ok(made) => {
-                self.opened.insert(made.ino.0);
-                self.mappable.opened(made.ino.0, flags);
-                reply.created(
-                    &self.ttl,
-                    &file_attr(&made),
-                    GENERATION,
-                    self.new_handle(),
-                    self.open_flags(),
-                );
-            }
-            Err(error) => reply.error(answer("create", &error)),
-        }
+        );
+        self.reply_created("create", made, flags, reply);
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _clear_privileges: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let _begun = begin_request!(self, request, "tmpfile", parent);
+        // The kernel itself refuses to link a file that was opened with `O_EXCL`.
+        let made =
+            self.filesystem
+                .create_unnamed(ino(parent), NewMode { mode, umask }, creator(owner));
+        self.reply_created("tmpfile", made, flags, reply);
     }
 
     fn read(
@@ -491,7 +543,8 @@ impl Filesystem for Adapter {
     ) {
         let begun = begin_request!(self, request, "read", file, offset = offset, length = size);
         // Direct reads may be asynchronous, and then come several at once as well.
-        if size >= LONG_READ_BYTES || flags.0 & libc::O_DIRECT != 0 {
+        let direct = flags.0 & libc::O_DIRECT != 0;
+        if size >= LONG_READ_BYTES || direct {
             self.workers.call_back();
         }
         READ_BUFFER.with_borrow_mut(|buffer| {
@@ -506,12 +559,21 @@ impl Filesystem for Adapter {
             }
             match outcome {
                 Ok(read) if read.missing.is_empty() => reply.data(&buffer[..read.bytes]),
-                Ok(read) => self.read_remote(
-                    (file, offset),
-                    std::mem::take(buffer),
-                    read,
-                    (reply, begun.timer),
-                ),
+                Ok(read) => {
+                    let kind = if direct {
+                        WaitKind::DirectRead
+                    } else {
+                        WaitKind::CachedRead
+                    };
+                    let wait = self.waits.begin(request, kind);
+                    self.read_remote(
+                        (file, offset),
+                        std::mem::take(buffer),
+                        read,
+                        wait,
+                        (reply, begun.timer),
+                    );
+                }
                 Err(error) => reply.error(answer("read", &error)),
             }
         });
@@ -537,10 +599,8 @@ impl Filesystem for Adapter {
             offset = offset,
             length = data.len()
         );
-        if let Err(error) = self.filesystem.check_period(handle.0) {
-            return reply.error(answer("write", &error));
-        }
-        let request = WriteRequest {
+        let write = WriteRequest {
+            write_period: handles::write_period(handle),
             _timer: begun.timer,
             filesystem: Arc::clone(&self.filesystem),
             notifier: Arc::clone(&self.notifier),
@@ -551,17 +611,7 @@ impl Filesystem for Adapter {
             clear_privileges: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
             caller: caller(request),
         };
-        let (outcome, bytes) = (request.write(data), data.len());
-        if wait_for_space(&outcome).is_none() {
-            return request.answer(bytes, outcome, reply);
-        }
-        let (data, request) = (data.to_vec(), Arc::new(request));
-        let again = Arc::clone(&request);
-        self.write_retry.wait(
-            outcome,
-            move || again.write(&data),
-            move |outcome| request.answer(bytes, outcome, reply),
-        );
+        self.serve_write(request, write, data, reply);
     }
 
     fn flush(
@@ -597,11 +647,19 @@ impl Filesystem for Adapter {
         &self,
         request: &Request,
         file: INodeNo,
-        _handle: FileHandle,
+        handle: FileHandle,
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
         let begun = begin_request!(self, request, "fsync", file);
+        // EINTR from a write would say that nothing was written, and the program would append its data once more.
+        let (kind, errno) = match handles::syncs_writes(handle) {
+            true => (WaitKind::SyncOfWrite, Errno::EIO),
+            false => (WaitKind::Sync, Errno::EINTR),
+        };
+        let reply = SharedReply::new(&self.waits, request, kind, reply, move |reply| {
+            reply.error(errno)
+        });
         self.syncer.sync(&self.filesystem, reply, begun.timer);
     }
 
@@ -709,6 +767,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let begun = begin_request!(self, request, "fsyncdir", file);
+        let reply = self.interruptible(request, reply, ReplyEmpty::error);
         self.syncer.sync(&self.filesystem, reply, begun.timer);
     }
 
@@ -814,22 +873,23 @@ impl Filesystem for Adapter {
             None => return reply.error(Errno::ENOTTY),
         };
         let (filesystem, caller) = (Arc::clone(&self.filesystem), caller(request));
-        let run = move || match asked.run(&filesystem, ino(file), caller) {
+        let run = move |reply: ReplyIoctl| match asked.run(&filesystem, ino(file), caller) {
             Ok(value) => reply.ioctl(0, &value),
             Err(error) => reply.error(answer("ioctl", &error)),
         };
         if !asked.protects() {
-            return run();
+            return run(reply);
         }
         // Data stored through mappings must be written back first, because it would be refused afterwards. The kernel
         // sends these writes to the worker threads, so none of them may wait here.
         let (notifier, span) = (Arc::clone(&self.notifier), Span::current());
+        let reply = self.interruptible(request, reply, ReplyIoctl::error);
         self.runtime.spawn_blocking(move || {
             let _span = span.entered();
             if let Some(Err(error)) = notifier.get().map(|kernel| kernel.inval_inode(file, 0, 0)) {
                 tracing::debug!(%error, "cannot write back the kernel's pages before protecting a file");
             }
-            run();
+            if let Some(reply) = reply.take() { run(reply); }
         });
     }
 
@@ -844,7 +904,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let _begun = begin_request!(self, request, "fallocate", file);
-        if let Err(error) = self.filesystem.check_period(handle.0) {
+        if let Err(error) = self.check_handle(handle) {
             return reply.error(answer("fallocate", &error));
         }
         let caller = self.resizer(request, file);
@@ -873,18 +933,16 @@ impl Filesystem for Adapter {
         let Ok(offset) = u64::try_from(offset) else {
             return reply.error(Errno::ENXIO);
         };
-        let request = SeekRequest {
+        if !self.mappable.contains(file.0) {
+            return reply_offset(self.filesystem.seek(ino(file), offset, what), reply);
+        }
+        self.hole_seeker.seek(SeekRequest {
             file: ino(file),
             offset,
             what,
-            reply,
+            reply: self.interruptible(request, reply, ReplyLseek::error),
             span: Span::current(),
-        };
-        if self.mappable.contains(file.0) {
-            self.hole_seeker.seek(request);
-        } else {
-            request.answer(self.filesystem.seek(ino(file), offset, what));
-        }
+        });
     }
 
     fn copy_file_range(
@@ -901,7 +959,7 @@ impl Filesystem for Adapter {
         reply: ReplyWrite,
     ) {
         let _begun = begin_request!(self, request, "copy_file_range", to);
-        if let Err(error) = self.filesystem.check_period(to_handle.0) {
+        if let Err(error) = self.check_handle(to_handle) {
             return reply.error(answer("copy_file_range", &error));
         }
         let set_id = self.sets_id(to);

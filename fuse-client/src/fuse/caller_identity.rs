@@ -16,6 +16,15 @@ const CAP_SYS_ADMIN: u32 = 21;
 /// Prefix of extended attributes that only administrators can see.
 const TRUSTED_PREFIX: &[u8] = b"trusted.";
 
+/// The values in the line of `/proc/PID/status` that begins with this name.
+pub(super) fn status_fields<'a>(
+    status: &'a str,
+    name: &str,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    let line = status.lines().find_map(|line| line.strip_prefix(name));
+    line.unwrap_or_default().split_whitespace()
+}
+
 /// Identity of a process according to `/proc/PID/status`.
 #[derive(Debug, PartialEq, Eq)]
 struct ProcessStatus {
@@ -40,11 +49,7 @@ impl std::str::FromStr for ProcessStatus {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let field = |name: &str, index: usize| {
-            let line = text.lines().find_map(|line| line.strip_prefix(name));
-            line.and_then(|line| line.split_whitespace().nth(index))
-                .ok_or(())
-        };
+        let field = |name: &str, index: usize| status_fields(text, name).nth(index).ok_or(());
         // The columns are the real, effective, saved and filesystem ids.
         let id = |name| field(name, 3)?.parse().map_err(|_| ());
         Ok(Self {

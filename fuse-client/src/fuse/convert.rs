@@ -111,6 +111,11 @@ pub(super) fn file_attr(attributes: &Attributes) -> FileAttr {
     }
 }
 
+/// The time at which a file was created, if it is known.
+pub(super) fn birth_time(attributes: &Attributes) -> Option<SystemTime> {
+    (attributes.btime != Time::default()).then(|| system_time(attributes.btime))
+}
+
 /// Attributes with inode number 0, with which the kernel caches that a name does not exist.
 pub(super) fn nothing() -> FileAttr {
     FileAttr {

@@ -7,6 +7,7 @@
 //! repeated. The worker threads must handle these writes, so a separate thread waits for them.
 
 use super::convert::answer;
+use super::waits::SharedReply;
 use crate::filesystem::{FileSystem, FsError, Seek};
 use crate::namespace::Ino;
 use fuser::{Errno, INodeNo, Notifier, ReplyLseek};
@@ -64,23 +65,21 @@ pub(super) struct SeekRequest {
     pub(super) file: Ino,
     pub(super) offset: u64,
     pub(super) what: Seek,
-    pub(super) reply: ReplyLseek,
+    pub(super) reply: SharedReply<ReplyLseek>,
     /// Span of the request, entered by the thread that answers it.
     pub(super) span: Span,
 }
 
-impl SeekRequest {
-    pub(super) fn answer(self, found: Result<u64, FsError>) {
-        match found.map(i64::try_from) {
-            Ok(Ok(found)) => self.reply.offset(found),
-            Ok(Err(_)) => self.reply.error(Errno::EOVERFLOW),
-            Err(error) => self.reply.error(answer("lseek", &error)),
-        }
+pub(super) fn reply_offset(found: Result<u64, FsError>, reply: ReplyLseek) {
+    match found.map(i64::try_from) {
+        Ok(Ok(found)) => reply.offset(found),
+        Ok(Err(_)) => reply.error(Errno::EOVERFLOW),
+        Err(error) => reply.error(answer("lseek", &error)),
     }
 }
 
-/// Sends requests to the lseek thread, which ends when this is dropped. The queue contains at most one request per
-/// process that waits in `lseek`.
+/// Sends requests to the lseek thread, which ends when this is dropped. The queue contains one request per
+/// process that waits in `lseek` or was interrupted there.
 pub(super) struct HoleSeeker {
     queue: Sender<SeekRequest>,
 }
@@ -98,8 +97,10 @@ impl HoleSeeker {
     }
 
     pub(super) fn seek(&self, request: SeekRequest) {
-        if let Err(unsent) = self.queue.send(request) {
-            unsent.0.reply.error(Errno::EIO);
+        if let Err(unsent) = self.queue.send(request)
+            && let Some(reply) = unsent.0.reply.take()
+        {
+            reply.error(Errno::EIO);
         }
     }
 }
@@ -127,7 +128,9 @@ fn run(filesystem: &FileSystem, notifier: &OnceLock<Notifier>, requests: &Receiv
             request.what,
             write_back,
         );
-        request.answer(found);
+        if let Some(reply) = request.reply.take() {
+            reply_offset(found, reply);
+        }
     }
 }
 

@@ -1,6 +1,8 @@
-//! Answers `fsync`. The worker that gets a request syncs, unless another one does already. All requests that arrive during one sync are
-//! answered by the next one, so syncs occupy one worker at most.
+//! Answers `fsync`. The worker that gets a request syncs, unless another one does already. All requests that arrive
+//! during one sync are answered by the next one, so syncs occupy one worker at most. An interrupted request is answered
+//! at once, while its sync goes on.
 
+use super::waits::SharedReply;
 use crate::filesystem::FileSystem;
 use crate::fuse::convert::answer;
 use fuser::ReplyEmpty;
@@ -9,7 +11,7 @@ use qsfs_metrics::HistogramTimer;
 use tracing::Span;
 
 struct SyncRequest {
-    reply: ReplyEmpty,
+    reply: SharedReply<ReplyEmpty>,
     /// Span of the request. A shared sync is logged in the span of its first request.
     span: Span,
     _timer: HistogramTimer,
@@ -23,10 +25,17 @@ pub(super) struct Syncer {
 }
 
 impl Syncer {
-    pub(super) fn sync(&self, filesystem: &FileSystem, reply: ReplyEmpty, _timer: HistogramTimer) {
+    pub(super) fn sync(
+        &self,
+        filesystem: &FileSystem,
+        reply: SharedReply<ReplyEmpty>,
+        _timer: HistogramTimer,
+    ) {
         let mut waiting = self.waiting.lock();
         let another_worker_syncs = waiting.is_some();
-        waiting.get_or_insert_default().push(SyncRequest {
+        let requests = waiting.get_or_insert_default();
+        requests.retain(|request| !request.reply.is_interrupted());
+        requests.push(SyncRequest {
             reply,
             span: Span::current(),
             _timer,
@@ -39,9 +48,10 @@ impl Syncer {
             let _span = requests[0].span.clone().entered();
             let outcome = filesystem.sync().map_err(|error| answer("fsync", &error));
             for request in requests {
-                match outcome {
-                    Ok(()) => request.reply.ok(),
-                    Err(errno) => request.reply.error(errno),
+                match (request.reply.take(), outcome) {
+                    (Some(reply), Ok(())) => reply.ok(),
+                    (Some(reply), Err(errno)) => reply.error(errno),
+                    (None, _) => {}
                 }
             }
         }

@@ -1,6 +1,9 @@
 //! Tests with a real mount over a store in memory. Without `/dev/fuse` they print that they were skipped.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod interrupts;
+mod unnamed;
+
 use super::workers::WORKER_THREADS;
 use super::{FuseOptions, MountFlags, MountHandle, check_mount_point, mount, own_caller};
 use crate::filesystem::testing::MemoryStore;
@@ -15,10 +18,12 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 struct Mounted {
     handle: Option<MountHandle>,
     store: Arc<MemoryStore>,
+    filesystem: Arc<FileSystem>,
     path: PathBuf,
     runtime: tokio::runtime::Runtime,
     _dir: tempfile::TempDir,
@@ -53,8 +58,10 @@ impl Mounted {
             volume: "test".into(),
             flags: MountFlags::default(),
         };
-        let handle = mount(&options, Arc::new(filesystem), runtime.handle().clone()).unwrap();
+        let filesystem = Arc::new(filesystem);
+        let handle = mount(&options, Arc::clone(&filesystem), runtime.handle().clone()).unwrap();
         Some(Self {
+            filesystem,
             handle: Some(handle),
             store,
             path,
@@ -83,6 +90,14 @@ impl Drop for Mounted {
     }
 }
 
+fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(
@@ -103,12 +118,12 @@ fn a_sync_that_hangs_holds_up_only_syncs_and_answers_no_later_one() {
     let files: Vec<_> = (0..3 * WORKER_THREADS).map(create).collect();
     std::thread::scope(|scope| {
         let disk = mounted.store.disk.lock();
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(60);
         let mut callers = Vec::new();
         for file in &files {
             callers.push(scope.spawn(|| file.sync_all().unwrap()));
             while syncs() == 0 {
-                assert!(std::time::Instant::now() < deadline, "no sync begins");
+                assert!(Instant::now() < deadline, "no sync begins");
                 std::thread::yield_now();
             }
             fs::write(mounted.path.join("other"), "text").unwrap();
@@ -552,7 +567,7 @@ fn measure_the_mount() {
         return;
     };
     let timed = |what: &str, unit: &str, amount: f64, work: &mut dyn FnMut()| {
-        let (start, cpu) = (std::time::Instant::now(), cpu_seconds());
+        let (start, cpu) = (Instant::now(), cpu_seconds());
         work();
         let rate = amount / start.elapsed().as_secs_f64();
         let cpu = amount / (cpu_seconds() - cpu);

@@ -1,28 +1,32 @@
 //! Retries writes that were refused because the local disk is full, or because the backends still hold deleted data.
 //!
 //! They wait outside of the worker threads, which remain free for reads, and are repeated when space may have been
-//! freed. After [`WRITER_WAIT_MAX`], or [`RETURN_WAIT_MAX`] for the backends, the program gets ENOSPC.
+//! freed. They wait for as long as the push moves bytes. [`WRITER_WAIT_MAX`] after that, or [`RETURN_WAIT_MAX`] for the
+//! backends, the program gets ENOSPC.
 //!
 //! Only writes wait. For any other change, the kernel locks the directory until it is answered, which would also block
 //! `ls` and `stat`.
 
-use crate::filesystem::{FileSystem, FsError};
+use super::waits::Wait;
+use crate::filesystem::FsError;
 use crate::store::WRITER_WAIT_MAX;
-use crate::store_api::StoreError;
+use crate::store_api::{Store, StoreError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tracing::{Instrument, Span};
+use tracing::Span;
 
-/// Most writes that wait at the same time, each with up to 1 MiB of data. Further ones fail at once.
-const WAITING_MAX: usize = 64;
+/// Most data of the writes that wait at the same time. Further writes fail at once.
+const WAITING_BYTES_MAX: usize = 1 << 30;
+/// Most writes that wait at the same time, however small they are.
+const WAITING_MAX: usize = 4096;
 
-/// Repeats refused writes in the background.
+/// Repeats refused writes.
+#[derive(Clone)]
 pub(super) struct WriteRetry {
-    filesystem: Arc<FileSystem>,
-    runtime: Handle,
-    places: Arc<Semaphore>,
+    store: Arc<dyn Store>,
+    /// One permit per byte.
+    memory: Arc<Semaphore>,
 }
 
 /// Longest wait for the space of deleted data: the backends delete it after ten seconds, and report that.
@@ -38,39 +42,40 @@ pub(super) fn wait_for_space<T>(outcome: &Result<T, FsError>) -> Option<Duration
 }
 
 impl WriteRetry {
-    pub(super) fn new(filesystem: Arc<FileSystem>, runtime: Handle) -> Self {
+    pub(super) fn new(store: Arc<dyn Store>) -> Self {
         Self {
-            filesystem,
-            runtime,
-            places: Arc::new(Semaphore::new(WAITING_MAX)),
+            store,
+            memory: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
         }
     }
 
-    /// Repeats a refused write until it succeeds or the time is over, then answers it.
-    pub(super) fn wait<T: Send + 'static>(
+    /// Repeats a refused write of so many bytes until it succeeds or no room is coming. Returns `None` if it is
+    /// interrupted. That happens only between two attempts, so nothing was written then.
+    pub(super) async fn repeat<T: Send + 'static>(
         &self,
         mut outcome: Result<T, FsError>,
+        bytes: usize,
+        wait: &Wait,
         write: impl Fn() -> Result<T, FsError> + Send + Sync + 'static,
-        answer: impl FnOnce(Result<T, FsError>) + Send + 'static,
-    ) {
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-            return answer(outcome);
+    ) -> Option<Result<T, FsError>> {
+        let share = u32::try_from(bytes.max(WAITING_BYTES_MAX / WAITING_MAX)).unwrap_or(u32::MAX);
+        let Ok(_memory) = self.memory.try_acquire_many(share) else {
+            return Some(outcome);
         };
-        let (filesystem, write) = (Arc::clone(&self.filesystem), Arc::new(write));
-        let retrying = async move {
-            let _place = place;
-            let begun = Instant::now();
-            while wait_for_space(&outcome).is_some_and(|at_most| begun.elapsed() < at_most) {
-                filesystem.store().room_made().await;
-                let (write, span) = (Arc::clone(&write), Span::current());
-                match tokio::task::spawn_blocking(move || span.in_scope(|| write())).await {
-                    Ok(tried) => outcome = tried,
-                    // The runtime is shutting down, so the write stays refused.
-                    Err(_) => break,
-                }
+        let write = Arc::new(write);
+        let mut last_progress = Instant::now();
+        while wait_for_space(&outcome).is_some_and(|at_most| last_progress.elapsed() < at_most) {
+            wait.unless_interrupted(self.store.room_made()).await?;
+            let (write, span) = (Arc::clone(&write), Span::current());
+            match tokio::task::spawn_blocking(move || span.in_scope(|| write())).await {
+                Ok(tried) => outcome = tried,
+                // The runtime is shutting down, so the write stays refused.
+                Err(_) => break,
             }
-            answer(outcome);
-        };
-        self.runtime.spawn(retrying.in_current_span());
+            if self.store.room_is_coming() {
+                last_progress = Instant::now();
+            }
+        }
+        Some(outcome)
     }
 }

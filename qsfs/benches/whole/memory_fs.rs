@@ -5,7 +5,8 @@ use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
     Generation, INodeNo, InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, Owner,
     RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyOpen, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    ReplyOpen, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxAttr, StatxMask, TimeOrNow,
+    WriteFlags,
 };
 use qsfs_fuse_client::fuse::workers::{WORKER_THREADS, Workers};
 use std::collections::BTreeMap;
@@ -159,6 +160,28 @@ impl Filesystem for MemoryFs {
         let _busy = self.workers.begin(req.pid());
         match self.with(|tree| tree.nodes.get(&ino.0).map(|node| node.attr)) {
             Some(attr) => reply.attr(&TTL, &attr),
+            None => reply.error(Errno::ENOENT),
+        }
+    }
+
+    fn statx(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: Option<FileHandle>,
+        _flags: u32,
+        _mask: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        let _busy = self.workers.begin(req.pid());
+        match self.with(|tree| tree.nodes.get(&ino.0).map(|node| node.attr)) {
+            Some(attr) => reply.statx(
+                &TTL,
+                &StatxAttr {
+                    btime: Some(attr.crtime),
+                    ..attr.into()
+                },
+            ),
             None => reply.error(Errno::ENOENT),
         }
     }

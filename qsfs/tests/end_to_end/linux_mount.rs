@@ -7,7 +7,7 @@ use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -77,6 +77,7 @@ fn linux_uses_a_mounted_volume_in_every_way() {
         DevOptions::with(&small),
     );
     names_may_contain_any_bytes(&cluster);
+    linked_files_and_birth_times_survive_a_crash(&cluster);
     if nix::unistd::geteuid().is_root() {
         a_remount_changes_read_only_mode(&cluster);
         owners_are_mapped(&cluster);
@@ -98,6 +99,64 @@ fn names_may_contain_any_bytes(cluster: &DevCluster) {
         output.contains("inode") && output.contains("233"),
         "{output}"
     );
+}
+
+/// Gives a name to a file that was created with `O_TMPFILE`.
+const LINK_TMPFILE: &str = r#"
+import os, sys
+directory = os.open(sys.argv[1], os.O_RDONLY)
+fd = os.open(sys.argv[1], os.O_TMPFILE | os.O_WRONLY, 0o644)
+os.write(fd, b"whole")
+os.link(f"/proc/self/fd/{fd}", "linked", dst_dir_fd=directory, follow_symlinks=True)
+"#;
+
+fn linked_files_and_birth_times_survive_a_crash(cluster: &DevCluster) {
+    let mount = cluster.mount();
+    let seen = |at: &Path| {
+        let born = |name| fs::metadata(at.join(name)).unwrap().created().unwrap();
+        let inodes = nix::sys::statvfs::statvfs(at).unwrap();
+        let used = inodes.files() - inodes.files_free();
+        (
+            fs::read_to_string(at.join("linked")).unwrap(),
+            born("linked"),
+            born(""),
+            used,
+        )
+    };
+    python(LINK_TMPFILE, &[&text(mount)]);
+    let before = seen(mount);
+    assert_eq!(before.0, "whole");
+    let unnamed = fs::File::options()
+        .write(true)
+        .custom_flags(libc::O_TMPFILE)
+        .open(mount)
+        .unwrap();
+    assert_eq!(seen(mount).3, before.3 + 1);
+    cluster.kill(&["mount"]);
+    drop(unnamed);
+    cluster.start_again(&["mount"]);
+    assert_eq!(seen(mount), before);
+    cluster.sync();
+    let (follower, state) = (
+        cluster.scratch("follower"),
+        text(&cluster.base().join("follower-state")),
+    );
+    let (at, kit) = (text(&follower), text(&cluster.data().join("volume.kit")));
+    cluster
+        .qsfs(&[
+            "mount",
+            "dev",
+            &at,
+            "-o",
+            "ro",
+            "--kit",
+            &kit,
+            "--state-dir",
+            &state,
+        ])
+        .ok();
+    assert_eq!(seen(&follower), before);
+    cluster.qsfs(&["umount", &at]).ok();
 }
 
 /// Remounts with mount(8), which runs mount.fuse3, which runs `qsfs qsfs:dev DIR -o OPTIONS`.

@@ -1,22 +1,20 @@
 //! Answers to requests, and what they tell the kernel about its caches.
 
 use super::{Adapter, GENERATION};
-use crate::filesystem::{Caller, ContentsRead, FileSystem, FsError};
+use crate::filesystem::{Caller, ContentsRead, FsError};
 use crate::fuse::caller_identity::resolve_caller;
 use crate::fuse::convert::{answer, caller, file_attr, ino, now};
+use crate::fuse::signals::WaitKind;
+use crate::fuse::waits::{SharedReply, Wait};
 use crate::namespace::Attributes;
 use fuser::{
-    Errno, FileAttr, INodeNo, Notifier, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
-    ReplyWrite, ReplyXattr, Request,
+    Errno, FileAttr, INodeNo, Notifier, OpenFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty,
+    ReplyEntry, ReplyXattr, Request,
 };
 use qsfs_metrics::HistogramTimer;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
-use tokio::runtime::Handle;
+use std::time::Instant;
 use tracing::Instrument;
-
-/// Longest wait for the kernel to drop the pages of a refused write. It may keep the last one locked until it has the answer.
-const DROP_PAGES_WAIT: Duration = Duration::from_millis(20);
 
 impl Adapter {
     /// Programs such as `tar --sparse` do not read a file without blocks, because they take it for a hole. A file that
@@ -33,7 +31,7 @@ impl Adapter {
     /// Counts opening a file as reading it, because the kernel reads cached pages without a request.
     pub(super) fn note_access(&self, file: INodeNo, flags: OpenFlags) {
         let reads = flags.0 & libc::O_ACCMODE != libc::O_WRONLY && flags.0 & libc::O_NOATIME == 0;
-        if !(self.relatime && self.filesystem.write_period().is_some() && reads) {
+        if !(self.flags.relatime && self.filesystem.write_period().is_some() && reads) {
             return;
         }
         match self.filesystem.accessed(ino(file), now()) {
@@ -64,6 +62,43 @@ impl Adapter {
         }
     }
 
+    /// Answers a request that has created a file and opened it with these flags.
+    pub(super) fn reply_created(
+        &self,
+        op: &'static str,
+        made: Result<Attributes, FsError>,
+        flags: i32,
+        reply: ReplyCreate,
+    ) {
+        match made {
+            Ok(made) => {
+                self.opened.insert(made.ino.0);
+                self.mappable.opened(made.ino.0, flags);
+                let handle = self.new_handle(flags);
+                reply.created(
+                    &self.ttl,
+                    &file_attr(&made),
+                    GENERATION,
+                    handle,
+                    self.open_flags(),
+                );
+            }
+            Err(error) => reply.error(answer(op, &error)),
+        }
+    }
+
+    /// Lets a request that waits for a sync or for the writeback of mappings fail with EINTR.
+    pub(super) fn interruptible<R: Send + 'static>(
+        &self,
+        request: &Request,
+        reply: R,
+        fail: fn(R, Errno),
+    ) -> SharedReply<R> {
+        SharedReply::new(&self.waits, request, WaitKind::Sync, reply, move |reply| {
+            fail(reply, Errno::EINTR)
+        })
+    }
+
     pub(super) fn reply_attr(
         &self,
         op: &'static str,
@@ -82,6 +117,7 @@ impl Adapter {
         (file, offset): (INodeNo, u64),
         buffer: Vec<u8>,
         read: ContentsRead,
+        wait: Wait,
         (reply, timer): (ReplyData, HistogramTimer),
     ) {
         let filesystem = Arc::clone(&self.filesystem);
@@ -89,12 +125,13 @@ impl Adapter {
         let begun = Instant::now();
         let answering = async move {
             let _timer = timer;
-            match completion.await {
-                Ok(buffer) => {
+            match wait.unless_interrupted(completion).await {
+                Some(Ok(buffer)) => {
                     reply.data(&buffer);
                     tracing::debug!(elapsed = ?begun.elapsed(), "read completed with data from the backends");
                 }
-                Err(error) => reply.error(answer("read", &error)),
+                Some(Err(error)) => reply.error(answer("read", &error)),
+                None => reply.error(Errno::EINTR),
             }
         };
         self.runtime.spawn(answering.in_current_span());
@@ -146,68 +183,5 @@ pub(super) fn forget_attributes(notifier: &OnceLock<Notifier>, file: INodeNo) {
     // A negative offset invalidates only the attributes.
     if let Some(Err(error)) = notifier.get().map(|kernel| kernel.inval_inode(file, -1, 0)) {
         tracing::debug!(%error, "cannot invalidate attributes in the kernel's cache");
-    }
-}
-
-/// A write request, which can be repeated if the local disk is full.
-pub(super) struct WriteRequest {
-    pub(super) filesystem: Arc<FileSystem>,
-    pub(super) notifier: Arc<OnceLock<Notifier>>,
-    pub(super) runtime: Handle,
-    /// Whether the kernel writes back pages that were changed through a mapping.
-    pub(super) from_mapping: bool,
-    pub(super) file: INodeNo,
-    pub(super) offset: u64,
-    pub(super) clear_privileges: bool,
-    pub(super) caller: Caller,
-    pub(super) _timer: HistogramTimer,
-}
-
-impl WriteRequest {
-    pub(super) fn write(&self, data: &[u8]) -> Result<bool, FsError> {
-        self.filesystem.write(
-            ino(self.file),
-            self.offset,
-            data,
-            self.clear_privileges,
-            self.caller,
-        )
-    }
-
-    pub(super) fn answer(&self, bytes: usize, outcome: Result<bool, FsError>, reply: ReplyWrite) {
-        match outcome {
-            Ok(cleared) => {
-                qsfs_metrics::transferred("fuse", "write", bytes);
-                reply.written(u32::try_from(bytes).expect("a request is at most 1 MiB"));
-                if cleared {
-                    forget_attributes(&self.notifier, self.file);
-                }
-            }
-            Err(error) => self.refuse(bytes, answer("write", &error), reply),
-        }
-    }
-
-    /// The kernel has already copied the bytes into its cached pages, and some versions go on showing them to readers.
-    fn refuse(&self, bytes: usize, errno: Errno, reply: ReplyWrite) {
-        let (false, Ok(offset), Ok(bytes)) = (
-            self.from_mapping,
-            i64::try_from(self.offset),
-            i64::try_from(bytes),
-        ) else {
-            return reply.error(errno);
-        };
-        let (notifier, file) = (Arc::clone(&self.notifier), self.file);
-        let dropping = self.runtime.spawn_blocking(move || {
-            if let Some(Err(error)) = notifier
-                .get()
-                .map(|kernel| kernel.inval_inode(file, offset, bytes))
-            {
-                tracing::debug!(%error, "cannot drop the kernel's pages of a refused write");
-            }
-        });
-        self.runtime.spawn(async move {
-            let _ = tokio::time::timeout(DROP_PAGES_WAIT, dropping).await;
-            reply.error(errno);
-        });
     }
 }

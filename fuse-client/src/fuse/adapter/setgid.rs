@@ -3,6 +3,7 @@
 //! The kernel only says so in an extended request, whose flags fuser does not pass on. The process waits for its
 //! answer, so its groups and capabilities can be read from `/proc`.
 
+use crate::fuse::caller_identity::status_fields;
 use std::fs;
 
 /// `CAP_FSETID` of `linux/capability.h`.
@@ -20,20 +21,15 @@ pub(super) fn may_keep_setgid(pid: u32, group: u32) -> bool {
     in_group(&status, group) || (here && has_capability(&status))
 }
 
-fn field<'a>(status: &'a str, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    let line = status.lines().find_map(|line| line.strip_prefix(name));
-    line.unwrap_or_default().split_whitespace()
-}
-
 fn in_group(status: &str, group: u32) -> bool {
     let group = group.to_string();
     // The columns are the real, effective, saved and filesystem ids.
-    field(status, "Gid:").nth(3) == Some(&group)
-        || field(status, "Groups:").any(|other| other == group)
+    status_fields(status, "Gid:").nth(3) == Some(&group)
+        || status_fields(status, "Groups:").any(|other| other == group)
 }
 
 fn has_capability(status: &str) -> bool {
-    let effective = field(status, "CapEff:").next();
+    let effective = status_fields(status, "CapEff:").next();
     effective
         .and_then(|set| u64::from_str_radix(set, 16).ok())
         .is_some_and(|set| set & (1 << CAP_FSETID) != 0)

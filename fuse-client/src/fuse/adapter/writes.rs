@@ -1,0 +1,162 @@
+//! Write requests. A write that waits for room, or whose answer is delayed, continues in a task and occupies no worker.
+
+use super::Adapter;
+use super::answers::forget_attributes;
+use crate::filesystem::{Caller, FileSystem, FsError};
+use crate::fuse::convert::{answer, ino, now};
+use crate::fuse::signals::WaitKind;
+use crate::fuse::waits::Wait;
+use crate::fuse::write_retry::wait_for_space;
+use fuser::{Errno, INodeNo, Notifier, ReplyWrite, Request};
+use qsfs_metrics::HistogramTimer;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tracing::Instrument;
+
+/// Longest wait for the kernel to drop the pages of a refused write. It may keep the last one locked until it has the
+/// answer.
+const DROP_PAGES_WAIT: Duration = Duration::from_millis(20);
+
+impl Adapter {
+    pub(super) fn serve_write(
+        &self,
+        request: &Request,
+        write: WriteRequest,
+        data: &[u8],
+        reply: ReplyWrite,
+    ) {
+        let (outcome, bytes) = (write.write(data), data.len());
+        if wait_for_space(&outcome).is_some() {
+            return self.repeat_write(request, write, data.to_vec(), outcome, reply);
+        }
+        let delay = write.delay(bytes, &outcome);
+        if delay.is_zero() {
+            return write.answer(bytes, outcome, reply);
+        }
+        let wait = self.begin_waiting(request, &write);
+        let answering = async move {
+            slow_down(delay, &wait).await;
+            write.answer(bytes, outcome, reply);
+        };
+        self.runtime.spawn(answering.in_current_span());
+    }
+
+    fn repeat_write(
+        &self,
+        request: &Request,
+        write: WriteRequest,
+        data: Vec<u8>,
+        refusal: Result<bool, FsError>,
+        reply: ReplyWrite,
+    ) {
+        let wait = self.begin_waiting(request, &write);
+        let (retry, write, bytes) = (self.write_retry.clone(), Arc::new(write), data.len());
+        let again = Arc::clone(&write);
+        let repeating = async move {
+            let Some(outcome) = retry
+                .repeat(refusal, bytes, &wait, move || again.write(&data))
+                .await
+            else {
+                return write.refuse(bytes, Errno::EINTR, reply);
+            };
+            slow_down(write.delay(bytes, &outcome), &wait).await;
+            write.answer(bytes, outcome, reply);
+        };
+        self.runtime.spawn(repeating.in_current_span());
+    }
+
+    fn begin_waiting(&self, request: &Request, write: &WriteRequest) -> Wait {
+        let kind = if write.from_mapping {
+            WaitKind::Writeback
+        } else {
+            WaitKind::Write
+        };
+        self.waits.begin(request, kind)
+    }
+}
+
+/// The data is written already, so an interruption only ends the delay.
+async fn slow_down(delay: Duration, wait: &Wait) {
+    if !delay.is_zero() {
+        wait.unless_interrupted(tokio::time::sleep(delay)).await;
+    }
+}
+
+/// A write request, which can be repeated if the local disk is full.
+pub(super) struct WriteRequest {
+    pub(super) filesystem: Arc<FileSystem>,
+    pub(super) notifier: Arc<OnceLock<Notifier>>,
+    pub(super) runtime: Handle,
+    /// Whether the kernel writes back pages that were changed through a mapping.
+    pub(super) from_mapping: bool,
+    pub(super) file: INodeNo,
+    pub(super) offset: u64,
+    /// The write period in which the file was opened.
+    pub(super) write_period: u64,
+    pub(super) clear_privileges: bool,
+    pub(super) caller: Caller,
+    pub(super) _timer: HistogramTimer,
+}
+
+impl WriteRequest {
+    fn write(&self, data: &[u8]) -> Result<bool, FsError> {
+        // Each attempt checks the period and takes the time, because a write may wait for minutes.
+        self.filesystem.check_period(self.write_period)?;
+        self.filesystem.write(
+            ino(self.file),
+            self.offset,
+            data,
+            self.clear_privileges,
+            Caller {
+                now: now(),
+                ..self.caller
+            },
+        )
+    }
+
+    /// How long the answer is held back, so that the program does not write faster than the link carries.
+    fn delay(&self, bytes: usize, outcome: &Result<bool, FsError>) -> Duration {
+        match outcome {
+            Ok(_) => self.filesystem.store().write_delay(bytes as u64),
+            Err(_) => Duration::ZERO,
+        }
+    }
+
+    fn answer(&self, bytes: usize, outcome: Result<bool, FsError>, reply: ReplyWrite) {
+        match outcome {
+            Ok(cleared) => {
+                qsfs_metrics::transferred("fuse", "write", bytes);
+                reply.written(u32::try_from(bytes).expect("a request is at most 1 MiB"));
+                if cleared {
+                    forget_attributes(&self.notifier, self.file);
+                }
+            }
+            Err(error) => self.refuse(bytes, answer("write", &error), reply),
+        }
+    }
+
+    /// The kernel has already copied the bytes into its cached pages, and some versions go on showing them to readers.
+    fn refuse(&self, bytes: usize, errno: Errno, reply: ReplyWrite) {
+        let (false, Ok(offset), Ok(bytes)) = (
+            self.from_mapping,
+            i64::try_from(self.offset),
+            i64::try_from(bytes),
+        ) else {
+            return reply.error(errno);
+        };
+        let (notifier, file) = (Arc::clone(&self.notifier), self.file);
+        let dropping = self.runtime.spawn_blocking(move || {
+            if let Some(Err(error)) = notifier
+                .get()
+                .map(|kernel| kernel.inval_inode(file, offset, bytes))
+            {
+                tracing::debug!(%error, "cannot drop the kernel's pages of a refused write");
+            }
+        });
+        self.runtime.spawn(async move {
+            let _ = tokio::time::timeout(DROP_PAGES_WAIT, dropping).await;
+            reply.error(errno);
+        });
+    }
+}

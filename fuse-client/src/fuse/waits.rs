@@ -1,0 +1,188 @@
+//! The requests that wait, and the thread that interrupts them.
+//!
+//! Once we have read a request, not even SIGKILL ends its caller before we answer. The kernel reports only the first
+//! signal of a caller, without its number, and none for read-ahead and direct I/O. So a thread looks at the signals of
+//! all waiting callers, as long as there are any. A report of the kernel makes it look at once.
+
+use super::signals::{CallerState, WaitKind, ends_wait};
+use fuser::{Request, RequestId};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+/// Time between two looks at the callers.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+struct WaitingRequest {
+    /// The thread that has sent the request.
+    caller: u32,
+    kind: WaitKind,
+    since: Instant,
+    /// The kernel has reported a signal of the caller.
+    signalled: bool,
+    interrupt: Box<dyn FnOnce() + Send>,
+}
+
+#[derive(Default)]
+struct WaitList {
+    /// Has at most as many entries as the kernel has requests without an answer.
+    requests: HashMap<u64, WaitingRequest>,
+    /// The thread runs.
+    watched: bool,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Waits {
+    list: Mutex<WaitList>,
+    signalled: Condvar,
+}
+
+/// Keeps a request among the waiting ones until it is dropped.
+struct Listed {
+    waits: Arc<Waits>,
+    request: u64,
+}
+
+/// The wait of a request that continues in a task.
+pub(super) struct Wait {
+    interrupted: CancellationToken,
+    _listed: Listed,
+}
+
+impl Wait {
+    /// Returns the result of the work, or drops the work and returns `None` if the request is interrupted.
+    pub(super) async fn unless_interrupted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        self.interrupted.run_until_cancelled(work).await
+    }
+}
+
+impl Waits {
+    /// Begins the wait of a request that continues in a task.
+    pub(super) fn begin(self: &Arc<Self>, request: &Request, kind: WaitKind) -> Wait {
+        let interrupted = CancellationToken::new();
+        let token = interrupted.clone();
+        Wait {
+            interrupted,
+            _listed: self.list(request, kind, move || token.cancel()),
+        }
+    }
+
+    /// Lists a request. `interrupt` may be called on another thread, also while the request is being answered.
+    fn list(
+        self: &Arc<Self>,
+        request: &Request,
+        kind: WaitKind,
+        interrupt: impl FnOnce() + Send + 'static,
+    ) -> Listed {
+        let waiting = WaitingRequest {
+            caller: request.pid(),
+            kind,
+            since: Instant::now(),
+            signalled: false,
+            interrupt: Box::new(interrupt),
+        };
+        let request = request.request_id().0;
+        let mut list = self.list.lock();
+        list.requests.insert(request, waiting);
+        if !list.watched {
+            let waits = Arc::clone(self);
+            let thread = std::thread::Builder::new().name("interrupts".into());
+            match thread.spawn(move || waits.watch()) {
+                Ok(_) => list.watched = true,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot start the thread that interrupts waiting programs")
+                }
+            }
+        }
+        Listed {
+            waits: Arc::clone(self),
+            request,
+        }
+    }
+
+    /// Notes that the caller of a request has got a signal. Returns false if the request is not listed.
+    pub(super) fn note_signal(&self, request: RequestId) -> bool {
+        let mut list = self.list.lock();
+        let Some(waiting) = list.requests.get_mut(&request.0) else {
+            return false;
+        };
+        waiting.signalled = true;
+        self.signalled.notify_one();
+        true
+    }
+
+    fn watch(&self) {
+        let mut list = self.list.lock();
+        loop {
+            self.signalled.wait_for(&mut list, LOOK_EVERY);
+            if list.requests.is_empty() {
+                list.watched = false;
+                return;
+            }
+            let looked = Instant::now();
+            let callers: HashSet<u32> = list.requests.values().map(|one| one.caller).collect();
+            let states: HashMap<u32, CallerState> = MutexGuard::unlocked(&mut list, || {
+                let state = |caller| (caller, CallerState::of(caller));
+                callers.into_iter().map(state).collect()
+            });
+            // A request that was listed during the look may have been sent after its caller has handled the signal.
+            let ends = |_: &u64, one: &mut WaitingRequest| {
+                let seen = states.get(&one.caller).filter(|_| one.since <= looked);
+                seen.is_some_and(|&state| {
+                    ends_wait(one.kind, state, one.signalled, looked - one.since)
+                })
+            };
+            let ended: Vec<_> = list.requests.extract_if(ends).collect();
+            MutexGuard::unlocked(&mut list, || {
+                for (_, one) in ended {
+                    tracing::debug!(caller = one.caller, kind = ?one.kind, "a waiting request is interrupted");
+                    (one.interrupt)();
+                }
+            });
+        }
+    }
+}
+
+impl Drop for Listed {
+    fn drop(&mut self) {
+        self.waits.list.lock().requests.remove(&self.request);
+    }
+}
+
+/// A reply that goes to whoever takes it first: the thread that finishes the request, or the one that interrupts it.
+pub(super) struct SharedReply<R> {
+    reply: Arc<Mutex<Option<R>>>,
+    _listed: Listed,
+}
+
+impl<R: Send + 'static> SharedReply<R> {
+    /// Lists a request whose work cannot be cancelled. `refuse` answers it if it is interrupted.
+    pub(super) fn new(
+        waits: &Arc<Waits>,
+        request: &Request,
+        kind: WaitKind,
+        reply: R,
+        refuse: impl FnOnce(R) + Send + 'static,
+    ) -> Self {
+        let reply = Arc::new(Mutex::new(Some(reply)));
+        let shared = Arc::clone(&reply);
+        let _listed = waits.list(request, kind, move || {
+            if let Some(reply) = shared.lock().take() {
+                refuse(reply);
+            }
+        });
+        Self { reply, _listed }
+    }
+
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.reply.lock().is_none()
+    }
+
+    /// Returns the reply, unless the request was interrupted.
+    pub(super) fn take(self) -> Option<R> {
+        self.reply.lock().take()
+    }
+}
