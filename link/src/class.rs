@@ -1,0 +1,68 @@
+//! The classes of traffic, which determine what is sent first.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// The urgency of a transfer. More urgent classes compare as smaller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Class {
+    /// Small requests and the tail, for which a remote `fsync` waits.
+    Urgent,
+    /// A read for which a program waits.
+    Read,
+    /// The push of data that exists only on the client.
+    Push,
+    /// Data that a program will probably read soon.
+    ReadAhead,
+    /// Repairs, compaction, checks and backups.
+    Background,
+}
+
+impl Class {
+    /// All classes, the most urgent one first. `class as usize` is the index in this list.
+    pub const ALL: [Self; 5] = [
+        Self::Urgent,
+        Self::Read,
+        Self::Push,
+        Self::ReadAhead,
+        Self::Background,
+    ];
+
+    /// The name by which a client tells a server the class of a connection.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Urgent => "urgent",
+            Self::Read => "read",
+            Self::Push => "push",
+            Self::ReadAhead => "read-ahead",
+            Self::Background => "background",
+        }
+    }
+
+    /// Looks up a class by its name, ignoring case.
+    pub fn named(name: &[u8]) -> Option<Self> {
+        let mut all = Self::ALL.into_iter();
+        all.find(|class| class.name().as_bytes().eq_ignore_ascii_case(name))
+    }
+}
+
+/// The class of a connection, which can be changed while the connection is in use. Clones share the value.
+#[derive(Debug, Clone)]
+pub struct SharedClass(Arc<AtomicUsize>);
+
+impl SharedClass {
+    /// Starts with this class.
+    pub fn new(class: Class) -> Self {
+        Self(Arc::new(AtomicUsize::new(class as usize)))
+    }
+
+    /// Returns the class that was set last.
+    pub fn get(&self) -> Class {
+        Class::ALL[self.0.load(Ordering::Relaxed)]
+    }
+
+    /// Changes the class for all clones.
+    pub fn set(&self, class: Class) {
+        self.0.store(class as usize, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,137 @@
+//! Decides how much each connection may send now. No I/O: time and measurements are arguments.
+//!
+//! The connections of one class to one peer form a *flow* and share its window, the limit for their bytes in flight.
+//! As in LEDBAT (RFC 6817), a window grows while the round trip is near that of the empty path, and shrinks when a
+//! queue builds up. All flows through a link see the same queue, so together they fill the link and keep its buffer
+//! nearly empty, also when they belong to different processes.
+//!
+//! Invariants:
+//! - Every connection may always have [`SEGMENTS_MIN`] packets in flight, so no class starves.
+//! - While a more urgent class waits for its window, a flow uses only what that class leaves free, but at least an
+//!   eighth of its own window.
+
+mod baseline;
+#[cfg(test)]
+mod simulation;
+mod window;
+
+use crate::Class;
+use baseline::Baseline;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use window::Window;
+
+/// A receiver delays the acknowledgement of a single packet.
+const SEGMENTS_MIN: usize = 2;
+/// Largest allowance, so that a fast connection also reports its round trip regularly.
+const ALLOWANCE_MAX: usize = 512 << 10;
+/// Shortest and longest pause of a connection whose window is full.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(5);
+/// A connection counts as sending, and a class as waiting, for a round trip and this long after it last asked.
+const LINGER: Duration = Duration::from_millis(50);
+/// After a pause of this length, the link may have changed, and a flow starts with a new window.
+const IDLE: Duration = Duration::from_secs(10);
+
+/// A connection that has bytes to send.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sender<Peer> {
+    pub(crate) peer: Peer,
+    pub(crate) class: Class,
+    pub(crate) connection: u64,
+}
+
+/// What the kernel reports about a connection.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Observation {
+    /// `None` if nothing was acknowledged since the last observation.
+    pub(crate) round_trip: Option<Duration>,
+    pub(crate) in_flight_bytes: usize,
+    pub(crate) unsent_bytes: usize,
+    pub(crate) segment_bytes: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Decision {
+    /// The connection may send this many bytes, which is more than zero.
+    Send(usize),
+    /// The connection must ask again after this time.
+    Wait(Duration),
+}
+
+#[derive(Debug, Default)]
+struct Flow {
+    window: Window,
+    /// The connections that are sending, and when each of them last asked.
+    connections: BTreeMap<u64, Duration>,
+}
+
+/// The windows of all flows of a process.
+#[derive(Debug)]
+pub(crate) struct Windows<Peer> {
+    baselines: BTreeMap<Peer, Baseline>,
+    flows: BTreeMap<(Peer, Class), Flow>,
+    /// For each class, the time until which it counts as waiting for a window.
+    waits_until: [Duration; Class::ALL.len()],
+    swept_at: Duration,
+}
+
+impl<Peer> Default for Windows<Peer> {
+    fn default() -> Self {
+        Self {
+            baselines: BTreeMap::new(),
+            flows: BTreeMap::new(),
+            waits_until: Default::default(),
+            swept_at: Duration::ZERO,
+        }
+    }
+}
+
+impl<Peer: Ord + Copy> Windows<Peer> {
+    /// Learns from an observation, and says how much its connection may send. `now` must not go backwards.
+    pub(crate) fn decide(
+        &mut self,
+        now: Duration,
+        sender: Sender<Peer>,
+        seen: Observation,
+    ) -> Decision {
+        self.forget_idle(now);
+        let more_urgent = &self.waits_until[..sender.class as usize];
+        let yields = more_urgent.iter().any(|until| *until > now);
+        let baseline = self.baselines.entry(sender.peer).or_default();
+        let flow = self.flows.entry((sender.peer, sender.class)).or_default();
+        flow.window.set_yielding(yields);
+        if let Some(round_trip) = seen.round_trip {
+            baseline.add(now, round_trip);
+            flow.window.adjust(now, round_trip, baseline);
+        }
+        let linger = flow.window.round_trip() + LINGER;
+        flow.connections.insert(sender.connection, now);
+        flow.connections.retain(|_, asked| *asked + linger > now);
+
+        let share = flow.window.bytes(now, baseline) / flow.connections.len();
+        let share = share.max(SEGMENTS_MIN * seen.segment_bytes);
+        let room = share.saturating_sub(seen.in_flight_bytes + seen.unsent_bytes);
+        // Only full packets are sent, because each packet has headers.
+        let room = room.min(ALLOWANCE_MAX) / seen.segment_bytes * seen.segment_bytes;
+        if room > 0 {
+            return Decision::Send(room);
+        }
+        // If the kernel or the receiver holds the bytes back, a larger window would only lengthen our own queue.
+        if seen.unsent_bytes <= share / 4 {
+            flow.window.note_full(now);
+            self.waits_until[sender.class as usize] = now + linger;
+        }
+        Decision::Wait((flow.window.round_trip() / 8).clamp(PAUSE_MIN, PAUSE_MAX))
+    }
+
+    fn forget_idle(&mut self, now: Duration) {
+        if now < self.swept_at + IDLE / 2 {
+            return;
+        }
+        self.swept_at = now;
+        let is_in_use = |flow: &Flow| flow.connections.values().any(|asked| *asked + IDLE > now);
+        self.flows.retain(|_, flow| is_in_use(flow));
+        self.baselines.retain(|_, baseline| !baseline.is_stale(now));
+    }
+}

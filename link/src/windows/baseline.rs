@@ -1,0 +1,73 @@
+//! The round trip to a peer without our own queue, and the round trip that flows to this peer aim at.
+//!
+//! A sender that always keeps a queue could never measure the empty path. So time is divided into periods, and at the
+//! beginning of each period all flows *drain*: they send a little less than the link carries.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The time that our packets should spend in queues. It is long enough to bridge the jitter of a wireless network.
+pub(super) const QUEUE_TARGET: Duration = Duration::from_millis(25);
+/// A shorter queue that does not drain may be our own: on a slow link, the smallest windows suffice for it.
+const FOREIGN_QUEUE_MIN: Duration = Duration::from_millis(100);
+const PERIOD_S: u64 = 10;
+/// Periods for which the smallest round trip is remembered.
+const PERIODS_KEPT: u64 = 60;
+/// A drain lasts two round trips and this long, because the kernel's smoothed round trip follows with a delay.
+const DRAIN_EXTRA: Duration = Duration::from_millis(800);
+
+#[derive(Debug, Default)]
+pub(super) struct Baseline {
+    /// The number of each period that has a sample, and its smallest round trip. The newest period is last.
+    periods: VecDeque<(u64, Duration)>,
+}
+
+impl Baseline {
+    pub(super) fn add(&mut self, now: Duration, round_trip: Duration) {
+        let period = now.as_secs() / PERIOD_S;
+        match self.periods.back_mut() {
+            Some((newest, smallest)) if *newest == period => *smallest = round_trip.min(*smallest),
+            _ => {
+                self.periods.push_back((period, round_trip));
+                self.periods.retain(|(old, _)| old + PERIODS_KEPT > period);
+            }
+        }
+    }
+
+    pub(super) fn is_stale(&self, now: Duration) -> bool {
+        let newest = self.periods.back().map_or(0, |(period, _)| *period);
+        newest + PERIODS_KEPT <= now.as_secs() / PERIOD_S
+    }
+
+    /// The smallest round trip of this many periods, counted back from the newest sample.
+    fn smallest(&self, periods: u64) -> Duration {
+        let newest = self.periods.back().map_or(0, |(period, _)| *period);
+        let recent = self.periods.iter().rev();
+        let recent = recent.take_while(|(period, _)| period + periods > newest);
+        recent.map(|(_, time)| *time).min().unwrap_or_default()
+    }
+
+    /// The round trip of the empty path.
+    pub(super) fn empty(&self) -> Duration {
+        self.smallest(PERIODS_KEPT)
+    }
+
+    /// The round trip without our own queue. It includes a queue that other people's traffic keeps up.
+    pub(super) fn without_us(&self) -> Duration {
+        self.smallest(2)
+    }
+
+    /// The queue that we may add. If other traffic fills the buffer anyway, giving way would not help anybody, and
+    /// would stop our transfers. Then we may add half as much again.
+    pub(super) fn allowed_queue(&self) -> Duration {
+        let foreign = self.without_us() - self.empty();
+        QUEUE_TARGET + foreign.saturating_sub(FOREIGN_QUEUE_MIN) / 2
+    }
+
+    /// True during the drain of a period, and for `longer` after it.
+    pub(super) fn is_draining(&self, now: Duration, longer: Duration) -> bool {
+        let begun = Duration::from_secs(now.as_secs() / PERIOD_S * PERIOD_S);
+        let length = (self.without_us() * 2 + DRAIN_EXTRA).min(Duration::from_secs(PERIOD_S) / 3);
+        now < begun + length + longer.min(length / 2)
+    }
+}

@@ -1,0 +1,302 @@
+//! Runs the windows against a simulated link, with seeded rates, delays, buffers and losses.
+//!
+//! The simulated kernel sends at once what it is given, and keeps a smoothed round trip as Linux does.
+
+use super::{Decision, Observation, Sender, Windows};
+use crate::Class;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+const TICK_S: f64 = 0.001;
+const SEEDS: u64 = 40;
+
+#[derive(Debug, Clone, Copy)]
+struct Link {
+    bytes_per_s: f64,
+    round_trip_s: f64,
+    buffer_s: f64,
+    loss: f64,
+}
+
+struct Packet {
+    sent_s: f64,
+    /// When the sender learns of its arrival or loss.
+    known_s: f64,
+    lost: bool,
+}
+
+struct Connection {
+    process: usize,
+    sender: Sender<u8>,
+    active_s: Range<f64>,
+    extra_round_trip_s: f64,
+    /// Other people's traffic has a fixed window of this many packets, and does not ask the scheduler.
+    fixed_packets: Option<usize>,
+    in_flight: VecDeque<Packet>,
+    smoothed_s: Option<f64>,
+    has_new_sample: bool,
+    paused_until_s: f64,
+    delivered_bytes: f64,
+}
+
+struct World {
+    random: StdRng,
+    link: Link,
+    segment_bytes: usize,
+    /// The windows of each process, and how far its clock is ahead.
+    processes: Vec<(Windows<u8>, f64)>,
+    connections: Vec<Connection>,
+    now_s: f64,
+    busy_until_s: f64,
+}
+
+#[derive(Debug)]
+struct Outcome {
+    /// What each connection delivered, as a part of what the link allows.
+    parts: Vec<f64>,
+    mean_queue_s: f64,
+}
+
+impl Outcome {
+    fn used(&self) -> f64 {
+        self.parts.iter().sum()
+    }
+}
+
+impl World {
+    /// A random link between 2 Mbit/s and 1 Gbit/s, with a round trip of up to 600 ms.
+    #[expect(clippy::cast_possible_truncation, reason = "a small positive number")]
+    fn new(seed: u64) -> Self {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut between = |low: f64, high: f64| random.random_range(low.ln()..high.ln()).exp();
+        let mut link = Link {
+            bytes_per_s: between(2e6, 1e9) / 8.0,
+            round_trip_s: between(0.002, 0.6),
+            buffer_s: between(0.1, 2.0),
+            loss: between(0.0001, 0.02),
+        };
+        if seed == 0 {
+            (link.bytes_per_s, link.round_trip_s) = (2e6 / 8.0, 0.6);
+            (link.buffer_s, link.loss) = (2.0, 0.02);
+        }
+        // No more than 400 packets fit into the path and a queue of 25 ms, which keeps the simulation quick.
+        let path_bytes = link.bytes_per_s * (link.round_trip_s + 0.025);
+        let segment_bytes = ((path_bytes / 400.0) as usize).clamp(1448, 8000);
+        let clock_s = random.random_range(1000.0..2000.0);
+        Self {
+            random,
+            link,
+            segment_bytes,
+            processes: vec![(Windows::default(), clock_s)],
+            connections: Vec::new(),
+            now_s: 0.0,
+            busy_until_s: 0.0,
+        }
+    }
+
+    fn connect(&mut self, process: usize, peer: u8, class: Class) -> &mut Connection {
+        let number = self.connections.len();
+        self.connections.push(Connection {
+            process,
+            sender: Sender {
+                peer,
+                class,
+                connection: number as u64,
+            },
+            active_s: self.now_s..f64::MAX,
+            extra_round_trip_s: self.link.round_trip_s * 0.1 * f64::from(peer),
+            fixed_packets: None,
+            in_flight: VecDeque::new(),
+            smoothed_s: None,
+            has_new_sample: false,
+            paused_until_s: 0.0,
+            delivered_bytes: 0.0,
+        });
+        &mut self.connections[number]
+    }
+
+    /// The time in which windows find their size, and the baselines are measured anew.
+    fn settle(&mut self) {
+        self.run(22.0 + 30.0 * self.link.round_trip_s);
+    }
+
+    fn run(&mut self, seconds: f64) -> Outcome {
+        let (end_s, mut queue_s) = (self.now_s + seconds, 0.0);
+        for connection in &mut self.connections {
+            connection.delivered_bytes = 0.0;
+        }
+        while self.now_s < end_s {
+            self.now_s += TICK_S;
+            queue_s += (self.busy_until_s - self.now_s).max(0.0) * TICK_S / seconds;
+            for number in 0..self.connections.len() {
+                self.receive(number);
+                while let Some(packets) = self.allowed_packets(number) {
+                    (0..packets).for_each(|_| self.send(number));
+                }
+            }
+        }
+        let possible = self.link.bytes_per_s * seconds * (1.0 - self.link.loss);
+        let delivered = self.connections.iter().map(|one| one.delivered_bytes);
+        Outcome {
+            parts: delivered.map(|bytes| bytes / possible).collect(),
+            mean_queue_s: queue_s,
+        }
+    }
+
+    fn receive(&mut self, number: usize) {
+        let connection = &mut self.connections[number];
+        let is_known = |packet: &mut Packet| packet.known_s <= self.now_s;
+        while let Some(packet) = connection.in_flight.pop_front_if(is_known) {
+            if !packet.lost {
+                let sample_s =
+                    packet.known_s - packet.sent_s + self.random.random_range(0.0..0.002);
+                let smoothed_s = connection.smoothed_s.unwrap_or(sample_s);
+                // Every second packet is acknowledged, and a sample counts an eighth.
+                connection.smoothed_s = Some(smoothed_s + (sample_s - smoothed_s) / 16.0);
+                connection.has_new_sample = true;
+                connection.delivered_bytes += self.segment_bytes as f64;
+            }
+        }
+    }
+
+    fn allowed_packets(&mut self, number: usize) -> Option<usize> {
+        let connection = &mut self.connections[number];
+        if !connection.active_s.contains(&self.now_s) || connection.paused_until_s > self.now_s {
+            return None;
+        }
+        if let Some(packets) = connection.fixed_packets {
+            return (connection.in_flight.len() < packets).then_some(1);
+        }
+        let has_new_sample = std::mem::take(&mut connection.has_new_sample);
+        let round_trip_s = connection.smoothed_s.filter(|_| has_new_sample);
+        let seen = Observation {
+            round_trip: round_trip_s.map(Duration::from_secs_f64),
+            in_flight_bytes: connection.in_flight.len() * self.segment_bytes,
+            unsent_bytes: 0,
+            segment_bytes: self.segment_bytes,
+        };
+        let (windows, clock_s) = &mut self.processes[connection.process];
+        let now = Duration::from_secs_f64(self.now_s + *clock_s);
+        match windows.decide(now, connection.sender, seen) {
+            Decision::Send(bytes) => Some(bytes / self.segment_bytes),
+            Decision::Wait(time) => {
+                connection.paused_until_s = self.now_s + time.as_secs_f64();
+                None
+            }
+        }
+    }
+
+    fn send(&mut self, number: usize) {
+        self.busy_until_s = self.busy_until_s.max(self.now_s);
+        let overflows = self.busy_until_s - self.now_s > self.link.buffer_s;
+        if !overflows {
+            self.busy_until_s += self.segment_bytes as f64 / self.link.bytes_per_s;
+        }
+        let connection = &mut self.connections[number];
+        connection.in_flight.push_back(Packet {
+            sent_s: self.now_s,
+            known_s: self.busy_until_s + self.link.round_trip_s + connection.extra_round_trip_s,
+            lost: overflows || self.random.random_bool(self.link.loss),
+        });
+    }
+
+    /// The queue that other traffic must accept: 60 ms, and on the slowest links the packets that every connection
+    /// may always have in flight.
+    fn queue_max_s(&self) -> f64 {
+        let packets = 4 * self.connections.len();
+        0.06 + (packets * self.segment_bytes) as f64 / self.link.bytes_per_s
+    }
+
+    #[track_caller]
+    fn assert_full_and_short(&mut self, seed: u64) {
+        let outcome = self.run(20.0);
+        let is_good = outcome.used() >= 0.93 && outcome.mean_queue_s <= self.queue_max_s();
+        assert!(is_good, "seed {seed}: {:?}: {outcome:?}", self.link);
+    }
+}
+
+#[test]
+fn a_push_to_three_peers_fills_the_link_and_keeps_its_queue_short() {
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed);
+        for connection in 0..6 {
+            world.connect(0, connection % 3, Class::Push);
+        }
+        world.settle();
+        world.assert_full_and_short(seed);
+    }
+}
+
+#[test]
+fn the_queue_does_not_creep_up_even_if_the_clocks_of_two_processes_differ() {
+    for seed in 0..SEEDS / 4 {
+        let mut world = World::new(seed);
+        let clock_s = world.processes[0].1 + (seed % 5) as f64;
+        world.processes.push((Windows::default(), clock_s));
+        world.connect(0, 0, Class::Push);
+        world.run(7.0);
+        world.connect(1, 1, Class::Push);
+        world.run(200.0);
+        // Their drains do not meet, so each process takes a part of the other's queue for the empty path.
+        let outcome = world.run(20.0);
+        let is_short = outcome.mean_queue_s <= 2.0 * world.queue_max_s();
+        let is_shared = outcome.used() >= 0.93 && outcome.parts.iter().all(|part| *part > 0.02);
+        assert!(is_short && is_shared, "seed {seed}: {outcome:?}");
+    }
+}
+
+#[test]
+fn the_windows_follow_a_link_that_changes() {
+    for seed in 0..SEEDS / 2 {
+        let mut world = World::new(seed);
+        world.connect(0, 0, Class::Read);
+        world.connect(0, 1, Class::Read);
+        world.settle();
+        let rate = world.link.bytes_per_s;
+        world.link.bytes_per_s = if rate > 4e6 { rate / 8.0 } else { rate * 8.0 };
+        world.settle();
+        world.assert_full_and_short(seed);
+    }
+}
+
+#[test]
+fn a_read_goes_before_a_repair_which_does_not_starve_and_takes_the_link_back() {
+    for seed in 0..SEEDS / 2 {
+        let mut world = World::new(seed);
+        world.connect(0, 0, Class::Background);
+        world.settle();
+        world.connect(0, 1, Class::Read);
+        world.run(1.0 + 20.0 * world.link.round_trip_s);
+        let outcome = world.run(5.0);
+        let is_ordered = outcome.parts[1] > 0.6 && outcome.parts[0] > 0.05;
+        assert!(is_ordered, "seed {seed}: {:?}: {outcome:?}", world.link);
+        world.connections[1].active_s.end = world.now_s;
+        world.run(1.0 + 5.0 * world.link.round_trip_s);
+        world.assert_full_and_short(seed);
+    }
+}
+
+#[test]
+#[expect(clippy::cast_possible_truncation, reason = "a small positive number")]
+fn traffic_that_fills_the_buffer_does_not_stop_ours() {
+    for seed in 0..SEEDS / 4 {
+        let mut world = World::new(seed);
+        world.link.buffer_s = 2.0;
+        world.connect(0, 0, Class::Push);
+        world.settle();
+        let bytes = world.link.bytes_per_s * (world.link.round_trip_s + 0.5);
+        let packets = bytes as usize / world.segment_bytes;
+        world.connect(0, 0, Class::Push).fixed_packets = Some(packets);
+        world.run(60.0);
+        let outcome = world.run(20.0);
+        let is_shared = outcome.parts.iter().all(|part| *part > 0.1);
+        assert!(is_shared, "seed {seed}: {:?}: {outcome:?}", world.link);
+        // Afterwards, we do not keep up the long queue ourselves.
+        world.connections[1].active_s.end = world.now_s;
+        world.run(60.0);
+        world.assert_full_and_short(seed);
+    }
+}

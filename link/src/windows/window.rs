@@ -1,0 +1,131 @@
+//! The window of one flow, and how it follows the round trip.
+
+use super::baseline::{Baseline, QUEUE_TARGET};
+use std::time::Duration;
+
+/// The first window, like that of TCP.
+const FIRST_BYTES: f64 = 16_384.0;
+/// The smallest window holds a remote `fsync` of 4 KiB.
+const BYTES_MIN: f64 = 6_144.0;
+/// The largest window fills 1 Gbit/s at 500 ms.
+const BYTES_MAX: f64 = 67_108_864.0;
+/// Every window grows by this much per round trip, and shrinks in proportion to its size. So windows become equal.
+const INCREASE_BYTES: f64 = 750.0;
+/// The part of the error that is corrected per round trip. More would oscillate, because measurements are late.
+const GAIN: f64 = 0.5;
+/// While there is no queue, the growth per round trip rises by this much per round trip, up to the maximum.
+const BOOST_STEP: f64 = 0.05;
+const BOOST_MAX: f64 = 0.5;
+/// A new window doubles with every round trip until a queue shows.
+const BOOST_FIRST: f64 = 1.0;
+/// A shorter queue counts as none.
+const QUEUE_NOISE: Duration = QUEUE_TARGET
+    .checked_div(3)
+    .expect("the divisor is not zero");
+/// Shorter round trips count as this long, because connections are not observed more often.
+const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
+/// The part of its window that a flow keeps while it yields.
+const YIELDING_PART: f64 = 0.125;
+/// During a drain, a flow sends at this part of its rate.
+const DRAIN_PART: f64 = 0.9;
+
+#[derive(Debug)]
+pub(super) struct Window {
+    bytes: f64,
+    /// The smaller window that is in use while a more urgent class waits. `bytes` is kept for the time after.
+    yielding_bytes: Option<f64>,
+    boost: f64,
+    /// The newest round trip from outside of a drain.
+    round_trip: Duration,
+    adjusted_at: Duration,
+    /// When a connection last waited for this window.
+    full_at: Option<Duration>,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self {
+            bytes: FIRST_BYTES,
+            yielding_bytes: None,
+            boost: BOOST_FIRST,
+            round_trip: Duration::ZERO,
+            adjusted_at: Duration::ZERO,
+            full_at: None,
+        }
+    }
+}
+
+impl Window {
+    pub(super) fn round_trip(&self) -> Duration {
+        self.round_trip.max(ROUND_TRIP_MIN)
+    }
+
+    pub(super) fn note_full(&mut self, now: Duration) {
+        self.full_at = Some(now);
+    }
+
+    pub(super) fn set_yielding(&mut self, yields: bool) {
+        let first = self.yielding_floor();
+        self.yielding_bytes = yields.then(|| self.yielding_bytes.unwrap_or(first));
+    }
+
+    fn yielding_floor(&self) -> f64 {
+        (self.bytes * YIELDING_PART).max(BYTES_MIN)
+    }
+
+    /// True if the flow has a queue to drain, and the time for it has come.
+    fn drains(&self, now: Duration, baseline: &Baseline, longer: Duration) -> bool {
+        self.round_trip > baseline.empty() + QUEUE_NOISE && baseline.is_draining(now, longer)
+    }
+
+    /// The most bytes that the flow may have in flight now.
+    #[expect(clippy::cast_possible_truncation, reason = "at most `BYTES_MAX`")]
+    pub(super) fn bytes(&self, now: Duration, baseline: &Baseline) -> usize {
+        let mut bytes = self.yielding_bytes.unwrap_or(self.bytes);
+        if self.drains(now, baseline, Duration::ZERO) {
+            // What looks like other people's queue may be what the last drain has left of ours.
+            let drained = (baseline.empty() + baseline.without_us()) / 2;
+            bytes *= DRAIN_PART * drained.div_duration_f64(self.round_trip).min(1.0);
+        }
+        bytes.max(BYTES_MIN) as usize
+    }
+
+    /// Changes the window by a new sample of the round trip, in proportion to the time since the last sample.
+    pub(super) fn adjust(&mut self, now: Duration, round_trip: Duration, baseline: &Baseline) {
+        let elapsed = now - std::mem::replace(&mut self.adjusted_at, now);
+        // The short round trips of a drain, which are seen until a little after it, do not mean that the link has room.
+        if self.drains(now, baseline, self.round_trip * 2) {
+            return;
+        }
+        self.round_trip = round_trip;
+        let rounds = elapsed.div_duration_f64(self.round_trip()).min(1.0);
+        let allowed_queue = match self.yielding_bytes {
+            Some(_) => baseline.allowed_queue() / 2,
+            None => baseline.allowed_queue(),
+        };
+        let goal = baseline.without_us() + allowed_queue;
+        let was_full = self.full_at.is_some_and(|at| at + self.round_trip() >= now);
+        if round_trip <= goal && !was_full {
+            // A window that is not used has not shown that the link carries more.
+            return;
+        }
+        if round_trip > baseline.without_us() + allowed_queue / 2 {
+            self.boost = 0.0;
+        } else if self.boost < BOOST_MAX {
+            self.boost += BOOST_STEP * rounds;
+        }
+        let correction = goal.div_duration_f64(self.round_trip()).powf(GAIN);
+        let factor = match self.boost {
+            0.0 => correction,
+            boost => correction.max(1.0 + boost),
+        };
+        let next = |bytes: f64| bytes * factor.min(2.0).powf(rounds) + INCREASE_BYTES * rounds;
+        if let Some(yielding) = self.yielding_bytes {
+            let yielding = next(yielding).clamp(self.yielding_floor(), BYTES_MAX);
+            self.yielding_bytes = Some(yielding);
+            self.bytes = self.bytes.max(yielding);
+        } else {
+            self.bytes = next(self.bytes).clamp(BYTES_MIN, BYTES_MAX);
+        }
+    }
+}
