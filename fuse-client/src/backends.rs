@@ -12,8 +12,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use free_space_estimate::FreeSpaceEstimate;
 use parking_lot::{Mutex, RwLock};
+use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
-use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, ZdbClient};
+use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, Traffic, ZdbClient};
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::placement::{Candidate, Site, room_per_shard};
 use qsfs_zstor::policy::Geometry;
@@ -34,13 +35,13 @@ pub const AVOID_MAX: Duration = Duration::from_secs(30);
 pub const AVOID_FULL: Duration = Duration::from_secs(20);
 /// Age after which the list of backends is requested again.
 pub const REFRESH: Duration = Duration::from_secs(10);
-/// Timeout of connecting to a backend.
+/// Timeout of connecting to a backend, besides some round trips.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of reading or writing one piece.
+/// Longest time for which a backend may move no byte while a request waits.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Connections per backend.
+/// Connections per backend and class of traffic.
 pub const CONNECTIONS: usize = 2;
-/// Most bytes being sent to or received from one backend.
+/// Most bytes being sent to or received from one backend, per class of traffic.
 pub const INFLIGHT_BYTES: usize = 8 << 20;
 
 /// Key-value operations of a backend. Implemented by [`ZdbClient`]; tests inject faults here.
@@ -58,6 +59,33 @@ pub trait PieceStore: Send + Sync + 'static {
             endpoint: String::new(),
             text: "it stores no tails".to_owned(),
         })
+    }
+    /// Like [`Self::get`], as traffic of this class.
+    async fn get_as(&self, _class: Class, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
+        self.get(key).await
+    }
+    /// Like [`Self::set`], as traffic of this class.
+    async fn set_as(&self, _class: Class, key: &[u8], value: Bytes) -> Result<(), ClientError> {
+        self.set(key, value).await
+    }
+    /// Like [`Self::tail`], but fails if the backend is silent for this long.
+    async fn tail_within(
+        &self,
+        silence: Duration,
+        key: &[u8],
+        request: &[u8],
+    ) -> Result<Bytes, ClientError> {
+        let late = |_| ClientError::Timeout {
+            endpoint: String::new(),
+            reason: format!("no answer within {silence:?}"),
+        };
+        tokio::time::timeout(silence, self.tail(key, request))
+            .await
+            .map_err(late)?
+    }
+    /// What was measured on the connections to the backend.
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
     }
 }
 
@@ -77,6 +105,27 @@ impl PieceStore for ZdbClient {
 
     async fn tail(&self, key: &[u8], request: &[u8]) -> Result<Bytes, ClientError> {
         Self::tail(self, key, request).await
+    }
+
+    async fn get_as(&self, class: Class, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
+        Self::get(&self.with_class(class), key).await
+    }
+
+    async fn set_as(&self, class: Class, key: &[u8], value: Bytes) -> Result<(), ClientError> {
+        Self::set(&self.with_class(class), key, value).await
+    }
+
+    async fn tail_within(
+        &self,
+        silence: Duration,
+        key: &[u8],
+        request: &[u8],
+    ) -> Result<Bytes, ClientError> {
+        Self::tail(&self.with_request_timeout(silence), key, request).await
+    }
+
+    fn traffic(&self) -> Traffic {
+        Self::traffic(self)
     }
 }
 

@@ -1,9 +1,9 @@
 //! A client for this server and for the original 0-db. Start with [`ZdbClient`].
 //!
 //! Invariants:
-//! - Every operation ends within its deadline.
-//! - A connection is dropped when an answer is late, because later answers would be matched to the
-//!   wrong requests.
+//! - An operation fails if its connection moves no byte for a time, and never because it is slow or has to wait for
+//!   other operations. So callers need no deadline of their own.
+//! - Such a connection is dropped, because later answers would be matched to the wrong requests.
 //! - The total size of values in transit is limited.
 //! - If the answer to a SET or DEL is missing, the result is [`ClientError::Timeout`]: the outcome
 //!   is *unknown*.
@@ -12,12 +12,16 @@ mod answer;
 mod connection;
 mod pipeline;
 mod pool;
+mod traffic;
+mod watchdog;
 
 pub(crate) use connection::secure_hash;
+pub use traffic::Traffic;
 
 use bytes::Bytes;
 use pipeline::Request;
-use pool::{Pool, RequestClass, Retry};
+use pool::{Delivery, Pool, Retry};
+use qsfs_link::Class;
 use redis::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,18 +68,18 @@ pub struct ClientConfig {
     pub password: Option<Password>,
     /// `None` for plain text, which is only for servers without TLS and for tests.
     pub tls: Option<ClientTls>,
-    /// Deadline to connect, do the TLS handshake and select the namespace.
+    /// Deadline to connect, and again to do the TLS handshake and select the namespace. Some round trips are added.
     pub connect_timeout: Duration,
-    /// Deadline for one operation, starting when the byte budget admits it.
+    /// How long a connection may move no byte while an operation waits. Some round trips are added.
     pub request_timeout: Duration,
-    /// Number of connections for values. One more is used for small requests.
+    /// Most connections for each class of traffic. [`Class::Urgent`] has only one.
     pub connections: usize,
-    /// Limit for the total size of values in transit.
+    /// Limit for the total size of values in transit, for each class of traffic.
     pub inflight_bytes: usize,
 }
 
 impl ClientConfig {
-    /// The default limits: 5 s to connect, 30 s per operation, 4 connections, 32 MiB in transit.
+    /// The default limits: 5 s to connect, 30 s of silence, 4 connections, 32 MiB in transit.
     pub fn new(endpoint: impl Into<String>, namespace: impl Into<String>) -> Self {
         Self {
             endpoint: endpoint.into(),
@@ -106,7 +110,7 @@ pub enum ClientError {
     Timeout {
         /// The backend.
         endpoint: String,
-        /// The deadline passed, or the connection broke.
+        /// The connection was silent for too long, or it broke.
         reason: String,
     },
     /// The quota is reached or the disk is full.
@@ -195,17 +199,45 @@ pub struct ScanPage {
 #[derive(Debug, Clone)]
 pub struct ZdbClient {
     pool: Arc<Pool>,
+    class: Option<Class>,
+    patience: Option<Duration>,
 }
 
-/// Budget reserved for a GET, because the size of the value is not known in advance.
-const GET_RESERVE_BYTES: usize = 1 << 20;
+/// The size that is assumed for the answer to a GET: a piece of a shard.
+const GET_ANSWER_BYTES: usize = 512 << 10;
 
 impl ZdbClient {
     /// Create a client. It connects on first use.
     pub fn new(config: ClientConfig) -> Self {
         Self {
             pool: Arc::new(Pool::new(config)),
+            class: None,
+            patience: None,
         }
+    }
+
+    /// A clone whose operations have this class. Otherwise reads are [`Class::Read`], writes are [`Class::Push`], and
+    /// scans and raw commands are [`Class::Urgent`]. [`Self::ping`] and [`Self::nsinfo`] are always urgent.
+    #[must_use]
+    pub fn with_class(&self, class: Class) -> Self {
+        Self {
+            class: Some(class),
+            ..self.clone()
+        }
+    }
+
+    /// A clone whose operations use this time instead of [`ClientConfig::request_timeout`].
+    #[must_use]
+    pub fn with_request_timeout(&self, silence: Duration) -> Self {
+        Self {
+            patience: Some(silence),
+            ..self.clone()
+        }
+    }
+
+    /// What this client and its clones have measured so far.
+    pub fn traffic(&self) -> Traffic {
+        self.pool.traffic()
     }
 
     /// The address of the backend.
@@ -216,11 +248,11 @@ impl ZdbClient {
     /// Get the value of a key; `None` if the key does not exist.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
         let request = Request::new(&[b"GET", key]);
-        let answer = self
-            .pool
-            .request(request, RequestClass::Data(GET_RESERVE_BYTES), Retry::Once)
-            .await;
-        match answer {
+        let delivery = Delivery {
+            answer_bytes: GET_ANSWER_BYTES,
+            ..self.delivery(Class::Read, Retry::Once)
+        };
+        match self.pool.request(request, delivery).await {
             Ok(Value::Nil) => Ok(None),
             Ok(Value::BulkString(value)) => Ok(Some(Bytes::from(value))),
             Ok(other) => Err(self.unexpected_answer("GET", &other)),
@@ -233,10 +265,9 @@ impl ZdbClient {
 
     /// Set a key. If the server syncs its writes, the value is durable when this returns `Ok`.
     pub async fn set(&self, key: &[u8], value: Bytes) -> Result<(), ClientError> {
-        let class = RequestClass::Data(value.len());
         let request = Request::with_last(&[b"SET", key], value);
         // SET is idempotent, so it can be repeated on a new connection.
-        match self.pool.request(request, class, Retry::Once).await? {
+        match self.send(request, Class::Push, Retry::Once).await? {
             Value::Nil | Value::BulkString(_) | Value::Okay => Ok(()),
             other => Err(self.unexpected_answer("SET", &other)),
         }
@@ -244,9 +275,8 @@ impl ZdbClient {
 
     /// Append a value to a sequential namespace and return its new key.
     pub async fn append(&self, value: Bytes) -> Result<Bytes, ClientError> {
-        let class = RequestClass::Data(value.len());
         let request = Request::with_last(&[b"SET", b""], value);
-        match self.pool.request(request, class, Retry::Never).await? {
+        match self.send(request, Class::Push, Retry::Never).await? {
             Value::BulkString(id) => Ok(Bytes::from(id)),
             other => Err(self.unexpected_answer("SET", &other)),
         }
@@ -255,11 +285,7 @@ impl ZdbClient {
     /// Delete a key; `false` if it did not exist.
     pub async fn delete(&self, key: &[u8]) -> Result<bool, ClientError> {
         let request = Request::new(&[b"DEL", key]);
-        match self
-            .pool
-            .request(request, RequestClass::Data(0), Retry::Never)
-            .await
-        {
+        match self.send(request, Class::Push, Retry::Never).await {
             Ok(_) => Ok(true),
             Err(ClientError::Refused { text, .. }) if text == "Key not found" => Ok(false),
             Err(error) => Err(error),
@@ -269,11 +295,7 @@ impl ZdbClient {
     /// True if the key exists.
     pub async fn exists(&self, key: &[u8]) -> Result<bool, ClientError> {
         let request = Request::new(&[b"EXISTS", key]);
-        match self
-            .pool
-            .request(request, RequestClass::Data(0), Retry::Once)
-            .await?
-        {
+        match self.send(request, Class::Read, Retry::Once).await? {
             Value::Int(count) => Ok(count > 0),
             other => Err(self.unexpected_answer("EXISTS", &other)),
         }
@@ -283,11 +305,7 @@ impl ZdbClient {
     /// `Some(false)` if the value is corrupt.
     pub async fn check(&self, key: &[u8]) -> Result<Option<bool>, ClientError> {
         let request = Request::new(&[b"CHECK", key]);
-        match self
-            .pool
-            .request(request, RequestClass::Data(0), Retry::Once)
-            .await?
-        {
+        match self.send(request, Class::Read, Retry::Once).await? {
             Value::Nil => Ok(None),
             Value::Int(verdict) => Ok(Some(verdict == 1)),
             other => Err(self.unexpected_answer("CHECK", &other)),
@@ -300,11 +318,7 @@ impl ZdbClient {
             Some(cursor) => Request::new(&[b"SCAN", cursor]),
             None => Request::new(&[b"SCAN"]),
         };
-        match self
-            .pool
-            .request(request, RequestClass::Control, Retry::Once)
-            .await
-        {
+        match self.send(request, Class::Urgent, Retry::Once).await {
             Ok(answer) => match scan_page(answer) {
                 Some(page) => Ok(Some(page)),
                 None => Err(self.unexpected_answer("SCAN", &Value::Nil)),
@@ -317,11 +331,7 @@ impl ZdbClient {
     /// Get the cursor of a key, to continue a scan after it; `None` if the key does not exist.
     pub async fn cursor(&self, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
         let request = Request::new(&[b"KEYCUR", key]);
-        match self
-            .pool
-            .request(request, RequestClass::Data(0), Retry::Once)
-            .await
-        {
+        match self.send(request, Class::Read, Retry::Once).await {
             Ok(Value::BulkString(cursor)) => Ok(Some(Bytes::from(cursor))),
             Ok(other) => Err(self.unexpected_answer("KEYCUR", &other)),
             Err(ClientError::Refused { text, .. }) if text == "Key not found" => Ok(None),
@@ -332,11 +342,8 @@ impl ZdbClient {
     /// Get information about the namespace.
     pub async fn nsinfo(&self) -> Result<NsInfo, ClientError> {
         let request = Request::new(&[b"NSINFO", self.pool.namespace().as_bytes()]);
-        match self
-            .pool
-            .request(request, RequestClass::Control, Retry::Once)
-            .await?
-        {
+        let urgent = self.with_class(Class::Urgent);
+        match urgent.send(request, Class::Urgent, Retry::Once).await? {
             Value::BulkString(text) => Ok(parse_nsinfo(&String::from_utf8_lossy(&text))),
             other => Err(self.unexpected_answer("NSINFO", &other)),
         }
@@ -345,8 +352,9 @@ impl ZdbClient {
     /// Check that the server answers.
     pub async fn ping(&self) -> Result<(), ClientError> {
         let request = Request::new(&[b"PING"]);
-        self.pool
-            .request(request, RequestClass::Control, Retry::Once)
+        let urgent = self.with_class(Class::Urgent);
+        urgent
+            .send(request, Class::Urgent, Retry::Once)
             .await
             .map(|_| ())
     }
@@ -362,11 +370,7 @@ impl ZdbClient {
     /// Get the first [`PEEK_BYTES`](crate::server::PEEK_BYTES) of up to 1,023 values from an agent, which does not verify them.
     pub async fn peek(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, ClientError> {
         let request = Request::new(&[&[&b"PEEK"[..]], keys].concat());
-        match self
-            .pool
-            .request(request, RequestClass::Data(0), Retry::Once)
-            .await?
-        {
+        match self.send(request, Class::Read, Retry::Once).await? {
             Value::Array(starts) if starts.len() == keys.len() => {
                 Ok(starts.into_iter().map(bulk).collect())
             }
@@ -387,9 +391,27 @@ impl ZdbClient {
     /// Send any command and return the raw answer, for tools and tests.
     pub async fn command(&self, arguments: &[&[u8]]) -> Result<Value, ClientError> {
         let request = Request::new(arguments);
+        self.send(request, Class::Urgent, Retry::Never).await
+    }
+
+    async fn send(
+        &self,
+        request: Request,
+        usual: Class,
+        retry: Retry,
+    ) -> Result<Value, ClientError> {
         self.pool
-            .request(request, RequestClass::Control, Retry::Never)
+            .request(request, self.delivery(usual, retry))
             .await
+    }
+
+    fn delivery(&self, usual: Class, retry: Retry) -> Delivery {
+        Delivery {
+            class: self.class.unwrap_or(usual),
+            answer_bytes: 0,
+            retry,
+            patience: self.patience,
+        }
     }
 
     fn unexpected_answer(&self, command: &str, answer: &Value) -> ClientError {

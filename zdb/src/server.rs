@@ -257,6 +257,14 @@ struct Server {
     shutdown: CancellationToken,
 }
 
+impl Server {
+    /// True if slow transfers must give their memory to connections that wait for it. Clients with a certificate are
+    /// known, and may be on slow links: only `stall_timeout` applies to them.
+    fn evicts_slow_transfers(&self) -> bool {
+        self.config.rights.is_none() && self.waiting.load(Ordering::Relaxed) > 0
+    }
+}
+
 /// Like [`serve_all`], for one listener.
 pub async fn serve(
     listener: impl Into<Listener>,

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
+use qsfs_link::{Class, scheduler};
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, ZdbClient};
 use qsfs_zdb::engine::{Engine, EngineOptions, NamespaceOptions, NamespaceSettings};
 use qsfs_zdb::server::{Admin, Listener, ServerConfig, serve};
@@ -339,6 +340,57 @@ async fn a_silent_server_is_a_timeout_and_the_connection_is_dropped() {
         .unwrap();
 }
 
+/// Regression test: every request had a fixed deadline from the moment it was queued, so that on a slow link all of
+/// them failed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_take_longer_than_the_timeout_succeed_while_bytes_move() {
+    const SILENCE: Duration = Duration::from_secs(2);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = ClientConfig {
+        request_timeout: SILENCE,
+        connections: 1,
+        ..ClientConfig::new(listener.local_addr().unwrap().to_string(), "")
+    };
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let request = b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n";
+        stream.read_exact(&mut request.repeat(2)).await.unwrap();
+        for byte in b"$6\r\nslowly\r\n$4\r\nnext\r\n" {
+            tokio::time::sleep(SILENCE / 8).await;
+            stream.write_u8(*byte).await.unwrap();
+        }
+    });
+    let client = ZdbClient::new(config);
+    let (first, second) = tokio::join!(biased; client.get(b"k"), client.get(b"k"));
+    assert_eq!(first.unwrap().unwrap(), "slowly");
+    assert_eq!(second.unwrap().unwrap(), "next");
+    assert_eq!(client.traffic().received_bytes, 22);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_server_sends_in_the_class_of_the_connection() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = engine(&dir);
+    let (server_tls, client_tls) = tls();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = listener.local_addr().unwrap().to_string();
+    let stop = begin(listener, &engine, agent_server(Some(server_tls)));
+    let client = ZdbClient::new(ClientConfig {
+        tls: Some(client_tls),
+        ..protected(endpoint)
+    });
+    client.set(b"k", vec![7; 1 << 20].into()).await.unwrap();
+    // No other test uses this class, and the server runs in this process.
+    let background = client.with_class(Class::Background);
+    assert!(background.get(b"k").await.unwrap().is_some());
+    // The server counts a write after the kernel has taken it, but before it answers the next request.
+    assert!(background.exists(b"k").await.unwrap());
+    assert!(scheduler().sent_bytes(Class::Background) > 1 << 20);
+    assert!(client.command(&[b"CLASS", b"first"]).await.is_err());
+    stop.cancel();
+    engine.close();
+}
+
 /// All requests share the byte budget. Requests that do not fit wait, but not forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_byte_budget_is_enforced_and_waiting_for_it_ends() {
@@ -377,22 +429,19 @@ async fn the_byte_budget_is_enforced_and_waiting_for_it_ends() {
     });
     let config = ClientConfig {
         inflight_bytes: 1024,
-        connect_timeout: Duration::from_secs(600),
         request_timeout: Duration::from_millis(50),
-        ..ClientConfig::new(endpoint, "any")
+        ..ClientConfig::new(endpoint, "")
     };
     let client = ZdbClient::new(config);
-    let first = client.clone();
-    let holding = tokio::spawn(async move { first.get(b"k").await });
-    // The first request holds the budget; the second one times out.
-    let second = client.get(b"k");
-    let told = tokio::select! {
-        told = second => told,
-        told = holding => told.unwrap(),
-    };
+    // The first request holds the budget. The second one ends with it, and was never sent.
+    let (first, second) = tokio::join!(biased; client.get(b"k"), client.get(b"k"));
     assert!(
-        matches!(&told, Err(ClientError::Unreachable { reason, .. }) if reason.contains("no capacity")),
-        "{told:?}"
+        matches!(first, Err(ClientError::Timeout { .. })),
+        "{first:?}"
+    );
+    assert!(
+        matches!(second, Err(ClientError::Unreachable { .. })),
+        "{second:?}"
     );
     mute.abort();
 }

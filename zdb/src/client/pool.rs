@@ -1,24 +1,30 @@
-//! The connections to one namespace. Enforces deadlines and the byte budget, and replaces failed
-//! connections.
+//! The connections to one namespace. Enforces the rate limits and the byte budget, and replaces failed connections.
+//!
+//! Each class of traffic has connections and a budget of its own, so that no request waits behind less urgent ones.
 
 use super::connection::{ZdbConnection, server_text};
-use super::pipeline::{Pipeline, Request};
+use super::pipeline::{Interruption, Pipeline, Request};
+use super::traffic::{Traffic, TrafficMeter};
 use super::{ClientConfig, ClientError};
+use qsfs_link::{Class, scheduler};
 use redis::Value;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Instant;
-use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
+use std::time::{Duration, Instant};
+use tokio::sync::{Mutex, Semaphore};
 
 /// The byte budget is counted in units of this size.
 const BUDGET_UNIT: usize = 1024;
 
-/// The kind of a request, which determines its connection and budget.
+/// How a request is sent.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum RequestClass {
-    /// A request or answer with a value of about this size.
-    Data(usize),
-    /// A small request. It uses a separate connection, so that values do not delay it.
-    Control,
+pub(super) struct Delivery {
+    pub(super) class: Class,
+    /// The expected size of a large answer; otherwise 0.
+    pub(super) answer_bytes: usize,
+    pub(super) retry: Retry,
+    /// How long the connection may be silent; `None` for the configured `request_timeout`.
+    pub(super) patience: Option<Duration>,
 }
 
 /// Whether a command is repeated on a new connection if the old one broke before the answer.
@@ -33,23 +39,25 @@ pub(super) enum Retry {
 #[derive(Debug)]
 pub(super) struct Pool {
     config: ClientConfig,
-    /// The first slot is for control requests, the others are for data.
-    slots: Vec<ConnectionSlot>,
-    budget: Semaphore,
+    lanes: [Lane; Class::ALL.len()],
     budget_units: usize,
     generations: AtomicU64,
+    meter: Arc<TrafficMeter>,
+}
+
+/// The connections of one class.
+#[derive(Debug)]
+struct Lane {
+    slots: Vec<ConnectionSlot>,
+    budget: Semaphore,
+    /// When the server last failed to connect or to answer, and the error for requests that were waiting then.
+    failure: parking_lot::Mutex<Option<(Instant, ClientError)>>,
 }
 
 #[derive(Debug, Default)]
 struct ConnectionSlot {
-    state: Mutex<ConnectionSlotState>,
+    connection: Mutex<Option<ZdbConnection>>,
     busy: AtomicUsize,
-}
-
-#[derive(Debug, Default)]
-struct ConnectionSlotState {
-    connection: Option<ZdbConnection>,
-    failure: Option<(Instant, ClientError)>,
 }
 
 /// Counts an operation on its slot until dropped.
@@ -61,25 +69,25 @@ impl Drop for BusyGuard<'_> {
     }
 }
 
-enum RequestFailure {
-    /// The server answered with an error.
-    Refused(String),
-    /// The connection broke before the answer.
-    Broken(String),
-    /// The deadline passed.
-    TimedOut,
-}
-
 impl Pool {
     pub(super) fn new(config: ClientConfig) -> Self {
         let budget_units = (config.inflight_bytes / BUDGET_UNIT).max(1);
+        let lane = |class| {
+            let connections = match class {
+                Class::Urgent => 1,
+                _ => config.connections.max(1),
+            };
+            Lane {
+                slots: (0..connections).map(|_| Default::default()).collect(),
+                budget: Semaphore::new(budget_units),
+                failure: Default::default(),
+            }
+        };
         Self {
-            slots: (0..=config.connections.max(1))
-                .map(|_| ConnectionSlot::default())
-                .collect(),
-            budget: Semaphore::new(budget_units),
+            lanes: Class::ALL.map(lane),
             budget_units,
             generations: AtomicU64::new(0),
+            meter: Arc::default(),
             config,
         }
     }
@@ -92,147 +100,153 @@ impl Pool {
         &self.config.namespace
     }
 
+    pub(super) fn traffic(&self) -> Traffic {
+        self.meter.read()
+    }
+
     /// Send a request and wait for its answer. An error answer becomes an error.
     pub(super) async fn request(
         &self,
         request: Request,
-        class: RequestClass,
-        retry: Retry,
+        delivery: Delivery,
     ) -> Result<Value, ClientError> {
-        let _admitted = self.admit(class).await?;
-        let slot = self.slot(class);
+        let (lane, requested_at) = (&self.lanes[delivery.class as usize], Instant::now());
+        // A request larger than the whole budget takes all of it. The wait ends, because every holder either moves
+        // bytes or fails, and a failure also ends the requests that wait.
+        let bytes = request.bytes().max(delivery.answer_bytes);
+        let units = bytes.div_ceil(BUDGET_UNIT).min(self.budget_units);
+        let units = u32::try_from(units).unwrap_or(u32::MAX);
+        let _admitted = lane.budget.acquire_many(units).await;
+        lane.failure_since(requested_at)?;
+
+        let expected_bytes = delivery.answer_bytes as u64;
+        let limits = self.is_remote().then(scheduler);
+        if let Some(limits) = limits {
+            let (upload, download) = (limits.upload(), limits.download());
+            upload.admit(delivery.class, request.value_bytes()).await;
+            download.admit(delivery.class, expected_bytes).await;
+        }
+        let answer = self.send(lane, request, delivery).await;
+        if let Some(limits) = limits.filter(|_| expected_bytes > 0) {
+            let answer_bytes = match &answer {
+                Ok(Value::BulkString(value)) => value.len() as u64,
+                _ => 0,
+            };
+            limits.download().correct(expected_bytes, answer_bytes);
+        }
+        answer
+    }
+
+    fn is_remote(&self) -> bool {
+        !self.config.endpoint.starts_with('/')
+    }
+
+    async fn send(
+        &self,
+        lane: &Lane,
+        request: Request,
+        delivery: Delivery,
+    ) -> Result<Value, ClientError> {
+        let slot = lane.least_busy();
         slot.busy.fetch_add(1, Ordering::Relaxed);
         let _busy = BusyGuard(&slot.busy);
+        let patience = delivery.patience.unwrap_or(self.config.request_timeout);
         let mut broken = None;
         loop {
             let first = broken.is_none();
-            let (pipeline, generation) = match (self.connected(slot).await, broken) {
+            let connected = self.connected(lane, slot, delivery.class).await;
+            let (pipeline, generation) = match (connected, broken) {
                 (Ok(connection), _) => connection,
                 // The first attempt may have been executed, so the outcome is unknown.
-                (Err(_), Some(reason)) => return Err(self.error(RequestFailure::Broken(reason))),
+                (Err(_), Some(interruption)) => return Err(self.unknown_outcome(&interruption)),
                 (Err(error), None) => return Err(error),
             };
-            let answer =
-                tokio::time::timeout(self.config.request_timeout, pipeline.send(request.clone()))
-                    .await;
-            let failure = match answer {
-                Ok(Ok(Value::ServerError(error))) => RequestFailure::Refused(server_text(&error)),
-                Ok(Ok(value)) => return Ok(value),
-                Ok(Err(reason)) => RequestFailure::Broken(reason),
-                Err(_) => RequestFailure::TimedOut,
+            let interruption = match pipeline.send(request.clone(), patience).await {
+                Ok(Value::ServerError(error)) => return Err(self.refusal(server_text(&error))),
+                Ok(value) => return Ok(value),
+                Err(interruption) => interruption,
             };
-            if !matches!(failure, RequestFailure::Refused(_)) {
-                // Later answers would be matched to the wrong requests.
-                slot.discard(generation).await;
+            if let Interruption::Stalled(_) = interruption {
+                lane.note_failure(ClientError::Unreachable {
+                    endpoint: self.config.endpoint.clone(),
+                    reason: interruption.to_string(),
+                });
             }
-            match failure {
-                RequestFailure::Broken(reason) if first && retry == Retry::Once => {
-                    broken = Some(reason);
+            slot.discard(generation).await;
+            match interruption {
+                Interruption::Broken(_) if first && delivery.retry == Retry::Once => {
+                    broken = Some(interruption);
                 }
-                failure => return Err(self.error(failure)),
+                _ => return Err(self.unknown_outcome(&interruption)),
             }
         }
     }
 
-    /// Reserve budget for a request. Every holder releases its budget by its own deadline, so
-    /// waiting for twice as long means overload.
-    async fn admit(&self, class: RequestClass) -> Result<Option<SemaphorePermit<'_>>, ClientError> {
-        let RequestClass::Data(bytes) = class else {
-            return Ok(None);
-        };
-        // A request larger than the whole budget takes all of it.
-        let units = bytes.div_ceil(BUDGET_UNIT).clamp(1, self.budget_units);
-        let units = u32::try_from(units).unwrap_or(u32::MAX);
-        let time_limit = self.config.request_timeout * 2;
-        let room = tokio::time::timeout(time_limit, self.budget.acquire_many(units)).await;
-        let busy = || ClientError::Unreachable {
-            endpoint: self.config.endpoint.clone(),
-            reason: format!(
-                "too many requests in progress: no capacity for {bytes} more bytes within {time_limit:?}"
-            ),
-        };
-        match room {
-            Ok(Ok(permit)) => Ok(Some(permit)),
-            Ok(Err(_)) | Err(_) => Err(busy()),
-        }
-    }
-
-    fn slot(&self, class: RequestClass) -> &ConnectionSlot {
-        let (control, data) = self.slots.split_at(1);
-        match class {
-            RequestClass::Control => &control[0],
-            RequestClass::Data(_) => data
-                .iter()
-                .min_by_key(|slot| slot.busy.load(Ordering::Relaxed))
-                .unwrap_or(&control[0]),
-        }
-    }
-
-    async fn connected(&self, slot: &ConnectionSlot) -> Result<(Pipeline, u64), ClientError> {
+    async fn connected(
+        &self,
+        lane: &Lane,
+        slot: &ConnectionSlot,
+        class: Class,
+    ) -> Result<(Pipeline, u64), ClientError> {
         let requested_at = Instant::now();
-        let mut state = slot.state.lock().await;
-        if state
-            .connection
-            .as_ref()
-            .is_some_and(ZdbConnection::is_closed)
-        {
-            state.connection = None;
-        }
-        if state.connection.is_none() {
-            // Callers that waited during a failed attempt share its error instead of each trying
-            // again.
-            if let Some((when, error)) = &state.failure
-                && *when >= requested_at
-            {
-                return Err(error.clone());
+        let mut held = slot.connection.lock().await;
+        held.take_if(|connection| !connection.is_usable(&self.meter));
+        let connection = match &mut *held {
+            Some(connection) => connection,
+            None => {
+                lane.failure_since(requested_at)?;
+                let generation = self.generations.fetch_add(1, Ordering::Relaxed);
+                let opened =
+                    ZdbConnection::open(&self.config, class, &self.meter, generation).await;
+                held.insert(opened.inspect_err(|error| lane.note_failure(error.clone()))?)
             }
-            let generation = self.generations.fetch_add(1, Ordering::Relaxed);
-            match ZdbConnection::open(&self.config, generation).await {
-                Ok(connection) => {
-                    state.failure = None;
-                    state.connection = Some(connection);
-                }
-                Err(error) => {
-                    state.failure = Some((Instant::now(), error.clone()));
-                    return Err(error);
-                }
-            }
-        }
-        match &state.connection {
-            Some(connection) => Ok((connection.pipeline.clone(), connection.generation)),
-            None => Err(self.error(RequestFailure::Broken("no connection".to_owned()))),
+        };
+        Ok((connection.pipeline.clone(), connection.generation))
+    }
+
+    fn unknown_outcome(&self, interruption: &Interruption) -> ClientError {
+        ClientError::Timeout {
+            endpoint: self.config.endpoint.clone(),
+            reason: interruption.to_string(),
         }
     }
 
-    fn error(&self, failure: RequestFailure) -> ClientError {
+    fn refusal(&self, text: String) -> ClientError {
         let endpoint = self.config.endpoint.clone();
-        match failure {
-            RequestFailure::Broken(reason) => ClientError::Timeout { endpoint, reason },
-            RequestFailure::TimedOut => ClientError::Timeout {
-                endpoint,
-                reason: format!("no answer within {:?}", self.config.request_timeout),
-            },
-            RequestFailure::Refused(text) if text.starts_with("No space left") => {
-                ClientError::Full { endpoint }
-            }
-            RequestFailure::Refused(text) if is_read_only(&text) => {
-                ClientError::ReadOnly { endpoint, text }
-            }
-            RequestFailure::Refused(text) => ClientError::Refused { endpoint, text },
+        if text.starts_with("No space left") {
+            ClientError::Full { endpoint }
+        } else if is_read_only(&text) {
+            ClientError::ReadOnly { endpoint, text }
+        } else {
+            ClientError::Refused { endpoint, text }
+        }
+    }
+}
+
+impl Lane {
+    fn least_busy(&self) -> &ConnectionSlot {
+        let slots = self.slots.iter();
+        let slot = slots.min_by_key(|slot| slot.busy.load(Ordering::Relaxed));
+        slot.expect("a lane has at least one slot")
+    }
+
+    fn note_failure(&self, error: ClientError) {
+        *self.failure.lock() = Some((Instant::now(), error));
+    }
+
+    /// Requests that waited during a failure share its error, instead of each running into the same timeout.
+    fn failure_since(&self, requested_at: Instant) -> Result<(), ClientError> {
+        match &*self.failure.lock() {
+            Some((at, error)) if *at >= requested_at => Err(error.clone()),
+            _ => Ok(()),
         }
     }
 }
 
 impl ConnectionSlot {
     async fn discard(&self, generation: u64) {
-        let mut state = self.state.lock().await;
-        if state
-            .connection
-            .as_ref()
-            .is_some_and(|connection| connection.generation == generation)
-        {
-            state.connection = None;
-        }
+        let mut held = self.connection.lock().await;
+        held.take_if(|connection| connection.generation == generation);
     }
 }
 

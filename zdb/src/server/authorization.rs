@@ -67,6 +67,7 @@ impl Rights {
             | ZdbCommand::Auth
             | ZdbCommand::Select
             | ZdbCommand::NsInfo
+            | ZdbCommand::Class
             | ZdbCommand::Asterisk => true,
             ZdbCommand::SetX
             | ZdbCommand::Del

@@ -43,11 +43,12 @@ pub(super) enum ZdbCommand {
     Tail,
     Peek,
     Label,
+    Class,
     Asterisk,
 }
 
 /// Names of the commands, the most frequent ones first.
-const NAMES: [(&str, ZdbCommand); 41] = [
+const NAMES: [(&str, ZdbCommand); 42] = [
     ("GET", ZdbCommand::Get),
     ("SET", ZdbCommand::Set),
     ("DEL", ZdbCommand::Del),
@@ -88,6 +89,7 @@ const NAMES: [(&str, ZdbCommand); 41] = [
     ("STOP", ZdbCommand::Stop),
     ("PEEK", ZdbCommand::Peek),
     ("LABEL", ZdbCommand::Label),
+    ("CLASS", ZdbCommand::Class),
     ("*", ZdbCommand::Asterisk),
 ];
 

@@ -9,6 +9,7 @@ use super::pending_handshakes::PendingHandshake;
 use super::request_reader::{ReadEnd, RequestReader};
 use super::session::ClientSession;
 use super::writer::{AnswerQueue, AnswerWriter, UnfinishedWrites};
+use qsfs_link::{Class, PacedStream, SharedClass};
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::pin;
@@ -48,25 +49,29 @@ pub(super) async fn run(
     client: u64,
     with_tls: Option<Handshake>,
 ) {
-    let ended = match (stream, with_tls) {
-        (ClientStream::Tcp(stream), None) => {
-            let (read, write) = stream.into_split();
-            serve(server, read, write, (client, Rights::Passwords)).await
-        }
-        (ClientStream::Unix(stream), None) => {
-            let (read, write) = stream.into_split();
-            serve(server, read, write, (client, Rights::Passwords)).await
-        }
-        // Boxed, because the TLS futures are large and many connections do not use TLS.
-        (ClientStream::Tcp(stream), Some(tls)) => {
-            Box::pin(serve_tls(server, tls, stream, client)).await
-        }
-        (ClientStream::Unix(stream), Some(tls)) => {
-            Box::pin(serve_tls(server, tls, stream, client)).await
-        }
+    let class = SharedClass::new(Class::Read);
+    let ended = match stream {
+        ClientStream::Tcp(stream) => match PacedStream::new(stream, class.clone()) {
+            Ok(stream) => serve_stream(server, with_tls, stream, (client, class)).await,
+            Err(error) => Err(error),
+        },
+        ClientStream::Unix(stream) => serve_stream(server, with_tls, stream, (client, class)).await,
     };
     if let Err(error) = ended {
         tracing::debug!(client, %error, "a connection ended");
+    }
+}
+
+async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
+    server: Arc<Server>,
+    with_tls: Option<Handshake>,
+    stream: S,
+    (client, class): (u64, SharedClass),
+) -> io::Result<()> {
+    match with_tls {
+        // Boxed, because the TLS futures are large and many connections do not use TLS.
+        Some(tls) => Box::pin(serve_tls(server, tls, stream, (client, class))).await,
+        None => serve(server, stream, (client, Rights::Passwords, class)).await,
     }
 }
 
@@ -74,7 +79,7 @@ async fn serve_tls<S: AsyncRead + AsyncWrite + Unpin>(
     server: Arc<Server>,
     (tls, pending): Handshake,
     stream: S,
-    client: u64,
+    (client, class): (u64, SharedClass),
 ) -> io::Result<()> {
     let acceptor = tokio_rustls::TlsAcceptor::from(tls);
     let deadline = server.config.handshake_timeout;
@@ -94,20 +99,19 @@ async fn serve_tls<S: AsyncRead + AsyncWrite + Unpin>(
     };
     let revocation = server.config.revocation.clone();
     let revoked = async { revocation?.until_revoked(&shown?).await };
-    let (read, write) = tokio::io::split(stream);
     tokio::select! {
         biased;
         Some(()) = revoked => Err(io::ErrorKind::PermissionDenied.into()),
-        ended = serve(server, read, write, (client, rights)) => ended,
+        ended = serve(server, stream, (client, rights, class)) => ended,
     }
 }
 
-async fn serve<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     server: Arc<Server>,
-    read: R,
-    write: W,
-    (client, rights): (u64, Rights),
+    stream: S,
+    (client, rights, class): (u64, Rights, SharedClass),
 ) -> io::Result<()> {
+    let (read, write) = tokio::io::split(stream);
     let answers = Arc::new(AnswerQueue::default());
     let unfinished_writes = Arc::new(UnfinishedWrites::default());
     let writer = AnswerWriter::new(
@@ -118,7 +122,7 @@ async fn serve<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     );
     let mut reader = RequestReader::new(
         read,
-        ClientSession::new(server, client, rights),
+        ClientSession::new(server, client, rights, class),
         Arc::clone(&answers),
         unfinished_writes,
     );

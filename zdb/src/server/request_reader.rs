@@ -19,7 +19,6 @@ use futures::FutureExt;
 use futures::future::OptionFuture;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -250,11 +249,11 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
         };
         let still = Instant::now();
         loop {
-            let others_wait = self.server.waiting.load(Ordering::Relaxed) > 0;
+            let evicts = self.server.evicts_slow_transfers();
             let wanted = self.parser.wanted_bytes(&self.buffer);
             let bytes = self.parser.announced_bytes().saturating_sub(wanted) as u64;
             let elapsed = large_request.began.elapsed();
-            if others_wait && is_too_slow(elapsed, bytes, still.elapsed()) {
+            if evicts && is_too_slow(elapsed, bytes, still.elapsed()) {
                 return Err(io::ErrorKind::TimedOut.into());
             }
             let reading = async {

@@ -13,6 +13,7 @@ use super::{
 use crate::client::Password;
 use crate::engine::{DEFAULT_NAMESPACE, EngineError, Namespace, VALUE_BYTES_MAX};
 use bytes::Bytes;
+use qsfs_link::{Class, SharedClass};
 use sha1::{Digest, Sha1};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +44,8 @@ pub(super) struct ClientSession {
     pub(super) client: u64,
     pub(super) namespace: Option<Arc<Namespace>>,
     rights: Rights,
+    /// The class in which answers are sent.
+    class: SharedClass,
     writable: bool,
     pub(super) admin: bool,
     nonce: Option<String>,
@@ -51,7 +54,12 @@ pub(super) struct ClientSession {
 }
 
 impl ClientSession {
-    pub(super) fn new(server: Arc<Server>, client: u64, rights: Rights) -> Self {
+    pub(super) fn new(
+        server: Arc<Server>,
+        client: u64,
+        rights: Rights,
+        class: SharedClass,
+    ) -> Self {
         let namespace = server.engine.namespace(DEFAULT_NAMESPACE);
         let admin = matches!(server.config.admin, Admin::Everyone);
         Self {
@@ -60,6 +68,7 @@ impl ClientSession {
             client,
             namespace,
             rights,
+            class,
             admin,
             nonce: None,
             raw: None,
@@ -155,6 +164,7 @@ impl ClientSession {
             ZdbCommand::Time => Ok(server_commands::time()),
             ZdbCommand::Info => Ok(server_commands::info(self)),
             ZdbCommand::Auth => self.auth(request),
+            ZdbCommand::Class => self.set_class(request),
             ZdbCommand::Select => self.select(request),
             ZdbCommand::Exists => value_commands::exists(self, request),
             ZdbCommand::Check => value_commands::check(self, request).await,
@@ -267,6 +277,15 @@ impl ClientSession {
             Some(command) => Ok(RespValue::simple(command.name())),
             None => Err(RespValue::error("Timeout")),
         }
+    }
+
+    fn set_class(&self, request: &[Bytes]) -> Result<RespValue, RespValue> {
+        let [_, name] = request else {
+            return Err(RespValue::error("Invalid arguments"));
+        };
+        self.class
+            .set(Class::named(name).ok_or(RespValue::error("Unknown class"))?);
+        Ok(RespValue::ok())
     }
 
     fn auth(&mut self, request: &[Bytes]) -> Result<RespValue, RespValue> {

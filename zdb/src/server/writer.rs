@@ -246,8 +246,8 @@ impl<W: AsyncWrite + Unpin> AnswerWriter<W> {
                 Err(_) if moved.elapsed() >= stall => return Err(io::ErrorKind::TimedOut.into()),
                 Err(_) => {}
             }
-            let others_wait = self.server.waiting.load(Ordering::Relaxed) > 0;
-            if others_wait && is_too_slow(began.elapsed(), sent as u64, moved.elapsed()) {
+            let evicts = self.server.evicts_slow_transfers();
+            if evicts && is_too_slow(began.elapsed(), sent as u64, moved.elapsed()) {
                 return Err(io::ErrorKind::TimedOut.into());
             }
         }
