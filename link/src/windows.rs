@@ -73,6 +73,8 @@ pub(crate) struct Windows<Peer> {
     flows: BTreeMap<(Peer, Class), Flow>,
     /// For each class, the time until which it counts as waiting for a window.
     waits_until: [Duration; Class::ALL.len()],
+    /// The time until which a flow with more than the smallest window may be the cause of a queue.
+    large_window_until: Duration,
     swept_at: Duration,
 }
 
@@ -82,6 +84,7 @@ impl<Peer> Default for Windows<Peer> {
             baselines: BTreeMap::new(),
             flows: BTreeMap::new(),
             waits_until: Default::default(),
+            large_window_until: Duration::ZERO,
             swept_at: Duration::ZERO,
         }
     }
@@ -104,6 +107,9 @@ impl<Peer: Ord + Copy> Windows<Peer> {
         if let Some(round_trip) = seen.round_trip {
             baseline.add(now, round_trip);
             flow.window.adjust(now, round_trip, baseline);
+            if flow.window.is_helpless(now, baseline) && self.large_window_until <= now {
+                baseline.restart(now, round_trip);
+            }
         }
         let linger = flow.window.round_trip() + LINGER;
         flow.connections.insert(sender.connection, now);
@@ -121,6 +127,9 @@ impl<Peer: Ord + Copy> Windows<Peer> {
         if seen.unsent_bytes <= share / 4 {
             flow.window.note_full(now);
             self.waits_until[sender.class as usize] = now + linger;
+            if !flow.window.is_smallest() {
+                self.large_window_until = now + linger;
+            }
         }
         Decision::Wait((flow.window.round_trip() / 8).clamp(PAUSE_MIN, PAUSE_MAX))
     }

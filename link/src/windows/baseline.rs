@@ -16,51 +16,69 @@ const PERIODS_KEPT: u64 = 60;
 /// A drain lasts two round trips and this long, because the kernel's smoothed round trip follows with a delay.
 const DRAIN_EXTRA: Duration = Duration::from_millis(800);
 
+/// The smallest round trip of each of the last `PERIODS` periods that has a sample, with its number. The newest is last.
 #[derive(Debug, Default)]
-pub(super) struct Baseline {
-    /// The number of each period that has a sample, and its smallest round trip. The newest period is last.
-    periods: VecDeque<(u64, Duration)>,
-}
+struct Minima<const PERIODS: u64>(VecDeque<(u64, Duration)>);
 
-impl Baseline {
-    pub(super) fn add(&mut self, now: Duration, round_trip: Duration) {
+impl<const PERIODS: u64> Minima<PERIODS> {
+    fn add(&mut self, now: Duration, round_trip: Duration) {
         let period = now.as_secs() / PERIOD_S;
-        match self.periods.back_mut() {
+        match self.0.back_mut() {
             Some((newest, smallest)) if *newest == period => *smallest = round_trip.min(*smallest),
             _ => {
-                self.periods.push_back((period, round_trip));
-                self.periods.retain(|(old, _)| old + PERIODS_KEPT > period);
+                self.0.push_back((period, round_trip));
+                self.0.retain(|(old, _)| old + PERIODS > period);
             }
         }
     }
 
-    pub(super) fn is_stale(&self, now: Duration) -> bool {
-        let newest = self.periods.back().map_or(0, |(period, _)| *period);
-        newest + PERIODS_KEPT <= now.as_secs() / PERIOD_S
+    fn smallest(&self) -> Duration {
+        self.0
+            .iter()
+            .map(|(_, time)| *time)
+            .min()
+            .unwrap_or_default()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Baseline {
+    long: Minima<PERIODS_KEPT>,
+    /// Two periods always include a whole drain.
+    recent: Minima<2>,
+}
+
+impl Baseline {
+    pub(super) fn add(&mut self, now: Duration, round_trip: Duration) {
+        self.long.add(now, round_trip);
+        self.recent.add(now, round_trip);
     }
 
-    /// The smallest round trip of this many periods, counted back from the newest sample.
-    fn smallest(&self, periods: u64) -> Duration {
-        let newest = self.periods.back().map_or(0, |(period, _)| *period);
-        let recent = self.periods.iter().rev();
-        let recent = recent.take_while(|(period, _)| period + periods > newest);
-        recent.map(|(_, time)| *time).min().unwrap_or_default()
+    /// Takes this round trip as the one without our queue, because the route or other people's traffic has changed.
+    pub(super) fn restart(&mut self, now: Duration, round_trip: Duration) {
+        self.recent.0.clear();
+        self.add(now, round_trip);
+    }
+
+    pub(super) fn is_stale(&self, now: Duration) -> bool {
+        let newest = self.long.0.back().map_or(0, |(period, _)| *period);
+        newest + PERIODS_KEPT <= now.as_secs() / PERIOD_S
     }
 
     /// The round trip of the empty path.
     pub(super) fn empty(&self) -> Duration {
-        self.smallest(PERIODS_KEPT)
+        self.long.smallest()
     }
 
     /// The round trip without our own queue. It includes a queue that other people's traffic keeps up.
     pub(super) fn without_us(&self) -> Duration {
-        self.smallest(2)
+        self.recent.smallest()
     }
 
     /// The queue that we may add. If other traffic fills the buffer anyway, giving way would not help anybody, and
     /// would stop our transfers. Then we may add half as much again.
     pub(super) fn allowed_queue(&self) -> Duration {
-        let foreign = self.without_us() - self.empty();
+        let foreign = self.without_us().saturating_sub(self.empty());
         QUEUE_TARGET + foreign.saturating_sub(FOREIGN_QUEUE_MIN) / 2
     }
 

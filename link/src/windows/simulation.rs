@@ -263,6 +263,20 @@ fn the_windows_follow_a_link_that_changes() {
 }
 
 #[test]
+fn a_longer_route_is_not_taken_for_a_queue() {
+    for seed in 0..SEEDS / 2 {
+        let mut world = World::new(seed);
+        world.link.round_trip_s = world.link.round_trip_s.clamp(0.05, 0.1);
+        let longer_s = std::mem::replace(&mut world.link.round_trip_s, 0.001);
+        world.connect(0, 0, Class::Read);
+        world.run(3.0);
+        world.link.round_trip_s = longer_s;
+        world.run(5.0);
+        world.assert_full_and_short(seed);
+    }
+}
+
+#[test]
 fn a_read_goes_before_a_repair_which_does_not_starve_and_takes_the_link_back() {
     for seed in 0..SEEDS / 2 {
         let mut world = World::new(seed);

@@ -24,6 +24,8 @@ const QUEUE_NOISE: Duration = QUEUE_TARGET
     .expect("the divisor is not zero");
 /// Shorter round trips count as this long, because connections are not observed more often.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
+/// A queue that the smallest window does not shorten in two round trips and this time is not ours.
+const HELPLESS_TIME: Duration = Duration::from_millis(100);
 /// The part of its window that a flow keeps while it yields.
 const YIELDING_PART: f64 = 0.125;
 /// During a drain, a flow sends at this part of its rate.
@@ -40,6 +42,8 @@ pub(super) struct Window {
     adjusted_at: Duration,
     /// When a connection last waited for this window.
     full_at: Option<Duration>,
+    /// Since when the queue is too long although the window is the smallest.
+    helpless_since: Option<Duration>,
 }
 
 impl Default for Window {
@@ -51,6 +55,7 @@ impl Default for Window {
             round_trip: Duration::ZERO,
             adjusted_at: Duration::ZERO,
             full_at: None,
+            helpless_since: None,
         }
     }
 }
@@ -58,6 +63,10 @@ impl Default for Window {
 impl Window {
     pub(super) fn round_trip(&self) -> Duration {
         self.round_trip.max(ROUND_TRIP_MIN)
+    }
+
+    pub(super) fn is_smallest(&self) -> bool {
+        self.bytes <= BYTES_MIN
     }
 
     pub(super) fn note_full(&mut self, now: Duration) {
@@ -84,10 +93,20 @@ impl Window {
         let mut bytes = self.yielding_bytes.unwrap_or(self.bytes);
         if self.drains(now, baseline, Duration::ZERO) {
             // What looks like other people's queue may be what the last drain has left of ours.
-            let drained = (baseline.empty() + baseline.without_us()) / 2;
+            let drained = (baseline.empty() + baseline.without_us() * 3) / 4;
             bytes *= DRAIN_PART * drained.div_duration_f64(self.round_trip).min(1.0);
         }
         bytes.max(BYTES_MIN) as usize
+    }
+
+    /// True if even the smallest window has not shortened the queue. Then the queue is not ours, or the route is longer.
+    pub(super) fn is_helpless(&mut self, now: Duration, baseline: &Baseline) -> bool {
+        let too_long = baseline.without_us() + baseline.allowed_queue() + QUEUE_TARGET / 2;
+        let is_stuck = self.is_smallest() && self.round_trip > too_long;
+        self.helpless_since = is_stuck.then(|| self.helpless_since.unwrap_or(now));
+        let patience = self.round_trip * 2 + HELPLESS_TIME;
+        self.helpless_since
+            .is_some_and(|since| since + patience <= now)
     }
 
     /// Changes the window by a new sample of the round trip, in proportion to the time since the last sample.
