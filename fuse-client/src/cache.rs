@@ -87,13 +87,27 @@ impl Cache {
                 DEFAULT_LIMIT_BYTES.min(space.total_bytes / 100 * DISK_SHARE_PERCENT)
             })
         });
-        Self {
+        let cache = Self {
             store,
             cluster,
             compared: AtomicU64::new(0),
             eviction: Eviction::new(limit_bytes),
             looked: Mutex::new(None),
-        }
+        };
+        cache.measure_room();
+        cache
+    }
+
+    /// Tells the backlog how much data that is not committed fits within the limit and on the disk.
+    fn measure_room(&self) {
+        let status = self.status();
+        let space = self.store.media().space(self.store.dir().root());
+        let on_disk = space.map_or(u64::MAX, |space| {
+            let usable = space.free_bytes + status.evictable_bytes + status.uncommitted_bytes;
+            usable.saturating_sub(reserve_bytes(space.total_bytes))
+        });
+        let in_cache = status.limit_bytes.saturating_sub(status.meta_bytes);
+        self.store.backlog().set_room(in_cache.min(on_disk));
     }
 
     /// The local state was compared with the records of a cluster that began anew at `began_anew`.
@@ -158,6 +172,7 @@ impl Cache {
 
     /// On a full disk, evicts everything that may be evicted.
     fn look(&self, disk_is_full: bool) {
+        self.measure_room();
         if !self.may_evict() {
             return;
         }
@@ -172,6 +187,9 @@ impl Cache {
 
     /// Why writes fail for want of local space; `None` if they do not.
     pub fn full(&self) -> Option<String> {
+        if self.store.backlog().room_is_coming() {
+            return None;
+        }
         let status = self.status();
         let path = self.store.dir().root().display();
         if let Some(reason) = self.store.held() {

@@ -262,7 +262,7 @@ impl Compaction {
             // What is dead as a whole needs no copying.
             .filter(|datafile| datafile.live_bytes > 0)
             .collect();
-        let datafile_bytes = self.local.settings().datafile_bytes;
+        let datafile_bytes = self.local.datafile_bytes();
         let mut chosen = choose(&uses, datafile_bytes, copy_bytes_max, pressure);
         if chosen.is_empty() {
             let (required, mut room) = (self.required.lock(), copy_bytes_max);

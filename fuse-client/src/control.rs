@@ -5,12 +5,15 @@
 //! mount's root.
 
 pub mod client;
+mod limits;
 mod path;
 pub mod server;
 
+pub use crate::backlog::{BacklogStatus, MaxAtRisk};
 pub use crate::cache::{CacheStatus, Evicted};
 pub use crate::namespace::KeepRule;
 pub use client::{Client, ControlError, Found, MountLocation, find};
+pub use limits::{Limits, LimitsChange};
 use qsfs_proto::api::{FollowerReport, TailReport};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -27,7 +30,7 @@ pub const BUSY: &str = "BUSY";
 pub enum Request {
     /// Push everything written so far and wait until it is committed.
     Sync {
-        /// Longest wait; 10 minutes if absent.
+        /// Longest wait. If absent, the wait ends after 10 minutes without progress.
         timeout_ms: Option<u64>,
         /// Succeed even if the datafiles are stored below policy.
         allow_degraded: bool,
@@ -74,8 +77,13 @@ pub enum Request {
     },
     /// Push everything at risk, then unmount and end the process. Fails with [`BUSY`] while a process uses the mount.
     Unmount {
-        /// Longest wait for the push.
+        /// Longest wait for the push, as for [`Request::Sync`].
         timeout_ms: Option<u64>,
+    },
+    /// Change limits of the mount. The answer is its report.
+    Limit {
+        /// What to change.
+        change: LimitsChange,
     },
 }
 
@@ -216,14 +224,20 @@ pub struct SnapshotSummary {
 /// Progress of a push.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Progress {
-    /// Bytes committed since the request, of `total_bytes`.
+    /// Bytes stored since the request, of `total_bytes`.
     pub done_bytes: u64,
-    /// Bytes at risk at the time of the request.
+    /// Bytes that were left to store at the time of the request.
     pub total_bytes: u64,
     /// Datafiles not committed yet.
     pub datafiles_waiting: u64,
     /// Why the push makes no progress; empty if it does.
     pub blocked: String,
+    /// Rate of the push; 0 if it is unknown.
+    #[serde(default)]
+    pub bytes_per_s: u64,
+    /// Seconds until the rest is stored at this rate.
+    #[serde(default)]
+    pub eta_s: Option<u64>,
 }
 
 /// Result of a sync.
@@ -284,6 +298,12 @@ pub struct Report {
     pub tail: Option<TailReport>,
     /// Set if the mount is not the writer.
     pub follower: Option<FollowerReport>,
+    /// What is left to push, and how fast that goes.
+    #[serde(default)]
+    pub backlog: BacklogStatus,
+    /// The limits; `None` from a mount of a version that has none.
+    #[serde(default)]
+    pub limits: Option<Limits>,
 }
 
 /// A contiguous part of a file.
@@ -361,7 +381,7 @@ pub enum Answer {
     Evicted(Evicted),
     /// Answer to [`Request::Info`].
     Info(FileInfo),
-    /// Answer to [`Request::Report`].
+    /// Answer to [`Request::Report`] and [`Request::Limit`].
     Report(Box<Report>),
     /// Answer to [`Request::Snapshots`].
     Snapshots(Snapshots),

@@ -4,6 +4,7 @@
 //! read pass through the modules.
 
 pub mod backends;
+pub mod backlog;
 pub mod cache;
 mod certificate;
 pub mod cluster;

@@ -16,6 +16,7 @@ pub mod checkpoint;
 pub mod committed_data;
 pub mod encode;
 pub mod lifecycle;
+mod meter;
 pub mod policy;
 mod release;
 pub mod saved_records;
@@ -135,9 +136,10 @@ impl Pusher {
             ..PushStatus::default()
         });
         let store_changed = Arc::new(Notify::new());
-        let worker = PushWorker::new(context, committed, head, status.clone());
+        let mut worker = PushWorker::new(context, committed, head, status.clone());
         let changed = Arc::clone(&store_changed);
         let task = tokio::spawn(async move {
+            let below_policy = worker.measure_during(below_policy);
             if let Some(below_policy) = shutdown.run_until_cancelled(below_policy).await {
                 status.send_modify(|status| status.below_policy = Arc::new(below_policy));
                 worker.run(changed, inbox, shutdown).await;

@@ -9,9 +9,10 @@ mod control_handler;
 mod report;
 
 use crate::backends::ZdbConnector;
+use crate::backlog::WaitLimit;
 use crate::certificate::{self, KitIdentityStore};
 use crate::cluster::Cluster;
-use crate::control::{Progress, server};
+use crate::control::{LimitsChange, Progress, server};
 use crate::error::MountError;
 use crate::fuse::{self, MountFlags, MountHandle};
 use crate::kit::{KitError, RecoveryKit};
@@ -119,6 +120,15 @@ impl MountOptions {
     }
 }
 
+/// How a mount uses its link.
+#[derive(Debug, Clone, Default)]
+pub struct LinkOptions {
+    /// The limits that differ from the defaults.
+    pub limits: LimitsChange,
+    /// Count [`MountOptions::shutdown_timeout`] from the last progress of the push, so that a slow push finishes.
+    pub finish_slow_push: bool,
+}
+
 /// Description of a mount that is ready.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mounted {
@@ -143,9 +153,8 @@ pub async fn run_unmounted<T>(
     let (parts, ..) = prepare(&options, &dir).await?;
     let session = Session::begin(parts).await?;
     let done = command(&session).await;
-    session
-        .end(Instant::now() + options.shutdown_timeout, &|_| {})
-        .await?;
+    let limit = WaitLimit::NoProgressFor(options.shutdown_timeout);
+    session.end_within(limit, &|_| {}).await?;
     Ok(done)
 }
 
@@ -172,6 +181,18 @@ pub async fn run(
     ready: oneshot::Sender<Mounted>,
     shutdown: CancellationToken,
 ) -> Result<(), MountError> {
+    run_with(options, LinkOptions::default(), ready, shutdown).await
+}
+
+/// As [`run`], with these options for the link.
+pub async fn run_with(
+    options: MountOptions,
+    link: LinkOptions,
+    ready: oneshot::Sender<Mounted>,
+    shutdown: CancellationToken,
+) -> Result<(), MountError> {
+    // Recovery already fetches data.
+    link.limits.set_rates();
     let mountpoint = fuse::check_mount_point(&options.mountpoint)?.path;
     let (dir, _held) = lock_state(&options).await?;
     let (parts, renewal, reporter) = prepare(&options, &dir).await?;
@@ -179,6 +200,7 @@ pub async fn run(
         session = Session::begin_with(parts, options.tail) => Arc::new(session?),
         () = shutdown.cancelled() => return Ok(()),
     };
+    session.change_limits(&link.limits);
     let mounted = mount(&options, mountpoint, &session).await;
     let handle = match mounted {
         Ok(handle) => handle,
@@ -195,7 +217,7 @@ pub async fn run(
     tokio::spawn(renewal.run(|_| {}, renewing));
     let served = serve_control(&dir, &session, &handle, &stop);
     if let Err(error) = served {
-        shut_down(&options, &session, &handle).await?;
+        shut_down(&options, &link, &session, &handle).await?;
         return Err(error);
     }
     tokio::spawn(
@@ -224,7 +246,7 @@ pub async fn run(
         session.change_roles(write_back, &ending),
         ending.run_until_cancelled(session.serve_snapshot_requests(write_back))
     );
-    let outcome = shut_down(&options, &session, &handle).await;
+    let outcome = shut_down(&options, &link, &session, &handle).await;
     stop.cancel();
     let _ = std::fs::remove_file(dir.control_socket());
     outcome
@@ -414,10 +436,11 @@ fn serve_control(
 /// push may wait for an unreachable cluster, and a process killed during that time must not leave a dead mount.
 async fn shut_down(
     options: &MountOptions,
+    link: &LinkOptions,
     session: &Arc<Session>,
     handle: &Arc<MountHandle>,
 ) -> Result<(), MountError> {
-    let deadline = Instant::now() + options.shutdown_timeout;
+    let begun = Instant::now();
     let part = options.shutdown_timeout / SHUTDOWN_PART;
     let unmounting = async {
         unmount(handle).await;
@@ -440,27 +463,39 @@ async fn shut_down(
             tell(step);
         }
     };
-    let push_until = deadline.checked_sub(part).unwrap_or(deadline);
+    let push_time = options.shutdown_timeout - part;
+    let limit = match link.finish_slow_push {
+        true => WaitLimit::NoProgressFor(push_time.saturating_sub(begun.elapsed())),
+        false => WaitLimit::Until(begun + push_time),
+    };
+    let pushing = Instant::now();
+    let overdue = async {
+        let deadline = || limit.deadline(session.local().backlog().progressed(pushing)) + part;
+        while Instant::now() < deadline() {
+            tokio::time::sleep_until(deadline().into()).await;
+        }
+    };
     let ending = async {
         tokio::select! {
-            ended = session.end(push_until, &progress) => ended,
+            ended = session.end_within(limit, &progress) => ended,
             () = options.end_at_once.cancelled() => {
                 tracing::warn!("asked again to stop: the push is aborted");
                 session.end(Instant::now(), &progress).await
             }
         }
     };
-    let ended = tokio::time::timeout_at(deadline.into(), ending).await;
-    ended.unwrap_or_else(|_| {
-        Err(MountError::StateFile {
+    tokio::select! {
+        biased;
+        ended = ending => ended,
+        () = overdue => Err(MountError::StateFile {
             step: "shut down the mount with state directory",
             path: options.state_dir.clone(),
             reason: format!(
                 "the local store or the cluster did not finish within {} s; data that is not pushed remains there and is pushed by the next mount",
                 options.shutdown_timeout.as_secs()
             ),
-        })
-    })
+        }),
+    }
 }
 
 /// Unmounts, lazily if files are open. Failures are only logged, so that the push still happens.

@@ -32,10 +32,11 @@ mod tests;
 mod view;
 
 use crate::backends::{Backends, Connector};
+use crate::backlog::WaitLimit;
 use crate::cache::{Cache, Evicted};
 use crate::cluster::Cluster;
 use crate::compaction::Compaction;
-use crate::control::{Progress, Report};
+use crate::control::{Limits, LimitsChange, Progress, Report};
 use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::filesystem::{Caller, FileSystem, FileSystemOptions};
@@ -56,6 +57,7 @@ use inputs::MountInputs;
 use mount::{Mount, report_gap};
 use parking_lot::Mutex;
 use qsfs_disk::media::Media;
+use qsfs_link::scheduler;
 use qsfs_proto::api::{Volume, VolumeSettings};
 use qsfs_zstor::id::{ClientId, Epoch};
 use qsfs_zstor::key::VolumeKey;
@@ -398,7 +400,28 @@ impl Session {
             pieces_fetched: counters.pieces.load(Ordering::Relaxed),
             reconstructed: counters.reconstructed.load(Ordering::Relaxed),
             shards_reported: counters.reported.load(Ordering::Relaxed),
+            backlog: self.local().backlog().status(),
+            limits: Some(self.limits()),
         }
+    }
+
+    /// The limits of the mount. Those of the rates hold for the whole process.
+    pub fn limits(&self) -> Limits {
+        Limits {
+            upload: scheduler().upload().limit(),
+            download: scheduler().download().limit(),
+            max_at_risk: self.local().backlog().max_at_risk(),
+        }
+    }
+
+    /// Changes limits at once.
+    pub fn change_limits(&self, change: &LimitsChange) {
+        change.set_rates();
+        if let Some(limit) = change.max_at_risk {
+            self.local().backlog().set_max_at_risk(limit);
+        }
+        // The push task takes a new sample, with the new upload limit.
+        self.mount.notify_pusher();
     }
 
     /// Pushes what is at risk until the deadline, stops all tasks and releases the lease. An error says what could not be pushed: it stays in
@@ -408,7 +431,16 @@ impl Session {
         deadline: Instant,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), MountError> {
-        let pushed = match self.sync(deadline, true, progress).await {
+        self.end_within(WaitLimit::Until(deadline), progress).await
+    }
+
+    /// As [`Self::end`], with either kind of limit.
+    pub async fn end_within(
+        &self,
+        limit: WaitLimit,
+        progress: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<(), MountError> {
+        let pushed = match self.sync_within(limit, true, progress).await {
             Ok(_) | Err(SyncError::ReadOnly) => Ok(()),
             Err(SyncError::Settle(error)) => Err(MountError::Settle(error)),
             Err(error) => Err(MountError::Task(error.to_string())),

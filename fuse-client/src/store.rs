@@ -34,6 +34,7 @@ mod tests;
 mod unpushed;
 mod unreadable;
 
+use crate::backlog::Backlog;
 use crate::store_api::StoreError;
 use append::{Active, CheckpointGate, OpenData};
 use catalog::{AtRisk, Catalog, LocalFile};
@@ -55,7 +56,7 @@ pub use events::{StoreEvent, StoreEvents};
 /// Former name of [`fenced_data`].
 pub use fenced_data as aside;
 
-/// Longest time a write waits for local disk space before it fails with ENOSPC.
+/// Longest time a write waits for local disk space that no push is about to free. Then it fails with ENOSPC.
 pub const WRITER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Settings of the store.
@@ -113,6 +114,7 @@ pub struct LocalStore {
     failed: Mutex<Option<String>>,
     fenced: Mutex<Option<Epoch>>,
     space: disk_space::DiskSpace,
+    backlog: Backlog,
     events: EventSender,
     /// Sealed datafiles that the push queue has not taken yet.
     newly_sealed: Mutex<Vec<Arc<LocalFile>>>,
@@ -159,6 +161,7 @@ impl LocalStore {
             failed: Mutex::new(None),
             fenced: Mutex::new(None),
             space: disk_space::DiskSpace::default(),
+            backlog: Backlog::default(),
             events,
             newly_sealed: Mutex::default(),
             dead: Mutex::default(),
@@ -194,6 +197,28 @@ impl LocalStore {
     /// Current settings.
     pub fn settings(&self) -> StoreSettings {
         *self.settings.read()
+    }
+
+    /// How the push goes, and how much may wait for it.
+    pub const fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    /// Size at which a data datafile is closed now: the setting, or less if the backlog must be small.
+    pub(crate) fn datafile_bytes(&self) -> u64 {
+        let setting = self.settings().datafile_bytes;
+        setting.min(self.backlog.datafile_bytes_max())
+    }
+
+    /// Asks for a seal if the open journal would otherwise be committed too late, behind the backlog.
+    pub(crate) fn seal_if_late(&self) {
+        let Some((_, first_byte_ms)) = self.active.journal_at_risk() else {
+            return;
+        };
+        let age = Duration::from_millis(now_ms().saturating_sub(first_byte_ms));
+        if self.backlog.seal_is_due(age, self.settings().push_interval) {
+            self.events.send(StoreEvent::SealDue);
+        }
     }
 
     /// Changes the settings, from the next datafile on.

@@ -160,6 +160,11 @@ pub trait Store: Send + Sync + 'static {
         Duration::ZERO
     }
 
+    /// Completes after a delay from [`Store::write_delay`], or earlier if the reason for it is gone.
+    fn delay_over(&self, delay: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(tokio::time::sleep(delay))
+    }
+
     /// Whether the push moves bytes, so that a write that was refused for lack of space should keep waiting.
     fn room_is_coming(&self) -> bool {
         false

@@ -286,6 +286,18 @@ impl Store for VolumeStore {
         self.local.held().is_some()
     }
 
+    fn write_delay(&self, bytes: u64) -> Duration {
+        self.local.backlog().write_delay(bytes)
+    }
+
+    fn delay_over(&self, delay: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(self.local.backlog().delay_over(delay))
+    }
+
+    fn room_is_coming(&self) -> bool {
+        self.local.backlog().room_is_coming()
+    }
+
     fn room_made(&self) -> BoxFuture<'static, ()> {
         Box::pin(self.local.room_made())
     }

@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 const PART_BYTES: u64 = 256 << 10;
 /// Extents that one journal record changes. No other operation runs in the meantime.
 const OWNERS_PER_RECORD: usize = 64;
-/// Longest wait for the push of copies.
-const PUSH_WAIT_MAX: Duration = Duration::from_secs(20);
+/// Longest wait for the push of copies while it moves nothing.
+const PUSH_STALL_MAX: Duration = Duration::from_secs(20);
 /// Time between looks at the push queue.
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
 
@@ -52,7 +52,7 @@ impl Compaction {
         deadline: Instant,
         cancelled: &CancellationToken,
     ) -> Result<(), CompactionError> {
-        let datafile_bytes = self.local.settings().datafile_bytes;
+        let datafile_bytes = self.local.datafile_bytes();
         let mut rewrite = Rewrite {
             cancelled,
             claim,
@@ -91,14 +91,17 @@ impl Compaction {
         Ok(())
     }
 
-    /// Waits until more may be copied. Returns false if that takes too long.
+    /// Waits until more may be copied. Returns false if the push is stalled.
     fn wait_for_push(&self, cancelled: &CancellationToken) -> Result<bool, CompactionError> {
         let begun = Instant::now();
         while self.local.copies_must_wait() {
             if cancelled.is_cancelled() {
                 return Err(CompactionError::Cancelled);
             }
-            if begun.elapsed() > PUSH_WAIT_MAX || self.local.failure().is_some() {
+            let backlog = self.local.backlog();
+            let is_stalled =
+                backlog.progressed(begun).elapsed() > PUSH_STALL_MAX && !backlog.status().moving;
+            if is_stalled || self.local.failure().is_some() {
                 return Ok(false);
             }
             std::thread::sleep(PUSH_LOOK_EVERY);

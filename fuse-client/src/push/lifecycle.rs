@@ -11,6 +11,7 @@
 //! - A meta datafile is committed only after every data datafile up to its barrier, and in the order of ids.
 //! - The head moves with the commit of a meta datafile. It never goes back, unless metad was restored from a backup.
 //! - At most `transfers_max` transfers and one commit run at a time.
+//! - With [`Lifecycle::oldest_first`], a transfer begins only when those of older datafiles are nearly done.
 //! - A datafile leaves the queue only when it is committed. A fenced writer starts nothing more.
 //!
 //! At a restart the queue is filled again with the `.sealed` datafiles of the state directory.
@@ -131,6 +132,8 @@ struct QueueEntry {
     file: Sealed,
     phase: Phase,
     failures: u32,
+    /// Whether its transfer lets that of a younger datafile begin.
+    nearly_stored: bool,
 }
 
 /// The queue of one writer.
@@ -139,6 +142,7 @@ pub struct Lifecycle {
     entries: BTreeMap<DatafileId, QueueEntry>,
     head: Head,
     transfers_max: usize,
+    oldest_first: bool,
     fenced: bool,
 }
 
@@ -149,8 +153,23 @@ impl Lifecycle {
             entries: BTreeMap::new(),
             head,
             transfers_max,
+            oldest_first: false,
             fenced: false,
         }
+    }
+
+    /// Makes each transfer wait until those of older datafiles are [`Self::nearly_stored`]. On a slow link the oldest
+    /// datafile then has the link to itself, and commits come at even intervals.
+    #[must_use]
+    pub const fn oldest_first(mut self) -> Self {
+        self.oldest_first = true;
+        self
+    }
+
+    /// Lets the next transfer begin beside that of this datafile. If it returns true, a [`PushEvent::Tick`] must follow.
+    pub fn nearly_stored(&mut self, id: DatafileId) -> bool {
+        let entry = self.entries.get_mut(&id);
+        entry.is_some_and(|entry| !std::mem::replace(&mut entry.nearly_stored, true))
     }
 
     /// The head as last committed by this writer.
@@ -229,6 +248,7 @@ impl Lifecycle {
             file,
             phase,
             failures: 0,
+            nearly_stored: false,
         });
     }
 
@@ -302,13 +322,20 @@ impl Lifecycle {
 
     fn start_transfers(&mut self, now_ms: u64, actions: &mut Vec<PushAction>) {
         let running = |entry: &&QueueEntry| matches!(entry.phase, Phase::Encoding | Phase::Storing);
-        let free = self
+        let mut free = self
             .transfers_max
             .saturating_sub(self.entries.values().filter(running).count());
-        let due = |entry: &&mut QueueEntry| matches!(entry.phase, Phase::Sealed { not_before_ms } if not_before_ms <= now_ms);
-        for entry in self.entries.values_mut().filter(due).take(free) {
-            entry.phase = Phase::Encoding;
-            actions.push(PushAction::Transfer(entry.file.id));
+        for entry in self.entries.values_mut() {
+            if free > 0
+                && matches!(entry.phase, Phase::Sealed { not_before_ms } if not_before_ms <= now_ms)
+            {
+                (entry.phase, entry.nearly_stored) = (Phase::Encoding, false);
+                actions.push(PushAction::Transfer(entry.file.id));
+                free -= 1;
+            }
+            if self.oldest_first && running(&&*entry) && !entry.nearly_stored {
+                break;
+            }
         }
     }
 

@@ -58,6 +58,9 @@ impl World {
 fn drive(files: Vec<Sealed>, faults: &[u8]) {
     let mut world = World::default();
     let mut core = Lifecycle::new(Head::default(), 2);
+    if faults.len().is_multiple_of(2) {
+        core = core.oldest_first();
+    }
     let mut events: Vec<PushEvent> = files.iter().cloned().map(PushEvent::Sealed).rev().collect();
     world.files = files.into_iter().map(|file| (file.id, file)).collect();
     let mut faults = faults.iter().copied().chain(std::iter::repeat(255));
@@ -140,6 +143,23 @@ proptest! {
         }).collect();
         drive(files, &faults);
     }
+}
+
+#[test]
+fn the_oldest_datafile_has_the_link_until_it_is_nearly_stored() {
+    let mut core = Lifecycle::new(Head::default(), 2).oldest_first();
+    let transfer = |id| PushAction::Transfer(DatafileId(id));
+    assert_eq!(core.step(0, PushEvent::Sealed(data(1))), [transfer(1)]);
+    assert_eq!(core.step(0, PushEvent::Sealed(data(2))), []);
+    assert_eq!(core.step(0, PushEvent::Sealed(data(3))), []);
+    assert!(core.nearly_stored(DatafileId(1)) && !core.nearly_stored(DatafileId(1)));
+    assert_eq!(core.step(0, PushEvent::Tick), [transfer(2)]);
+    // The third does not take the place of the first, whose retry does not wait for the second.
+    assert_eq!(
+        core.step(0, PushEvent::TransferFailed(DatafileId(1))),
+        [PushAction::WakeAt(BACKOFF_FIRST_MS)]
+    );
+    assert_eq!(core.step(BACKOFF_FIRST_MS, PushEvent::Tick), [transfer(1)]);
 }
 
 #[test]

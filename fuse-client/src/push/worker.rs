@@ -2,6 +2,7 @@
 
 use super::committed_data::CommittedData;
 use super::lifecycle::{Lifecycle, PushAction, PushEvent, Sealed};
+use super::meter::PushMeter;
 use super::transfer::{StoredStripe, TransferContext, transfer};
 use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release, unfinished};
 use qsfs_proto::api::{Head, MetadError, Mutation};
@@ -43,6 +44,7 @@ pub(super) struct PushWorker {
     pub(super) context: Arc<TransferContext>,
     committed: Arc<CommittedData>,
     core: Lifecycle,
+    meter: PushMeter,
     stored: BTreeMap<DatafileId, StoredDatafile>,
     /// The last error of each datafile that is not committed.
     errors: BTreeMap<DatafileId, String>,
@@ -65,10 +67,12 @@ impl PushWorker {
         status: watch::Sender<PushStatus>,
     ) -> Self {
         let (done, results) = mpsc::channel(RESULTS_MAX);
+        let context = Arc::new(context);
         Self {
-            context: Arc::new(context),
+            meter: PushMeter::new(Arc::clone(&context)),
+            context,
             committed,
-            core: Lifecycle::new(head, TRANSFERS_MAX),
+            core: Lifecycle::new(head, TRANSFERS_MAX).oldest_first(),
             stored: BTreeMap::new(),
             errors: BTreeMap::new(),
             status,
@@ -81,6 +85,16 @@ impl PushWorker {
         }
     }
 
+    /// Waits for what must be known before the push begins. Programs already write, so the backlog needs samples.
+    pub(super) async fn measure_during<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = std::pin::pin!(future);
+        loop {
+            if let Ok(done) = tokio::time::timeout(self.measure(), &mut future).await {
+                return done;
+            }
+        }
+    }
+
     pub(super) async fn run(
         mut self,
         store_changed: Arc<Notify>,
@@ -89,6 +103,8 @@ impl PushWorker {
     ) {
         self.look_at_store().await;
         loop {
+            let sample_after = self.measure();
+            self.overlap_transfers().await;
             let wake = self.wake_at;
             let sleep = async {
                 match wake {
@@ -115,7 +131,38 @@ impl PushWorker {
                     self.wake_at = None;
                     self.step(PushEvent::Tick).await;
                 }
+                () = tokio::time::sleep(sample_after) => {}
             }
+        }
+    }
+
+    /// Gives the backlog a sample, and returns the time until the next one.
+    fn measure(&mut self) -> Duration {
+        self.count_progress();
+        self.meter.sample(!self.errors.is_empty())
+    }
+
+    /// A retry on a slow link takes minutes. While it stores pieces the push is not blocked, whatever failed before in
+    /// this datafile, or in the younger ones that wait for it.
+    fn count_progress(&mut self) {
+        if let Some(id) = self.meter.count()
+            && !self.errors.split_off(&id).is_empty()
+        {
+            self.publish();
+        }
+    }
+
+    /// Begins the next transfer when the running one is nearly done.
+    async fn overlap_transfers(&mut self) {
+        loop {
+            let mut changed = false;
+            for id in self.meter.nearly_stored() {
+                changed |= self.core.nearly_stored(id);
+            }
+            if !changed {
+                return;
+            }
+            self.step(PushEvent::Tick).await;
         }
     }
 
@@ -148,11 +195,14 @@ impl PushWorker {
         match done {
             Done::Encoded(id) => self.step(PushEvent::Encoded(id)).await,
             Done::Transferred(id, Ok(stored)) => {
+                self.meter.stored(id);
                 self.errors.remove(&id);
                 self.stored.insert(id, stored);
                 self.step(PushEvent::Stored(id)).await;
             }
             Done::Transferred(id, Err(why)) => {
+                // First, so that what this attempt has stored does not cancel its error.
+                self.count_progress();
                 if self.errors.insert(id, why).is_none() {
                     // So that `qsfs status` shows it at once.
                     self.context.epoch.renew_now();
@@ -255,8 +305,8 @@ impl PushWorker {
         });
     }
 
-    fn start_transfer(&self, id: DatafileId) {
-        let (context, done) = (Arc::clone(&self.context), self.done.clone());
+    fn start_transfer(&mut self, id: DatafileId) {
+        let (context, done) = (self.meter.context_for(id), self.done.clone());
         let (volume, epoch) = (context.volume, context.epoch.get());
         // Of the level of its warnings, which have no ids of their own.
         let span = tracing::warn_span!("push", %volume, datafile = %id, %epoch);
@@ -324,6 +374,7 @@ impl PushWorker {
         let mut missing = String::new();
         for id in batch {
             self.errors.remove(id);
+            self.meter.forget(*id);
             let Some(StoredDatafile { stripe, span }) = self.stored.remove(id) else {
                 continue;
             };

@@ -1,5 +1,6 @@
 //! Answers the requests of the control socket.
 
+use crate::backlog::WaitLimit;
 use crate::control::server::{Handler, Refusal};
 use crate::control::{Answer, BUSY, Progress, Request};
 use crate::error::MountError;
@@ -14,8 +15,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Default timeout of a sync.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(600);
+/// The limit of a sync without a timeout.
+const SYNC_LIMIT: WaitLimit = WaitLimit::NoProgressFor(Duration::from_secs(600));
 /// Upper limit of requested timeouts.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -56,10 +57,11 @@ impl Handler for ControlHandler {
                     .map_err(|error| mount_refusal(&error))
             }
             Request::Info { path } => self.info(&path).await,
-            Request::Report => {
-                let mut report = self.session.report();
-                report.mountpoint = self.handle.mount_point().to_owned();
-                Ok(Answer::Report(Box::new(report)))
+            Request::Report => Ok(self.report()),
+            Request::Limit { change } => {
+                self.session.change_limits(&change);
+                tracing::info!(limits = ?self.session.limits(), "the limits of the mount were changed");
+                Ok(self.report())
             }
             Request::Snapshots { action } => {
                 let done = self.session.snapshots(action).await;
@@ -87,23 +89,26 @@ impl Handler for ControlHandler {
 }
 
 impl ControlHandler {
+    fn report(&self) -> Answer {
+        let mut report = self.session.report();
+        report.mountpoint = self.handle.mount_point().to_owned();
+        Answer::Report(Box::new(report))
+    }
+
     async fn sync(
         &self,
         timeout_ms: Option<u64>,
         allow_degraded: bool,
         progress: mpsc::Sender<Progress>,
     ) -> Result<Answer, Refusal> {
-        let timeout = timeout_ms
-            .map_or(SYNC_TIMEOUT, Duration::from_millis)
-            .min(TIMEOUT_MAX);
+        let limit = timeout_ms.map_or(SYNC_LIMIT, |ms| {
+            WaitLimit::Until(Instant::now() + Duration::from_millis(ms).min(TIMEOUT_MAX))
+        });
         let tell = move |step| {
             // Progress is dropped if the client does not read it.
             let _ = progress.try_send(step);
         };
-        let synced = self
-            .session
-            .sync(Instant::now() + timeout, allow_degraded, &tell)
-            .await;
+        let synced = self.session.sync_within(limit, allow_degraded, &tell).await;
         synced.map(Answer::Synced).map_err(|error| refusal(&error))
     }
 

@@ -4,6 +4,7 @@ use super::Session;
 use super::follower::Follower;
 use super::renewal::KeptLease;
 use super::view::VolumeView;
+use crate::backlog::WaitLimit;
 use crate::error::MountError;
 use crate::fuse::{FOLLOWER_TTL, own_caller};
 use crate::kit::RecoveryKit;
@@ -19,10 +20,10 @@ const ASK_AFTER: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// A handover pushes while programs still write: so often, or until a push is this quick. Little is left for the pause then.
 const EARLY_PUSHES: (usize, Duration) = (3, Duration::from_millis(300));
-/// Deadline of each of these pushes.
-const EARLY_PUSH_MAX: Duration = Duration::from_secs(600);
-/// Deadline of the last push. After it, the writer keeps the volume.
-const PAUSE_MAX: Duration = Duration::from_secs(20);
+/// Longest time in which one of these pushes moves nothing.
+const EARLY_STALL_MAX: Duration = Duration::from_secs(600);
+/// The same for the last push, during which programs cannot write. After it, the writer keeps the volume.
+const LAST_STALL_MAX: Duration = Duration::from_secs(20);
 
 impl Session {
     /// Runs until it is cancelled. `write_back` makes the kernel write the changed pages of mappings, and may block.
@@ -173,16 +174,20 @@ impl Session {
         cancelled: &CancellationToken,
     ) -> Result<(), String> {
         let push = async |time: Duration| {
-            let pushed = cancelled
-                .run_until_cancelled(self.sync(Instant::now() + time, true, &|_| {}))
-                .await;
-            pushed
-                .ok_or("the mount ends")?
-                .map_err(|error| error.to_string())
+            let mut views = self.views.subscribe();
+            tokio::select! {
+                pushed = self.sync_within(WaitLimit::NoProgressFor(time), true, &|_| {}) => {
+                    pushed.map_err(|error| error.to_string())
+                }
+                _ = views.wait_for(|view| view.successor().is_none()) => {
+                    Err("the request was withdrawn".to_owned())
+                }
+                () = cancelled.cancelled() => Err("the mount ends".to_owned()),
+            }
         };
         for _ in 0..EARLY_PUSHES.0 {
             let begun = Instant::now();
-            push(EARLY_PUSH_MAX).await?;
+            push(EARLY_STALL_MAX).await?;
             if begun.elapsed() < EARLY_PUSHES.1 {
                 break;
             }
@@ -194,7 +199,7 @@ impl Session {
         // Compaction and checkpoints would add datafiles after the last push.
         let events = self.stop_event_loop().await.ok_or("the mount ends")?;
         block_in_place(|| self.filesystem.stop_writing());
-        let pushed = push(PAUSE_MAX).await;
+        let pushed = push(LAST_STALL_MAX).await;
         match &pushed {
             Ok(_) => self.step_down().await,
             Err(_) => self.filesystem.resume_writing(),

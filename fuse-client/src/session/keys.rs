@@ -4,6 +4,7 @@
 //! that metad accepts.
 
 use super::{Session, SyncError};
+use crate::backlog::WaitLimit;
 use crate::cluster::Cluster;
 use crate::cluster::all_records;
 use crate::control::Progress;
@@ -26,7 +27,7 @@ use std::time::{Duration, Instant};
 const LOOK_EVERY: Duration = Duration::from_secs(3);
 /// Pause after metad has not taken the secret for the label.
 const SEND_AGAIN_AFTER: Duration = Duration::from_secs(60);
-/// Longest time in which no datafile is replaced.
+/// Longest time in which no datafile is replaced, not counting the time of pushes that move bytes.
 const STALL_MAX: Duration = Duration::from_secs(1_800);
 
 fn wrong_key(volume: &Volume, reason: impl ToString) -> MountError {
@@ -128,9 +129,12 @@ impl Session {
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<u64, MountError> {
         let failed = |error: SyncError| MountError::Reencrypt(error.to_string());
-        let mut deadline = Instant::now() + STALL_MAX;
+        let push = async || {
+            let limit = WaitLimit::NoProgressFor(STALL_MAX);
+            self.sync_within(limit, true, &|_| {}).await.map_err(failed)
+        };
         // A push that began before the rotation still has the former key.
-        self.sync(deadline, true, &|_| {}).await.map_err(failed)?;
+        push().await?;
         let mut left = self.with_former_keys().await?;
         let bytes = |records: &[EncodingRecord]| {
             records.iter().map(|record| record.plain_bytes).sum::<u64>()
@@ -142,13 +146,13 @@ impl Session {
         if left.iter().any(|record| record.stream == Stream::Meta) {
             self.mount.checkpoint_wanted.store(true, Ordering::Release);
         }
-        deadline = Instant::now() + STALL_MAX;
+        let mut deadline = Instant::now() + STALL_MAX;
         while !left.is_empty() {
             progress(Progress {
                 done_bytes: total_bytes - bytes(&left),
                 total_bytes,
                 datafiles_waiting: left.len() as u64,
-                blocked: String::new(),
+                ..Progress::default()
             });
             // A sealed journal starts checkpoint and compaction, and its commit releases what they have replaced.
             let mount = Arc::clone(&self.mount);
@@ -156,7 +160,9 @@ impl Session {
             sealing
                 .await
                 .map_err(|error| MountError::Task(error.to_string()))?;
-            self.sync(deadline, true, &|_| {}).await.map_err(failed)?;
+            let pushing = Instant::now();
+            push().await?;
+            deadline += pushing.elapsed();
             tokio::time::sleep(LOOK_EVERY).await;
             let present: BTreeSet<DatafileId> = self
                 .records()

@@ -1,15 +1,16 @@
 //! Makes and removes the snapshots that another machine asks for through metad.
 
 use super::Session;
+use crate::backlog::WaitLimit;
 use crate::control::SnapshotAction;
 use crate::filesystem::FsError;
 use crate::lease;
 use crate::namespace::ApplyError;
 use qsfs_proto::api::{Mutation, SnapshotRequest};
 use std::error::Error;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-const PUSH_MAX: Duration = Duration::from_secs(600);
+const PUSH_LIMIT: WaitLimit = WaitLimit::NoProgressFor(Duration::from_secs(600));
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 impl Session {
@@ -44,7 +45,7 @@ impl Session {
             Ok(_) | Err(FsError::NotFound | FsError::Apply(ApplyError::Exists)) => {}
             Err(error) => return Err(error.into()),
         }
-        self.sync(Instant::now() + PUSH_MAX, true, &|_| {}).await?;
+        self.sync_within(PUSH_LIMIT, true, &|_| {}).await?;
         let end = Mutation::RequestSnapshot {
             volume: self.volume.id,
             request,

@@ -1,6 +1,7 @@
 //! `qsfs sync`: seals and pushes everything, and waits until it is committed and meets the policy.
 
 use super::Session;
+use crate::backlog::WaitLimit;
 use crate::cluster::PolicyStanding;
 use crate::control::{Progress, Synced};
 use crate::lease;
@@ -8,6 +9,7 @@ use crate::push::policy::{below_policy, can_meet_policy};
 use crate::push::{Pusher, SettleError, seal_now};
 use crate::store::layout::Stage;
 use qsfs_proto::api::MetadError;
+use qsfs_zstor::id::DatafileId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -59,8 +61,19 @@ impl Session {
         allow_degraded: bool,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Synced, SyncError> {
+        self.sync_within(WaitLimit::Until(deadline), allow_degraded, progress)
+            .await
+    }
+
+    /// As [`Self::sync`], with either kind of limit.
+    pub async fn sync_within(
+        &self,
+        limit: WaitLimit,
+        allow_degraded: bool,
+        progress: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<Synced, SyncError> {
         let pusher = &self.mount.pusher().ok_or(SyncError::ReadOnly)?;
-        let total_bytes = self.local().at_risk().bytes;
+        let deadline = limit.deadline(Instant::now());
         if let Some(epoch) = self.local().fenced() {
             return Err(SettleError::Fenced(epoch).into());
         }
@@ -79,23 +92,9 @@ impl Session {
             waiting: self.local().catalog().all().iter().filter(|file| file.name.stage == Stage::Sealed).count(),
             why: "the records of the volume are still being read, or the local disk does not answer; try again".to_owned(),
         })??;
-        loop {
-            let until = deadline.min(Instant::now() + PROGRESS_EVERY);
-            let settled = pusher.settled(target, until).await;
-            let status = pusher.status();
-            let waiting = status.waiting.range(..=target).count() as u64;
-            progress(Progress {
-                done_bytes: total_bytes.saturating_sub(self.local().at_risk().bytes),
-                total_bytes,
-                datafiles_waiting: waiting,
-                blocked: status.blocked.unwrap_or_default(),
-            });
-            match settled {
-                Ok(()) => break,
-                Err(SettleError::Deadline { .. }) if Instant::now() < deadline => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
+        let total_bytes = self
+            .until_committed(pusher, target, limit, progress)
+            .await?;
         if let Some(lease) = &self.lease() {
             let report = self.mount.client_report();
             lease::tell(self.context.cluster.as_ref(), lease, report).await;
@@ -104,14 +103,53 @@ impl Session {
             progress(Progress {
                 done_bytes: total_bytes,
                 total_bytes,
-                datafiles_waiting: 0,
                 blocked: format!(
                     "{datafiles} datafiles are below policy until they are re-silvered"
                 ),
+                ..Progress::default()
             });
         };
-        self.until_policy_holds(pusher, deadline, allow_degraded, &waits)
+        self.until_policy_holds(pusher, limit, allow_degraded, &waits)
             .await
+    }
+
+    /// Waits until every datafile up to `target` is committed. Returns the bytes that were left to store at first.
+    async fn until_committed(
+        &self,
+        pusher: &Pusher,
+        target: DatafileId,
+        limit: WaitLimit,
+        progress: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<u64, SettleError> {
+        let (backlog, begun) = (self.local().backlog(), Instant::now());
+        let deadline = || limit.deadline(backlog.progressed(begun));
+        let left_bytes = || {
+            let files = self.local().catalog().all().into_iter();
+            let waiting =
+                files.filter(|file| file.name.stage == Stage::Sealed && file.name.id <= target);
+            let bytes: u64 = waiting.map(|file| file.bytes).sum();
+            // The oldest datafiles are stored first, so these bytes belong to them.
+            bytes.saturating_sub(backlog.uncommitted_stored_bytes())
+        };
+        let total_bytes = left_bytes();
+        loop {
+            let until = deadline().min(Instant::now() + PROGRESS_EVERY);
+            let settled = pusher.settled(target, until).await;
+            let (status, left_bytes) = (pusher.status(), left_bytes());
+            let bytes_per_s = backlog.status().bytes_per_s;
+            progress(Progress {
+                done_bytes: total_bytes.saturating_sub(left_bytes),
+                total_bytes,
+                datafiles_waiting: status.waiting.range(..=target).count() as u64,
+                blocked: status.blocked.unwrap_or_default(),
+                bytes_per_s,
+                eta_s: (bytes_per_s > 0).then(|| left_bytes.div_ceil(bytes_per_s)),
+            });
+            match settled {
+                Err(SettleError::Deadline { .. }) if Instant::now() < deadline() => {}
+                settled => return settled.map(|()| total_bytes),
+            }
+        }
     }
 
     /// Waits until all datafiles meet the policy, as long as re-silvering can achieve that now. This includes older datafiles, which may have
@@ -119,10 +157,11 @@ impl Session {
     async fn until_policy_holds(
         &self,
         pusher: &Pusher,
-        deadline: Instant,
+        limit: WaitLimit,
         allow_degraded: bool,
         waits: &(dyn Fn(usize) + Send + Sync),
     ) -> Result<Synced, SyncError> {
+        let (mut last_count, mut progressed) = (0, Instant::now());
         loop {
             let status = pusher.status();
             let below = below_policy(&self.context, &status.below_policy).await;
@@ -160,7 +199,10 @@ impl Session {
             } else {
                 (below.len(), missing, can_meet_policy(&self.context))
             };
-            let in_time = Instant::now() + POLICY_LOOK_EVERY < deadline;
+            if datafiles < std::mem::replace(&mut last_count, datafiles) {
+                progressed = Instant::now();
+            }
+            let in_time = Instant::now() + POLICY_LOOK_EVERY < limit.deadline(progressed);
             if !in_time || !mends {
                 return Err(SyncError::BelowPolicy { datafiles, missing });
             }

@@ -334,7 +334,7 @@ impl LocalStore {
 
     /// Appends as much as the active datafile takes.
     fn append_some(&self, data: &[u8]) -> Result<(DataExtent, usize), StoreError> {
-        let limit = self.settings.read().datafile_bytes.max(1);
+        let limit = self.datafile_bytes().max(1);
         let mut active = self.active.data.lock();
         if active.is_none() {
             *active = Some(ActiveData {

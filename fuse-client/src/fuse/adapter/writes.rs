@@ -36,7 +36,7 @@ impl Adapter {
         }
         let wait = self.begin_waiting(request, &write);
         let answering = async move {
-            slow_down(delay, &wait).await;
+            write.slow_down(delay, &wait).await;
             write.answer(bytes, outcome, reply);
         };
         self.runtime.spawn(answering.in_current_span());
@@ -60,7 +60,7 @@ impl Adapter {
             else {
                 return write.refuse(bytes, Errno::EINTR, reply);
             };
-            slow_down(write.delay(bytes, &outcome), &wait).await;
+            write.slow_down(write.delay(bytes, &outcome), &wait).await;
             write.answer(bytes, outcome, reply);
         };
         self.runtime.spawn(repeating.in_current_span());
@@ -73,13 +73,6 @@ impl Adapter {
             WaitKind::Write
         };
         self.waits.begin(request, kind)
-    }
-}
-
-/// The data is written already, so an interruption only ends the delay.
-async fn slow_down(delay: Duration, wait: &Wait) {
-    if !delay.is_zero() {
-        wait.unless_interrupted(tokio::time::sleep(delay)).await;
     }
 }
 
@@ -120,6 +113,14 @@ impl WriteRequest {
         match outcome {
             Ok(_) => self.filesystem.store().write_delay(bytes as u64),
             Err(_) => Duration::ZERO,
+        }
+    }
+
+    /// The data is written already, so an interruption only ends the delay.
+    async fn slow_down(&self, delay: Duration, wait: &Wait) {
+        if !delay.is_zero() {
+            let over = self.filesystem.store().delay_over(delay);
+            wait.unless_interrupted(over).await;
         }
     }
 

@@ -1,0 +1,163 @@
+//! Decides how large the backlog may be, and how long each write waits. Pure: no I/O, no clock.
+//!
+//! ```text
+//! backlog:   0 ............ start ........... middle ........... limit
+//! writers:   full speed     falling speed     speed of the push  a quarter of it
+//! ```
+//!
+//! A writer that is faster than the link settles in the middle, at the speed of the push. The backlog that counts here
+//! falls with every stored piece, not with every committed datafile, so the speed does not jump.
+
+use super::gauge::{PushGauge, PushSample, time_for};
+use super::{AT_RISK_TIME, BacklogStatus, MaxAtRisk};
+use crate::space_check::scale;
+use std::time::Duration;
+
+/// The limit of the backlog is never lower: a single write may have 1 MiB.
+pub const LIMIT_BYTES_MIN: u64 = 4 << 20;
+/// The rate on the wire that is assumed before one is measured: 2 Mbit/s, the slowest link that is supported.
+const SLOWEST_LINK_BYTES_PER_S: u64 = 250_000;
+/// The part of the allowed time that the backlog may fill, in percent. The rest is for a rate that was overestimated.
+const USED_TIME_PERCENT: u64 = 80;
+/// A datafile takes at most this part of the limit. Its bytes are at risk and take local space until all are stored.
+const DATAFILE_PART: u64 = 8;
+/// Writers get at least this part of the rate of the push, also above the limit.
+const SLOWEST_PART: u64 = 4;
+/// A write waits for other writes at most as long as for so many of its own size. Otherwise, saving a small file
+/// beside a large copy would take as long as a write of that copy.
+const QUEUE_WRITES_MAX: u32 = 64;
+/// Shorter delays are added up, because a timer cannot keep them.
+const DELAY_MIN: Duration = Duration::from_millis(2);
+/// Longest delay. Only many large writes at once on a very slow link come near it.
+const DELAY_MAX: Duration = AT_RISK_TIME;
+/// Behind a long backlog, journals are sealed at most so often within the allowed time.
+const SEALS_MAX: u32 = 20;
+
+/// See the module. Times are counted from any fixed moment.
+#[derive(Debug, Default)]
+pub(super) struct WriteThrottle {
+    pub(super) gauge: PushGauge,
+    pub(super) max_at_risk: MaxAtRisk,
+    /// Bytes of the backlog that fit locally; `None` if that is unknown.
+    pub(super) room_bytes: Option<u64>,
+    /// Whether a push runs. Without one, nothing is limited.
+    observed: bool,
+    /// Bytes written since the last sample.
+    written_bytes: u64,
+    /// When all writes so far have waited their time.
+    paid_until: Duration,
+}
+
+impl WriteThrottle {
+    /// Takes in a sample. Returns whether the delays given so far end now, because their reason is gone.
+    pub(super) fn observe(&mut self, now: Duration, sample: PushSample) -> bool {
+        let was_measured = self.gauge.rate().is_some();
+        self.gauge.observe(now, sample);
+        (self.observed, self.written_bytes) = (true, 0);
+        let delays_end = self.position().is_none() || self.gauge.rate().is_some() != was_measured;
+        if delays_end {
+            self.paid_until = now;
+        }
+        delays_end
+    }
+
+    /// Counts a write, and returns how long its answer waits.
+    pub(super) fn write(&mut self, now: Duration, bytes: u64) -> Duration {
+        self.written_bytes += bytes;
+        let Some((above_start, below_limit)) = self.position() else {
+            self.paid_until = now;
+            return Duration::ZERO;
+        };
+        let weighted = scale(bytes, above_start, below_limit).min(bytes * SLOWEST_PART);
+        // Delays at the assumed rate end with the first stored piece, so a fast link hardly holds up a writer.
+        let rate = self.gauge.rate().unwrap_or_else(|| self.safe_rate());
+        let own = time_for(weighted, rate);
+        // One queue for all writers: together they get the rate, however many they are.
+        self.paid_until = (self.paid_until.max(now) + own).min(now + DELAY_MAX);
+        match self.paid_until - now {
+            queued if queued < DELAY_MIN => Duration::ZERO,
+            queued => queued.min((own * QUEUE_WRITES_MAX).max(DELAY_MIN)),
+        }
+    }
+
+    /// The distances of the backlog from the start of the slowdown and from the limit; `None` at full speed.
+    fn position(&self) -> Option<(u64, u64)> {
+        if !self.observed || self.gauge.is_stalled() {
+            return None;
+        }
+        let (sample, limit) = (&self.gauge.sample, self.limit_bytes());
+        // Stored bytes stay in the backlog until their datafile is committed. Counting a constant for them, the most
+        // that two transfers can have, keeps each commit from being felt.
+        let reserved = 2 * sample.datafile_bytes.min(limit / DATAFILE_PART);
+        let used = self.left_bytes() + sample.uncommitted_stored_bytes.max(reserved);
+        let start = limit / 2 + reserved / 2;
+        (used > start).then(|| (used - start, limit.saturating_sub(used)))
+    }
+
+    fn left_bytes(&self) -> u64 {
+        let sample = &self.gauge.sample;
+        (sample.unpushed_bytes + self.written_bytes).saturating_sub(sample.uncommitted_stored_bytes)
+    }
+
+    fn limit_bytes(&self) -> u64 {
+        let allowed = match self.max_at_risk {
+            _ if !self.observed || self.gauge.is_stalled() => u64::MAX,
+            MaxAtRisk::Seconds(seconds) => self.carried_bytes(Duration::from_secs(seconds)),
+            MaxAtRisk::Bytes(bytes) => bytes,
+            MaxAtRisk::Off => u64::MAX,
+        };
+        allowed
+            .min(self.room_bytes.unwrap_or(u64::MAX))
+            .max(LIMIT_BYTES_MIN)
+    }
+
+    /// What the link safely carries in this time.
+    fn carried_bytes(&self, time: Duration) -> u64 {
+        let seconds = time.as_secs().saturating_mul(USED_TIME_PERCENT);
+        scale(self.safe_rate(), seconds, 100)
+    }
+
+    /// The rate that the push can be relied on to have.
+    fn safe_rate(&self) -> u64 {
+        let sample = &self.gauge.sample;
+        // What is written next may not compress.
+        let plaintext = |wire_rate| scale(wire_rate, sample.shards.0, sample.shards.1);
+        let assumed = plaintext(SLOWEST_LINK_BYTES_PER_S);
+        let rate = match self.gauge.rate() {
+            Some(rate) if self.gauge.is_settled() => rate,
+            early => assumed.max(early.unwrap_or(0)),
+        };
+        rate.min(sample.upload_limit.map_or(u64::MAX, plaintext))
+    }
+
+    pub(super) fn datafile_bytes_max(&self) -> u64 {
+        self.limit_bytes() / DATAFILE_PART
+    }
+
+    /// Whether a journal of this age must be sealed now. It is committed only after the whole backlog, so behind a long
+    /// one it cannot stay open for the whole push interval.
+    pub(super) fn seal_is_due(&self, age: Duration, push_interval: Duration) -> bool {
+        let (allowed, committed_within) = match self.max_at_risk {
+            MaxAtRisk::Seconds(seconds) if seconds < AT_RISK_TIME.as_secs() => {
+                let usable = Duration::from_millis(seconds * 10 * USED_TIME_PERCENT);
+                (Duration::from_secs(seconds), usable.min(push_interval))
+            }
+            _ => (AT_RISK_TIME, push_interval),
+        };
+        !self.gauge.is_stalled()
+            && age >= allowed / SEALS_MAX
+            && age + time_for(self.left_bytes(), self.safe_rate()) >= committed_within
+    }
+
+    pub(super) fn status(&self) -> BacklogStatus {
+        let (left_bytes, moving) = (self.left_bytes(), self.gauge.is_moving());
+        let rate = self.gauge.rate().filter(|_| moving);
+        BacklogStatus {
+            left_bytes,
+            bytes_per_s: rate.unwrap_or(0),
+            eta_s: rate.map(|rate| left_bytes.div_ceil(rate)),
+            moving,
+            writers_slowed: self.position().is_some(),
+        }
+    }
+}

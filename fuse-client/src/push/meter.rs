@@ -1,0 +1,137 @@
+//! Counts what each transfer has stored, and tells the backlog of the store how the push goes.
+
+use super::transfer::TransferContext;
+use crate::backlog::PushSample;
+use crate::store::layout::Stage;
+use qsfs_link::{Class, scheduler};
+use qsfs_zstor::id::{DatafileId, Stream};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// Time between two samples while datafiles wait ...
+const SAMPLE_EVERY: Duration = Duration::from_millis(100);
+/// ... while none does ...
+const IDLE_SAMPLE_EVERY: Duration = Duration::from_secs(1);
+/// ... and while writers may be waiting for the first measurement of the rate.
+const FIRST_SAMPLE_EVERY: Duration = Duration::from_millis(10);
+/// A datafile counts as progress until it was stored so many times. It may have to be stored again after a refused
+/// commit, but attempts that fail for ever must not look like progress.
+const STORED_TIMES_MAX: u64 = 2;
+
+/// The progress of one datafile, over all attempts.
+struct DatafileProgress {
+    bytes: u64,
+    /// The transfer adds to it.
+    stored: Arc<AtomicU64>,
+    /// The part of `stored` that is in the total of the mount.
+    counted: u64,
+}
+
+impl DatafileProgress {
+    fn left_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.counted)
+    }
+}
+
+/// See the module.
+pub(super) struct PushMeter {
+    context: Arc<TransferContext>,
+    /// Datafiles whose transfer has begun and that are not committed.
+    datafiles: BTreeMap<DatafileId, DatafileProgress>,
+}
+
+impl PushMeter {
+    pub(super) const fn new(context: Arc<TransferContext>) -> Self {
+        Self {
+            context,
+            datafiles: BTreeMap::new(),
+        }
+    }
+
+    /// The context for a transfer of this datafile, which has a counter of its own.
+    pub(super) fn context_for(&mut self, id: DatafileId) -> TransferContext {
+        let file = self.context.store.catalog().get(id);
+        let progress = self.datafiles.entry(id).or_insert(DatafileProgress {
+            bytes: file.map_or(0, |file| file.bytes),
+            stored: Arc::default(),
+            counted: 0,
+        });
+        let mut context = TransferContext::clone(&self.context);
+        context.stored_bytes = Arc::clone(&progress.stored);
+        context
+    }
+
+    /// All shards of this datafile are stored.
+    pub(super) fn stored(&self, id: DatafileId) {
+        if let Some(progress) = self.datafiles.get(&id) {
+            progress.stored.fetch_max(progress.bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// This datafile is committed.
+    pub(super) fn forget(&mut self, id: DatafileId) {
+        self.datafiles.remove(&id);
+    }
+
+    /// Adds what was stored since the last call to the total. Returns the oldest datafile that has advanced.
+    pub(super) fn count(&mut self) -> Option<DatafileId> {
+        let mut oldest = None;
+        for (id, progress) in &mut self.datafiles {
+            let stored = progress.stored.load(Ordering::Relaxed);
+            let stored = stored.min(progress.bytes * STORED_TIMES_MAX);
+            let new = stored.saturating_sub(progress.counted);
+            if new > 0 {
+                progress.counted = stored;
+                self.context.stored_bytes.fetch_add(new, Ordering::Relaxed);
+                oldest.get_or_insert(*id);
+            }
+        }
+        oldest
+    }
+
+    /// Datafiles whose transfer should share the link with the next one.
+    pub(super) fn nearly_stored(&self) -> Vec<DatafileId> {
+        let backlog = self.context.store.backlog();
+        self.datafiles
+            .iter()
+            .filter(|(_, progress)| backlog.may_overlap(progress.left_bytes()))
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// Gives the backlog a sample. Returns the time until the next one.
+    pub(super) fn sample(&self, blocked: bool) -> Duration {
+        let store = &self.context.store;
+        let geometry = self.context.policy().geometry;
+        let mut sample = PushSample {
+            stored_bytes: self.context.stored_bytes.load(Ordering::Relaxed),
+            sent_bytes: scheduler().sent_bytes(Class::Push),
+            blocked,
+            upload_limit: scheduler().upload().limit().bytes_per_s_now(),
+            shards: (geometry.data() as u64, geometry.total() as u64),
+            datafile_bytes: store.settings().datafile_bytes,
+            ..PushSample::default()
+        };
+        for stream in [Stream::Data, Stream::Meta] {
+            for file in store.catalog().at(stream, Stage::Sealed) {
+                let progress = self.datafiles.get(&file.name.id);
+                let left_bytes = progress.map_or(file.bytes, DatafileProgress::left_bytes);
+                sample.sealed_bytes += file.bytes;
+                sample.uncommitted_stored_bytes += file.bytes.saturating_sub(left_bytes);
+                sample.has_sealed_data |= stream == Stream::Data;
+            }
+        }
+        // Last, because writes until `observe` are missed until the next sample.
+        sample.unpushed_bytes = store.unpushed_bytes();
+        store.backlog().observe(sample);
+        store.seal_if_late();
+        let status = store.backlog().status();
+        match status.moving {
+            true if status.bytes_per_s == 0 => FIRST_SAMPLE_EVERY,
+            _ if sample.sealed_bytes > 0 => SAMPLE_EVERY,
+            _ => IDLE_SAMPLE_EVERY,
+        }
+    }
+}
