@@ -90,6 +90,8 @@ fn status(report: Option<&Report>, state_dir: &Path, json: bool) -> anyhow::Resu
             cache["tail"] = json!(report.tail);
             cache["follower"] = json!(report.follower);
             cache["fenced_by"] = json!(report.fenced_by);
+            cache["backlog"] = json!(report.backlog);
+            cache["limits"] = json!(report.limits);
         }
         cache["kept_aside"] = serde_json::to_value(&kept)?;
         return print_json("cache", &cache);
@@ -107,6 +109,7 @@ fn describe(report: &Report) -> String {
         units::bytes(cache.evictable_bytes),
         units::bytes(cache.meta_bytes)
     );
+    text.push_str(&crate::limit::describe(report));
     if let Some(sent) = &report.tail {
         text.push_str(&format!(
             "at risk: {}\n{}\n",

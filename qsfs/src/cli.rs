@@ -6,7 +6,7 @@ use crate::{
     key, location, metad, mount, quota, scrub, snapshot, status, support_bundle, sync, table,
     token, top, umount, version, volume, web, zdb,
 };
-use crate::{csi, drill, fsck, kubernetes, recover};
+use crate::{csi, drill, fsck, kubernetes, limit, recover};
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use std::ffi::OsString;
@@ -83,11 +83,13 @@ pub(crate) enum QsfsCommand {
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
     /// Mount a volume
-    Mount(mount::MountArguments),
+    Mount(Box<mount::MountArguments>),
     /// Push data at risk, then unmount
     Umount(umount::UmountArguments),
     /// Push now, and wait until everything written before is committed
     Sync(sync::SyncArguments),
+    /// Show or change the upload and download limits of a running mount, and how much it may have at risk
+    Limit(limit::LimitArguments),
     /// Make, list, compare, restore and remove snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -140,10 +142,10 @@ pub(crate) enum QsfsCommand {
     /// List locations
     #[command(subcommand)]
     Location(location::LocationCommand),
-    /// Show the progress of repairs
+    /// Show, pause or limit repairs
     #[command(subcommand)]
     Heal(heal::HealCommand),
-    /// Start a scrub, or show the state of all scrubs
+    /// Start, pause or show scrubs
     #[command(subcommand)]
     Scrub(scrub::ScrubCommand),
     /// Inspect, evict and export the local data of a mount
@@ -225,9 +227,10 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::Certificate(command) => certificate::run(&command, cluster).await?,
         QsfsCommand::Client(command) => client::run(&command, cluster).await?,
         QsfsCommand::Volume(command) => volume::run(&command, cluster).await?,
-        QsfsCommand::Mount(arguments) => mount::run(arguments, cluster, log_level).await?,
+        QsfsCommand::Mount(arguments) => mount::run(*arguments, cluster, log_level).await?,
         QsfsCommand::Umount(arguments) => umount::run(&arguments).await?,
         QsfsCommand::Sync(arguments) => sync::run(&arguments).await?,
+        QsfsCommand::Limit(arguments) => limit::run(&arguments).await?,
         QsfsCommand::Snapshot(command) => snapshot::run(&command, cluster).await?,
         QsfsCommand::Gc(arguments) => gc::run(&arguments, cluster).await?,
         QsfsCommand::Fsck(arguments) => fsck::run(&arguments, cluster).await?,

@@ -1,11 +1,13 @@
-//! `qsfs info`: show which datafiles, shards and backends hold a file.
+//! `qsfs info`: show which datafiles, shards and backends hold a file, and the limits of its mount.
 
+use crate::limit;
 use crate::table::{TextTable, print, print_json};
 use crate::umount::control_error;
 use crate::units;
 use anyhow::bail;
 use clap::Args;
 use qsfs_fuse_client::control::{Answer, Client, DatafileInfo, FileInfo, Request, find};
+use serde_json::json;
 use std::path::PathBuf;
 
 /// Arguments of `qsfs info`.
@@ -22,14 +24,22 @@ pub(crate) struct InfoArguments {
 pub(crate) async fn run(arguments: &InfoArguments) -> anyhow::Result<()> {
     let found = find(&arguments.path).map_err(control_error)?;
     let request = Request::Info { path: found.below };
-    let answer = Client::new(found.socket).ask(&request, |_| {}).await;
+    let client = Client::new(found.socket);
+    let answer = client.ask(&request, |_| {}).await;
     let Answer::Info(info) = answer.map_err(control_error)? else {
         bail!("unexpected answer from the mount");
     };
+    let report = client.ask(&Request::Report, |_| {}).await;
+    let Answer::Report(report) = report.map_err(control_error)? else {
+        bail!("unexpected answer from the mount");
+    };
     if arguments.json {
-        return print_json("file", &info);
+        let mut file = serde_json::to_value(&info)?;
+        file["mount"] = json!({"limits": report.limits, "backlog": report.backlog});
+        return print_json("file", &file);
     }
-    show(&info)
+    show(&info)?;
+    print(&format!("\n{}", limit::describe(&report)))
 }
 
 fn show(info: &FileInfo) -> anyhow::Result<()> {

@@ -25,6 +25,7 @@ mod http;
 mod info;
 mod key;
 mod kubernetes;
+mod limit;
 mod location;
 mod metad;
 mod metrics;

@@ -11,17 +11,18 @@ use crate::cache::fenced_data;
 use crate::daemon::StartReport;
 use crate::exit::{self, CommandError};
 use crate::key::endpoints;
+use crate::limit::LimitOptions;
 use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::units::parse_size;
 use crate::{connection, shutdown_signals};
 use anyhow::{Context as _, bail};
 use clap::Args;
 use options::ParsedOptions;
-use qsfs_fuse_client::control::{Answer, Client, Request};
+use qsfs_fuse_client::control::{Answer, Client, LimitsChange, Request};
 use qsfs_fuse_client::error::MountError;
 use qsfs_fuse_client::fuse::{MountFlags, check_mount_point};
 use qsfs_fuse_client::kit::RecoveryKit;
-use qsfs_fuse_client::run::{MountOptions, SHUTDOWN_TIMEOUT, run as serve};
+use qsfs_fuse_client::run::{LinkOptions, MountOptions, SHUTDOWN_TIMEOUT, run_with as serve};
 use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::context::{CONTEXT_VARIABLE, Context, ContextError};
@@ -55,16 +56,19 @@ pub(crate) struct MountArguments {
     takeover: bool,
     #[command(flatten)]
     tail: tail::TailArguments,
+    #[command(flatten)]
+    limits: LimitOptions,
     /// Mount options as for mount(8): ro (follow the writer), relatime, allow_other, allow_root, nodev, nosuid,
-    /// noexec, sync, nosnapdir (hide .snapshots), remount, …
+    /// noexec, sync, nosnapdir (hide .snapshots), upload_limit=RATE, remount, …
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',', value_parser = options::check)]
     options: Vec<String>,
     /// Size of the local store above which committed datafiles are evicted
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     cache_limit: Option<u64>,
-    /// Maximum time in seconds for unmounting and the last push together, after a signal to stop
-    #[arg(long, value_name = "S", value_parser = crate::units::parse_seconds, default_value_t = SHUTDOWN_TIMEOUT.as_secs())]
-    shutdown_timeout: u64,
+    /// Maximum time in seconds for unmounting and the last push together, after a signal to stop [default: until
+    /// the push has moved nothing for 60 seconds]
+    #[arg(long, value_name = "S", value_parser = crate::units::parse_seconds)]
+    shutdown_timeout: Option<u64>,
     /// Run in the foreground
     #[arg(short, long)]
     foreground: bool,
@@ -84,8 +88,9 @@ pub(crate) async fn run(
     cluster: Option<&Path>,
     log_level: Option<&str>,
 ) -> anyhow::Result<()> {
+    let limits = limits(&arguments)?;
     if parsed_options(&arguments).remount {
-        return remount::run(&arguments).await;
+        return remount::run(&arguments, limits).await;
     }
     if arguments.as_helper {
         return helper::run(&arguments, cluster, log_level).await;
@@ -125,6 +130,11 @@ fn parsed_options(arguments: &MountArguments) -> ParsedOptions {
     ParsedOptions::new(&arguments.options, MountFlags::default())
 }
 
+fn limits(arguments: &MountArguments) -> Result<LimitsChange, CommandError> {
+    let limits = arguments.limits.with_mount_options(&arguments.options);
+    limits.map_err(|why| CommandError::new(exit::USAGE, why))
+}
+
 /// Options for the client library: key, cluster file and state directory.
 fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result<MountOptions> {
     let kit = arguments
@@ -162,7 +172,9 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
         hide_snapshots: parsed.hide_snapshots,
         flags: parsed.flags,
         cache_limit_bytes: arguments.cache_limit,
-        shutdown_timeout: Duration::from_secs(arguments.shutdown_timeout),
+        shutdown_timeout: arguments
+            .shutdown_timeout
+            .map_or(SHUTDOWN_TIMEOUT, Duration::from_secs),
         ..MountOptions::new(arguments.source.volume.clone(), &arguments.dir, state_dir)
     })
 }
@@ -183,13 +195,14 @@ pub(crate) fn unmounted_options(
         state_dir: state_dir.map(Path::to_owned),
         takeover: false,
         tail: tail::TailArguments::default(),
+        limits: LimitOptions::default(),
         options: if read_only {
             vec!["ro".to_owned()]
         } else {
             Vec::new()
         },
         cache_limit: None,
-        shutdown_timeout: SHUTDOWN_TIMEOUT.as_secs(),
+        shutdown_timeout: None,
         foreground: true,
         report_start: false,
         as_helper: false,
@@ -252,7 +265,11 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
     });
     tokio::spawn(crate::drill::schedule::run(options.clone()));
     let shutdown = stop_on_signals(options.end_at_once.clone())?;
-    let ended = serve(options, ready, shutdown).await;
+    let link = LinkOptions {
+        limits: limits(&arguments)?,
+        finish_slow_push: arguments.shutdown_timeout.is_none(),
+    };
+    let ended = serve(options, link, ready, shutdown).await;
     let _ = reporter.await;
     ended.map_err(|error| failure(error, &advice))
 }
@@ -429,16 +446,16 @@ fn foreground_command(
         command.arg("--kit").arg(kit);
     }
     command.args(arguments.tail.command_line());
+    command.args(arguments.limits.command_line());
     if arguments.takeover {
         command.arg("--takeover");
     }
     if !arguments.options.is_empty() {
         command.args(["-o", &arguments.options.join(",")]);
     }
-    command.args([
-        "--shutdown-timeout",
-        &arguments.shutdown_timeout.to_string(),
-    ]);
+    if let Some(seconds) = arguments.shutdown_timeout {
+        command.args(["--shutdown-timeout", &seconds.to_string()]);
+    }
     command.arg(format!("--metrics={}", arguments.metrics.metrics));
     if let Some(bytes) = arguments.cache_limit {
         command.args(["--cache-limit", &bytes.to_string()]);

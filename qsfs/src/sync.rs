@@ -3,11 +3,11 @@
 pub(crate) mod write_back;
 
 use crate::umount::{ask_with_progress, control_error};
-use crate::units;
 use clap::Args;
 use qsfs_fuse_client::control::{Answer, Client, Request, find};
 use std::path::PathBuf;
-use tokio::time::Instant;
+use std::time::Duration;
+use write_back::CommandDeadline;
 
 /// Arguments of `qsfs sync`.
 #[derive(Debug, Args)]
@@ -18,22 +18,21 @@ pub(crate) struct SyncArguments {
     /// Accept datafiles below policy if the running backends allow no better
     #[arg(long)]
     allow_degraded: bool,
-    /// Maximum time to wait, in seconds
-    #[arg(long, value_name = "S", value_parser = crate::units::parse_seconds, default_value = "600")]
-    timeout: u64,
+    /// Maximum time to wait, in seconds [default: until the push has moved nothing for 10 minutes]
+    #[arg(long, value_name = "S", value_parser = crate::units::parse_seconds)]
+    timeout: Option<u64>,
 }
 
 /// Runs `qsfs sync`.
 pub(crate) async fn run(arguments: &SyncArguments) -> anyhow::Result<()> {
-    let deadline = write_back::deadline_after(arguments.timeout);
+    let deadline = CommandDeadline::new(arguments.timeout.map(Duration::from_secs));
     let dir = arguments.dir.clone();
-    let found = write_back::run_until(&arguments.dir, deadline, move || find(&dir)).await?;
+    let found = write_back::run_until(&arguments.dir, deadline.at, move || find(&dir)).await?;
     let found = found.map_err(control_error)?;
     write_back::write_back(&found, deadline).await?;
     let client = Client::new(found.socket);
-    let left = deadline.saturating_duration_since(Instant::now());
     let request = Request::Sync {
-        timeout_ms: Some(units::millis(left)),
+        timeout_ms: deadline.timeout_ms(),
         allow_degraded: arguments.allow_degraded,
     };
     let answer = ask_with_progress("syncing", &client, &request)

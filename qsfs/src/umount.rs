@@ -3,7 +3,7 @@
 pub(crate) mod mount_users;
 
 use crate::exit::{self, CommandError};
-use crate::sync::write_back;
+use crate::sync::write_back::{self, CommandDeadline};
 use crate::{progress, units};
 use anyhow::Context as _;
 use clap::Args;
@@ -24,17 +24,17 @@ const NAMED_PROCESSES_MAX: usize = 8;
 pub(crate) struct UmountArguments {
     /// Directory the volume is mounted at
     dir: PathBuf,
-    /// Maximum time for pushing data at risk, in seconds
-    #[arg(long, default_value = "600", value_name = "S", value_parser = crate::units::parse_seconds)]
-    timeout: u64,
+    /// Maximum time for pushing data at risk, in seconds [default: until the push has moved nothing for 10 minutes]
+    #[arg(long, value_name = "S", value_parser = crate::units::parse_seconds)]
+    timeout: Option<u64>,
 }
 
 /// Runs `qsfs umount`.
 pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
-    let deadline = write_back::deadline_after(arguments.timeout);
+    let deadline = CommandDeadline::new(arguments.timeout.map(Duration::from_secs));
     let dir = arguments.dir.clone();
     let found =
-        write_back::run_until(&arguments.dir, deadline, move || control::find(&dir)).await?;
+        write_back::run_until(&arguments.dir, deadline.at, move || control::find(&dir)).await?;
     let found = match found {
         Ok(found) => found,
         // A mount whose process is dead cannot push anything.
@@ -50,8 +50,7 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
     check_not_in_use(&found.root)?;
     write_back::write_back(&found, deadline).await?;
     let client = Client::new(found.socket.clone());
-    let left = deadline.saturating_duration_since(Instant::now());
-    let timeout_ms = Some(units::millis(left));
+    let timeout_ms = deadline.timeout_ms();
     match ask_with_progress("pushing", &client, &Request::Unmount { timeout_ms }).await {
         Ok(_) => wait_until_ended(&mounted, &found.socket).await,
         // A process opened the mount during the push.
@@ -152,13 +151,12 @@ async fn wait_until_ended(mounted: &MountedVolume, socket: &Path) -> anyhow::Res
 
 /// Pushes data at risk, accepting datafiles below policy if the running backends allow no better.
 pub(crate) async fn push_at_risk(dir: &Path, patience: Duration) -> anyhow::Result<()> {
-    let deadline = Instant::now() + patience;
+    let deadline = CommandDeadline::new(Some(patience));
     let found = control::find(dir).map_err(control_error)?;
     let written = write_back::write_back(&found, deadline).await;
     let client = Client::new(found.socket);
-    let left = deadline.saturating_duration_since(Instant::now());
     let request = Request::Sync {
-        timeout_ms: Some(units::millis(left)),
+        timeout_ms: deadline.timeout_ms(),
         allow_degraded: true,
     };
     match ask_with_progress("pushing", &client, &request).await {
@@ -173,14 +171,16 @@ pub(crate) async fn ask_with_progress(
     client: &Client,
     request: &Request,
 ) -> Result<Answer, ControlError> {
-    let bar = progress::bytes(verb);
+    let bar = progress::push(verb);
     let answer = client
         .ask(request, |step: Progress| {
             bar.set_length(step.total_bytes);
             bar.set_position(step.done_bytes);
+            let left_bytes = step.total_bytes.saturating_sub(step.done_bytes);
+            let left = progress::left(left_bytes, step.bytes_per_s, step.eta_s);
             bar.set_message(match step.blocked.is_empty() {
-                true => verb.to_owned(),
-                false => format!("waiting: {}", step.blocked),
+                true => left,
+                false => format!("{left}; waiting: {}", step.blocked),
             });
         })
         .await;

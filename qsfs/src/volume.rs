@@ -64,9 +64,9 @@ pub(crate) enum VolumeCommand {
         name: VolumeName,
         /// HOST or HOST:PID of the standby, as `qsfs status` shows it [default: the most current one]
         client: Option<String>,
-        /// Time after which the request is withdrawn
-        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::parse_duration)]
-        timeout: Duration,
+        /// Time after which the request is withdrawn [default: when the writer has pushed nothing for 10 minutes]
+        #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
+        timeout: Option<Duration>,
     },
     /// Give a volume another name; its mounts and recovery kits keep working
     Rename {

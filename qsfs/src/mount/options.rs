@@ -63,6 +63,7 @@ const PREFIXES_WITHOUT_EFFECT: [&str; 9] = [
 /// Rejects unknown options instead of ignoring them.
 pub(crate) fn check(option: &str) -> Result<String, String> {
     let known = KNOWN.contains(&option)
+        || crate::limit::is_mount_option(option)
         || WITHOUT_EFFECT.contains(&option)
         || PREFIXES_WITHOUT_EFFECT
             .iter()
@@ -71,7 +72,8 @@ pub(crate) fn check(option: &str) -> Result<String, String> {
         Ok(option.to_owned())
     } else {
         Err(format!(
-            "not a mount option of a volume; supported are {}",
+            "not a mount option of a volume; supported are {}, upload_limit=RATE, download_limit=RATE, \
+             max_at_risk=LIMIT",
             KNOWN.join(", ")
         ))
     }

@@ -1,21 +1,23 @@
-//! `-o remount`: make a mounted volume read-only or writable, or change other mount flags of the kernel.
+//! `-o remount`: make a mounted volume read-only or writable, or change its limits or other mount flags of the kernel.
 
 use super::MountArguments;
 use super::options::ParsedOptions;
 use crate::exit::{self, CommandError};
+use crate::limit;
+use crate::umount::control_error;
 use anyhow::{Context as _, bail};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sys::statvfs::{FsFlags, statvfs};
-use qsfs_fuse_client::control::{Answer, Client, Request, find};
+use qsfs_fuse_client::control::{Answer, Client, LimitsChange, Request, find};
 use qsfs_fuse_client::fuse::{MountFlags, MountedVolume};
 use std::time::Duration;
 
 /// Time limit for the mount to report whether it follows another writer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Remounts the volume. Flags that are not given stay unchanged.
-pub(super) async fn run(arguments: &MountArguments) -> anyhow::Result<()> {
+/// Remounts the volume. Flags and limits that are not given stay unchanged.
+pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> anyhow::Result<()> {
     let dir = &arguments.dir;
     let volume = MountedVolume::find(dir)
         .filter(|volume| volume.name() == arguments.source.to_string())
@@ -51,6 +53,13 @@ pub(super) async fn run(arguments: &MountArguments) -> anyhow::Result<()> {
             "{} was mounted read-only and follows the writer of the volume; to write, unmount it and mount it without `-o ro`",
             dir.display()
         );
+    }
+    if limits != LimitsChange::default() {
+        limit::change(&Client::find(dir).map_err(control_error)?, limits).await?;
+        // Limits alone need no privileges.
+        if wanted.flags == present && read_only == has(FsFlags::ST_RDONLY) {
+            return Ok(());
+        }
     }
     let flags = [
         (read_only, MsFlags::MS_RDONLY),

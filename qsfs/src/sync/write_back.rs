@@ -16,22 +16,46 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// Maximum wait of any command. The mount has the same limit.
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Without a timeout, a command gives up after so long without progress. The mount does the same.
+const NO_PROGRESS_MAX: Duration = Duration::from_secs(600);
+/// Time limit for the mount to say whether its push moves.
+const REPORT_WAIT_MAX: Duration = Duration::from_secs(10);
+const NO_ANSWER: &str = "the thread ended without an answer";
 
-/// Deadline of a command with a time limit in seconds.
-pub(crate) fn deadline_after(seconds: u64) -> Instant {
-    Instant::now() + Duration::from_secs(seconds).min(WAIT_MAX)
+/// How long a command waits for a mount.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CommandDeadline {
+    pub(crate) at: Instant,
+    /// Whether it holds even if the push moves bytes.
+    is_total: bool,
+}
+
+impl CommandDeadline {
+    /// A timeout limits the whole command. Without one, only the time without progress is limited.
+    pub(crate) fn new(timeout: Option<Duration>) -> Self {
+        Self {
+            at: Instant::now() + timeout.unwrap_or(NO_PROGRESS_MAX).min(WAIT_MAX),
+            is_total: timeout.is_some(),
+        }
+    }
+
+    /// The timeout for a request to the mount.
+    pub(crate) fn timeout_ms(self) -> Option<u64> {
+        let left = self.at.saturating_duration_since(Instant::now());
+        self.is_total.then(|| crate::units::millis(left))
+    }
 }
 
 /// Writes back all cached data of the mount, until the deadline.
-pub(crate) async fn write_back(found: &Found, deadline: Instant) -> anyhow::Result<()> {
+pub(crate) async fn write_back(found: &Found, deadline: CommandDeadline) -> anyhow::Result<()> {
     let client = Client::new(found.socket.clone());
     // Check first that the mount answers: a process that waits for pages of a hanging mount cannot be
     // interrupted.
-    let report = timeout_at(deadline, client.ask(&Request::Report, |_| {})).await;
+    let report = timeout_at(deadline.at, client.ask(&Request::Report, |_| {})).await;
     let report = report
         .map_err(|_| timeout_error(&found.root))?
         .map_err(crate::umount::control_error)?;
@@ -42,7 +66,21 @@ pub(crate) async fn write_back(found: &Found, deadline: Instant) -> anyhow::Resu
         return Ok(());
     }
     let root = found.root.clone();
-    run_until(&found.root, deadline, move || write_all(&root)).await?
+    let mut written = start_thread(move || write_all(&root))?;
+    let mut until = deadline.at;
+    loop {
+        match timeout_at(until, &mut written).await {
+            Ok(outcome) => return outcome.context(NO_ANSWER)?,
+            // The mount takes the pages only as fast as it pushes them.
+            Err(_) if !deadline.is_total && push_moves(&client).await => until += NO_PROGRESS_MAX,
+            Err(_) => return Err(timeout_error(&found.root)),
+        }
+    }
+}
+
+async fn push_moves(client: &Client) -> bool {
+    let answer = timeout(REPORT_WAIT_MAX, client.ask(&Request::Report, |_| {})).await;
+    matches!(answer, Ok(Ok(Answer::Report(report))) if report.backlog.moving)
 }
 
 /// Runs a call that blocks in the kernel while the mount does not answer. The call is abandoned at the
@@ -52,16 +90,20 @@ pub(crate) async fn run_until<T: Send + 'static>(
     deadline: Instant,
     call: impl FnOnce() -> T + Send + 'static,
 ) -> anyhow::Result<T> {
+    let outcome = timeout_at(deadline, start_thread(call)?).await;
+    outcome.map_err(|_| timeout_error(root))?.context(NO_ANSWER)
+}
+
+fn start_thread<T: Send + 'static>(
+    call: impl FnOnce() -> T + Send + 'static,
+) -> anyhow::Result<oneshot::Receiver<T>> {
     let (done, is_done) = oneshot::channel();
     // The runtime would wait for its own threads at exit.
     std::thread::Builder::new()
         .name("pages".into())
         .spawn(move || done.send(call()).ok())
         .context("starting a thread")?;
-    let outcome = timeout_at(deadline, is_done).await;
-    outcome
-        .map_err(|_| timeout_error(root))?
-        .context("the thread ended without an answer")
+    Ok(is_done)
 }
 
 fn timeout_error(root: &Path) -> anyhow::Error {

@@ -4,23 +4,23 @@ use crate::connection::ClusterConnection;
 use crate::table::print;
 use anyhow::{Context as _, bail};
 use qsfs_proto::api::{FollowerReport, Handover, Mutation, Volume};
+use qsfs_proto::status::VolumeStatus;
 use qsfs_zstor::id::VolumeName;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Without a timeout, the request is withdrawn when the writer has committed nothing for so long.
+const NO_PROGRESS_MAX: Duration = Duration::from_secs(600);
 
 pub(super) async fn run(
     connection: &ClusterConnection,
     name: &VolumeName,
     wanted: Option<&str>,
-    timeout: Duration,
+    timeout: Option<Duration>,
 ) -> anyhow::Result<()> {
     let volume = connection.volume(name).await?;
-    let volumes = connection.client().status().await?.volumes;
-    let status = volumes
-        .into_iter()
-        .find(|status| status.name == name.as_str())
-        .unwrap_or_default();
+    let status = volume_status(connection, name).await?;
+    let mut committed = (status.head, status.bytes);
     let standby = choose(name, status.followers, wanted)?;
     let handover = Handover {
         epoch: volume.epoch,
@@ -33,13 +33,23 @@ pub(super) async fn run(
         })
     };
     request(Some(handover)).await?;
-    let Ok(writer) = tokio::time::timeout(timeout, next_writer(connection, &volume)).await else {
+    let writer = loop {
+        let wait = timeout.unwrap_or(NO_PROGRESS_MAX);
+        if let Ok(writer) = tokio::time::timeout(wait, next_writer(connection, &volume)).await {
+            break writer?;
+        }
+        if timeout.is_none()
+            && let Ok(now) = volume_status(connection, name).await
+            && (now.head, now.bytes) != committed
+        {
+            committed = (now.head, now.bytes);
+            continue;
+        }
         request(None).await?;
         bail!(
             "{name} was not handed over in time, and the request is withdrawn; see `qsfs status`, or give a longer --timeout"
         );
     };
-    let writer = writer?;
     if writer != standby.holder {
         bail!(
             "{writer} has become the writer of {name} instead of {0}; see the log of {0}",
@@ -47,6 +57,15 @@ pub(super) async fn run(
         );
     }
     print(&format!("{writer} is the writer of {name} now\n"))
+}
+
+async fn volume_status(
+    connection: &ClusterConnection,
+    name: &VolumeName,
+) -> anyhow::Result<VolumeStatus> {
+    let mut volumes = connection.client().status().await?.volumes.into_iter();
+    let status = volumes.find(|status| status.name == name.as_str());
+    Ok(status.unwrap_or_default())
 }
 
 /// The most current standby with this `host`, `host:pid` or id.

@@ -21,6 +21,7 @@ mod fsck;
 mod full_cluster;
 mod hardship;
 mod lifecycle;
+mod link_limits;
 mod linux_mount;
 mod location_failure;
 mod losses;

@@ -1,0 +1,79 @@
+//! The limits of a mount's link. An upload limit also stands in for a slow link here.
+
+use qsfs_jepsen_tests::dev_cluster::skip_reason;
+use qsfs_jepsen_tests::{DevCluster, DevOptions};
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
+use serde_json::{Value, json};
+use std::fs;
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+const MIB: u64 = 1 << 20;
+
+/// `cp` of more than the cache holds ended with ENOSPC on a slow link, although the push went on.
+#[test]
+fn a_writer_that_is_faster_than_its_link_slows_down_and_stays_within_its_limits() {
+    if skip_reason().is_some() {
+        return;
+    }
+    let binary = Path::new(env!("CARGO_BIN_EXE_qsfs"));
+    let mut cluster = DevCluster::start(binary, DevOptions::with(&["--no-push"]));
+    let (kit, mount, state) = (
+        cluster.base().join("slow.kit"),
+        cluster.scratch("slow"),
+        cluster.base().join("slow-state"),
+    );
+    let [kit, dir, state] = [&kit, &mount, &state].map(|path| path.to_str().unwrap());
+    let run = |line: &str| cluster.qsfs(&line.split(' ').collect::<Vec<_>>());
+    let ask = |line: &str| serde_json::from_str::<Value>(&run(line).ok().stdout).unwrap();
+    run(&format!("volume create slow --policy 4+4 --kit {kit}")).ok();
+    let options =
+        "--cache-limit 12MiB --max-at-risk 8MiB -o upload_limit=00:00=4MB,12:00=3MB,nodev";
+    run(&format!(
+        "mount slow {dir} --kit {kit} --state-dir {state} {options}"
+    ))
+    .ok();
+
+    let mut contents = vec![0; 20 << 20];
+    StdRng::seed_from_u64(1).fill_bytes(&mut contents);
+    let (mut was_slowed, mut showed_time_left) = (false, false);
+    thread::scope(|scope| {
+        let writer = scope.spawn(|| fs::write(mount.join("film"), &contents));
+        while !writer.is_finished() {
+            let cache = &ask(&format!("cache status {dir} --json"))["cache"];
+            let at_risk = cache["uncommitted_bytes"].as_u64().unwrap();
+            assert!(at_risk <= 8 * MIB, "{cache}");
+            was_slowed |= cache["backlog"]["writers_slowed"] == true;
+            showed_time_left |= cache["backlog"]["eta_s"].as_u64() > Some(0);
+            thread::sleep(Duration::from_millis(200));
+        }
+        writer.join().unwrap().unwrap();
+    });
+    assert!(was_slowed && showed_time_left);
+
+    eprintln!("-- limits change while the mount runs, and a timeout holds although bytes move");
+    run(&format!(
+        "limit {dir} --upload-limit 100kB --max-at-risk off"
+    ))
+    .ok();
+    fs::write(mount.join("more"), &contents[..2 << 20]).unwrap();
+    let late = run(&format!("sync {dir} --timeout 2"));
+    assert_eq!(late.code, 1, "{}", late.stderr);
+    let findings = format!("{:?}", cluster.status().unwrap().findings);
+    assert!(!findings.contains("PUSH_BLOCKED"), "{findings}");
+    run(&format!(
+        "mount slow {dir} -o remount,upload_limit=off,download_limit=50MB"
+    ))
+    .ok();
+    assert_eq!(
+        ask(&format!("info {dir}/film --json"))["file"]["mount"]["limits"],
+        json!({"upload": "off", "download": "50MB/s", "max_at_risk": "off"})
+    );
+    run(&format!("sync {dir}")).ok();
+    run(&format!("cache evict {dir} --all")).ok();
+    assert!(fs::read(mount.join("film")).unwrap() == contents);
+    run(&format!("umount {dir}")).ok();
+    cluster.interrupt();
+}
