@@ -4,12 +4,14 @@
 //!   D/dev.toml              layout, fixed at creation: names, addresses, options
 //!   D/cluster.toml          cluster file of the admin    D/volume.kit   recovery kit of the volume `dev`
 //!   D/NAME/{data/,log,pid}  per process: metad-1..3, agent-LOCATION-N, mount
+//!   D/links/                with `--link`: the process that emulates the network
 //! ```
 //!
 //! Every process has its own process group, so that Ctrl-C reaches only the foreground `qsfs dev`. It then
 //! stops the others in order: the mount (after pushing data at risk), the agents, the metadata nodes.
 
 mod layout;
+mod links;
 mod process;
 pub(crate) mod requirements;
 mod running;
@@ -79,6 +81,12 @@ pub(crate) enum DevCommand {
         /// Do not wait until data at risk is pushed
         #[arg(long)]
         no_push: bool,
+    },
+    /// Emulate the network of a cluster with --link, which starts this process itself
+    #[command(hide = true)]
+    CarryLinks {
+        /// Directory of this process
+        dir: PathBuf,
     },
 }
 
@@ -152,6 +160,19 @@ pub(crate) struct DevClusterOptions {
     /// Time after which the writer's lease expires if it is not renewed
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     lease_ttl: Duration,
+    /// Put each location behind a slow link: metro, continental, home or far. Parameters may follow, in Mbit/s, ms and
+    /// percent: home,up=2,down=16,rtt=600,buffer=2000,loss=2
+    #[arg(long, value_name = "PROFILE", value_parser = links::parse_profile)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    link: Option<String>,
+}
+
+impl DevClusterOptions {
+    /// The locations with agents, followed by that of the client.
+    fn location_names(&self) -> Vec<String> {
+        let sites = (1..=self.locations).map(|number| format!("loc{number}"));
+        sites.chain([layout::CLIENT_LOCATION.to_owned()]).collect()
+    }
 }
 
 /// Runs a subcommand of `qsfs dev`.
@@ -163,6 +184,7 @@ pub(crate) async fn run(arguments: DevArguments) -> anyhow::Result<()> {
         DevCommand::Kill { names, data } => kill(&data.open()?, &names).await,
         DevCommand::Start { names, data } => start(&data.open()?, &names).await,
         DevCommand::Down { data, no_push } => stop::run(&data.open()?, no_push).await,
+        DevCommand::CarryLinks { dir } => links::carry(&dir).await,
     }
 }
 
@@ -250,7 +272,7 @@ async fn start(layout: &DevLayout, names: &[String]) -> anyhow::Result<()> {
 /// at risk; this waits for it to exit, because another mount can only start then.
 async fn is_running(layout: &DevLayout, member: &DevMember) -> anyhow::Result<bool> {
     let process = DevProcess::of(layout, member);
-    let deadline = Instant::now() + stop::PUSH_TIMEOUT;
+    let deadline = Instant::now() + stop::push_timeout(layout);
     while let Some(pid) = process.pid() {
         if member.kind != MemberKind::Mount || crate::mount::is_mounted(layout.mount()) {
             return Ok(true);
@@ -259,7 +281,7 @@ async fn is_running(layout: &DevLayout, member: &DevMember) -> anyhow::Result<bo
             bail!(
                 "{} is not mounted, but the process of its mount (pid {pid}) did not exit within {} s; see its log {}",
                 layout.mount().display(),
-                stop::PUSH_TIMEOUT.as_secs(),
+                stop::push_timeout(layout).as_secs(),
                 process.log().display()
             );
         }

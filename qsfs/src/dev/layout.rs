@@ -4,15 +4,16 @@
 use super::DevClusterOptions;
 use anyhow::{Context as _, bail};
 use qsfs_proto::identity::write_private;
+use qsfs_wan::AddressPlan;
 use serde::{Deserialize, Serialize};
-use std::net::TcpListener;
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
 /// Name of the volume of a dev cluster.
 pub(super) const VOLUME: &str = "dev";
 
 /// Location of the third metad and the mount, which belong to no storage location.
-const CLIENT_LOCATION: &str = "client";
+pub(super) const CLIENT_LOCATION: &str = "client";
 
 /// Maximum number of agents per location; there are fewer if the location has fewer backends.
 const AGENTS_PER_LOCATION: u32 = 2;
@@ -76,7 +77,8 @@ impl DevLayout {
         // Keep all listeners open until the last port is chosen, so that no two processes get the same port.
         let mut listeners = Vec::new();
         for member in &mut members {
-            let listener = TcpListener::bind("127.0.0.1:0").context("looking for a free port")?;
+            let listener = TcpListener::bind((address_of(&member.location, &options), 0))
+                .context("looking for a free port")?;
             member.address = listener.local_addr()?.to_string();
             listeners.push(listener);
         }
@@ -217,6 +219,15 @@ impl DevLayout {
             }
         }
         Ok(selected)
+    }
+}
+
+/// The loopback address of a location. Behind links, each location has its own.
+fn address_of(location: &str, options: &DevClusterOptions) -> IpAddr {
+    let locations = options.location_names();
+    match locations.iter().position(|name| name == location) {
+        Some(host) if options.link.is_some() => AddressPlan::Loopback.address(host, 1),
+        _ => Ipv4Addr::LOCALHOST.into(),
     }
 }
 

@@ -5,6 +5,7 @@
 //! it still exists when the process has exited, the exit was unexpected.
 
 use super::layout::{DevLayout, DevMember};
+use crate::daemon::StartReport;
 use anyhow::{Context as _, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -38,10 +39,24 @@ pub(super) struct DevProcess {
 impl DevProcess {
     /// The process described by an entry of the layout.
     pub(super) fn of(layout: &DevLayout, member: &DevMember) -> Self {
+        Self::named(layout, &member.name)
+    }
+
+    /// The process that emulates the network of a cluster with `--link`.
+    pub(super) fn links(layout: &DevLayout) -> Self {
+        Self::named(layout, "links")
+    }
+
+    fn named(layout: &DevLayout, name: &str) -> Self {
         Self {
-            name: member.name.clone(),
-            dir: layout.dir().join(&member.name),
+            name: name.to_owned(),
+            dir: layout.dir().join(name),
         }
+    }
+
+    /// `D/NAME`.
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// Name of the process.
@@ -81,6 +96,24 @@ impl DevProcess {
         std::fs::write(self.pid_file(), format!("{pid}\n"))
             .with_context(|| format!("writing {}", self.pid_file().display()))?;
         Ok(child)
+    }
+
+    /// Like [`Self::spawn`], for a command that sends a [`StartReport`]. If it reports a failure, this waits for its end.
+    pub(super) async fn spawn_and_hear(
+        &self,
+        mut command: Command,
+    ) -> anyhow::Result<Result<Child, String>> {
+        command.stdout(Stdio::piped());
+        let mut child = self.spawn(command)?;
+        let output = child.stdout.take().context("its output is piped")?;
+        let output = File::from(output.into_owned_fd()?);
+        match tokio::task::spawn_blocking(|| StartReport::receive(output)).await? {
+            StartReport::Ready => Ok(Ok(child)),
+            StartReport::Failed { error, .. } => {
+                let _ = child.wait().await;
+                Ok(Err(error))
+            }
+        }
     }
 
     /// Pid of the process if it is running.

@@ -24,6 +24,20 @@ pub(crate) fn check() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The same for `--link`. Whether namespaces are allowed shows only when they are made.
+pub(super) fn check_links() -> anyhow::Result<()> {
+    if let Err(error) = File::options().write(true).open("/dev/net/tun") {
+        bail!(
+            "--link needs /dev/net/tun, which cannot be opened: {error}; run this command as root, or load the kernel \
+             module (`modprobe tun`) and allow everyone to use the device (`chmod 666 /dev/net/tun`)"
+        );
+    }
+    if !in_path("nsenter") || !in_path("unshare") {
+        bail!("--link needs nsenter and unshare: install the package util-linux");
+    }
+    Ok(())
+}
+
 fn in_path(program: &str) -> bool {
     std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()))

@@ -2,9 +2,8 @@
 
 use super::layout::{DevLayout, DevMember, MemberKind, VOLUME};
 use super::process::{DevProcess, is_running_for, read_pid};
-use super::{UpArguments, requirements, stop, table};
+use super::{UpArguments, links, requirements, stop, table};
 use crate::connection::ClusterConnection;
-use crate::daemon::StartReport;
 use crate::shutdown_signals::ShutdownSignals;
 use crate::table::print;
 use crate::volume::{self, NewVolume};
@@ -34,6 +33,9 @@ type Children = Vec<(String, Child)>;
 /// `qsfs dev up`: starts the cluster, prints how to use it, waits for a signal, and stops the cluster.
 pub(super) async fn run(arguments: UpArguments) -> anyhow::Result<()> {
     requirements::check()?;
+    if arguments.options.link.is_some() {
+        requirements::check_links()?;
+    }
     let dir = arguments
         .dir
         .as_deref()
@@ -156,6 +158,11 @@ pub(super) fn foreground_pid(dir: &Path) -> Option<i32> {
 }
 
 async fn start_all(layout: &mut DevLayout, children: &mut Children) -> anyhow::Result<()> {
+    if layout.options().link.is_some() && DevProcess::links(layout).pid().is_none() {
+        // Processes that are left from an earlier start would be in a network that no longer exists.
+        stop::all(layout, true).await?;
+        links::start(layout).await?;
+    }
     if layout.is_complete() {
         for kind in [MemberKind::Metad, MemberKind::Agent] {
             for member in layout.of_kind(kind) {
@@ -267,9 +274,9 @@ where
     }
 }
 
-fn qsfs_command(layout: &DevLayout) -> anyhow::Result<Command> {
+fn qsfs_command(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Command> {
     let binary = std::env::current_exe().context("finding the qsfs program")?;
-    let mut command = Command::new(binary);
+    let mut command = links::command_at(layout, member, &binary)?;
     command
         .arg("--cluster")
         .arg(layout.cluster_file())
@@ -281,7 +288,7 @@ fn qsfs_command(layout: &DevLayout) -> anyhow::Result<Command> {
 async fn bootstrap(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Child> {
     let process = DevProcess::of(layout, member);
     let options = layout.options();
-    let mut command = qsfs_command(layout)?;
+    let mut command = qsfs_command(layout, member)?;
     command
         .args(["metad", "bootstrap", "--name", &member.name])
         .args(["--location", &member.location, "--listen", &member.address])
@@ -329,7 +336,7 @@ async fn join(
         MemberKind::Metad | MemberKind::Mount => ("metad", Role::Metad),
     };
     let token = crate::token::create(connection, role, TOKEN_TTL).await?;
-    let mut command = qsfs_command(layout)?;
+    let mut command = qsfs_command(layout, member)?;
     command
         .args([noun, "join", "--token-file", "-", "--name", &member.name])
         .args(["--location", &member.location, "--listen", &member.address])
@@ -377,41 +384,31 @@ fn spawn_existing(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Opti
     } else {
         "metad"
     };
-    let mut command = qsfs_command(layout)?;
+    let mut command = qsfs_command(layout, member)?;
     command.args([noun, "serve", "--data"]).arg(process.data());
     process.spawn(command).map(Some)
 }
 
 async fn start_mount(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Child> {
     let process = DevProcess::of(layout, member);
-    let mut command = qsfs_command(layout)?;
+    let mut command = qsfs_command(layout, member)?;
     command
         .args(["mount", VOLUME])
         .arg(layout.mount())
         .args(["--foreground", "--report-start", "--state-dir"])
         .arg(process.data())
         .arg("--kit")
-        .arg(layout.kit_file())
-        .stdout(Stdio::piped());
+        .arg(layout.kit_file());
     if let Some(bytes) = layout.options().cache_limit {
         command.args(["--cache-limit", &bytes.to_string()]);
     }
-    let mut child = process.spawn(command)?;
-    let output = child.stdout.take().context("its output is piped")?;
-    let output = output.into_owned_fd()?;
-    let report =
-        tokio::task::spawn_blocking(move || StartReport::receive(std::fs::File::from(output)));
-    match report.await? {
-        StartReport::Ready => Ok(child),
-        StartReport::Failed { error, .. } => {
-            let _ = child.wait().await;
-            bail!(
-                "mounting {VOLUME} at {}: {error}\n{}",
-                layout.mount().display(),
-                process.log_tail()
-            )
-        }
-    }
+    process.spawn_and_hear(command).await?.map_err(|error| {
+        anyhow::anyhow!(
+            "mounting {VOLUME} at {}: {error}\n{}",
+            layout.mount().display(),
+            process.log_tail()
+        )
+    })
 }
 
 /// `dev start NAME`.
@@ -438,9 +435,14 @@ fn print_usage(layout: &DevLayout) -> anyhow::Result<()> {
         Err(_) => binary.display().to_string(),
     };
     let (dir, mount) = (layout.dir().display(), layout.mount().display());
+    let link = layout.options().link.as_ref();
+    let link = link.map_or_else(String::new, |profile| {
+        format!("links: {profile}; `{binary} doctor` measures them\n")
+    });
     print(&format!(
         "{table}\n\
          volume {VOLUME}, policy {policy}, mounted at {mount}\n\
+         {link}\
          data directory: {dir}\n\n\
          Try, in another terminal:\n  \
            export QSFS_CLUSTER={cluster}\n  \

@@ -1,4 +1,4 @@
-//! Stops a dev cluster: the mount first, after pushing data at risk, then the agents, then the metadata nodes.
+//! Stops a dev cluster: the mount first, after pushing data at risk, then the agents, the metadata nodes and the links.
 
 use super::layout::{DevLayout, MemberKind};
 use super::process::{DevProcess, is_running_for};
@@ -11,10 +11,21 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Time limit for pushing data at risk.
-pub(super) const PUSH_TIMEOUT: Duration = Duration::from_secs(120);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The same with `--link`: more than the 20 minutes of backlog that a mount allows.
+const PUSH_TIMEOUT_WITH_LINK: Duration = Duration::from_secs(30 * 60);
 
 /// Time limit for a process to exit after SIGTERM.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time limit for pushing the data at risk of this cluster.
+pub(super) fn push_timeout(layout: &DevLayout) -> Duration {
+    match layout.options().link {
+        Some(_) => PUSH_TIMEOUT_WITH_LINK,
+        None => PUSH_TIMEOUT,
+    }
+}
 
 /// `qsfs dev down`: signals the foreground process if there is one, otherwise stops the processes itself.
 pub(super) async fn run(layout: &DevLayout, no_push: bool) -> anyhow::Result<()> {
@@ -28,7 +39,7 @@ pub(super) async fn run(layout: &DevLayout, no_push: bool) -> anyhow::Result<()>
         tokio::time::sleep(Duration::from_millis(200)).await;
         let _ = kill(signal, Signal::SIGTERM);
     }
-    let deadline = Instant::now() + PUSH_TIMEOUT + 3 * EXIT_TIMEOUT;
+    let deadline = Instant::now() + push_timeout(layout) + 3 * EXIT_TIMEOUT;
     while is_running_for(pid, Path::new("dev")) {
         if Instant::now() >= deadline {
             bail!(
@@ -53,6 +64,10 @@ pub(super) async fn all(layout: &DevLayout, no_push: bool) -> anyhow::Result<()>
             process.wait_for_exit(EXIT_TIMEOUT).await?;
         }
     }
+    let links = DevProcess::links(layout);
+    if links.terminate() {
+        links.wait_for_exit(EXIT_TIMEOUT).await?;
+    }
     mount_outcome
 }
 
@@ -63,7 +78,7 @@ async fn stop_mount(layout: &DevLayout, no_push: bool) -> anyhow::Result<()> {
     let process = DevProcess::of(layout, member);
     let mut outcome = Ok(());
     if process.pid().is_some() && !no_push {
-        outcome = crate::umount::push_at_risk(layout.mount(), PUSH_TIMEOUT).await;
+        outcome = crate::umount::push_at_risk(layout.mount(), push_timeout(layout)).await;
     }
     if no_push {
         process.kill();
