@@ -1,23 +1,32 @@
 //! `qsfs doctor`: check this machine and its connections to the cluster.
 
+mod links;
+
 use crate::connection::ClusterConnection;
-use crate::table::{print, print_json, printable};
+use crate::table::{print, print_value, printable};
 use crate::{exit, units};
 use console::style;
 use futures::{StreamExt as _, stream};
+use links::LocationLink;
 use qsfs_proto::api::{Intent, ProcessReport};
 use qsfs_proto::dial::reach_agent;
+use qsfs_proto::status::SCHEMA_VERSION;
+use qsfs_zstor::id::LocationName;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Largest difference between two clocks that is no problem, as for the finding `METAD_CLOCK`.
 const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;
 /// Least free space on a disk that QSFS works on.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
+/// It allows for a round trip of 600 ms and several lost packets.
+const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 const CONNECTS_AT_ONCE: usize = 64;
+/// What to do about a node that does not answer.
+const ADVICE: &str = "start it, or open that port";
 
 /// The outcome of one check.
 #[derive(Debug, Serialize)]
@@ -50,10 +59,13 @@ pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<u8
         check("FUSE", crate::dev::requirements::check().err().map(text)),
         check("local disk space", dirs.filter_map(short_of_space)),
     ];
-    let asked = async { check_cluster(&connection?, &mut checks).await }.await;
+    let mut links = Vec::new();
+    let asked = async { check_cluster(&connection?, &mut checks, &mut links).await }.await;
     checks.push(check("access to the cluster", asked.err().map(text)));
     if json {
-        print_json("checks", &checks)?;
+        print_value(
+            &serde_json::json!({"schema_version": SCHEMA_VERSION, "checks": checks, "links": links}),
+        )?;
     } else {
         for DoctorCheck { name, problems } in &checks {
             let word = if problems.is_empty() {
@@ -66,6 +78,7 @@ pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<u8
                 print(&format!("         - {}\n", printable(problem)))?;
             }
         }
+        print(&links::render(&links))?;
     }
     let passed = checks.iter().all(|check| check.problems.is_empty());
     Ok(if passed { exit::OK } else { exit::FINDINGS })
@@ -86,11 +99,16 @@ fn short_of_space(dir: &Path) -> Option<String> {
 async fn check_cluster(
     connection: &ClusterConnection,
     checks: &mut Vec<DoctorCheck>,
+    links: &mut Vec<LocationLink>,
 ) -> anyhow::Result<()> {
-    checks.push(check(
-        "network from this machine to all nodes",
-        unreachable(connection).await?,
-    ));
+    let tls = qsfs_proto::tls::client_config(connection.context().identity())?;
+    let (mut problems, (silent_agents, answering)) = tokio::try_join!(
+        unreachable_metads(connection),
+        reach_agents(connection, &tls)
+    )?;
+    problems.extend(silent_agents);
+    checks.push(check("network from this machine to all nodes", problems));
+    *links = links::measure(&answering, &tls).await;
     // Agents check each other's addresses all the time, and the leader those of the other metadata nodes.
     let findings = connection.client().status().await?.findings.into_iter();
     let silent = findings.filter(|finding| {
@@ -157,47 +175,45 @@ fn other_version(process: &ProcessReport) -> Option<String> {
     }
 }
 
-async fn unreachable(connection: &ClusterConnection) -> anyhow::Result<Vec<String>> {
-    const ADVICE: &str = "start it, or open that port";
+async fn unreachable_metads(connection: &ClusterConnection) -> anyhow::Result<Vec<String>> {
     // Stale reads also work without a majority.
-    let client = connection.client().stale();
-    let members = client.members().await?;
+    let members = connection.client().stale().members().await?;
     let silent = connection.unreachable_members(&members).await.into_iter();
-    let mut problems: Vec<_> = silent
-        .map(|member| {
-            format!(
-                "metad {} does not answer at {}; {ADVICE}",
-                member.name, member.address
-            )
-        })
-        .collect();
-    let hosted = client
-        .backends()
-        .await?
-        .into_iter()
-        .filter(|backend| backend.address.tls && backend.intent != Intent::Retire);
-    let agents: BTreeMap<_, _> = hosted
+    let problems = silent.map(|member| {
+        format!(
+            "metad {} does not answer at {}; {ADVICE}",
+            member.name, member.address
+        )
+    });
+    Ok(problems.collect())
+}
+
+/// Returns a problem for each agent that does not answer, and for each location the address of an agent that does.
+async fn reach_agents(
+    connection: &ClusterConnection,
+    tls: &Arc<rustls::ClientConfig>,
+) -> anyhow::Result<(Vec<String>, BTreeMap<LocationName, String>)> {
+    let backends = connection.client().stale().backends().await?.into_iter();
+    let agents: BTreeMap<_, _> = backends
+        .filter(|backend| backend.address.tls && backend.intent != Intent::Retire)
         .map(|backend| ((backend.location, backend.node), backend.address.endpoint))
         .collect();
-    let tls = qsfs_proto::tls::client_config(connection.context().identity())?;
-    let tried = stream::iter(&agents).map(async |(place, address)| {
-        let reached =
-            tokio::time::timeout(CONNECT_DEADLINE, reach_agent(address, &tls, place)).await;
-        let error = reached
-            .unwrap_or_else(|elapsed| Err(elapsed.into()))
-            .err()?;
-        Some(format!(
-            "agent {}/{} does not answer at {address} ({error}); {ADVICE}",
-            place.0, place.1
-        ))
+    let tried = stream::iter(agents).map(async |(place, address)| {
+        let reached = tokio::time::timeout(CONNECT_DEADLINE, reach_agent(&address, tls, &place));
+        let reached = reached.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        (place, address, reached)
     });
-    problems.extend(
-        tried
-            .buffered(CONNECTS_AT_ONCE)
-            .collect::<Vec<_>>()
-            .await
-            .into_iter()
-            .flatten(),
-    );
-    Ok(problems)
+    let mut tried = std::pin::pin!(tried.buffered(CONNECTS_AT_ONCE));
+    let (mut problems, mut answering) = (Vec::new(), BTreeMap::new());
+    while let Some(((location, node), address, reached)) = tried.next().await {
+        match reached {
+            Ok(()) => {
+                answering.entry(location).or_insert(address);
+            }
+            Err(error) => problems.push(format!(
+                "agent {location}/{node} does not answer at {address} ({error}); {ADVICE}"
+            )),
+        }
+    }
+    Ok((problems, answering))
 }
