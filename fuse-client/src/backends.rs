@@ -321,6 +321,15 @@ impl Backends {
         verdict_cost + if troubled { 4 } else { 0 }
     }
 
+    /// What was measured on the connections to a backend; nothing if the backend is not known.
+    pub fn traffic(&self, id: BackendId) -> Traffic {
+        let known = self.known.read();
+        known
+            .get(&id)
+            .map(|known| known.client.traffic())
+            .unwrap_or_default()
+    }
+
     /// Whether to read from this backend only if nothing else is left.
     pub fn avoided(&self, id: BackendId) -> bool {
         self.cost(id) >= 4

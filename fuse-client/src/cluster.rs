@@ -77,6 +77,10 @@ pub trait Cluster: Send + Sync + 'static {
     async fn policy_standing(&self, _volume: &VolumeName) -> Result<PolicyStanding, MetadError> {
         Ok(PolicyStanding::default())
     }
+    /// Number of rebuilds that are running in the whole cluster.
+    async fn running_rebuilds(&self) -> Result<u64, MetadError> {
+        Ok(0)
+    }
     /// Time at which the cluster was last restored from a backup, in seconds since 1970; 0 if never. Known before the
     /// restored cluster's first answer.
     fn began_anew(&self) -> u64 {
@@ -166,6 +170,10 @@ impl Cluster for MetadClient {
             counting: status.findings.iter().any(counting),
             resilvering: below_policy > 0 && works && resilver.waiting_for.is_none(),
         })
+    }
+
+    async fn running_rebuilds(&self) -> Result<u64, MetadError> {
+        Ok(self.status().await?.resilver.running)
     }
 
     fn began_anew(&self) -> u64 {

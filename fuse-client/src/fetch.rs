@@ -1,22 +1,32 @@
 //! Reads bytes of committed datafiles from their shards on the backends.
 //!
 //! ```text
-//! bytes -> chunks -> [chunk cache] -> object range -> read plan -> pieces -> [piece cache] -> backends
-//!                        ^ decrypt, decompress            ^ a slow, missing or corrupt piece is reconstructed
-//!                                                           from k others of its row, and the shard is reported
+//! bytes -> chunks -> [chunk cache] -> object range -> wanted pieces -> [schedule] -> backends
+//!                        ^ decrypt, decompress                           ^ chooses the piece itself or k others of
+//!                                                                          its row, by the speed of their backends
 //! ```
 //!
-//! Invariants: only authenticated bytes are returned; every read has a deadline; concurrent requests for the same piece
-//! or chunk share one fetch; memory is bounded by the two caches and the reads in progress.
+//! Invariants: only authenticated bytes are returned; a read fails for its duration only if no bytes arrive; concurrent
+//! requests for the same piece or chunk share one fetch; memory is bounded by the chunk cache, the pieces of the
+//! schedule and the reads in progress.
 //!
 //! Every read from the backends runs in a tracing span `fetch`, within the span of the request that started it.
 
+mod ahead;
 pub mod byte_cache;
+mod choice;
 pub mod flights;
 mod object;
+mod pieces;
 mod range;
+mod reader;
 mod report;
+mod schedule;
 pub(crate) mod search;
+pub(crate) mod sequential;
+mod speeds;
+#[cfg(test)]
+mod tests;
 
 use crate::backends::Backends;
 use crate::cluster::{Cluster, may_lack_records};
@@ -26,35 +36,44 @@ use bytes::Bytes;
 use flights::Flights;
 pub use object::Object;
 use parking_lot::Mutex;
+use qsfs_link::Class;
 use qsfs_proto::api::MetadError;
-use qsfs_zstor::codec::{ChunkError, ObjectError, PieceRef, StripeError, TooFewShards};
+use qsfs_zstor::codec::{ChunkError, ObjectError, StripeError, TooFewShards};
 use qsfs_zstor::id::{DatafileId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
+pub use reader::ReaderPosition;
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
-use tracing::Instrument;
+use std::time::{Duration, Instant};
 
 /// Size of the cache of plaintext chunks.
 pub const CHUNK_CACHE_BYTES: usize = 96 << 20;
-/// Size of the cache of pieces, which neighbouring chunks share.
+/// Size of the former cache of pieces.
+#[deprecated(note = "pieces are limited by `PIECE_MEMORY_BYTES`")]
 pub const PIECE_CACHE_BYTES: usize = 24 << 20;
+/// Most bytes of pieces in memory: those that were read ahead, and those from which the rest of their row can be
+/// reconstructed.
+pub const PIECE_MEMORY_BYTES: usize = 104 << 20;
+/// Most bytes of a file that are read ahead. Shards are contiguous parts of a datafile, so all sites can send at once
+/// only if this covers a datafile of the default size.
+pub const READ_AHEAD_BYTES_MAX: u64 = 72 << 20;
 /// Most object headers kept in memory.
 pub const OBJECTS_MAX: usize = 512;
-/// Longest duration of a read.
+/// Longest time for which a read waits while no bytes arrive from any backend.
 pub const FETCH_DEADLINE: Duration = Duration::from_secs(30);
-/// Time during which a read is repeated while too few shards can be read.
+/// Time after its first failure during which a read is repeated while too few shards can be read.
 pub const TRY_AGAIN_FOR: Duration = Duration::from_secs(8);
-/// Time after which a slow piece is reconstructed from others.
+/// Time for which a backend may send nothing, beyond what the link explains, before its pieces are reconstructed from
+/// others.
 pub const HEDGE_AFTER: Duration = Duration::from_millis(1_500);
-/// Time after which a piece counts as failed even if no others are left.
+/// The former time limit of a piece.
+#[deprecated(note = "a piece fails only when its connection moves no bytes")]
 pub const PIECE_DEADLINE: Duration = Duration::from_secs(10);
-/// Chunks fetched ahead of a sequential reader.
+/// Most chunks that are decrypted ahead of a sequential reader.
 pub const READ_AHEAD_CHUNKS: u32 = 6;
-/// Most chunks being fetched ahead at the same time, for all readers together.
+/// Most chunks being decrypted ahead, or fetched for that, at the same time, for all readers together.
 pub const READ_AHEAD_MAX: usize = 12;
 
 /// Why bytes cannot be read now.
@@ -78,7 +97,7 @@ pub enum FetchError {
     /// A chunk does not authenticate.
     #[error("chunk: {0}")]
     Chunk(#[from] ChunkError),
-    /// The deadline passed.
+    /// No bytes arrived for [`FETCH_DEADLINE`].
     #[error("no answer within {} s", FETCH_DEADLINE.as_secs())]
     Deadline,
     /// The range exceeds the datafile.
@@ -94,17 +113,10 @@ pub enum FetchError {
 pub struct FetchCounters {
     /// Pieces read from backends.
     pub pieces: AtomicU64,
-    /// Reads that needed reconstruction.
+    /// Reads that needed reconstruction because a piece failed or was late.
     pub reconstructed: AtomicU64,
     /// Shards reported as corrupt or missing.
     pub reported: AtomicU64,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct PieceId {
-    datafile: DatafileId,
-    salt: qsfs_zstor::id::Salt,
-    piece: PieceRef,
 }
 
 #[derive(Debug, Clone)]
@@ -114,7 +126,6 @@ enum PieceFailure {
     Unreachable(String),
 }
 
-type PieceResult = Result<Bytes, PieceFailure>;
 type ChunkResult = Result<Bytes, FetchError>;
 type ObjectResult = Result<Arc<Object>, FetchError>;
 
@@ -131,12 +142,11 @@ pub struct Fetcher {
     volume: VolumeId,
     key: Mutex<VolumeKey>,
     objects: Mutex<Objects>,
-    object_flights: Flights<DatafileId, ObjectResult>,
+    object_flights: Flights<(DatafileId, Class), ObjectResult>,
     record_flights: Flights<DatafileId, Result<EncodingRecord, FetchError>>,
     chunks: Mutex<ByteCache<(DatafileId, u32)>>,
     chunk_flights: Flights<(DatafileId, u32), ChunkResult>,
-    pieces: Mutex<ByteCache<PieceId>>,
-    piece_flights: Flights<PieceId, PieceResult>,
+    pieces: pieces::Pieces,
     ahead: Arc<tokio::sync::Semaphore>,
     reporter: report::Reporter,
     counters: FetchCounters,
@@ -151,14 +161,14 @@ impl std::fmt::Debug for Fetcher {
 }
 
 impl Fetcher {
-    /// Must be called within a Tokio runtime, because it starts a task that reports bad shards.
+    /// Must be called within a Tokio runtime, because it starts tasks that fetch pieces and report bad shards.
     pub fn new(
         cluster: Arc<dyn Cluster>,
         backends: Arc<Backends>,
         volume: VolumeId,
         key: VolumeKey,
     ) -> Arc<Self> {
-        Arc::new(Self {
+        let fetcher = Arc::new(Self {
             reporter: report::Reporter::start(Arc::clone(&cluster)),
             cluster,
             backends,
@@ -169,11 +179,12 @@ impl Fetcher {
             record_flights: Flights::default(),
             chunks: Mutex::new(ByteCache::new(CHUNK_CACHE_BYTES)),
             chunk_flights: Flights::default(),
-            pieces: Mutex::new(ByteCache::new(PIECE_CACHE_BYTES)),
-            piece_flights: Flights::default(),
+            pieces: pieces::Pieces::new(),
             ahead: Arc::new(tokio::sync::Semaphore::new(READ_AHEAD_MAX)),
             counters: FetchCounters::default(),
-        })
+        });
+        fetcher.pieces.start(Arc::downgrade(&fetcher));
+        fetcher
     }
 
     /// Replaces the key by a rotation of it.
@@ -189,13 +200,13 @@ impl Fetcher {
     /// Empties the caches of chunks and pieces.
     pub fn clear(&self) {
         self.chunks.lock().clear();
-        self.pieces.lock().clear();
+        self.pieces.schedule.lock().clear();
         self.objects.lock().known.clear();
     }
 
     /// Size of the cached chunks and pieces.
     pub fn cached_bytes(&self) -> usize {
-        self.chunks.lock().bytes() + self.pieces.lock().bytes()
+        self.chunks.lock().bytes() + self.pieces.schedule.lock().bytes()
     }
 
     /// Reads bytes of a committed datafile.
@@ -205,8 +216,19 @@ impl Fetcher {
         offset: u64,
         bytes: u32,
     ) -> Result<Bytes, StoreError> {
-        let read = tokio::time::timeout(FETCH_DEADLINE, self.read_chunks(id, offset, bytes));
-        let outcome = read.await.unwrap_or(Err(FetchError::Deadline));
+        self.read_as(Class::Read, id, offset, bytes).await
+    }
+
+    /// Like [`Fetcher::read`], in a class of traffic.
+    pub async fn read_as(
+        self: &Arc<Self>,
+        class: Class,
+        id: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> Result<Bytes, StoreError> {
+        let read = self.read_chunks(class, id, offset, bytes);
+        let outcome = self.while_bytes_arrive(read).await;
         outcome.map_err(|error| match error {
             FetchError::NoRecord(id) => StoreError::Released(id),
             error => StoreError::Unavailable {
@@ -216,22 +238,40 @@ impl Fetcher {
         })
     }
 
+    /// Gives up a read when no backend has sent anything for [`FETCH_DEADLINE`].
+    async fn while_bytes_arrive(&self, read: impl Future<Output = ChunkResult>) -> ChunkResult {
+        let (mut read, mut since) = (std::pin::pin!(read), Instant::now());
+        loop {
+            let deadline = (since + FETCH_DEADLINE).into();
+            if let Ok(outcome) = tokio::time::timeout_at(deadline, &mut read).await {
+                return outcome;
+            }
+            let progress = self.pieces.schedule.lock().progress();
+            since = progress
+                .filter(|at| *at > since)
+                .ok_or(FetchError::Deadline)?;
+        }
+    }
+
     async fn read_chunks(
         self: &Arc<Self>,
+        class: Class,
         id: DatafileId,
         offset: u64,
         bytes: u32,
     ) -> Result<Bytes, FetchError> {
-        let object = self.object(id).await?;
+        let object = self.object_as(class, id).await?;
         let plain_bytes = object.header().plain_bytes();
         let end = offset.saturating_add(u64::from(bytes));
         if end > plain_bytes {
             return Err(FetchError::PastEnd(plain_bytes));
         }
         let covering = object.header().chunks_covering(offset..end);
-        self.read_ahead(id, &object, covering.clone());
-        let chunks =
-            futures::future::join_all(covering.clone().map(|chunk| self.chunk(id, chunk))).await;
+        self.read_ahead(class, &object, covering.clone());
+        let chunks = covering
+            .clone()
+            .map(|chunk| self.chunk(class, &object, chunk));
+        let chunks = futures::future::join_all(chunks).await;
         let chunk_bytes = u64::from(object.header().chunk_bytes());
         let first = u64::from(covering.start) * chunk_bytes;
         let index = |at: u64| usize::try_from(at).unwrap_or(usize::MAX);
@@ -253,88 +293,47 @@ impl Fetcher {
         Ok(Bytes::from(out))
     }
 
-    /// Fetches the next chunks if the datafile is read sequentially.
-    fn read_ahead(self: &Arc<Self>, id: DatafileId, object: &Object, reading: Range<u32>) {
-        if !object.continues_last_read(&reading) {
-            return;
-        }
-        let last = object.header().chunks();
-        for chunk in (reading.end..last).take(READ_AHEAD_CHUNKS as usize) {
-            self.fetch_ahead(id, chunk);
-        }
-    }
-
-    fn fetch_ahead(self: &Arc<Self>, id: DatafileId, chunk: u32) {
-        if self.chunks.lock().contains(&(id, chunk)) {
-            return;
-        }
-        let Ok(permit) = Arc::clone(&self.ahead).try_acquire_owned() else {
-            return;
-        };
-        let fetch = self.chunk(id, chunk);
-        let fetching = async move {
-            // A read that needs the chunk fetches it again and reports the failure.
-            let _ = fetch.await;
-            drop(permit);
-        };
-        tokio::spawn(fetching.in_current_span());
-    }
-
-    /// Hints that these bytes will be read soon. Must be called within a Tokio runtime.
-    pub fn prefetch(self: &Arc<Self>, id: DatafileId, offset: u64, bytes: u32) {
-        let fetcher = Arc::clone(self);
-        if self.ahead.available_permits() == 0 {
-            return;
-        }
-        let fetching = async move {
-            let Ok(object) = fetcher.object(id).await else {
-                return;
-            };
-            for chunk in object
-                .header()
-                .chunks_covering(offset..offset.saturating_add(u64::from(bytes)))
-            {
-                fetcher.fetch_ahead(id, chunk);
-            }
-        };
-        tokio::spawn(fetching.in_current_span());
-    }
-
     /// Reads one plaintext chunk from the cache or the backends.
-    fn chunk(
+    async fn chunk(
         self: &Arc<Self>,
-        id: DatafileId,
+        class: Class,
+        object: &Arc<Object>,
         chunk: u32,
-    ) -> impl Future<Output = ChunkResult> + Send + use<> {
-        let this = Arc::clone(self);
-        async move {
-            if let Some(cached) = this.chunks.lock().get(&(id, chunk)) {
-                return Ok(cached);
-            }
-            let fetcher = Arc::clone(&this);
-            let start = move || async move {
-                let plain = fetcher.fetch_chunk(id, chunk).await?;
-                fetcher.chunks.lock().put((id, chunk), plain.clone());
-                Ok(plain)
-            };
-            let flight = this
-                .chunk_flights
-                .join(&(id, chunk), Err(FetchError::Lost), start);
-            flight.await
+    ) -> ChunkResult {
+        let key = (object.record().datafile, chunk);
+        if let Some(cached) = self.chunks.lock().get(&key) {
+            return Ok(cached);
         }
+        let has_joined = self.chunk_flights.contains(&key);
+        let flight = self.chunk_flights.join(&key, Err(FetchError::Lost), || {
+            let (fetcher, object) = (Arc::clone(self), Arc::clone(object));
+            async move {
+                let plain = fetcher.fetch_chunk(class, object, chunk).await?;
+                fetcher.chunks.lock().put(key, plain.clone());
+                Ok(plain)
+            }
+        });
+        // The fetch in progress may be of a less urgent class. Wanting its pieces too moves them to the front.
+        let range = object.header().object_range(chunk..chunk + 1);
+        let _urged = has_joined.then(|| self.await_range(object, range, class, &[]));
+        flight.await
     }
 
-    async fn fetch_chunk(self: &Arc<Self>, id: DatafileId, chunk: u32) -> ChunkResult {
-        let object = self.object(id).await?;
+    async fn fetch_chunk(
+        self: &Arc<Self>,
+        class: Class,
+        object: Arc<Object>,
+        chunk: u32,
+    ) -> ChunkResult {
         let range = object.header().object_range(chunk..chunk + 1);
-        let (object, cipher) = self.read_object(object, range.clone()).await?;
+        let (object, cipher) = self.read_object(object, range.clone(), class).await?;
         match open_chunk(&object, chunk, cipher).await {
             Err(FetchError::Chunk(error)) => {
-                // Every piece matched its own hash, so one was written by someone without the key. The other shards may
-                // be valid.
+                let id = object.record().datafile;
                 tracing::error!(datafile = %id, chunk, %error, "a chunk does not authenticate; reading it from other shards");
-                let cipher = self.read_from_other_shards(&object, range).await?;
-                open_chunk(&object, chunk, cipher).await
+                let open = |cipher| open_chunk(&object, chunk, cipher);
+                let opened = self.read_around_forgery(&object, range, class, open).await;
+                opened.ok_or(FetchError::Chunk(error))
             }
             opened => opened,
         }
@@ -342,6 +341,10 @@ impl Fetcher {
 
     /// Returns a datafile's record and object header, from memory if they are known.
     pub async fn object(self: &Arc<Self>, id: DatafileId) -> ObjectResult {
+        self.object_as(Class::Read, id).await
+    }
+
+    async fn object_as(self: &Arc<Self>, class: Class, id: DatafileId) -> ObjectResult {
         {
             let mut objects = self.objects.lock();
             objects.tick += 1;
@@ -352,31 +355,35 @@ impl Fetcher {
             }
         }
         let fetcher = Arc::clone(self);
-        let start = move || async move { fetcher.load_object(id).await };
-        let flight = self.object_flights.join(&id, Err(FetchError::Lost), start);
-        flight.await
-    }
-
-    async fn load_object(self: &Arc<Self>, id: DatafileId) -> ObjectResult {
-        let record = self.record(id).await?;
-        self.load_object_of(record).await
+        let start = move || async move {
+            let record = fetcher.record(id).await?;
+            fetcher.load_object(class, record).await
+        };
+        // Each class has a flight of its own, so that none waits for a less urgent one. They share the piece.
+        let lost = Err(FetchError::Lost);
+        self.object_flights.join(&(id, class), lost, start).await
     }
 
     /// Reads the header of the object that a record describes, and keeps it in memory.
     pub async fn load_object_of(self: &Arc<Self>, record: EncodingRecord) -> ObjectResult {
+        self.load_object(Class::Read, record).await
+    }
+
+    async fn load_object(self: &Arc<Self>, class: Class, record: EncodingRecord) -> ObjectResult {
         let id = record.datafile;
-        let object = Object::without_header(record)?;
-        let header_bytes = object.stripe().object_header_bytes() as u64;
-        let (object, bytes) = self.read_object(Arc::new(object), 0..header_bytes).await?;
+        let object = Arc::new(Object::without_header(record)?);
+        let range = 0..object.stripe().object_header_bytes() as u64;
+        let (object, bytes) = self.read_object(object, range.clone(), class).await?;
         let key = self.key.lock().clone();
-        let opened = match object.open_header(&key, &bytes) {
+        let open = |bytes: Vec<u8>| {
+            std::future::ready(object.open_header(&key, &bytes).map_err(FetchError::Header))
+        };
+        let opened = match open(bytes).await {
             Ok(opened) => opened,
+            // The key is wrong, or a piece is forged.
             Err(first) => {
-                // The key is wrong, or a piece was written by someone without the key. In that case the other shards
-                // may be valid.
-                let around = self.read_from_other_shards(&object, 0..header_bytes).await;
-                let second = around.map(|bytes| object.open_header(&key, &bytes));
-                second.ok().and_then(Result::ok).ok_or(first)?
+                let second = self.read_around_forgery(&object, range, class, open).await;
+                second.ok_or(first)?
             }
         };
         let object = Arc::new(opened);

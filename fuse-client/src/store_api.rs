@@ -2,10 +2,13 @@
 //!
 //! The filesystem calls [`Store`]; [`crate::volume_store::VolumeStore`] implements it.
 
+use crate::fetch::ReaderPosition;
+use crate::namespace::FileExtent;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A contiguous part of a file's contents in one data datafile.
@@ -132,7 +135,7 @@ pub trait Store: Send + Sync + 'static {
         buf: &mut [u8],
     ) -> Result<bool, StoreError>;
 
-    /// Reads bytes from the backends within a deadline, reconstructing missing shards.
+    /// Reads bytes from the backends, reconstructing missing shards. Waits as long as bytes arrive.
     fn fetch(
         &self,
         datafile: DatafileId,
@@ -183,5 +186,25 @@ pub trait Store: Send + Sync + 'static {
     /// ahead.
     fn prefetch(&self, datafile: DatafileId, offset: u64, bytes: u32) {
         let _ = (datafile, offset, bytes);
+    }
+
+    /// Hints that a sequential reader will get to these extents of its file. Returns at once. The hint ends when the
+    /// reader has passed them or is dropped.
+    fn prefetch_for(&self, reader: &Arc<ReaderPosition>, extents: &[FileExtent]) {
+        let _ = reader;
+        for extent in extents {
+            let bytes = u32::try_from(extent.bytes).unwrap_or(u32::MAX);
+            self.prefetch(extent.datafile, extent.offset, bytes);
+        }
+    }
+
+    /// Like [`Store::fetch`] for work that no program waits for, so that it gives way to all other traffic.
+    fn fetch_in_background(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
+        self.fetch(datafile, offset, bytes)
     }
 }

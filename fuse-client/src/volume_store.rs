@@ -2,8 +2,8 @@
 
 use crate::backends::Backends;
 use crate::cache::Cache;
-use crate::fetch::Fetcher;
-use crate::namespace::Namespace;
+use crate::fetch::{Fetcher, ReaderPosition};
+use crate::namespace::{FileExtent, Namespace};
 use crate::push::committed_data::{CommittedData, DatafileSize};
 use crate::space_check::{self, SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
 use crate::store::LocalStore;
@@ -12,8 +12,10 @@ use crate::tail::progress::TailProgress;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use qsfs_link::Class;
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::policy::Geometry;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -309,6 +311,35 @@ impl Store for VolumeStore {
     fn prefetch(&self, datafile: DatafileId, offset: u64, bytes: u32) {
         let _inside = self.runtime.enter();
         self.fetcher.prefetch(datafile, offset, bytes);
+    }
+
+    fn prefetch_for(&self, reader: &Arc<ReaderPosition>, extents: &[FileExtent]) {
+        let mut known = BTreeMap::new();
+        let is_remote = |extent: &&FileExtent| {
+            *known.entry(extent.datafile).or_insert_with(|| {
+                let local = self
+                    .local
+                    .read_data(extent.datafile, extent.offset, &mut [0]);
+                matches!(local, Ok(false))
+            })
+        };
+        let remote: Vec<_> = extents.iter().filter(is_remote).copied().collect();
+        let _inside = self.runtime.enter();
+        self.fetcher.prefetch_for(reader, &remote);
+    }
+
+    fn fetch_in_background(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
+        let fetcher = Arc::clone(&self.fetcher);
+        Box::pin(async move {
+            fetcher
+                .read_as(Class::Background, datafile, offset, bytes)
+                .await
+        })
     }
 }
 

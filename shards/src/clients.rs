@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
+use qsfs_link::Class;
 use qsfs_proto::api::{Backend, BackendAddress};
 use qsfs_proto::identity::Identity;
 use qsfs_proto::tls::{AGENT_SERVER_NAME, TlsError, client_config};
@@ -13,7 +14,7 @@ use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceHeader, PieceKey, verify_piece}
 use std::collections::BTreeMap;
 
 const _: () = assert!(qsfs_zdb::server::PEEK_BYTES == PIECE_HEADER_BYTES);
-/// Headers in one request. A hard disk seeks to each of them well within the deadline.
+/// Headers in one request. A hard disk seeks to all of them before its silence counts as a failure.
 const PEEK_KEYS: usize = 256;
 /// Whole pieces that are read at once from a backend that cannot send headers alone.
 const GETS_MAX: usize = 8;
@@ -71,6 +72,15 @@ impl ShardClients {
                 .collect(),
             failed: Mutex::default(),
         })
+    }
+
+    /// Makes all requests traffic of this class.
+    #[must_use]
+    pub fn in_class(mut self, class: Class) -> Self {
+        for client in self.clients.values_mut() {
+            *client = client.with_class(class);
+        }
+        self
     }
 
     /// The client of a backend that has not failed.

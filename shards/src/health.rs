@@ -1,11 +1,19 @@
 //! Compares the pieces of a stripe with its record.
 
+use crate::chunk_check::ChunkCheck;
 use crate::{PieceFault, ShardClients, ShardsError};
+use bytes::Bytes;
 use futures::future::join_all;
+use futures::stream::{self, StreamExt};
 use qsfs_zstor::codec::{ShardHashes, Stripe};
-use qsfs_zstor::record::{EncodingRecord, Shard};
-use std::collections::BTreeMap;
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::piece::PieceHeader;
+use qsfs_zstor::record::EncodingRecord;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+
+/// Rows of one stripe that are read at once, so that the backends do not wait for each round trip.
+const ROWS_MAX: usize = 3;
 
 /// The bad pieces of a stripe.
 #[derive(Debug)]
@@ -22,14 +30,32 @@ impl StripeHealth {
         record: &EncodingRecord,
         payloads: bool,
     ) -> Result<Self, ShardsError> {
-        let stripe = Stripe::of(record)?;
-        let shards = (0..)
-            .zip(&record.shards)
-            .map(|(index, shard)| check_shard(clients, &stripe, index, shard, payloads));
-        Ok(Self {
-            bad: join_all(shards).await,
-            stripe,
-        })
+        let mut findings = Findings::new(record)?;
+        if payloads {
+            findings.read_rows(clients, |_, _| {}).await;
+        } else {
+            findings.read_headers(clients).await;
+        }
+        Ok(findings.finish())
+    }
+
+    /// Reads every piece once, and also decrypts every chunk. Returns the numbers of the chunks that authenticate.
+    pub async fn check_chunks(
+        clients: &ShardClients,
+        record: &EncodingRecord,
+        key: &VolumeKey,
+    ) -> Result<(Self, BTreeSet<u32>), ShardsError> {
+        let mut findings = Findings::new(record)?;
+        let mut chunks = ChunkCheck::new(findings.stripe, key);
+        findings
+            .read_rows(clients, |row, payloads| chunks.add_row(row, &payloads))
+            .await;
+        let health = findings.finish();
+        let readable = chunks
+            .authentic()
+            .filter(|(_, range)| health.can_read(range.clone()));
+        let readable = readable.map(|(chunk, _)| chunk).collect();
+        Ok((health, readable))
     }
 
     /// The shards with a bad piece, each with its worst fault.
@@ -50,29 +76,100 @@ impl StripeHealth {
     }
 }
 
-async fn check_shard(
-    clients: &ShardClients,
-    stripe: &Stripe,
-    index: u32,
-    shard: &Shard,
-    payloads: bool,
-) -> BTreeMap<u32, PieceFault> {
-    let keys: Vec<_> = stripe.shard_keys(index).collect();
-    let (mut bad, mut hashes) = (BTreeMap::new(), ShardHashes::new(stripe));
-    for (key, mut found) in keys.iter().zip(clients.headers(shard.backend, &keys).await) {
-        if payloads && found.is_ok() {
-            found = clients.piece(shard.backend, stripe, *key).await;
-        }
+/// What is known about the pieces of a stripe so far.
+struct Findings<'a> {
+    record: &'a EncodingRecord,
+    stripe: Stripe,
+    bad: Vec<BTreeMap<u32, PieceFault>>,
+    hashes: ShardHashes,
+}
+
+impl<'a> Findings<'a> {
+    fn new(record: &'a EncodingRecord) -> Result<Self, ShardsError> {
+        let stripe = Stripe::of(record)?;
+        Ok(Self {
+            record,
+            bad: vec![BTreeMap::new(); record.shards.len()],
+            hashes: ShardHashes::new(&stripe),
+            stripe,
+        })
+    }
+
+    /// Notes what was found of a piece, and returns its bytes if it is good.
+    fn add(
+        &mut self,
+        shard: usize,
+        row: u32,
+        found: Result<(PieceHeader, Bytes), PieceFault>,
+    ) -> Option<Bytes> {
         match found {
-            Ok((header, _)) if header.stripe() == stripe => hashes.add(&header),
-            other => drop(bad.insert(key.piece, other.err().unwrap_or(PieceFault::Corrupt))),
+            Ok((header, bytes)) if *header.stripe() == self.stripe => {
+                self.hashes.add(&header);
+                Some(bytes)
+            }
+            other => {
+                self.bad[shard].insert(row, other.err().unwrap_or(PieceFault::Corrupt));
+                None
+            }
         }
     }
-    if hashes
-        .shard(index as usize)
-        .is_some_and(|hash| hash != shard.hash)
-    {
-        bad.extend(keys.iter().map(|key| (key.piece, PieceFault::Corrupt)));
+
+    async fn read_headers(&mut self, clients: &ShardClients) {
+        let stripe = self.stripe;
+        let shards = (0..)
+            .zip(&self.record.shards)
+            .map(|(index, shard)| async move {
+                let keys: Vec<_> = stripe.shard_keys(index).collect();
+                clients.headers(shard.backend, &keys).await
+            });
+        for (shard, headers) in join_all(shards).await.into_iter().enumerate() {
+            for (row, found) in (0..).zip(headers) {
+                self.add(shard, row, found);
+            }
+        }
     }
-    bad
+
+    /// Reads all rows in order. `visit` gets the good payloads of each row, by shard.
+    async fn read_rows(
+        &mut self,
+        clients: &ShardClients,
+        mut visit: impl FnMut(u32, Vec<Option<Bytes>>),
+    ) {
+        let (stripe, record) = (&self.stripe.clone(), self.record);
+        let read_row = |row| async move {
+            let pieces = (0..).zip(&record.shards).map(|(index, shard)| {
+                clients.piece(shard.backend, stripe, stripe.piece_key(index, row))
+            });
+            (row, join_all(pieces).await)
+        };
+        let rows = stream::iter(0..stripe.layout().pieces_per_shard());
+        let mut rows = rows.map(read_row).buffered(ROWS_MAX);
+        while let Some((row, pieces)) = rows.next().await {
+            let pieces = pieces.into_iter().enumerate();
+            visit(
+                row,
+                pieces
+                    .map(|(shard, found)| self.add(shard, row, found))
+                    .collect(),
+            );
+        }
+    }
+
+    /// A shard whose pieces do not have the hash in its record is corrupt as a whole.
+    fn finish(mut self) -> StripeHealth {
+        for (index, shard) in self.record.shards.iter().enumerate() {
+            if self
+                .hashes
+                .shard(index)
+                .is_some_and(|hash| hash != shard.hash)
+            {
+                let rows = 0..self.stripe.layout().pieces_per_shard();
+                self.bad[index].extend(rows.map(|row| (row, PieceFault::Corrupt)));
+            }
+        }
+        StripeHealth {
+            stripe: self.stripe,
+            bad: self.bad,
+        }
+    }
 }

@@ -1,7 +1,9 @@
 //! Whole objects: encrypts and stores them, reads and decrypts them, and deletes them.
 
 use crate::{ShardClients, ShardsError};
+use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
+use parking_lot::Mutex;
 use qsfs_zstor::codec::{
     CHUNK_BYTES, ChunkOpener, ChunkSealer, EncodedPiece, ObjectHeader, ObjectIds, PIECE_BYTES,
     PieceRef, ReadPlan, ShardHashes, Stripe, StripeEncoder,
@@ -10,8 +12,12 @@ use qsfs_zstor::id::BackendId;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::policy::Geometry;
 use qsfs_zstor::record::EncodingRecord;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::Range;
+
+/// Verified payloads.
+pub(crate) type Pieces = BTreeMap<PieceRef, Bytes>;
 
 fn index(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
@@ -98,6 +104,8 @@ pub struct StoredObject<'a> {
     /// Its header.
     pub header: ObjectHeader,
     opener: ChunkOpener,
+    /// The pieces of the last read. The next chunk begins in one of them.
+    last_pieces: Mutex<Pieces>,
 }
 
 impl<'a> StoredObject<'a> {
@@ -108,24 +116,24 @@ impl<'a> StoredObject<'a> {
         key: &VolumeKey,
     ) -> Result<Self, ShardsError> {
         let stripe = Stripe::of(record)?;
-        let bytes = clients
-            .read(record, 0..stripe.object_header_bytes() as u64)
-            .await?;
+        let (range, mut pieces) = (0..stripe.object_header_bytes() as u64, Pieces::new());
+        let bytes = clients.read(record, range, &mut pieces).await?;
         let (header, key) = stripe.open_header(key, &bytes)?;
         Ok(Self {
             clients,
             record,
             opener: ChunkOpener::new(&key, header.ids()),
             header,
+            last_pieces: Mutex::new(pieces),
         })
     }
 
     /// Reads and decrypts one chunk.
     pub async fn chunk(&self, chunk: u32) -> Result<Vec<u8>, ShardsError> {
-        let cipher = self
-            .clients
-            .read(self.record, self.header.object_range(chunk..chunk + 1))
-            .await?;
+        let range = self.header.object_range(chunk..chunk + 1);
+        let mut pieces = std::mem::take(&mut *self.last_pieces.lock());
+        let cipher = self.clients.read(self.record, range, &mut pieces).await?;
+        *self.last_pieces.lock() = pieces;
         Ok(self.opener.open(
             chunk,
             self.header.entry(chunk),
@@ -136,13 +144,20 @@ impl<'a> StoredObject<'a> {
 }
 
 impl ShardClients {
+    /// Reads a range of an object. Uses the `pieces` that are known, and replaces them by those of this range.
     async fn read(
         &self,
         record: &EncodingRecord,
         range: Range<u64>,
+        pieces: &mut Pieces,
     ) -> Result<Vec<u8>, ShardsError> {
         let stripe = Stripe::of(record)?;
+        let slices = stripe.layout().locate(range.clone());
+        pieces.retain(|piece, _| slices.iter().any(|slice| slice.piece == piece.piece));
         let mut plan = ReadPlan::new(stripe.layout(), range);
+        for (piece, payload) in &*pieces {
+            plan.supply(*piece, payload.clone());
+        }
         loop {
             let needed = plan.needed()?;
             if needed.is_empty() {
@@ -161,7 +176,10 @@ impl ShardClients {
                 .zip(needed)
             {
                 match found {
-                    Ok((_, payload)) => plan.supply(piece, payload),
+                    Ok((_, payload)) => {
+                        plan.supply(piece, payload.clone());
+                        pieces.insert(piece, payload);
+                    }
                     Err(_) => plan.fail(piece),
                 }
             }

@@ -168,7 +168,8 @@ impl Compaction {
         if store.read_local(datafile, offset, &mut buffer)? {
             return Ok(buffer.into());
         }
-        self.runtime.block_on(store.fetch(datafile, offset, bytes))
+        self.runtime
+            .block_on(store.fetch_in_background(datafile, offset, bytes))
     }
 
     /// Notes the new places in the journal, in records of limited size.

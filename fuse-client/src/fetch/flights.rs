@@ -62,6 +62,11 @@ where
         flight
     }
 
+    /// Whether a fetch is in progress for `key`.
+    pub fn contains(&self, key: &K) -> bool {
+        self.running.lock().contains_key(key)
+    }
+
     /// Number of fetches in progress.
     pub fn len(&self) -> usize {
         self.running.lock().len()

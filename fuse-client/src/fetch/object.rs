@@ -1,19 +1,18 @@
 //! A stored object: its encoding record and, once it was read, its header.
 
+use super::ahead::Streak;
+use parking_lot::Mutex;
 use qsfs_zstor::codec::{ChunkError, ChunkOpener, ObjectError, ObjectHeader, Stripe, StripeError};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
-use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 struct OpenedHeader {
     header: ObjectHeader,
     opener: ChunkOpener,
     /// The one secret that opens the object.
     key: VolumeKey,
-    /// Index after the last chunk read, to recognise sequential reads.
-    next: AtomicU32,
+    streak: Mutex<Streak>,
 }
 
 /// Cheap to clone: all parts are shared.
@@ -50,7 +49,7 @@ impl Object {
             header,
             opener: ChunkOpener::new(&key, &ids),
             key,
-            next: AtomicU32::new(0),
+            streak: Mutex::default(),
         };
         Ok(Self {
             opened: Some(Arc::new(opened)),
@@ -117,9 +116,8 @@ impl Object {
         )
     }
 
-    /// Records a read. Returns whether it continues the previous one or starts at the beginning.
-    pub(super) fn continues_last_read(&self, reading: &Range<u32>) -> bool {
-        let last = self.opened().next.swap(reading.end, Ordering::Relaxed);
-        reading.start <= last && last <= reading.end
+    /// The last reads of it, to recognise sequential ones.
+    pub(super) fn streak(&self) -> &Mutex<Streak> {
+        &self.opened().streak
     }
 }

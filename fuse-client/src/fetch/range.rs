@@ -1,262 +1,177 @@
 //! Reads ranges of objects from the pieces of their shards.
 //!
-//! The first attempt is hedged: it leaves out shards and backends with known problems and does not wait for slow pieces,
-//! but reconstructs them from others. If too few shards are left, the record is requested again and all shards are tried
-//! with the full deadline.
+//! The schedule chooses the pieces and replaces those that fail. If too few shards are left, the record is requested
+//! again, and all shards are tried again for a while.
 
-use super::{
-    FetchError, Fetcher, HEDGE_AFTER, Object, PIECE_DEADLINE, PieceFailure, PieceId, PieceResult,
-    TRY_AGAIN_FOR, search,
-};
-use futures::stream::{FuturesUnordered, StreamExt};
-use qsfs_zdb::client::ClientError;
+use super::schedule::{Delivery, Need, Want};
+use super::{FetchError, Fetcher, Object, TRY_AGAIN_FOR, search};
+use qsfs_link::Class;
 use qsfs_zstor::codec::{PieceRef, ReadPlan};
-use qsfs_zstor::piece::verify_piece;
-use qsfs_zstor::record::ShardState;
+use qsfs_zstor::record::EncodingRecord;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tracing::Instrument;
+use tokio::sync::oneshot;
+
+/// Pause before the third attempt of a read. It doubles with every further attempt.
+const PAUSE_FIRST: Duration = Duration::from_millis(200);
+/// Longest pause between attempts, and so the longest delay after the backends can be reached again.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Where the delivery for a wanted piece arrives. Dropping it ends the want.
+type Awaited = oneshot::Receiver<Result<Delivery, FetchError>>;
+
+/// The data pieces that contain a range of the object.
+pub(super) fn pieces_of(object: &Object, range: Range<u64>) -> impl Iterator<Item = PieceRef> {
+    let slices = object.stripe().layout().locate(range).into_iter();
+    slices.map(|slice| PieceRef {
+        shard: slice.shard,
+        piece: slice.piece,
+    })
+}
 
 impl Fetcher {
+    /// The span of the requests for an object.
+    pub(super) fn span(&self, object: &Object) -> tracing::Span {
+        tracing::info_span!("fetch", volume = %self.volume, datafile = %object.record().datafile)
+    }
+
     /// Reads a range of the object. While too few shards can be read, tries again with a new record.
-    #[tracing::instrument(
-        name = "fetch",
-        level = "info",
-        skip_all,
-        fields(volume = %self.volume, datafile = %object.record().datafile)
-    )]
     pub(super) async fn read_object(
         self: &Arc<Self>,
         mut object: Arc<Object>,
         range: Range<u64>,
+        class: Class,
     ) -> Result<(Arc<Object>, Vec<u8>), FetchError> {
+        let mut outcome = self.try_range(&object, range.clone(), class, &[]).await;
         let deadline = Instant::now() + TRY_AGAIN_FOR;
-        let mut wait = Duration::from_millis(200);
-        let mut hedged = true;
+        let mut pause = Duration::ZERO;
         // Shards are searched for only if metad was restored from a backup, because its records may be older than their
         // last move.
         let mut searched = self.cluster.began_anew() == 0;
         loop {
-            let error = match self.try_range(&object, range.clone(), hedged, &[]).await {
+            let error = match outcome {
                 Ok(bytes) => return Ok((object, bytes)),
                 Err(error) => error,
             };
-            if !hedged {
-                if !std::mem::replace(&mut searched, true)
-                    && let Some(record) =
-                        search::find_relocated_shards(&self.backends, object.record()).await
-                {
-                    tracing::warn!(datafile = %record.datafile, "shards are on other backends than metad says; reading them there");
-                    object = Arc::new(object.with_record(record)?);
-                    if object.has_header() {
-                        self.keep(object.record().datafile, &object);
-                    }
-                    continue;
-                }
-                if Instant::now() + wait > deadline {
-                    return Err(error);
-                }
-                tokio::time::sleep(wait).await;
-                wait *= 2;
+            let mut moved = None;
+            if !pause.is_zero() && !std::mem::replace(&mut searched, true) {
+                moved = search::find_relocated_shards(&self.backends, object.record()).await;
             }
-            hedged = false;
-            // Shards may have moved, and backends may be reachable again.
-            let _ = self.backends.refresh(Duration::from_millis(500)).await;
-            match self.record(object.record().datafile).await {
-                Ok(record) if record.version != object.record().version => {
-                    object = Arc::new(object.with_record(record)?);
-                    if object.has_header() {
-                        self.keep(object.record().datafile, &object);
+            if let Some(record) = &moved {
+                tracing::warn!(
+                    datafile = %record.datafile,
+                    "shards are on other backends than metad says; reading them there"
+                );
+            } else if Instant::now() + pause > deadline {
+                return Err(error);
+            } else {
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
+                // The backends may be reachable again sooner than metad, so neither waits for the other.
+                moved = tokio::select! {
+                    Ok(bytes) = self.try_range(&object, range.clone(), class, &[]) => {
+                        return Ok((Arc::clone(&object), bytes));
                     }
-                    hedged = true;
-                }
-                Err(FetchError::NoRecord(id)) => return Err(FetchError::NoRecord(id)),
-                _ => {}
+                    newer = self.newer_record(object.record()) => newer?,
+                };
             }
+            if let Some(record) = moved {
+                object = Arc::new(object.with_record(record)?);
+                if object.has_header() {
+                    self.keep(object.record().datafile, &object);
+                }
+            }
+            outcome = self.try_range(&object, range.clone(), class, &[]).await;
         }
     }
 
-    /// Reconstructs a range without the shards that contain it.
-    #[tracing::instrument(
-        name = "fetch",
-        level = "info",
-        skip_all,
-        fields(volume = %self.volume, datafile = %object.record().datafile)
-    )]
-    pub(super) async fn read_from_other_shards(
-        self: &Arc<Self>,
+    /// Asks metad where the backends and the shards are now. Returns the record if it has changed.
+    async fn newer_record(
+        &self,
+        known: &EncodingRecord,
+    ) -> Result<Option<EncodingRecord>, FetchError> {
+        let _ = self.backends.refresh(Duration::from_millis(500)).await;
+        match self.record(known.datafile).await {
+            Ok(record) => Ok((record.version != known.version).then_some(record)),
+            Err(FetchError::NoRecord(id)) => Err(FetchError::NoRecord(id)),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Reads a range again whose bytes did not authenticate, and returns what `open` makes of the first bytes that do.
+    ///
+    /// Every piece matched its own hash, so one was written by someone without the key: a piece that contains the
+    /// range, or one from which the range was reconstructed. The range is therefore read in both ways.
+    pub(super) async fn read_around_forgery<T, F: Future<Output = Result<T, FetchError>>>(
+        &self,
         object: &Arc<Object>,
         range: Range<u64>,
-    ) -> Result<Vec<u8>, FetchError> {
-        let direct = object.stripe().layout().locate(range.clone());
-        let shards: Vec<usize> = direct.iter().map(|slice| slice.shard).collect();
-        self.try_range(object, range, false, &shards).await
+        class: Class,
+        open: impl Fn(Vec<u8>) -> F,
+    ) -> Option<T> {
+        let (direct, others): (Vec<usize>, Vec<usize>) = (0..object.record().shards.len())
+            .partition(|shard| pieces_of(object, range.clone()).any(|piece| piece.shard == *shard));
+        for without in [others, direct] {
+            if let Ok(bytes) = self.try_range(object, range.clone(), class, &without).await
+                && let Ok(opened) = open(bytes).await
+            {
+                return Some(opened);
+            }
+        }
+        None
+    }
+
+    /// Has the pieces of a range fetched in this class, without using the shards in `without`.
+    pub(super) fn await_range(
+        &self,
+        object: &Arc<Object>,
+        range: Range<u64>,
+        class: Class,
+        without: &[usize],
+    ) -> Vec<Awaited> {
+        let span = self.span(object);
+        let left_out = |shard: &usize| (*shard, format!("shard {shard} is left out"));
+        let (wants, awaited): (Vec<_>, _) = pieces_of(object, range)
+            .map(|piece| {
+                let (waiter, delivery) = oneshot::channel();
+                let want = Want {
+                    object: Arc::clone(object),
+                    piece,
+                    class,
+                    need: Need::Waiter(waiter),
+                    failed: without.iter().map(left_out).collect(),
+                    span: span.clone(),
+                };
+                (want, delivery)
+            })
+            .unzip();
+        self.pieces.want(wants);
+        awaited
     }
 
     async fn try_range(
-        self: &Arc<Self>,
+        &self,
         object: &Arc<Object>,
         range: Range<u64>,
-        hedged: bool,
+        class: Class,
         without: &[usize],
     ) -> Result<Vec<u8>, FetchError> {
-        let mut plan = ReadPlan::new(object.stripe().layout(), range);
-        let backend = |shard: usize| object.record().shards[shard].backend;
-        plan.prefer(|shard| self.backends.cost(backend(shard)));
-        for shard in 0..object.record().shards.len() {
-            let known_bad = object.record().shards[shard].state != ShardState::Stored;
-            if without.contains(&shard)
-                || hedged && (known_bad || self.backends.avoided(backend(shard)))
-            {
-                plan.fail_shard(shard);
+        let mut plan = ReadPlan::new(object.stripe().layout(), range.clone());
+        let mut degraded = false;
+        for delivery in self.await_range(object, range, class, without) {
+            let delivery = delivery.await.map_err(|_| FetchError::Lost)??;
+            degraded |= delivery.degraded;
+            for (piece, payload) in delivery.pieces {
+                plan.supply(piece, payload);
             }
         }
-        let mut failures = Vec::new();
-        loop {
-            let needed = plan
-                .needed()
-                .map_err(|few| FetchError::TooFewShards(few, failures.join("; ")))?;
-            if needed.is_empty() {
-                break;
-            }
-            let mut asked: FuturesUnordered<_> = needed
-                .into_iter()
-                .map(|piece| {
-                    let fetch = self.piece(object, piece);
-                    let patience = if hedged { HEDGE_AFTER } else { PIECE_DEADLINE };
-                    async move { (piece, tokio::time::timeout(patience, fetch).await) }
-                })
-                .collect();
-            while let Some((piece, outcome)) = asked.next().await {
-                match outcome {
-                    Ok(Ok(payload)) => plan.supply(piece, payload),
-                    Ok(Err(failure)) => {
-                        failures.push(self.note_failure(object, piece, &failure));
-                        match failure {
-                            PieceFailure::Unreachable(_) => plan.fail_shard(piece.shard),
-                            PieceFailure::Missing | PieceFailure::Corrupt(_) => plan.fail(piece),
-                        }
-                    }
-                    Err(_) => {
-                        failures.push(format!("shard {} is slow", piece.shard));
-                        tracing::debug!(
-                            shard = piece.shard,
-                            backend = %backend(piece.shard),
-                            piece = piece.piece,
-                            "no answer in time: reading other shards instead"
-                        );
-                        plan.fail(piece);
-                        if !hedged {
-                            self.backends.note_failed(backend(piece.shard));
-                        }
-                    }
-                }
-            }
-        }
-        if !failures.is_empty() {
+        if degraded {
             self.counters.reconstructed.fetch_add(1, Ordering::Relaxed);
         }
         tokio::task::spawn_blocking(move || plan.assemble())
             .await
             .map_err(|_| FetchError::Lost)
-    }
-
-    /// Reports a shard that is missing or corrupt, and describes the failure.
-    fn note_failure(
-        self: &Arc<Self>,
-        object: &Arc<Object>,
-        piece: PieceRef,
-        failure: &PieceFailure,
-    ) -> String {
-        let shard = &object.record().shards[piece.shard];
-        let text = match failure {
-            PieceFailure::Unreachable(why) => {
-                return format!("shard {} on backend {}: {why}", piece.shard, shard.backend);
-            }
-            PieceFailure::Missing => {
-                let check = Arc::clone(self).check_missing_shard(Arc::clone(object), piece.shard);
-                tokio::spawn(check.in_current_span());
-                "is missing".to_owned()
-            }
-            PieceFailure::Corrupt(why) => {
-                self.report(object, piece.shard, ShardState::Corrupt);
-                format!("is corrupt: {why}")
-            }
-        };
-        format!("shard {} on backend {} {text}", piece.shard, shard.backend)
-    }
-
-    fn piece(
-        self: &Arc<Self>,
-        object: &Arc<Object>,
-        piece: PieceRef,
-    ) -> impl Future<Output = PieceResult> + Send + use<> {
-        let (this, object) = (Arc::clone(self), Arc::clone(object));
-        async move {
-            let id = PieceId {
-                datafile: object.record().datafile,
-                salt: object.record().salt,
-                piece,
-            };
-            if let Some(cached) = this.pieces.lock().get(&id) {
-                return Ok(cached);
-            }
-            let fetcher = Arc::clone(&this);
-            let lost = Err(PieceFailure::Unreachable(
-                "the fetch was interrupted".to_owned(),
-            ));
-            let start = move || async move {
-                let payload = fetcher.fetch_piece(&object, piece).await?;
-                fetcher.pieces.lock().put(id, payload.clone());
-                Ok(payload)
-            };
-            let flight = this.piece_flights.join(&id, lost, start);
-            flight.await
-        }
-    }
-
-    /// Reads one piece from its backend. This span is within that of the datafile.
-    #[tracing::instrument(
-        name = "fetch",
-        level = "info",
-        skip_all,
-        fields(shard = piece.shard, backend = %object.record().shards[piece.shard].backend)
-    )]
-    async fn fetch_piece(&self, object: &Object, piece: PieceRef) -> PieceResult {
-        let backend = object.record().shards[piece.shard].backend;
-        let unreachable = |why: String| Err(PieceFailure::Unreachable(why));
-        let Some(client) = self.backends.client(backend).await else {
-            return unreachable("metad does not list this backend".to_owned());
-        };
-        let shard = u32::try_from(piece.shard).unwrap_or(u32::MAX);
-        let key = object.stripe().piece_key(shard, piece.piece).to_bytes();
-        self.counters.pieces.fetch_add(1, Ordering::Relaxed);
-        let begun = Instant::now();
-        let value = match client.get(&key).await {
-            Ok(Some(value)) => {
-                qsfs_metrics::transferred("shards", "read", value.len());
-                tracing::debug!(piece = piece.piece, elapsed = ?begun.elapsed(), "piece read");
-                value
-            }
-            Ok(None) => {
-                self.backends.note_ok(backend);
-                return Err(PieceFailure::Missing);
-            }
-            Err(ClientError::Corrupt { text, .. }) => return Err(PieceFailure::Corrupt(text)),
-            Err(error) => {
-                tracing::debug!(piece = piece.piece, elapsed = ?begun.elapsed(), %error, "piece cannot be read");
-                self.backends.note_failed(backend);
-                return unreachable(error.to_string());
-            }
-        };
-        self.backends.note_ok(backend);
-        let (header, payload) =
-            verify_piece(&value).map_err(|error| PieceFailure::Corrupt(error.to_string()))?;
-        let expected = header.expect(object.stripe(), shard, piece.piece);
-        expected.map_err(|error| PieceFailure::Corrupt(error.to_string()))?;
-        let from = value.len() - payload.len();
-        Ok(value.slice(from..))
     }
 }

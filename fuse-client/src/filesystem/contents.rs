@@ -9,8 +9,8 @@ use qsfs_zstor::id::DatafileId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Size of the read-ahead for sequential readers of data that is not local.
-const READ_AHEAD_BYTES: u64 = 8 << 20;
+/// Most extents in one step of read-ahead. Scattered data beyond them is fetched when it is read.
+const READ_AHEAD_EXTENTS_MAX: usize = 4096;
 /// Longest single fetch. Longer ranges are fetched in parallel parts.
 const FETCH_BYTES_MAX: u32 = 1 << 20;
 /// Longest wait for the new place of data that was moved.
@@ -174,23 +174,15 @@ impl FileSystem {
 
     /// Lets the store prefetch data for a sequential reader.
     fn read_ahead(&self, ino: Ino, start: u64, end: u64, size: u64) -> Result<(), FsError> {
-        let Some((from, to)) = self
-            .open_files
-            .read_ahead(ino, start, end, READ_AHEAD_BYTES)
-        else {
+        let Some((reader, ahead)) = self.open_files.read_ahead(ino, start..end) else {
             return Ok(());
         };
-        let to = to.min(size);
-        if from >= to {
-            return Ok(());
-        }
-        for run in runs(
-            &self.namespace.extents(ino, from, to, usize::MAX)?,
-            from,
-            to,
-        ) {
-            let bytes = u32::try_from(run.bytes).expect("a run is within the read-ahead window");
-            self.store.prefetch(run.datafile, run.offset, bytes);
+        let (from, to) = (ahead.start, ahead.end.min(size));
+        if from < to {
+            let extents = self
+                .namespace
+                .extents(ino, from, to, READ_AHEAD_EXTENTS_MAX)?;
+            self.store.prefetch_for(&reader, &runs(&extents, from, to));
         }
         Ok(())
     }

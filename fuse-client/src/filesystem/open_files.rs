@@ -4,24 +4,24 @@
 //! sequential readers, and how far an open directory is listed. Like the kernel's handles, it is lost when the process
 //! ends.
 
+use crate::fetch::ReaderPosition;
+use crate::fetch::sequential::SequentialReads;
 use crate::namespace::Ino;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Default)]
 struct OpenFile {
     /// The file began without a name, and may get one.
     unnamed: bool,
     count: u64,
     /// The file lost its last name while it was open.
     orphan: bool,
-    /// End of the last read.
-    read_end: u64,
-    /// Number of successive reads that continued the previous one.
-    sequential: u32,
-    /// End of the range that was already requested as read-ahead.
-    ahead: u64,
+    reads: SequentialReads,
 }
 
 /// Open files by inode, open directories by handle.
@@ -78,34 +78,10 @@ impl OpenFiles {
     pub(super) fn read_ahead(
         &self,
         ino: Ino,
-        start: u64,
-        end: u64,
-        window: u64,
-    ) -> Option<(u64, u64)> {
+        read: Range<u64>,
+    ) -> Option<(Arc<ReaderPosition>, Range<u64>)> {
         let mut files = self.files.lock();
-        let file = files.get_mut(&ino)?;
-        // The kernel's own read-ahead sends several requests at once, in any order.
-        let near = start <= file.read_end.saturating_add(window)
-            && end.saturating_add(window) >= file.read_end;
-        file.sequential = if near {
-            file.sequential.saturating_add(1)
-        } else {
-            file.ahead = 0;
-            0
-        };
-        file.read_end = if near { file.read_end.max(end) } else { end };
-        if file.sequential < 2 {
-            return None;
-        }
-        let (from, to) = (
-            file.read_end.max(file.ahead),
-            file.read_end.saturating_add(window),
-        );
-        // At least half a window at a time, so that hints are few and large.
-        (to.saturating_sub(from) >= window / 2).then(|| {
-            file.ahead = to;
-            (from, to)
-        })
+        files.get_mut(&ino)?.reads.note(read, Instant::now())
     }
 
     pub(super) fn open_directory(&self, limit: u64) -> u64 {

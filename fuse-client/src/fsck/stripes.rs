@@ -7,6 +7,7 @@ use crate::push::COMMIT_DEADLINE;
 use crate::push::policy::meets_policy;
 use crate::push::transfer::TransferContext;
 use futures::stream::{self, StreamExt};
+use qsfs_link::Class;
 use qsfs_proto::api::{Mutation, ShardReport};
 use qsfs_shards::{PieceFault, ShardClients, StoredObject, StripeHealth};
 use qsfs_zstor::id::DatafileId;
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 const STRIPES_MAX: usize = 8;
 const REPORTS_PER_REQUEST: usize = 512;
 const REPAIR_LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Time without a rebuilt shard after which a repair is left to the cluster.
+/// Time without progress of any rebuild after which a repair is left to the cluster.
 const REPAIR_STALL_MAX: Duration = Duration::from_secs(30);
 
 /// A stripe with something wrong.
@@ -104,7 +105,8 @@ impl StripeChecker<'_> {
             .await
             .map_err(MountError::metad("list the backends"))?;
         let clients = ShardClients::new(&backends, self.options.identity)
-            .map_err(|error| MountError::Identity(error.to_string()))?;
+            .map_err(|error| MountError::Identity(error.to_string()))?
+            .in_class(Class::Background);
         let records = self.records().await?;
         let count = (0..records.len())
             .take_while(|taken| {
@@ -118,7 +120,7 @@ impl StripeChecker<'_> {
         (report.datafiles, report.read_bytes) = (records.len() as u64, read.values().sum());
         let mut bad = self.check_all(&clients, records, &read).await;
         let mut changed_at = Instant::now();
-        let mut reported = BTreeSet::new();
+        let (mut reported, mut used_bytes) = (BTreeSet::new(), Vec::new());
         // Only what has not changed since it was checked is bad: shards move, and datafiles are released.
         while !bad.is_empty() {
             let mut changed = Vec::new();
@@ -165,6 +167,9 @@ impl StripeChecker<'_> {
                 sent.map_err(MountError::metad("report bad shards"))?;
             }
             tokio::time::sleep(REPAIR_LOOK_EVERY).await;
+            if self.rebuilds_progress(&mut used_bytes).await {
+                changed_at = Instant::now();
+            }
         }
         report.repaired = reported.iter().filter(|id| !bad.contains_key(id)).count() as u64;
         report.problems.extend(
@@ -177,6 +182,22 @@ impl StripeChecker<'_> {
             .problems
             .extend(bad.values().filter_map(BadStripe::describe));
         Ok(bad)
+    }
+
+    /// Whether rebuilds run and the backends have stored something since the last look. On a slow link, one shard takes
+    /// minutes.
+    async fn rebuilds_progress(&self, used_bytes: &mut Vec<u64>) -> bool {
+        let cluster = &self.context.cluster;
+        let Ok(facts) = cluster.backend_facts().await else {
+            return false;
+        };
+        let before =
+            std::mem::replace(used_bytes, facts.iter().map(|one| one.used_bytes).collect());
+        *used_bytes != before
+            && cluster
+                .running_rebuilds()
+                .await
+                .is_ok_and(|running| running > 0)
     }
 
     async fn records(&self) -> Result<Vec<EncodingRecord>, MountError> {
@@ -213,15 +234,20 @@ impl StripeChecker<'_> {
         let mut lost: BTreeSet<_> =
             (0..record.plain_bytes.div_ceil(record.chunk_bytes.into())).collect();
         let (mut shards, key) = (Vec::new(), self.context.key.lock().clone());
-        if let Ok(health) = StripeHealth::check(clients, &record, read).await {
+        if read {
+            if let Ok((health, chunks)) = StripeHealth::check_chunks(clients, &record, &key).await {
+                shards.extend(health.bad_shards());
+                lost.retain(|chunk| {
+                    !u32::try_from(*chunk).is_ok_and(|chunk| chunks.contains(&chunk))
+                });
+            }
+        } else if let Ok(health) = StripeHealth::check(clients, &record, false).await {
             shards.extend(health.bad_shards());
-            if !read && health.can_read(0..record.object_bytes) {
+            if health.can_read(0..record.object_bytes) {
                 lost.clear();
             } else if let Ok(object) = StoredObject::open(clients, &record, &key).await {
                 for chunk in 0..object.header.chunks() {
-                    if health.can_read(object.header.object_range(chunk..chunk + 1))
-                        && (!read || object.chunk(chunk).await.is_ok())
-                    {
+                    if health.can_read(object.header.object_range(chunk..chunk + 1)) {
                         lost.remove(&chunk.into());
                     }
                 }

@@ -7,6 +7,7 @@ use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use crate::state_machine::{StateMachine, StateMachineError};
 use futures::future::join_all;
+use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, Secret, Verdict};
 use qsfs_shards::{NewObject, ShardClients};
 use qsfs_zstor::codec::ObjectIds;
@@ -151,7 +152,8 @@ impl BackupWriter {
         let mut label = self
             .machine
             .read(|state| ClusterLabel::new(state, self.authority_key.clone()))?;
-        let (former, clients) = (label.newest(backends).await?, label.clients(backends)?);
+        let former = label.newest(backends).await?;
+        let clients = label.clients(backends)?.in_class(Class::Background);
         label.time_ms = former
             .time_ms
             .max(self.machine.environment().clock.now_ms());

@@ -1,0 +1,171 @@
+//! Chooses the pieces to request for one wanted data piece: that piece itself, or enough other pieces of its row to
+//! reconstruct it. A pure function.
+//!
+//! Reconstruction takes `k` pieces. If the reader wants the rest of the row too, that costs no extra bytes, and the
+//! backends that finish first are used. Otherwise it is chosen only to avoid a backend that is in trouble or far slower
+//! than the others.
+
+use super::speeds::Speed;
+
+/// How many times slower than the alternative a backend must be before it is avoided at the cost of extra bytes.
+const SLOWER_FACTOR: f64 = 2.0;
+/// How much time must be saved besides, so that jitter on a fast network changes nothing.
+const SLOWER_MARGIN_S: f64 = 0.3;
+/// Factor on the expected time of such a backend. It gets only pieces that are needed much later, because it adds
+/// little to the rate, and the reader would wait long for a piece that is late.
+const SLOW_CAUTION: f64 = 3.0;
+/// Time that reconstruction must save to be worth its processor time.
+const RECONSTRUCTION_GAIN_MIN_S: f64 = 0.05;
+/// A backend with this capacity needs no relief: decrypting limits the reader as much as the network does.
+const FAST_BYTES_PER_S: f64 = 32e6;
+
+/// What the wanted piece can expect from one piece of its row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Supply {
+    /// It is in memory.
+    Here,
+    /// It is requested, or will be.
+    Coming,
+    /// It is requested, but should not be waited for.
+    Late,
+    /// It can be requested.
+    Available,
+    /// It is missing, damaged or out of reach.
+    Failed,
+}
+
+/// One piece of the row, and its backend.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Offer {
+    pub(super) supply: Supply,
+    pub(super) speed: Speed,
+    /// Bytes that the backend has to deliver before a new request.
+    pub(super) backlog_bytes: f64,
+    /// To be requested only if nothing else is left.
+    pub(super) last_resort: bool,
+}
+
+impl Offer {
+    /// Whether this piece is the best source for itself, whatever the rest of its row offers.
+    pub(super) fn is_obvious(&self) -> bool {
+        let is_fast =
+            self.speed.capacity >= FAST_BYTES_PER_S && self.speed.round_trip_s < SLOWER_MARGIN_S;
+        self.supply == Supply::Available && !self.last_resort && is_fast
+    }
+}
+
+/// A row as one wanted piece sees it.
+#[derive(Debug)]
+pub(super) struct RowOffers {
+    /// By shard.
+    pub(super) offers: Vec<Offer>,
+    /// Pieces that reconstruction takes.
+    pub(super) data_shards: usize,
+    /// Wanted data pieces of the row that are neither here nor coming.
+    pub(super) open_wants: usize,
+    pub(super) piece_bytes: f64,
+    pub(super) link_bytes_per_s: f64,
+}
+
+impl RowOffers {
+    /// The shards whose pieces are to be requested for the piece of `wanted`; `None` if too few are left.
+    pub(super) fn choose(&self, wanted: usize) -> Option<Vec<usize>> {
+        let direct = &self.offers[wanted];
+        let expected = self.count(Supply::Here) + self.count(Supply::Coming);
+        let missing = self.data_shards.saturating_sub(expected);
+        if missing == 0 || matches!(direct.supply, Supply::Here | Supply::Coming) {
+            return Some(Vec::new());
+        }
+        let is_fit = direct.supply == Supply::Available && !direct.last_resort;
+        let mut others = self.ranked_others(wanted);
+        let good = others.get(missing - 1).copied();
+        let good = good.filter(|last| !self.offers[*last].last_resort);
+        let reconstruct = match (direct.supply, good) {
+            (Supply::Available, Some(last)) if is_fit => match missing <= self.open_wants {
+                true => self.finish_s(last) + RECONSTRUCTION_GAIN_MIN_S < self.finish_s(wanted),
+                false => self.is_slow(wanted),
+            },
+            (_, Some(_)) => true,
+            (Supply::Available, None) => false,
+            (Supply::Late, None) => return Some(Vec::new()),
+            (_, None) => {
+                let missing = missing.saturating_sub(self.count(Supply::Late));
+                return others.get(..missing).map(<[usize]>::to_vec);
+            }
+        };
+        others.truncate(missing);
+        Some(if reconstruct { others } else { vec![wanted] })
+    }
+
+    /// Whether a new request for the piece of a shard would be outpaced.
+    fn is_slow(&self, shard: usize) -> bool {
+        self.is_outpaced(
+            shard,
+            self.offers[shard].speed.round_trip_s,
+            self.piece_bytes,
+        )
+    }
+
+    /// Whether the piece of a shard can be had much sooner from the rest of the row. Its backend begins to send after
+    /// `delay_s`, and has to send `left_bytes` until the piece is complete.
+    pub(super) fn is_outpaced(&self, shard: usize, delay_s: f64, left_bytes: f64) -> bool {
+        let seconds = delay_s + left_bytes / self.offers[shard].speed.capacity;
+        if seconds <= SLOWER_MARGIN_S {
+            return false;
+        }
+        let (mut times, mut expected) = (Vec::new(), 0);
+        for (other, offer) in self.offers.iter().enumerate() {
+            match offer.supply {
+                _ if other == shard => continue,
+                Supply::Here => times.push(0.0),
+                Supply::Coming | Supply::Available if !offer.last_resort => {
+                    times.push(self.alone_s(other));
+                }
+                _ => continue,
+            }
+            expected += usize::from(offer.supply != Supply::Available);
+        }
+        times.sort_by(f64::total_cmp);
+        // Other backends do not help if the client's link is the limit. Pieces that are wanted anyway add no load.
+        let requests = self.data_shards.saturating_sub(expected);
+        let extra = requests.saturating_sub(self.open_wants.max(1));
+        let link_s = (left_bytes + extra as f64 * self.piece_bytes) / self.link_bytes_per_s;
+        times
+            .get(self.data_shards - 1)
+            .is_some_and(|slowest| seconds > SLOWER_FACTOR * slowest.max(link_s) + SLOWER_MARGIN_S)
+    }
+
+    /// The other shards that can be requested, the best one first.
+    fn ranked_others(&self, wanted: usize) -> Vec<usize> {
+        let mut ranked: Vec<_> = (0..self.offers.len())
+            .filter(|shard| *shard != wanted && self.offers[*shard].supply == Supply::Available)
+            .map(|shard| (self.offers[shard].last_resort, self.finish_s(shard), shard))
+            .collect();
+        ranked.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        ranked.into_iter().map(|(.., shard)| shard).collect()
+    }
+
+    /// Number of pieces with this supply.
+    pub(super) fn count(&self, supply: Supply) -> usize {
+        let offers = self.offers.iter();
+        offers.filter(|offer| offer.supply == supply).count()
+    }
+
+    /// Time until a new request would be answered, behind the backend's backlog.
+    fn finish_s(&self, shard: usize) -> f64 {
+        let offer = &self.offers[shard];
+        let caution = if self.is_slow(shard) {
+            SLOW_CAUTION
+        } else {
+            1.0
+        };
+        let sending_s = (offer.backlog_bytes + self.piece_bytes) / offer.speed.pace;
+        caution * (offer.speed.round_trip_s + sending_s)
+    }
+
+    /// Time that a request would take without any other transfer.
+    fn alone_s(&self, shard: usize) -> f64 {
+        let speed = &self.offers[shard].speed;
+        speed.round_trip_s + self.piece_bytes / speed.capacity
+    }
+}

@@ -1,0 +1,183 @@
+//! Carries out the [`Schedule`]: observes the backends, fetches and verifies pieces, and reports bad ones.
+
+use super::schedule::{PieceRequest, Schedule, Want};
+use super::speeds::Observation;
+use super::{FetchError, Fetcher, Object, PieceFailure};
+use bytes::Bytes;
+use futures::FutureExt;
+use parking_lot::Mutex;
+use qsfs_zdb::client::ClientError;
+use qsfs_zstor::codec::PieceRef;
+use qsfs_zstor::id::BackendId;
+use qsfs_zstor::piece::verify_piece;
+use qsfs_zstor::record::ShardState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+use tracing::Instrument;
+
+/// Time between looks at the speed of the backends while requests are in progress.
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// The schedule, and the signal for the task that takes its steps.
+#[derive(Debug)]
+pub(super) struct Pieces {
+    pub(super) schedule: Mutex<Schedule>,
+    changed: Arc<Notify>,
+}
+
+impl Pieces {
+    pub(super) fn new() -> Self {
+        Self {
+            schedule: Mutex::default(),
+            changed: Arc::default(),
+        }
+    }
+
+    /// Starts the task that takes the steps; it ends when the fetcher is dropped.
+    pub(super) fn start(&self, fetcher: Weak<Fetcher>) {
+        let changed = Arc::clone(&self.changed);
+        tokio::spawn(async move {
+            while let Some(is_busy) = fetcher.upgrade().map(|fetcher| fetcher.step()) {
+                tokio::select! {
+                    () = changed.notified() => {}
+                    () = tokio::time::sleep(LOOK_EVERY), if is_busy => {}
+                }
+            }
+        });
+    }
+
+    /// Adds wanted pieces. They are added together, so that the next step knows which rows are wanted as a whole.
+    pub(super) fn want(&self, wants: impl IntoIterator<Item = Want>) {
+        let mut schedule = self.schedule.lock();
+        for want in wants {
+            if schedule.want(want) {
+                self.changed.notify_one();
+            }
+        }
+    }
+}
+
+impl Drop for Pieces {
+    fn drop(&mut self) {
+        self.changed.notify_one();
+    }
+}
+
+impl Fetcher {
+    /// Starts the requests that are due. Returns whether requests are in progress.
+    fn step(self: Arc<Self>) -> bool {
+        let limit = qsfs_link::scheduler().download().limit().bytes_per_s_now();
+        let mut schedule = self.pieces.schedule.lock();
+        let observed = self.observe(&schedule.backends());
+        let requests = schedule.step(&observed, limit, Instant::now());
+        let is_busy = schedule.is_busy();
+        drop(schedule);
+        for request in requests {
+            let span = request.span.clone();
+            tokio::spawn(Arc::clone(&self).serve(request).instrument(span));
+        }
+        is_busy
+    }
+
+    fn observe(&self, ids: &BTreeSet<BackendId>) -> BTreeMap<BackendId, Observation> {
+        let observe = |id: &BackendId| {
+            let traffic = self.backends.traffic(*id);
+            let observation = Observation {
+                round_trip: traffic.round_trip,
+                received_bytes: traffic.received_bytes,
+                avoided: self.backends.avoided(*id),
+            };
+            (*id, observation)
+        };
+        ids.iter().map(observe).collect()
+    }
+
+    async fn serve(self: Arc<Self>, request: PieceRequest) {
+        // The schedule must learn the end of every request, or its piece would never be requested again.
+        let fetched = AssertUnwindSafe(self.fetch_piece(&request)).catch_unwind();
+        let interrupted = |_| Err(PieceFailure::Unreachable(FetchError::Lost.to_string()));
+        let outcome = (fetched.await.unwrap_or_else(interrupted))
+            .map_err(|failure| self.note_failure(&request.object, request.piece, &failure));
+        self.pieces.schedule.lock().complete(&request, outcome);
+        self.pieces.changed.notify_one();
+    }
+
+    /// Reports a shard that is missing or corrupt, and describes the failure.
+    fn note_failure(
+        self: &Arc<Self>,
+        object: &Arc<Object>,
+        piece: PieceRef,
+        failure: &PieceFailure,
+    ) -> String {
+        let shard = &object.record().shards[piece.shard];
+        let text = match failure {
+            PieceFailure::Unreachable(why) => {
+                return format!("shard {} on backend {}: {why}", piece.shard, shard.backend);
+            }
+            PieceFailure::Missing => {
+                let check = Arc::clone(self).check_missing_shard(Arc::clone(object), piece.shard);
+                tokio::spawn(check.in_current_span());
+                "is missing".to_owned()
+            }
+            PieceFailure::Corrupt(why) => {
+                self.report(object, piece.shard, ShardState::Corrupt);
+                format!("is corrupt: {why}")
+            }
+        };
+        format!("shard {} on backend {} {text}", piece.shard, shard.backend)
+    }
+
+    /// Reads one piece from its backend. This span is within that of the datafile.
+    #[tracing::instrument(
+        name = "fetch",
+        level = "info",
+        skip_all,
+        fields(shard = request.piece.shard, backend = %request.backend)
+    )]
+    async fn fetch_piece(&self, request: &PieceRequest) -> Result<Bytes, PieceFailure> {
+        let PieceRequest {
+            object,
+            piece,
+            backend,
+            class,
+            ..
+        } = request;
+        let backend = *backend;
+        let unreachable = |why: String| Err(PieceFailure::Unreachable(why));
+        let Some(client) = self.backends.client(backend).await else {
+            return unreachable("metad does not list this backend".to_owned());
+        };
+        let shard = u32::try_from(piece.shard).unwrap_or(u32::MAX);
+        let key = object.stripe().piece_key(shard, piece.piece).to_bytes();
+        self.counters.pieces.fetch_add(1, Ordering::Relaxed);
+        let begun = Instant::now();
+        let value = match client.get_as(*class, &key).await {
+            Ok(Some(value)) => {
+                qsfs_metrics::transferred("shards", "read", value.len());
+                tracing::debug!(piece = piece.piece, elapsed = ?begun.elapsed(), "piece read");
+                value
+            }
+            Ok(None) => {
+                self.backends.note_ok(backend);
+                return Err(PieceFailure::Missing);
+            }
+            Err(ClientError::Corrupt { text, .. }) => return Err(PieceFailure::Corrupt(text)),
+            Err(error) => {
+                tracing::debug!(piece = piece.piece, elapsed = ?begun.elapsed(), %error, "piece cannot be read");
+                self.backends.note_failed(backend);
+                return unreachable(error.to_string());
+            }
+        };
+        self.backends.note_ok(backend);
+        let (header, payload) =
+            verify_piece(&value).map_err(|error| PieceFailure::Corrupt(error.to_string()))?;
+        let expected = header.expect(object.stripe(), shard, piece.piece);
+        expected.map_err(|error| PieceFailure::Corrupt(error.to_string()))?;
+        let from = value.len() - payload.len();
+        Ok(value.slice(from..))
+    }
+}
