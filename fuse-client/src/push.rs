@@ -15,6 +15,7 @@
 pub mod checkpoint;
 pub mod committed_data;
 pub mod encode;
+mod interrupted;
 pub mod lifecycle;
 mod meter;
 pub mod policy;
@@ -24,6 +25,7 @@ pub mod spool;
 mod taken_back;
 pub mod transfer;
 pub(crate) mod unfinished;
+mod upload;
 mod worker;
 
 use crate::store::LocalStore;

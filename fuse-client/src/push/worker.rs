@@ -1,9 +1,10 @@
 //! The push task: feeds the [`Lifecycle`] core with what happened and carries out its actions.
 
 use super::committed_data::CommittedData;
+use super::interrupted::InterruptedUploads;
 use super::lifecycle::{Lifecycle, PushAction, PushEvent, Sealed};
 use super::meter::PushMeter;
-use super::transfer::{StoredStripe, TransferContext, transfer};
+use super::transfer::{StoredStripe, TransferContext, transfer_or_continue};
 use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release, unfinished};
 use qsfs_proto::api::{Head, MetadError, Mutation};
 use qsfs_zstor::id::DatafileId;
@@ -46,6 +47,7 @@ pub(super) struct PushWorker {
     core: Lifecycle,
     meter: PushMeter,
     stored: BTreeMap<DatafileId, StoredDatafile>,
+    interrupted: Arc<InterruptedUploads>,
     /// The last error of each datafile that is not committed.
     errors: BTreeMap<DatafileId, String>,
     status: watch::Sender<PushStatus>,
@@ -74,6 +76,7 @@ impl PushWorker {
             committed,
             core: Lifecycle::new(head, TRANSFERS_MAX).oldest_first(),
             stored: BTreeMap::new(),
+            interrupted: Arc::default(),
             errors: BTreeMap::new(),
             status,
             done,
@@ -310,13 +313,14 @@ impl PushWorker {
         let (volume, epoch) = (context.volume, context.epoch.get());
         // Of the level of its warnings, which have no ids of their own.
         let span = tracing::warn_span!("push", %volume, datafile = %id, %epoch);
+        let interrupted = Arc::clone(&self.interrupted);
         let push = async move {
             let result = match context.store.catalog().get(id) {
                 Some(file) => {
                     let encoded = done.clone();
                     // For progress only, so it may be missed.
                     let report = move || drop(encoded.try_send(Done::Encoded(id)));
-                    transfer(&context, &file, report)
+                    transfer_or_continue(&context, &file, &interrupted, report)
                         .await
                         .map_err(|error| error.to_string())
                 }

@@ -47,3 +47,32 @@ async fn the_shards_of_a_failed_push_are_deleted_by_the_next_try() {
     cluster.check_stored();
     session.stop().await;
 }
+
+/// Every try began with a new salt, so a push never ended on a link that failed more often than a datafile took.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_that_lost_its_backends_continues_with_the_pieces_that_they_have() {
+    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let session = begin(&cluster, temp.path()).await;
+    let data = contents(1, 1_000_000);
+    write(&session, "file", &data);
+    let away: Vec<u64> = (2..=8).collect();
+    cluster.set_trouble(&away, Some(Trouble::Down));
+    session.local().rotate();
+    let pusher = session.mount.pusher().unwrap();
+    until("no push fails half way", async || {
+        pusher.status().blocked.is_some() && cluster.orphans() > 0
+    })
+    .await;
+    let stored = cluster.0.lock().pieces.clone();
+    cluster.set_trouble(&away, None);
+    sync(&session).await.unwrap();
+    for (place, value) in &stored {
+        // A piece that was encoded and sent again would be in another buffer.
+        let now = cluster.0.lock().pieces.get(place).cloned();
+        assert_eq!(now.map(|now| now.as_ptr()), Some(value.as_ptr()));
+    }
+    cluster.check_stored();
+    session.evict_all();
+    assert!(read(&session, "file").await.unwrap() == data);
+    session.stop().await;
+}

@@ -1,0 +1,461 @@
+//! Stores the pieces of one encoded datafile on the backends, and remembers which of them have arrived.
+//!
+//! Rows of pieces are encoded in parallel and sent to all backends at once, with a limit on the bytes in memory. A
+//! backend that was only away gets the pieces that it lacks. If it fails again, another backend is chosen for its
+//! shard; the other shards are kept.
+//!
+//! Copies that compaction has made are not at risk. While programs use the mount, they are pushed piece by piece with
+//! pauses and as background traffic, unless something waits for them.
+
+use super::spool::Spool;
+use super::transfer::{
+    PLACEMENTS_MAX, ROW_BYTES_MAX, StoredStripe, TransferContext, TransferError,
+};
+use super::unfinished;
+use crate::compaction::pause_after;
+use crate::store::catalog::LocalFile;
+use futures::stream::{self, StreamExt};
+use parking_lot::Mutex;
+use qsfs_link::Class;
+use qsfs_zdb::client::ClientError;
+use qsfs_zstor::codec::{EncodedPiece, PIECE_BYTES, ShardHashes, Stripe, StripeEncoder};
+use qsfs_zstor::id::{BackendId, Epoch, ShardHash};
+use qsfs_zstor::placement::{Placement, choose};
+use qsfs_zstor::policy::Policy;
+use qsfs_zstor::record::EncodingRecord;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
+use tracing::{Instrument, Span};
+
+/// Attempts to store a piece on one backend.
+const PIECE_TRIES: usize = 2;
+/// A paced step that takes longer waits for a distant or dead backend, and the next one begins.
+const TURN_MAX: Duration = Duration::from_millis(20);
+/// Agents delete pieces without a record after two days at the earliest. An older upload may have lost some.
+const AGE_MAX: Duration = Duration::from_secs(36 * 3600);
+/// An upload that has tried so many placements begins anew, which deletes what they have left on the backends.
+const TRIED_MAX: usize = 4 * PLACEMENTS_MAX;
+
+/// What an upload was made for. It is not continued after one of these has changed.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Conditions {
+    pub(super) policy: Policy,
+    pub(super) epoch: Epoch,
+    key_generations: usize,
+}
+
+impl Conditions {
+    pub(super) fn of(context: &TransferContext) -> Self {
+        Self {
+            policy: context.policy(),
+            epoch: context.epoch.get(),
+            key_generations: context.key.lock().generations().count(),
+        }
+    }
+}
+
+/// An encoded datafile on its way to the backends.
+pub(super) struct Upload {
+    conditions: Conditions,
+    /// By the wall clock, which also advances while the machine sleeps.
+    begun: SystemTime,
+    stripe: Stripe,
+    encoder: Arc<StripeEncoder>,
+    spool: Arc<Spool>,
+    progress: Mutex<Progress>,
+}
+
+struct Progress {
+    hashes: ShardHashes,
+    /// The backends that have acknowledged each piece, by shard and row.
+    stored: BTreeMap<(usize, u32), Vec<BackendId>>,
+    /// The placements that were tried, as records without hashes.
+    tried: Vec<EncodingRecord>,
+    /// Whether a backend has refused a piece, for example because it is full.
+    refused: bool,
+}
+
+impl Upload {
+    pub(super) fn new(stripe: Stripe, spool: Spool, conditions: Conditions) -> Self {
+        Self {
+            conditions,
+            begun: SystemTime::now(),
+            stripe,
+            encoder: Arc::new(StripeEncoder::new(stripe)),
+            spool: Arc::new(spool),
+            progress: Mutex::new(Progress {
+                hashes: ShardHashes::new(&stripe),
+                stored: BTreeMap::new(),
+                tried: Vec::new(),
+                refused: false,
+            }),
+        }
+    }
+
+    pub(super) fn has_stored_pieces(&self) -> bool {
+        !self.progress.lock().stored.is_empty()
+    }
+
+    /// False if the stored pieces should rather give their space back.
+    pub(super) fn is_worth_continuing(&self) -> bool {
+        let progress = self.progress.lock();
+        !progress.refused && progress.tried.len() < TRIED_MAX
+    }
+
+    pub(super) fn may_continue(&self, context: &TransferContext) -> bool {
+        self.conditions == Conditions::of(context) && !self.is_too_old()
+    }
+
+    fn is_too_old(&self) -> bool {
+        self.begun.elapsed().is_ok_and(|age| age > AGE_MAX)
+    }
+
+    /// Stores the pieces that are still missing.
+    pub(super) async fn run(
+        &self,
+        context: &TransferContext,
+        file: &LocalFile,
+    ) -> Result<StoredStripe, TransferError> {
+        let attempt = Attempt {
+            upload: self,
+            context,
+            file,
+            turn: tokio::sync::Mutex::default(),
+        };
+        attempt.run().await
+    }
+
+    fn has(&self, shard: usize, row: u32, backend: BackendId) -> bool {
+        let progress = self.progress.lock();
+        let holders = progress.stored.get(&(shard, row));
+        holders.is_some_and(|holders| holders.contains(&backend))
+    }
+
+    fn rows_on(&self, shard: usize, backend: BackendId) -> usize {
+        let rows = 0..self.encoder.rows();
+        rows.filter(|row| self.has(shard, *row, backend)).count()
+    }
+
+    /// Takes the tried placement whose usable backends have the most pieces, and returns its backend for each shard
+    /// that was begun there.
+    fn begun_shards(&self, is_usable: impl Fn(BackendId) -> bool) -> Vec<Option<BackendId>> {
+        let tried = self.progress.lock().tried.clone();
+        let rows_of = |record: &EncodingRecord| -> Vec<(usize, BackendId)> {
+            let backends = record.shards.iter().map(|shard| shard.backend).enumerate();
+            let rows = |shard, backend| {
+                if is_usable(backend) {
+                    self.rows_on(shard, backend)
+                } else {
+                    0
+                }
+            };
+            backends
+                .map(|(shard, backend)| (rows(shard, backend), backend))
+                .collect()
+        };
+        // Of equal placements the first wins, because later ones were made around a failure.
+        let placements = tried.iter().rev().map(rows_of);
+        match placements.max_by_key(|shards| shards.iter().map(|(rows, _)| rows).sum::<usize>()) {
+            Some(best) => best
+                .into_iter()
+                .map(|(rows, backend)| (rows > 0).then_some(backend))
+                .collect(),
+            None => vec![None; self.stripe.layout().geometry().total()],
+        }
+    }
+}
+
+/// One try of an upload.
+struct Attempt<'a> {
+    upload: &'a Upload,
+    context: &'a TransferContext,
+    file: &'a LocalFile,
+    /// Held by the step that runs while the push takes its time.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Attempt<'_> {
+    async fn run(&self) -> Result<StoredStripe, TransferError> {
+        let backends = &self.context.backends;
+        let mut kept = self
+            .upload
+            .begun_shards(|backend| backends.living_site(backend).is_some());
+        let mut unfit = BTreeSet::new();
+        let mut last_error = String::new();
+        for _ in 0..PLACEMENTS_MAX {
+            let placement = match self.place(&kept, &unfit).await {
+                Ok(placement) => placement,
+                Err(TransferError::Placement(missing)) if !last_error.is_empty() => {
+                    return Err(TransferError::Backends(format!("{last_error}; {missing}")));
+                }
+                Err(error) => return Err(error),
+            };
+            self.note_tried(&placement).await?;
+            let mut failed = self.store_missing(&placement.backends).await?;
+            let was_away = |(shard, error): (&usize, &ClientError)| {
+                is_silence(error) && self.upload.rows_on(*shard, placement.backends[*shard]) > 0
+            };
+            // The other shards may have taken minutes, in which the backend has come back.
+            if failed.iter().any(was_away) {
+                failed = self.store_missing(&placement.backends).await?;
+            }
+            if failed.is_empty() {
+                return self.finish(&placement, &last_error);
+            }
+            for (shard, backend) in placement.backends.iter().enumerate() {
+                if let Some(error) = failed.get(&shard) {
+                    kept[shard] = None;
+                    unfit.insert(*backend);
+                    last_error = error.to_string();
+                    tracing::warn!(
+                        shard, %backend, %error,
+                        "a shard could not be stored; another backend is chosen for it"
+                    );
+                } else {
+                    kept[shard] = Some(*backend);
+                }
+            }
+        }
+        Err(TransferError::Backends(last_error))
+    }
+
+    /// Notes a placement in the state directory, so that its shards can be deleted if they are never committed.
+    async fn note_tried(&self, placement: &Placement) -> Result<(), TransferError> {
+        let no_hashes = vec![ShardHash::from_bytes([0; 32]); placement.backends.len()];
+        let record = self.upload.stripe.record(&no_hashes, &placement.backends)?;
+        let tried = {
+            let tried = &mut self.upload.progress.lock().tried;
+            if !tried.contains(&record) {
+                tried.push(record);
+            }
+            tried.clone()
+        };
+        unfinished::note(&self.context.store, self.file.name.id, &tried).await;
+        Ok(())
+    }
+
+    fn finish(
+        &self,
+        placement: &Placement,
+        last_error: &str,
+    ) -> Result<StoredStripe, TransferError> {
+        if self.upload.is_too_old() {
+            let why = "the upload took so long that agents may have deleted its first pieces";
+            return Err(TransferError::Backends(why.to_owned()));
+        }
+        let hashes = self.upload.progress.lock().hashes.all();
+        let hashes = hashes.expect("every row was encoded at least once");
+        let record = self.upload.stripe.record(&hashes, &placement.backends)?;
+        let full_policy = placement.full_policy;
+        // With the last error, which names the address that could not be reached.
+        let missing = match last_error {
+            _ if full_policy => String::new(),
+            "" => placement.missing.clone(),
+            error => format!("{} ({error})", placement.missing),
+        };
+        Ok(StoredStripe {
+            record,
+            full_policy,
+            missing,
+        })
+    }
+
+    /// The placement that metad chose, unless one of its backends failed for this client: then the client chooses.
+    async fn place(
+        &self,
+        kept: &[Option<BackendId>],
+        unfit: &BTreeSet<BackendId>,
+    ) -> Result<Placement, TransferError> {
+        let context = self.context;
+        let shard_bytes = self.upload.stripe.layout().stored_shard_bytes();
+        let mut without = context.backends.unfit();
+        if kept.iter().all(Option::is_none) {
+            let answer = context
+                .cluster
+                .placement(context.volume, shard_bytes)
+                .await?;
+            // metad may already place for a newer policy.
+            if answer.backends.len() == kept.len()
+                && !answer
+                    .backends
+                    .iter()
+                    .any(|backend| without.contains(backend) || unfit.contains(backend))
+            {
+                let (backends, full_policy, missing) =
+                    (answer.backends, answer.full_policy, answer.missing);
+                return Ok(Placement {
+                    backends,
+                    full_policy,
+                    missing,
+                });
+            }
+        }
+        context.backends.refresh(Duration::from_secs(1)).await?;
+        without.extend(unfit);
+        let choose_without = |without: &BTreeSet<BackendId>| {
+            let candidates = context.backends.candidates(without);
+            choose(
+                &self.upload.conditions.policy,
+                self.upload.conditions.policy.geometry,
+                shard_bytes,
+                &candidates,
+                kept,
+            )
+        };
+        choose_without(&without)
+            // Rather than nothing, backends that failed earlier, but not those that failed in this transfer.
+            .or_else(|_| choose_without(unfit))
+            .map_err(|unplaceable| TransferError::Placement(unplaceable.missing))
+    }
+
+    /// Stores the pieces that these backends do not have yet. Returns the shards that failed.
+    async fn store_missing(
+        &self,
+        backends: &[BackendId],
+    ) -> Result<BTreeMap<usize, ClientError>, TransferError> {
+        let rows_at_once = (ROW_BYTES_MAX / (backends.len() * PIECE_BYTES as usize)).clamp(1, 16);
+        let failed: Mutex<BTreeMap<usize, ClientError>> = Mutex::default();
+        let mut rows = stream::iter(0..self.upload.encoder.rows())
+            .map(|row| self.store_row(row, backends, &failed))
+            .buffer_unordered(rows_at_once);
+        while let Some(row) = rows.next().await {
+            row?;
+        }
+        drop(rows);
+        Ok(failed.into_inner())
+    }
+
+    /// Runs a step, alone and with a pause after it if the push may take its time.
+    async fn paced<T>(&self, step: impl Future<Output = T>) -> T {
+        let turn = self.turn.lock().await;
+        if !self.context.may_pause(self.file) {
+            drop(turn);
+            return step.await;
+        }
+        let (begun, mut step) = (Instant::now(), std::pin::pin!(step));
+        let Ok(done) = tokio::time::timeout(TURN_MAX, &mut step).await else {
+            drop(turn);
+            return step.await;
+        };
+        tokio::time::sleep(pause_after(begun)).await;
+        done
+    }
+
+    async fn encode_row(&self, row: u32) -> Result<Vec<EncodedPiece>, TransferError> {
+        let (encoder, spool) = (
+            Arc::clone(&self.upload.encoder),
+            Arc::clone(&self.upload.spool),
+        );
+        let span = Span::current();
+        let read = move |offset: u64, buf: &mut [u8]| spool.read_at(offset, buf);
+        let encode = move || span.in_scope(|| encoder.encode_row(row, read));
+        tokio::task::spawn_blocking(encode)
+            .await?
+            .map_err(TransferError::Spool)
+    }
+
+    async fn store_row(
+        &self,
+        row: u32,
+        backends: &[BackendId],
+        failed: &Mutex<BTreeMap<usize, ClientError>>,
+    ) -> Result<(), TransferError> {
+        let upload = self.upload;
+        let is_wanted = |shard: usize| {
+            !upload.has(shard, row, backends[shard]) && !failed.lock().contains_key(&shard)
+        };
+        if !(0..backends.len()).any(is_wanted) {
+            return Ok(());
+        }
+        let pieces = self.paced(self.encode_row(row)).await?;
+        for piece in &pieces {
+            upload.progress.lock().hashes.add(&piece.header);
+        }
+        let wanted = pieces
+            .into_iter()
+            .enumerate()
+            .filter(|(shard, _)| is_wanted(*shard));
+        let stores = wanted.map(|(shard, piece)| {
+            let backend = backends[shard];
+            let store = async move {
+                match self.paced(self.store_piece(&piece, backend)).await {
+                    Ok(()) => self.note_stored(shard, row, backend),
+                    Err(error) => {
+                        upload.progress.lock().refused |= !is_silence(&error);
+                        failed.lock().entry(shard).or_insert(error);
+                    }
+                }
+            };
+            store.instrument(tracing::info_span!("store_piece", shard, %backend))
+        });
+        futures::future::join_all(stores).await;
+        Ok(())
+    }
+
+    /// Counts each piece once as progress, with an equal part of the plaintext.
+    fn note_stored(&self, shard: usize, row: u32, backend: BackendId) {
+        let stripe = &self.upload.stripe;
+        let pieces =
+            u64::from(self.upload.encoder.rows()) * stripe.layout().geometry().total() as u64;
+        let stored = &mut self.upload.progress.lock().stored;
+        let plain_bytes =
+            |stored_pieces: usize| stripe.plain_bytes() * stored_pieces as u64 / pieces;
+        let before = plain_bytes(stored.len());
+        stored.entry((shard, row)).or_default().push(backend);
+        let added = plain_bytes(stored.len()) - before;
+        self.context
+            .stored_bytes
+            .fetch_add(added, Ordering::Relaxed);
+    }
+
+    async fn store_piece(
+        &self,
+        piece: &EncodedPiece,
+        backend: BackendId,
+    ) -> Result<(), ClientError> {
+        let backends = &self.context.backends;
+        let unknown = || ClientError::Unreachable {
+            endpoint: format!("backend {backend}"),
+            reason: "metad does not list it".to_owned(),
+        };
+        let client = backends.client(backend).await.ok_or_else(unknown)?;
+        let key = piece.header.key().to_bytes();
+        let class = if self.context.may_pause(self.file) {
+            Class::Background
+        } else {
+            Class::Push
+        };
+        for again in 0..PIECE_TRIES {
+            match client.set_as(class, &key, piece.value.clone()).await {
+                Ok(()) => {
+                    backends.note_ok(backend);
+                    qsfs_metrics::transferred("shards", "write", piece.value.len());
+                    backends.note_stored(backend, piece.value.len() as u64);
+                    return Ok(());
+                }
+                // Storing the same value under the same key twice is harmless.
+                Err(error) if is_silence(&error) && again + 1 < PIECE_TRIES => {}
+                Err(error) => {
+                    match &error {
+                        ClientError::Full { .. } | ClientError::ReadOnly { .. } => {
+                            backends.note_full(backend)
+                        }
+                        _ => backends.note_failed(backend),
+                    }
+                    return Err(error);
+                }
+            }
+        }
+        unreachable!("the last try returns")
+    }
+}
+
+/// True if the backend did not answer, which may be the fault of the link.
+const fn is_silence(error: &ClientError) -> bool {
+    matches!(
+        error,
+        ClientError::Unreachable { .. } | ClientError::Timeout { .. }
+    )
+}
