@@ -9,6 +9,7 @@
 //! not read the tail.
 
 pub(crate) mod link;
+mod pace;
 pub(crate) mod progress;
 pub(crate) mod receiver;
 pub(crate) mod replicator;

@@ -26,6 +26,7 @@ use qsfs_types::api::{MetadError, SegmentId, TailLog};
 use qsfs_zstor::id::{BackendId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::Site;
+use std::time::Duration;
 
 /// The cluster, as the client of one volume sees it.
 #[async_trait]
@@ -42,6 +43,17 @@ pub trait TailCluster: Send + Sync + 'static {
         backend: BackendId,
         request: ReplicaRequest,
     ) -> Result<ReplicaAnswer, ReplicaError>;
+    /// Like [`Self::call`], but fails if the backend is silent for this long. By default, that is the whole time of the
+    /// call. A cluster that can see bytes move allows a slow request more time.
+    async fn call_within(
+        &self,
+        silence: Duration,
+        backend: BackendId,
+        request: ReplicaRequest,
+    ) -> Result<ReplicaAnswer, ReplicaError> {
+        let answer = tokio::time::timeout(silence, self.call(backend, request)).await;
+        answer.map_err(|_| ReplicaError::Failed(format!("no answer within {silence:?}")))?
+    }
     /// Stores the list of segments in metad.
     async fn set_log(&self, log: TailLog) -> Result<(), MetadError>;
 }
@@ -84,24 +96,16 @@ impl TailError {
     }
 }
 
-/// Sends a request with the deadline of its kind.
+/// Sends a request with the time limit of its kind.
 async fn ask(
     cluster: &dyn TailCluster,
     backend: BackendId,
     segment: SegmentId,
     action: ReplicaAction,
 ) -> Result<ReplicaAnswer, TailError> {
-    let deadline = action.deadline();
-    let answer = tokio::time::timeout(
-        deadline,
-        cluster.call(backend, ReplicaRequest { segment, action }),
-    )
-    .await;
+    let silence = action.silence_max();
+    let answer = cluster.call_within(silence, backend, ReplicaRequest { segment, action });
     answer
-        .unwrap_or_else(|_| {
-            Err(ReplicaError::Failed(format!(
-                "no answer within {deadline:?}"
-            )))
-        })
+        .await
         .map_err(|error| TailError::Member(backend, error))
 }

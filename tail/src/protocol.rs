@@ -40,7 +40,8 @@ pub enum ReplicaAction {
 }
 
 impl ReplicaAction {
-    pub(crate) const fn deadline(&self) -> Duration {
+    /// How long a member may be silent during this request.
+    pub(crate) const fn silence_max(&self) -> Duration {
         Duration::from_secs(match self {
             Self::Probe | Self::Inspect => 2,
             Self::Create | Self::Append(..) => 3,

@@ -1,6 +1,6 @@
 //! Connects the tail protocol to metad and the backends of a mount.
 
-use crate::backends::Backends;
+use crate::backends::{Backends, REQUEST_TIMEOUT};
 use crate::cluster::Cluster;
 use crate::push::transfer::TransferContext;
 use async_trait::async_trait;
@@ -62,21 +62,26 @@ impl TailCluster for TailLink {
         backend: BackendId,
         request: ReplicaRequest,
     ) -> Result<ReplicaAnswer, ReplicaError> {
-        let client = self
-            .backends
-            .client(backend)
-            .await
+        self.call_within(REQUEST_TIMEOUT, backend, request).await
+    }
+
+    async fn call_within(
+        &self,
+        silence: Duration,
+        backend: BackendId,
+        request: ReplicaRequest,
+    ) -> Result<ReplicaAnswer, ReplicaError> {
+        // An unknown backend is looked up at metad, which may be away.
+        let client = tokio::time::timeout(silence, self.backends.client(backend)).await;
+        let client = client
+            .map_err(ReplicaError::failed)?
             .ok_or(ReplicaError::Unknown)?;
         let key = PieceKey::prefix_of(self.volume);
-        // The request goes on when the caller gives up: only its own timeout makes the client drop a dead connection.
-        let answer =
-            tokio::spawn(async move { client.tail(&key, &protocol::encode(&request)).await });
-        protocol::decode(
-            &answer
-                .await
-                .map_err(ReplicaError::failed)?
-                .map_err(ReplicaError::failed)?,
-        )?
+        let request = protocol::encode(&request);
+        // The request is sent even if the caller gives up because another member has failed.
+        let answer = tokio::spawn(async move { client.tail_within(silence, &key, &request).await });
+        let answer = answer.await.map_err(ReplicaError::failed)?;
+        protocol::decode(&answer.map_err(ReplicaError::failed)?)?
     }
 
     async fn set_log(&self, log: TailLog) -> Result<(), MetadError> {

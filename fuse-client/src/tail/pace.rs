@@ -39,7 +39,13 @@ impl TailPace {
     }
 
     /// Learns from an entry that the members stored in `time`. The owner's limit for the tail allows it in `allowed`.
-    pub(super) fn note(&mut self, bytes: usize, time: Duration, allowed: Duration, round_trip: Duration) {
+    pub(super) fn note(
+        &mut self,
+        bytes: usize,
+        time: Duration,
+        allowed: Duration,
+        round_trip: Duration,
+    ) {
         let (is_full, size_before) = (bytes >= self.entry_bytes, self.entry_bytes);
         // On a long path, larger entries are the only way to use the link.
         let goal = ENTRY_TIME + round_trip * 4;

@@ -22,7 +22,8 @@ pub(crate) struct TailState {
     pub(crate) sent: u64,
     /// The operations up to this one survive the loss of the client and of a location.
     pub(crate) durable: u64,
-    /// Counts the entries that were stored for a remote `fsync`.
+    /// Counts the steps towards a remote `fsync`: entries that were stored, and progress of a push that the tail
+    /// waits for.
     pub(crate) durable_entries: u64,
     /// No operation after `sent` is older, in ms since the Unix epoch.
     pub(crate) unsent_since_ms: u64,

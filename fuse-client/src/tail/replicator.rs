@@ -2,6 +2,7 @@
 
 use super::TailOptions;
 use super::link::TailLink;
+use super::pace::TailPace;
 use super::progress::TailProgress;
 use super::source::{BatchLimits, TailBatch, TailSource};
 use crate::namespace::Namespace;
@@ -13,6 +14,7 @@ use qsfs_tail::TailError;
 use qsfs_tail::writer::{TailDemand, TailWriter};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -23,10 +25,6 @@ const ROUND_EVERY: Duration = Duration::from_millis(200);
 const METAD_RETRY: Duration = Duration::from_secs(2);
 /// Time between two looks at a push that the tail waits for.
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Entries are sized to take about this long, so that a slow connection is not mistaken for a failed member.
-const ENTRY_TIME: Duration = Duration::from_millis(400);
-const ENTRY_BYTES_MIN: usize = 16 << 10;
-const ENTRY_BYTES_MAX: usize = 2 << 20;
 /// A journal with so many bytes in the tail is sealed, because only its commit frees them. It is a little less than a datafile of the
 /// default size, which is sealed with it.
 const SEAL_BYTES: u64 = 60 << 20;
@@ -45,7 +43,9 @@ pub(crate) struct Replicator {
     source: TailSource,
     /// Last operation and start time of the round that is not finished.
     round: Option<(u64, u64)>,
-    entry_bytes: usize,
+    pace: TailPace,
+    /// How far the push was when the tail last waited for it.
+    pushed_bytes: u64,
     last_entry: Instant,
 }
 
@@ -76,7 +76,8 @@ impl Replicator {
             writer: TailWriter::new(TailLink::of(context), log, journal),
             source: TailSource::new(&context.store),
             round: None,
-            entry_bytes: 16 * ENTRY_BYTES_MIN,
+            pace: TailPace::default(),
+            pushed_bytes: 0,
             last_entry: Instant::now(),
         }
     }
@@ -180,7 +181,8 @@ impl Replicator {
         let (sequence, begun_ms) = self.round.unwrap_or((newest, begun_ms));
         let limits = BatchLimits {
             sequence,
-            bytes: self.entry_bytes,
+            bytes: self.pace.entry_bytes(),
+            backlog_bytes_max: self.pace.backlog_bytes_max(),
             remote_fsync: remote,
             push_works: self.pusher.status().blocked.is_none(),
         };
@@ -195,7 +197,7 @@ impl Replicator {
         self.round = Some((sequence, begun_ms));
         let pause = match (batch.items.is_empty(), batch.rest_since_ms) {
             (true, None) => Duration::ZERO,
-            (true, Some(_)) => PUSH_LOOK_EVERY,
+            (true, Some(_)) => self.wait_for_push(batch.wants_seal),
             (false, _) => self.send(source.journal, &batch).await?,
         };
         self.source = source;
@@ -211,6 +213,20 @@ impl Replicator {
         Ok(())
     }
 
+    /// Returns the pause before the next look at a push that the tail waits for.
+    fn wait_for_push(&mut self, wants_seal: bool) -> Duration {
+        let store = &self.context.store;
+        if wants_seal && let Some(newest) = store.unpushed_journals().pop_last() {
+            store.seal_soon(newest);
+        }
+        // A remote `fsync` waits for this push too, which takes minutes on a slow link.
+        let pushed_bytes = self.context.stored_bytes.load(Ordering::Relaxed);
+        if std::mem::replace(&mut self.pushed_bytes, pushed_bytes) != pushed_bytes {
+            self.progress.with(|state| state.durable_entries += 1);
+        }
+        PUSH_LOOK_EVERY
+    }
+
     /// Appends an entry, and returns the pause that the limit of the rate demands.
     async fn send(
         &mut self,
@@ -221,13 +237,17 @@ impl Replicator {
         let sent = self.writer.append(journal, &batch.items).await;
         let due_us =
             (sent.as_ref().unwrap_or(&0) * 1_000_000).checked_div(self.options.bytes_per_s);
-        let time = begun
-            .elapsed()
-            .max(Duration::from_micros(due_us.unwrap_or(0)));
-        if time > 2 * ENTRY_TIME {
-            self.entry_bytes = (self.entry_bytes / 4).max(ENTRY_BYTES_MIN);
-        } else if time < ENTRY_TIME && sent.is_ok() && batch.bytes >= self.entry_bytes {
-            self.entry_bytes = (self.entry_bytes * 2).min(ENTRY_BYTES_MAX);
+        let (time, allowed) = (begun.elapsed(), Duration::from_micros(due_us.unwrap_or(0)));
+        if sent.is_ok() {
+            let members = self.writer.members().iter();
+            let round_trips =
+                members.filter_map(|id| self.context.backends.traffic(*id).round_trip);
+            self.pace.note(
+                batch.bytes,
+                time,
+                allowed,
+                round_trips.max().unwrap_or_default(),
+            );
         }
         // What a failed member had has one copy less until it is pushed.
         if sent.is_err()
@@ -238,7 +258,7 @@ impl Replicator {
         sent?;
         self.progress
             .with(|state| state.durable_entries += u64::from(self.writer.is_durable()));
-        Ok(time.saturating_sub(begun.elapsed()))
+        Ok(allowed.saturating_sub(begun.elapsed()))
     }
 
     fn end_round(&mut self, sequence: u64, begun_ms: u64, durable: bool) {

@@ -29,6 +29,8 @@ pub(super) struct BatchLimits {
     pub(super) push_works: bool,
     /// Whether an `fsync` may be waiting. Otherwise a datafile that is about to be closed counts as closed.
     pub(super) remote_fsync: bool,
+    /// An open datafile of which the tail lacks more than this is closed and left to the push, which is quicker.
+    pub(super) backlog_bytes_max: u64,
 }
 
 /// The items of one entry, all of one journal.
@@ -38,6 +40,8 @@ pub(super) struct TailBatch {
     pub(super) bytes: usize,
     /// Time of an operation that is not younger than any that is left, in ms since the Unix epoch; `None` if none is left.
     pub(super) rest_since_ms: Option<u64>,
+    /// Whether the open datafile must be sealed, because the rest waits for its push.
+    pub(super) wants_seal: bool,
 }
 
 impl TailBatch {
@@ -147,11 +151,15 @@ impl TailSource {
             let Some(file) = self.store.unpushed_data(id).filter(|_| sent < end) else {
                 continue;
             };
-            if limits.push_works
-                && (file.closed || file.fills_quickly && !limits.remote_fsync)
-                && file.bytes.saturating_sub(sent) >= sent.max(LEFT_TO_PUSH_BYTES)
-            {
-                return Ok(false);
+            let unsent = file.bytes.saturating_sub(sent);
+            if limits.push_works && unsent >= sent.max(LEFT_TO_PUSH_BYTES) {
+                if file.closed || file.fills_quickly && !limits.remote_fsync {
+                    return Ok(false);
+                }
+                if unsent > limits.backlog_bytes_max {
+                    batch.wants_seal = true;
+                    return Ok(false);
+                }
             }
             let wanted = usize::try_from(end - sent).unwrap_or(usize::MAX);
             let mut data = vec![0; wanted.min(limits.bytes.saturating_sub(batch.bytes))];
