@@ -91,6 +91,11 @@ impl<C: Send + 'static, R: NumberedReply> CallStream<C, R> {
         }))
     }
 
+    /// Sends a frame that gets no reply. Returns false if the stream has ended or is congested.
+    pub(crate) fn send(&self, frame: C) -> bool {
+        lock(&self.waiting).replies.is_some() && self.calls.try_send(frame).is_ok()
+    }
+
     /// Sends the frame that `frame` makes for the call number, and waits for the reply. The caller sets the deadline.
     pub(crate) async fn call(&self, frame: impl FnOnce(u64) -> C) -> Result<R::Reply, Status> {
         let (reply, wait) = oneshot::channel();

@@ -1,14 +1,14 @@
 //! gRPC channels to metad nodes.
 
-use crate::dial::{Dial, TlsDial};
+use crate::activity::Activity;
+use crate::dial::Dial;
+use crate::round_trip::RoundTrip;
 use crate::server::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use crate::wire::{PROTOCOL_KEY, PROTOCOL_VERSION};
 use hyper_util::rt::TokioIo;
-use rustls::ClientConfig;
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 use tonic::metadata::MetadataValue;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -44,34 +44,46 @@ pub(crate) fn endpoint_of(address: &str) -> Result<Endpoint, String> {
 }
 
 /// Connects over TCP and TLS, and expects the certificate of a metad node.
+#[cfg(test)]
 pub(crate) async fn connect(
     address: &str,
-    config: Arc<ClientConfig>,
-    deadline: Duration,
+    config: Arc<rustls::ClientConfig>,
+    deadline: std::time::Duration,
 ) -> Result<Channel, String> {
-    connect_over(address, TlsDial::over(config), deadline).await
+    let (round_trip, activity) = (RoundTrip::default(), Activity::new());
+    let dial = crate::dial::TlsDial::over(config);
+    let connecting = connect_over(address, dial, &round_trip, &activity);
+    let connected = round_trip.within(deadline, connecting).await;
+    connected.ok_or("no connection in time")?
 }
 
-/// Connects over a connection that `dial` opens.
+/// Connects over a connection that `dial` opens, and that reports to `round_trip` and `activity`. The caller sets the
+/// deadline.
 pub(crate) async fn connect_over(
     address: &str,
     dial: Arc<dyn Dial>,
-    deadline: Duration,
+    round_trip: &RoundTrip,
+    activity: &Activity,
 ) -> Result<Channel, String> {
     let endpoint = endpoint_of(address)?
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
-    let target = address.to_owned();
+    let shared = (
+        address.to_owned(),
+        dial,
+        round_trip.clone(),
+        activity.clone(),
+    );
     let connector = tower::service_fn(move |_: Uri| {
-        let (target, dial) = (target.clone(), dial.clone());
-        async move { Ok::<_, io::Error>(TokioIo::new(dial.dial(&target).await?)) }
+        let (target, dial, round_trip, activity) = shared.clone();
+        async move {
+            let stream = dial.dial_measuring(&target, &round_trip).await?;
+            Ok::<_, io::Error>(TokioIo::new(activity.observe(stream)))
+        }
     });
-    match tokio::time::timeout(deadline, endpoint.connect_with_connector(connector)).await {
-        Ok(Ok(channel)) => Ok(channel),
-        Ok(Err(error)) => Err(error_chain(&error)),
-        Err(_) => Err(format!("no connection within {deadline:?}")),
-    }
+    let connected = endpoint.connect_with_connector(connector).await;
+    connected.map_err(|error| error_chain(&error))
 }
 
 /// The error and its causes as one text, without repetitions.

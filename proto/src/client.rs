@@ -3,6 +3,9 @@
 //! Every method has an overall deadline ([`Timing`]). Until then it tries one endpoint after another and follows leader hints, with a
 //! deadline per attempt and randomized pauses. A mutation keeps its [`RequestId`] in all attempts, so that metad applies it once. If no
 //! attempt succeeds, the error is `NoQuorum` or `Unreachable` when the mutation was certainly not applied, and `Unknown` otherwise.
+//!
+//! All deadlines hold on a fast network. A slow link prolongs them by its [allowance](crate::round_trip), and an
+//! attempt goes on while a large request or answer moves.
 
 mod agent_session;
 mod connection;
@@ -43,7 +46,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
-use tonic::Request;
 
 /// Maximum number of mutations that one client has in flight. Further ones wait, within their deadline.
 pub const MUTATIONS_IN_FLIGHT_MAX: usize = 64;
@@ -51,8 +53,10 @@ pub const MUTATIONS_IN_FLIGHT_MAX: usize = 64;
 pub const PAGE_MAX: u32 = 1_024;
 /// Maximum number of records in one commit, and of ids in one request for records.
 pub const RECORDS_MAX: usize = 1_024;
+/// Age of a node's state from which [`MetadClient::monotonic`] does not accept it.
+const MONOTONIC_AGE_MS: u64 = 10_000;
 
-/// Deadlines of a client.
+/// Deadlines of a client on a fast network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     /// One attempt with one node, from the request to the answer.
@@ -132,8 +136,8 @@ impl SharedClient {
         };
         // Encoded once for all attempts.
         let message = Bytes::from(message.encode_to_vec());
-        let applied = self.nodes.run(CallKind::Mutation, deadline, |open, limit| {
-            open.mutate(message.clone(), limit)
+        let applied = self.nodes.run(CallKind::Mutation, deadline, |at| {
+            at.open.stub.mutate(message.clone())
         });
         Applied::from_wire(applied.await?).map_err(invalid_answer)
     }
@@ -224,6 +228,26 @@ impl MetadClient {
             ..self.clone()
         };
         (client, observed)
+    }
+
+    /// Makes a read that need not be linearizable, but must not be older than any earlier read of this client. That
+    /// usually spares the leader a round of heartbeats: the node that answered last is asked for its own state, and the
+    /// read is repeated linearizably only if that state is older.
+    pub async fn monotonic<T, F>(&self, read: impl Fn(Self) -> F) -> Result<T, MetadError>
+    where
+        F: Future<Output = Result<T, MetadError>>,
+    {
+        let seen = (self.applied(), self.began_anew());
+        let (stale, observed) = self.stale().observed();
+        let answer = read(stale).await;
+        let is_recent = observed.freshness().is_some_and(|fresh| {
+            fresh.applied >= seen.0 && fresh.age_ms.is_some_and(|age_ms| age_ms < MONOTONIC_AGE_MS)
+        });
+        let is_unreachable = matches!(answer, Err(MetadError::Unreachable(_)));
+        if is_unreachable || (is_recent && self.began_anew() == seen.1) {
+            return answer;
+        }
+        read(self.clone()).await
     }
 
     /// Watches changes until the returned stream is dropped. When a node fails, is silent or cannot keep up, the watch continues at another
@@ -556,8 +580,8 @@ impl MetadClient {
         let nodes = &self.shared.nodes;
         let deadline = Instant::now() + nodes.timing.read;
         nodes
-            .run(CallKind::Read, deadline, |open, _| {
-                agent_session::open(open.stub, agent)
+            .run(CallKind::Read, deadline, |at| {
+                agent_session::open(at, agent)
             })
             .await
     }
@@ -582,10 +606,8 @@ impl MetadClient {
             Query::RemoveMember(_) | Query::TransferLeader(_) => CallKind::Mutation,
             _ => CallKind::Read,
         };
-        let reply = shared.nodes.run(kind, deadline, |open, limit| {
-            let mut stub = open.stub;
-            let mut request = Request::new(message.clone());
-            request.set_timeout(limit);
+        let reply = shared.nodes.run(kind, deadline, |at| {
+            let (mut stub, request) = (at.open.stub.stub, message.clone());
             async move { Ok(stub.ask(request).await?.into_inner()) }
         });
         let reply = reply.await?;

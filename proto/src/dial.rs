@@ -1,6 +1,7 @@
 //! Opens connections to metad nodes: over TCP and TLS, or over the network of a simulation.
 
 use crate::identity::LiveIdentity;
+use crate::round_trip::RoundTrip;
 use crate::tls::{
     AGENT_SERVER_NAME, METAD_SERVER_NAME, TlsError, grpc_client_config, peer_identity,
 };
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsConnector;
 
 /// A bidirectional byte stream.
@@ -31,6 +32,16 @@ pub trait Dial: Send + Sync + 'static {
     /// Connects to `host:port`. The caller sets the deadline.
     async fn dial(&self, address: &str) -> io::Result<Box<dyn ByteStream>>;
 
+    /// [`Self::dial`] that measures the round trip as early as it can, so that the caller's deadline can follow the
+    /// link.
+    async fn dial_measuring(
+        &self,
+        address: &str,
+        _round_trip: &RoundTrip,
+    ) -> io::Result<Box<dyn ByteStream>> {
+        self.dial(address).await
+    }
+
     /// Rises when the certificate of this process is renewed. Callers should then replace their connections; pending calls may finish on
     /// the old ones.
     fn generation(&self) -> u64 {
@@ -40,6 +51,27 @@ pub trait Dial: Send + Sync + 'static {
 
 /// Time after which the next address of a name is tried as well, when there is no connection yet.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
+
+/// Most bytes that wait unsent in the kernel. With few of them, the writes of a large message show that it moves.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
+
+/// Sets the options of a gRPC connection, on either side.
+pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    // Some sandboxes lack this option, and a connection works without it.
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    qsfs_link::use_bbr(stream);
+    Ok(())
+}
+
+/// Opens a TCP connection, which takes one round trip.
+async fn connect_tcp(target: SocketAddr, round_trip: &RoundTrip) -> io::Result<TcpStream> {
+    let began = Instant::now();
+    let stream = TcpStream::connect(target).await?;
+    round_trip.record(began.elapsed());
+    configure(&stream)?;
+    Ok(stream)
+}
 
 /// Connects over TCP and TLS, and expects the certificate of a metad node.
 pub(crate) struct TlsDial {
@@ -69,13 +101,20 @@ impl TlsDial {
 #[async_trait]
 impl Dial for TlsDial {
     async fn dial(&self, address: &str) -> io::Result<Box<dyn ByteStream>> {
+        self.dial_measuring(address, &RoundTrip::default()).await
+    }
+
+    async fn dial_measuring(
+        &self,
+        address: &str,
+        round_trip: &RoundTrip,
+    ) -> io::Result<Box<dyn ByteStream>> {
         let name = ServerName::try_from(METAD_SERVER_NAME).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.config.clone());
         let shake = |target: SocketAddr| {
             let (connector, name) = (connector.clone(), name.clone());
             async move {
-                let stream = TcpStream::connect(target).await?;
-                stream.set_nodelay(true)?;
+                let stream = connect_tcp(target, round_trip).await?;
                 connector
                     .connect(name, stream)
                     .await
@@ -99,17 +138,30 @@ pub async fn reach_agent(
     config: &Arc<ClientConfig>,
     place: &(LocationName, NodeName),
 ) -> io::Result<()> {
+    let round_trip = RoundTrip::default();
+    connect_agent(address, config, place, &round_trip)
+        .await
+        .map(drop)
+}
+
+/// Connects to the agent of `place` at `host:port`. The caller sets the deadline.
+pub(crate) async fn connect_agent(
+    address: &str,
+    config: &Arc<ClientConfig>,
+    place: &(LocationName, NodeName),
+    round_trip: &RoundTrip,
+) -> io::Result<Box<dyn ByteStream>> {
     let name = ServerName::try_from(AGENT_SERVER_NAME).map_err(io::Error::other)?;
     let shake = |target: SocketAddr| {
         let (connector, name) = (TlsConnector::from(Arc::clone(config)), name.clone());
         async move {
-            let stream = TcpStream::connect(target).await?;
+            let stream = connect_tcp(target, round_trip).await?;
             let stream = connector.connect(name, stream).await.map_err(|error| {
                 io::Error::other(format!("no agent of this cluster answers there ({error})"))
             })?;
             let peer = peer_identity(stream.get_ref().1).and_then(Result::ok);
             match peer.and_then(|peer| peer.agent_place()) {
-                Some(found) if found == *place => Ok(()),
+                Some(found) if found == *place => Ok(stream),
                 Some((location, node)) => Err(io::Error::other(format!(
                     "another agent answers there: {location}/{node}"
                 ))),
@@ -117,7 +169,9 @@ pub async fn reach_agent(
             }
         }
     };
-    first_of(lookup_host(address).await?, shake).await
+    Ok(Box::new(
+        first_of(lookup_host(address).await?, shake).await?,
+    ))
 }
 
 /// Connects to several addresses of one name and returns the first connection. Attempts start one after another, after a failure or a short

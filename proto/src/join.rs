@@ -3,9 +3,12 @@
 //! The private key is created here and is never sent. The token contains the hash of the CA certificate, with which the client verifies the
 //! server before it sends the secret of the token.
 
+use crate::activity::Activity;
 use crate::api::{JoinGrant, JoinRequest, MetadError, Role};
-use crate::channel::{connect, error_chain, versioned};
+use crate::channel::{connect_over, error_chain, versioned};
+use crate::dial::TlsDial;
 use crate::identity::{Identity, KeyRequest};
+use crate::round_trip::{RoundTrip, until};
 use crate::server::CallError;
 use crate::tls::grpc_join_config;
 use crate::token::JoinToken;
@@ -15,12 +18,12 @@ use rand::Rng;
 use rustls::ClientConfig;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 /// Pause after each round over the endpoints.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
 
-/// Deadlines of joining.
+/// Deadlines of joining on a fast network.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct JoinDeadlines {
     /// All attempts together.
@@ -116,6 +119,7 @@ async fn join_any_endpoint(
     let mut last = MetadError::Unreachable("the token names no endpoint".into());
     let mut uncertain: Option<String> = None;
     let mut hinted: Option<String> = None;
+    let round_trip = RoundTrip::default();
     let mut cycle = token.endpoints().iter().cycle();
     // The loop ends at the deadline.
     for step in 0_usize.. {
@@ -124,7 +128,8 @@ async fn join_any_endpoint(
             let pause = ROUND_PAUSE.mul_f64(rand::rng().random_range(0.5..1.5));
             sleep(pause).await;
         }
-        let left = deadline.saturating_duration_since(Instant::now());
+        let left =
+            (deadline + round_trip.allowance() * 4).saturating_duration_since(Instant::now());
         if left.is_zero() {
             break;
         }
@@ -132,7 +137,7 @@ async fn join_any_endpoint(
             break;
         };
         let limit = left.min(deadlines.attempt);
-        match join_at(&address, config.clone(), request, limit).await {
+        match join_at(&address, config.clone(), request, limit, &round_trip).await {
             Ok(grant) => return Ok(grant),
             Err(JoinAttemptError::Refused(CallError::NotLeader { leader })) => {
                 last = MetadError::NoQuorum(format!("{address} is not the leader"));
@@ -171,20 +176,25 @@ async fn join_at(
     config: Arc<ClientConfig>,
     request: &JoinRequest,
     limit: Duration,
+    round_trip: &RoundTrip,
 ) -> Result<JoinGrant, JoinAttemptError> {
-    let deadline = Instant::now() + limit;
+    let began = Instant::now();
+    // One allowance is for the connection, and one for the commits of the leader.
+    let deadline = || began + limit + round_trip.allowance() * 2;
     let lost = |reason: String, sent: bool| JoinAttemptError::Lost { reason, sent };
-    let connected = timeout_at(deadline, connect(address, config, limit)).await;
-    let channel = connected
-        .map_err(|_| lost(format!("no connection within {limit:?}"), false))?
+    let activity = Activity::new();
+    let connecting = connect_over(address, TlsDial::over(config), round_trip, &activity);
+    let channel = until(deadline, connecting)
+        .await
+        .ok_or_else(|| lost(format!("no connection within {limit:?}"), false))?
         .map_err(|reason| lost(reason, false))?;
     let mut stub = JoinClient::new(versioned(channel));
     let message: pb::JoinRequest = request.to_wire();
-    match timeout_at(deadline, stub.join(message)).await {
-        Err(_) => Err(lost(format!("no answer within {limit:?}"), true)),
-        Ok(Ok(grant)) => JoinGrant::from_wire(grant.into_inner())
+    match until(deadline, stub.join(message)).await {
+        None => Err(lost(format!("no answer within {limit:?}"), true)),
+        Some(Ok(grant)) => JoinGrant::from_wire(grant.into_inner())
             .map_err(|error| lost(format!("invalid answer: {error}"), true)),
-        Ok(Err(status)) => Err(match error_of(&status) {
+        Some(Err(status)) => Err(match error_of(&status) {
             Some(error) => JoinAttemptError::Refused(error),
             None => lost(error_chain(&status), true),
         }),

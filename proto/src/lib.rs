@@ -10,12 +10,14 @@
 //! - [`context`]: `cluster.toml`, with the addresses of the cluster and a certificate
 //! - [`text`]: decodes text files that editors or mail programs have changed
 //! - [`process`]: what a daemon reports about itself; [`ticket`]: logins to the web page
-//! - [`dial`]: opens connections; simulations replace it
+//! - [`dial`]: opens connections; simulations replace it; [`agent_probe`]: checks that agents answer
+//! - [`round_trip`]: deadlines that follow the link
 //! - [`client`]: calls the leader, and retries without applying a mutation twice; [`join`]: joins a cluster with a token
 //! - [`server`]: serves a [`server::MetadService`] with TLS, limits and authorization; [`raft`]: calls between metad nodes
 //!
 //! The protobuf types (`proto/qsfs.proto`) are private. Messages are parsed into domain types when they arrive.
 
+pub mod agent_probe;
 pub mod ca;
 pub mod client;
 pub mod context;
@@ -25,6 +27,7 @@ pub mod join;
 pub mod process;
 pub mod raft;
 pub mod renewal;
+pub mod round_trip;
 pub mod server;
 pub mod text;
 pub mod ticket;
@@ -33,8 +36,10 @@ pub mod token;
 
 pub use qsfs_types::{api, status, units, watch};
 
+mod activity;
 mod call_stream;
 mod channel;
+mod connector;
 mod query;
 mod wire;
 

@@ -1,21 +1,25 @@
 //! Calls between metad nodes. Payloads are opaque messages of the Raft library.
 
 use crate::call_stream::{CallStream, NumberedReply};
-use crate::channel::{VersionedChannel, connect_over, error_chain, versioned};
+use crate::channel::{VersionedChannel, error_chain, versioned};
+use crate::connector::{Connection, Connector};
 use crate::dial::{Dial, TlsDial};
 use crate::identity::LiveIdentity;
+use crate::round_trip::RoundTrip;
 use crate::tls::TlsError;
 use crate::wire::pb::raft_client::RaftClient;
 use crate::wire::pb::raft_reply::Kind;
 use crate::wire::pb::{RaftAnswer, RaftCall, RaftMessage, RaftReply};
 use crate::wire::{Wire, error_of};
 use bytes::Bytes;
+use futures::FutureExt as _;
 use qsfs_zstor::id::MetadId;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout_at};
-use tonic::{Request, Status};
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+use tonic::transport::Channel;
 
 /// Maximum size in bytes of the payload of a call or reply.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -23,6 +27,10 @@ pub const RAFT_MESSAGE_BYTES_MAX: usize = 64 << 20;
 pub(crate) const RAFT_CALLS_IN_FLIGHT_MAX: usize = 64;
 /// Maximum size of an encoded message: the payload and its envelope.
 pub(crate) const RAFT_FRAME_BYTES_MAX: usize = RAFT_MESSAGE_BYTES_MAX + 4_096;
+/// The time of a call with at most this payload counts as a round trip.
+const SMALL_PAYLOAD_BYTES: usize = 1 << 10;
+/// How long the reply to such a call is still awaited after its deadline, to learn that the link has become slow.
+const LATE_REPLY_MAX: Duration = Duration::from_secs(5);
 
 /// Kind of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -81,16 +89,13 @@ pub enum RaftCallError {
 pub struct RaftPeer {
     target: MetadId,
     address: String,
-    dial: Arc<dyn Dial>,
-    open: Arc<Mutex<Option<RaftConnection>>>,
+    connector: Arc<Connector<RaftStub, String>>,
 }
 
-/// A connection with its stream of calls. Clones share both.
+/// The calls of one connection. Clones share its stream.
 #[derive(Clone)]
-struct RaftConnection {
-    /// [`Dial::generation`] at which the connection was opened.
-    generation: u64,
-    stub: RaftClient<VersionedChannel>,
+struct RaftStub {
+    client: RaftClient<VersionedChannel>,
     /// `None` when the peer is of an older version without this stream.
     calls: Arc<OnceCell<Option<CallStream<RaftCall, RaftAnswer>>>>,
 }
@@ -103,28 +108,35 @@ impl NumberedReply for RaftAnswer {
     }
 }
 
-impl RaftConnection {
-    async fn call(
-        mut self,
-        message: RaftMessage,
-        in_order: bool,
-        deadline: Duration,
-    ) -> Result<RaftReply, Status> {
-        if in_order {
-            let mut stub = self.stub.clone();
-            let calls = self.calls.get_or_try_init(|| {
-                CallStream::open(RAFT_CALLS_IN_FLIGHT_MAX, async move |calls| {
-                    stub.calls(calls).await
-                })
-            });
-            if let Some(calls) = calls.await? {
-                let message = Some(message);
-                return calls.call(|call| RaftCall { call, message }).await;
-            }
+impl RaftStub {
+    async fn greet(channel: Channel) -> Result<Self, String> {
+        let stub = Self {
+            client: RaftClient::new(versioned(channel))
+                .max_decoding_message_size(RAFT_FRAME_BYTES_MAX)
+                .max_encoding_message_size(RAFT_FRAME_BYTES_MAX),
+            calls: Arc::default(),
+        };
+        // The first call meets the same error and reports it.
+        drop(stub.stream().await);
+        Ok(stub)
+    }
+
+    async fn stream(&self) -> Result<Option<&CallStream<RaftCall, RaftAnswer>>, Status> {
+        let mut client = self.client.clone();
+        let calls = self.calls.get_or_try_init(|| {
+            CallStream::open(RAFT_CALLS_IN_FLIGHT_MAX, async move |calls| {
+                client.calls(calls).await
+            })
+        });
+        Ok(calls.await?.as_ref())
+    }
+
+    async fn call(mut self, message: RaftMessage, on_stream: bool) -> Result<RaftReply, Status> {
+        if on_stream && let Some(calls) = self.stream().await? {
+            let message = Some(message);
+            return calls.call(|call| RaftCall { call, message }).await;
         }
-        let mut request = Request::new(message);
-        request.set_timeout(deadline);
-        Ok(self.stub.call(request).await?.into_inner())
+        Ok(self.client.call(message).await?.into_inner())
     }
 }
 
@@ -143,13 +155,29 @@ impl RaftPeer {
         Self {
             target,
             address: address.to_owned(),
-            dial,
-            open: Arc::default(),
+            connector: Arc::new(Connector::new(address, dial, |channel| {
+                RaftStub::greet(channel).boxed()
+            })),
         }
     }
 
-    /// Sends a request and waits for the reply, at most for `deadline`. Log entries are sent in order over one stream, everything else as
-    /// separate calls.
+    /// The measured round trip to the peer.
+    pub fn round_trip(&self) -> &RoundTrip {
+        &self.connector.round_trip
+    }
+
+    /// Sends a beat: an empty frame that says that this node runs, and that gets no reply. Only a peer that has
+    /// announced that it knows beats may get one. Returns false if there is no open connection for it.
+    pub fn beat(&self) -> bool {
+        self.connector.current().is_some_and(|open| {
+            let calls = open.stub.calls.get().and_then(Option::as_ref);
+            calls.is_some_and(|calls| calls.send(RaftCall::default()))
+        })
+    }
+
+    /// Sends a request and waits for the reply. `deadline` holds on a fast network: it is prolonged by the
+    /// [allowance](crate::round_trip) of the link, and while a large message moves. The frequent calls are sent in
+    /// order over one stream, everything else as separate calls.
     pub async fn call(
         &self,
         rpc: RaftRpc,
@@ -157,38 +185,52 @@ impl RaftPeer {
         deadline: Duration,
     ) -> Result<Bytes, RaftCallError> {
         let until = Instant::now() + deadline;
-        let open = match self.connection() {
-            Some(open) => open,
-            None => match timeout_at(until, self.connect(deadline)).await {
-                Ok(connected) => connected.map_err(|reason| self.unreachable(reason))?,
-                Err(_) => return Err(self.late(deadline)),
-            },
-        };
+        let connected = self.connector.connect(None, deadline).await;
+        let open = connected
+            .ok_or_else(|| self.late(deadline))?
+            .map_err(|reason| self.unreachable(reason))?;
+        let is_sample = payload.len() <= SMALL_PAYLOAD_BYTES && rpc != RaftRpc::Snapshot;
         let message = RaftMessage {
             target: self.target.to_wire(),
             rpc: rpc.to_wire(),
             payload,
         };
-        let in_order = rpc == RaftRpc::Append;
-        let sent = open.clone().call(message, in_order, deadline);
-        match timeout_at(until, sent).await {
-            Ok(Ok(reply)) => match reply.kind {
-                Some(Kind::Payload(reply)) => Ok(reply),
-                Some(Kind::Error(reason)) => Err(self.refused(reason)),
-                None => Err(self.refused("an empty reply".into())),
-            },
-            Ok(Err(status)) => match error_of(&status) {
+        let on_stream = matches!(rpc, RaftRpc::Append | RaftRpc::ReadIndex);
+        let (sent, round_trip) = (Instant::now(), open.round_trip.clone());
+        let calling = open.stub.clone().call(message, on_stream);
+        let mut calling = Box::pin(calling.inspect(move |reply| {
+            let kind = reply.as_ref().ok().and_then(|reply| reply.kind.as_ref());
+            if is_sample && matches!(kind, Some(Kind::Payload(_))) {
+                round_trip.record(sent.elapsed());
+            }
+        }));
+        let Some(reply) = open.wait(until, &mut calling).await else {
+            // The connection may be dead, or the link slower than was known.
+            self.connector.replace(&open, deadline);
+            if is_sample {
+                tokio::spawn(timeout(LATE_REPLY_MAX, calling));
+            }
+            return Err(self.late(deadline));
+        };
+        self.payload_of(reply, &open)
+    }
+
+    fn payload_of(
+        &self,
+        reply: Result<RaftReply, Status>,
+        open: &Connection<RaftStub>,
+    ) -> Result<Bytes, RaftCallError> {
+        match reply.map(|reply| reply.kind) {
+            Ok(Some(Kind::Payload(reply))) => Ok(reply),
+            Ok(Some(Kind::Error(reason))) => Err(self.refused(reason)),
+            Ok(None) => Err(self.refused("an empty reply".into())),
+            Err(status) => match error_of(&status) {
                 Some(error) => Err(self.refused(error.to_string())),
                 None => {
-                    self.forget(&open);
+                    self.connector.forget(open);
                     Err(self.unreachable(error_chain(&status)))
                 }
             },
-            Err(_) => {
-                // The connection may be dead, so the next call opens a new one.
-                self.forget(&open);
-                Err(self.late(deadline))
-            }
         }
     }
 
@@ -214,38 +256,5 @@ impl RaftPeer {
             address: self.address.clone(),
             reason,
         }
-    }
-
-    async fn connect(&self, deadline: Duration) -> Result<RaftConnection, String> {
-        let generation = self.dial.generation();
-        let channel = connect_over(&self.address, self.dial.clone(), deadline).await?;
-        let open = RaftConnection {
-            generation,
-            stub: RaftClient::new(versioned(channel))
-                .max_decoding_message_size(RAFT_FRAME_BYTES_MAX)
-                .max_encoding_message_size(RAFT_FRAME_BYTES_MAX),
-            calls: Arc::default(),
-        };
-        *self.lock() = Some(open.clone());
-        Ok(open)
-    }
-
-    /// The open connection, unless the certificate was renewed since it was opened.
-    fn connection(&self) -> Option<RaftConnection> {
-        let open = self.lock().clone();
-        open.filter(|open| open.generation == self.dial.generation())
-    }
-
-    /// Drops this connection, but not a newer one.
-    fn forget(&self, failed: &RaftConnection) {
-        let mut open = self.lock();
-        let is_it = |known: &RaftConnection| Arc::ptr_eq(&known.calls, &failed.calls);
-        if open.as_ref().is_some_and(is_it) {
-            *open = None;
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<RaftConnection>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -91,10 +91,11 @@ const JOIN_BYTES_MAX: usize = 128 << 10;
 pub const STREAMS_MAX: u32 = 256;
 /// Time that open calls have to finish after `shutdown`.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
-/// Time between two HTTP/2 pings, on both sides.
-pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Time without an answer to a ping after which a connection counts as dead.
-pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Silence after which either side sends an HTTP/2 ping. It also keeps the connection in the table of a NAT router.
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Time without an answer to a ping after which a connection is closed. On a slow link a ping may wait long behind a
+/// large message. Calls and sessions notice a dead connection much sooner by their own deadlines.
+pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub use qsfs_types::api::RequestId;
 
@@ -146,6 +147,12 @@ pub trait MetadService: Send + Sync + 'static {
     /// Called before every read. Returns when the local state is fresh enough, and how fresh it is. A linearizable read on a node that is
     /// not the leader fails with `NotLeader`.
     async fn barrier(&self, consistency: Consistency) -> Result<Freshness, CallError>;
+
+    /// [`Self::barrier`] for the periodic report of a process. Only the leader answers, but a majority need not confirm
+    /// again that it leads if it did so a moment ago.
+    async fn report_barrier(&self) -> Result<Freshness, CallError> {
+        self.barrier(Consistency::Linearizable).await
+    }
 
     /// Reads a volume by name.
     async fn volume(&self, caller: &PeerIdentity, name: &VolumeName) -> Result<Volume, CallError>;
@@ -341,7 +348,9 @@ pub struct Watch {
 /// Handles calls of other metad nodes. Payloads are opaque here.
 #[async_trait]
 pub trait RaftTransport: Send + Sync + 'static {
-    /// Handles a call. `from` is the id in the peer's certificate. The error text is sent to the peer.
+    /// Handles a call. `from` is the id in the peer's certificate. The error text is sent to the peer. A
+    /// [beat](crate::raft::RaftPeer::beat) arrives as [`RaftRpc::Append`] with an empty payload, and its result is
+    /// dropped.
     async fn handle(&self, from: MetadId, rpc: RaftRpc, payload: Bytes) -> Result<Bytes, String>;
 }
 

@@ -10,6 +10,7 @@ mod older_version;
 mod renewal;
 mod roles;
 mod server;
+mod slow_links;
 mod tls;
 mod versions;
 mod watch;

@@ -3,7 +3,7 @@
 
 use crate::units;
 use anyhow::Context as _;
-use qsfs_proto::api::{Member, Mutation, Volume};
+use qsfs_proto::api::{Member, MetadError, Mutation, Volume};
 use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::{Identity, KeyRequest};
@@ -23,11 +23,23 @@ const SINGLE_NODE_DEADLINE: Duration = Duration::from_secs(1);
 /// monitoring systems usually give up after ten seconds.
 const STATUS_DEADLINE: Duration = Duration::from_secs(8);
 
-fn status_timing() -> Timing {
+/// The timing of a client whose reads have this time limit on a fast network. A slow link prolongs it.
+fn reads_within(read: Duration) -> Timing {
     Timing {
-        read: STATUS_DEADLINE,
+        read,
         ..Timing::default()
     }
+}
+
+fn new_client(context: &Context, timing: Timing) -> Result<MetadClient, MetadError> {
+    // metad needs a client id to apply each request exactly once. It is only used for this run.
+    let own = ClientId::random(&mut rand::rng());
+    MetadClient::with_timing(
+        context.endpoints().to_vec(),
+        context.identity(),
+        own,
+        timing,
+    )
 }
 
 /// An opened cluster file with a metad client.
@@ -46,7 +58,7 @@ impl ClusterConnection {
     /// Like [`Self::open`], for commands that fall back to the stale answer of one node if no majority answers
     /// in time.
     pub(crate) fn open_for_status(cluster: Option<&Path>) -> anyhow::Result<Self> {
-        Self::with_timing(cluster, status_timing())
+        Self::with_timing(cluster, reads_within(STATUS_DEADLINE))
     }
 
     fn with_timing(cluster: Option<&Path>, timing: Timing) -> anyhow::Result<Self> {
@@ -60,10 +72,7 @@ impl ClusterConnection {
     }
 
     fn of(path: Option<PathBuf>, context: Context, timing: Timing) -> anyhow::Result<Self> {
-        // metad needs a client id to apply each request exactly once. It is only used for this run.
-        let own = ClientId::random(&mut rand::rng());
-        let endpoints = context.endpoints().to_vec();
-        let client = MetadClient::with_timing(endpoints, context.identity(), own, timing)?;
+        let client = new_client(&context, timing)?;
         Ok(Self {
             path,
             context,
@@ -94,7 +103,7 @@ impl ClusterConnection {
 
     /// Like [`Self::open_for_status`], for a process that has an identity but no cluster file.
     pub(crate) fn without_file(context: Context) -> anyhow::Result<Self> {
-        Self::of(None, context, status_timing())
+        Self::of(None, context, reads_within(STATUS_DEADLINE))
     }
 
     /// The cluster file.
@@ -133,12 +142,8 @@ impl ClusterConnection {
         let asked = members.iter().map(|member| {
             let address = vec![member.address.clone()];
             let alone = self.context.clone().with_endpoints(address);
-            let client = alone.client(ClientId::random(&mut rand::rng()));
-            tokio::spawn(async move {
-                let client = client.ok()?.stale();
-                let answer = tokio::time::timeout(SINGLE_NODE_DEADLINE, client.members());
-                answer.await.ok()?.ok()
-            })
+            let client = new_client(&alone, reads_within(SINGLE_NODE_DEADLINE));
+            tokio::spawn(async move { client.ok()?.stale().members().await.ok() })
         });
         let asked: Vec<_> = asked.collect();
         let mut unreachable_members = Vec::new();
@@ -190,20 +195,18 @@ pub(crate) async fn renew_if_due(cluster: Option<&Path>) {
     if plan(situation, units::now_ms()) != Step::Renew || validity.ends_ms <= units::now_ms() {
         return;
     }
-    let Ok(client) = context.client(ClientId::random(&mut rand::rng())) else {
+    let Ok(client) = new_client(&context, reads_within(RENEWAL_DEADLINE)) else {
         return;
     };
-    let renewed = tokio::time::timeout(RENEWAL_DEADLINE, request(&client, identity)).await;
-    match renewed {
-        Ok(Ok(renewed)) => {
+    match request(&client, identity).await {
+        Ok(renewed) => {
             if let Err(error) = ClusterFile(path).keep(&renewed) {
                 tracing::warn!(%error, "the certificate of the cluster file was renewed, but cannot be saved");
             }
         }
-        Ok(Err(error)) => {
+        Err(error) => {
             tracing::debug!(%error, "the certificate of the cluster file was not renewed")
         }
-        Err(_) => tracing::debug!("the certificate of the cluster file was not renewed in time"),
     }
 }
 

@@ -1,23 +1,30 @@
 //! The agent's side of a session with the leader.
 
 use super::AgentSession;
+use super::connection::until_replaced;
+use super::retry::OpenNode;
 use crate::api::{AgentOrder, AgentReport, MetadError};
-use crate::channel::VersionedChannel;
+use crate::round_trip::until;
 use crate::server::{CallError, SESSION_QUEUE_MAX};
-use crate::wire::pb::metad_client::MetadClient as Stub;
 use crate::wire::{Wire, error_of, pb};
 use futures::StreamExt;
 use futures::stream;
 use qsfs_zstor::id::AgentId;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-pub(super) async fn open(
-    mut stub: Stub<VersionedChannel>,
-    agent: AgentId,
-) -> Result<AgentSession, Status> {
+/// Silence after which the session checks whether its connection still works. The reports of the agent are answered
+/// more often.
+const QUIET: Duration = Duration::from_secs(3);
+/// Silence after which the leader counts as gone on a fast network.
+const SILENCE_MAX: Duration = Duration::from_secs(6);
+
+pub(super) async fn open(at: OpenNode, agent: AgentId) -> Result<AgentSession, Status> {
+    let OpenNode { node, open } = at;
+    let mut stub = open.stub.stub.clone();
     let frame = |kind| pb::SessionFrame { kind: Some(kind) };
     let (reports, receiver) = mpsc::channel::<AgentReport>(SESSION_QUEUE_MAX);
     let first = frame(pb::session_frame::Kind::Open(agent.to_wire()));
@@ -32,7 +39,16 @@ pub(super) async fn open(
     let (sender, receiver) = mpsc::channel(SESSION_QUEUE_MAX);
     tokio::spawn(async move {
         let _ended = guard;
-        forward_orders(orders, sender).await;
+        let given_up = || open.activity.silent_since() + SILENCE_MAX + open.round_trip.allowance();
+        tokio::select! {
+            () = forward_orders(orders, &sender) => {}
+            _ = until(given_up, until_replaced(&node, &open, QUIET)) => {
+                node.forget(&open);
+                let silent = MetadError::Unreachable("the session broke: the leader is silent".into());
+                // Without room for the reason, the end of the channel says enough.
+                drop(sender.try_send(Err(silent)));
+            }
+        }
     });
     Ok((reports, receiver))
 }
@@ -40,7 +56,7 @@ pub(super) async fn open(
 /// Forwards orders until one side closes. An invalid order ends the session, because it would be lost otherwise.
 async fn forward_orders(
     mut orders: Streaming<pb::AgentOrder>,
-    sender: mpsc::Sender<Result<AgentOrder, MetadError>>,
+    sender: &mpsc::Sender<Result<AgentOrder, MetadError>>,
 ) {
     loop {
         let order = tokio::select! {

@@ -1,8 +1,16 @@
 //! A connection to a metad node, with one stream for the mutations of all callers.
+//!
+//! When the address of this machine changes, or a NAT router forgets a connection, only silence shows it. So a call
+//! that hears nothing first greets the node again, and then tries a new connection. If the new connection is greeted
+//! while the old one is still silent, the old one is dead.
 
+use super::retry::{AttemptError, classify};
 use crate::call_stream::{CallStream, NumberedReply};
-use crate::channel::VersionedChannel;
+use crate::channel::{VersionedChannel, versioned};
 use crate::client::MUTATIONS_IN_FLIGHT_MAX;
+use crate::connector::{Connection, Connector};
+use crate::round_trip::sleep_until_moving;
+use crate::server::MESSAGE_BYTES_MAX;
 use crate::wire::pb::metad_client::MetadClient as Stub;
 use crate::wire::pb::mutate_reply::Kind;
 use crate::wire::{pb, status_with};
@@ -11,12 +19,22 @@ use prost::Message as _;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
-use tonic::{Code, Request, Status};
+use tokio::time::{Instant, sleep};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
 
-/// A connection to a node that has proven to belong to the cluster. Clones share it, with its stream of mutations.
+/// Time for the answer to a repeated greeting on a fast network. After it, a new connection is tried.
+const GREETING_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Keeps the connection to one node.
+pub(super) type NodeConnector = Connector<NodeConnection, AttemptError>;
+
+/// A connection to a node that has answered the greeting. Clones share it, with its stream of mutations.
 #[derive(Clone)]
 pub(super) struct NodeConnection {
     pub(super) stub: Stub<VersionedChannel>,
+    /// Its answer, which says to which cluster it belongs.
+    pub(super) hello: pb::HelloReply,
     /// `None` when the node is of an older version without this stream.
     mutations: Arc<OnceCell<Option<CallStream<pb::MutateCall, pb::MutateReply>>>>,
 }
@@ -30,20 +48,26 @@ impl NumberedReply for pb::MutateReply {
 }
 
 impl NodeConnection {
-    pub(super) fn new(stub: Stub<VersionedChannel>) -> Self {
-        Self {
+    /// Greets the node. An error means that no request was sent.
+    pub(super) async fn greet(channel: Channel) -> Result<Self, AttemptError> {
+        let mut stub = Stub::new(versioned(channel))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let hello = stub.hello(pb::HelloRequest {}).await;
+        let hello = hello.map_err(|status| match classify(&status) {
+            refused @ AttemptError::Final { .. } => refused,
+            AttemptError::Lost { reason, .. } => reason.into(),
+            _ => String::from("it did not answer the greeting").into(),
+        })?;
+        Ok(Self {
             stub,
+            hello: hello.into_inner(),
             mutations: Arc::default(),
-        }
+        })
     }
 
-    /// Sends an encoded `MutateRequest` and waits for its reply. The caller sets the deadline. `limit` is the same deadline, sent to nodes
-    /// without the stream.
-    pub(super) async fn mutate(
-        mut self,
-        request: Bytes,
-        limit: Duration,
-    ) -> Result<pb::Applied, Status> {
+    /// Sends an encoded `MutateRequest` and waits for its reply. The caller sets the deadline.
+    pub(super) async fn mutate(mut self, request: Bytes) -> Result<pb::Applied, Status> {
         let mut stub = self.stub.clone();
         let mutations = self.mutations.get_or_try_init(|| {
             CallStream::open(MUTATIONS_IN_FLIGHT_MAX, async move |calls| {
@@ -53,8 +77,6 @@ impl NodeConnection {
         let Some(mutations) = mutations.await? else {
             let request = pb::MutateRequest::decode(request)
                 .map_err(|error| Status::internal(error.to_string()))?;
-            let mut request = Request::new(request);
-            request.set_timeout(limit);
             return Ok(self.stub.mutate(request).await?.into_inner());
         };
         match mutations
@@ -64,5 +86,40 @@ impl NodeConnection {
             Kind::Applied(applied) => Ok(applied),
             Kind::Failure(failure) => Err(status_with(Code::Unknown, &failure)),
         }
+    }
+}
+
+/// Returns when `open` has proven dead and another connection has replaced it. The node is greeted again whenever it
+/// has been silent for `quiet` and two round trips.
+pub(super) async fn until_replaced(
+    node: &NodeConnector,
+    open: &Connection<NodeConnection>,
+    quiet: Duration,
+) {
+    let silent_since = |start: Instant| open.activity.silent_since().max(start);
+    let mut start = Instant::now();
+    loop {
+        sleep_until_moving(|| silent_since(start) + quiet + open.round_trip.longest() * 2).await;
+        let (asked, mut stub) = (Instant::now(), open.stub.stub.clone());
+        let replacing = async {
+            let due = || silent_since(asked) + GREETING_PATIENCE + open.round_trip.allowance();
+            loop {
+                sleep_until_moving(due).await;
+                let silent_before = silent_since(asked);
+                match node.connect(Some(open), GREETING_PATIENCE).await {
+                    Some(Ok(_)) if silent_since(asked) == silent_before => return,
+                    Some(Err(_)) => sleep(GREETING_PATIENCE).await,
+                    Some(Ok(_)) | None => {}
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            greeted = stub.hello(pb::HelloRequest {}) => if greeted.is_ok() {
+                open.round_trip.record(asked.elapsed());
+            },
+            () = replacing => return,
+        }
+        start = Instant::now();
     }
 }

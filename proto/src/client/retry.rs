@@ -1,27 +1,33 @@
 //! The retry loop of every call: chooses the next node, pauses between rounds, and derives the final error from all attempts.
 
 use super::Timing;
-use super::connection::NodeConnection;
+use super::connection::{NodeConnection, NodeConnector, until_replaced};
 use crate::api::MetadError;
-use crate::channel::{connect_over, error_chain, versioned};
+use crate::channel::error_chain;
+use crate::connector::Connection;
 use crate::dial::Dial;
-use crate::server::{CallError, MESSAGE_BYTES_MAX};
-use crate::wire::pb::HelloRequest;
-use crate::wire::pb::metad_client::MetadClient as Stub;
+use crate::server::CallError;
 use crate::wire::{Wire, error_of};
+use futures::FutureExt as _;
 use qsfs_zstor::id::ClusterId;
 use rand::Rng;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::{Code, Request, Status};
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::{Code, Status};
 
 /// Maximum number of nodes that a client remembers, given and learned ones.
 const NODES_MAX: usize = 32;
 
 /// Shortest time for an attempt. No node answers faster.
 const ATTEMPT_MIN: Duration = Duration::from_millis(5);
+
+/// Silence after which a call checks whether its connection still works.
+const CALL_QUIET: Duration = Duration::from_millis(500);
+
+/// Allowances by which the deadline of a whole call is prolonged. It may have to connect to two nodes.
+const CALL_ALLOWANCES: u32 = 2;
 
 /// Whether a call changes state, so that a lost answer matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,28 +53,26 @@ struct NodesState {
     known: Vec<String>,
     /// Node at which the last call succeeded, or that the last hint named.
     leader: Option<String>,
-    /// Connections by address, each with the [`Dial::generation`] at which it was opened.
-    open: HashMap<String, (u64, NodeConnection)>,
+    /// The connector of each node that was tried, by address.
+    connectors: HashMap<String, Arc<NodeConnector>>,
     /// Latest restore or recovery of the cluster that any node reported, in seconds since the epoch; 0 is none.
     began_anew: u64,
 }
 
 impl NodesState {
     /// Whether a node that reports this time of the last restore belongs to the current cluster. A node with an older one was left behind
-    /// by a restore. When a node reports a newer one, all connections are dropped, because they may lead to such nodes.
+    /// by a restore.
     fn is_current(&mut self, began_anew: Option<u64>) -> bool {
         let Some(began_anew) = began_anew else {
             return true;
         };
-        if began_anew > self.began_anew {
-            self.began_anew = began_anew;
-            self.open.clear();
-        }
+        self.began_anew = self.began_anew.max(began_anew);
         began_anew == self.began_anew
     }
 }
 
 /// Why an attempt has no result.
+#[derive(Clone)]
 pub(super) enum AttemptError {
     /// The request was refused. `decided`: the refusal is the cluster's final answer to this request; otherwise it is that of one node,
     /// which says nothing about earlier attempts.
@@ -77,6 +81,25 @@ pub(super) enum AttemptError {
     Redirected(Option<String>),
     /// The node did not answer. `sent`: the request may have been carried out.
     Lost { reason: String, sent: bool },
+    /// The node runs, but gave no answer. The request may have been carried out. `replaced`: the connection was dead,
+    /// and there is a new one; otherwise the answer was too late.
+    Unanswered { reason: String, replaced: bool },
+}
+
+impl From<String> for AttemptError {
+    /// A failure before the request was sent.
+    fn from(reason: String) -> Self {
+        Self::Lost {
+            reason,
+            sent: false,
+        }
+    }
+}
+
+/// The connection of an attempt, and the connector that replaces it.
+pub(super) struct OpenNode {
+    pub(super) node: Arc<NodeConnector>,
+    pub(super) open: Connection<NodeConnection>,
 }
 
 /// Results of earlier attempts, which determine the final error.
@@ -134,7 +157,7 @@ impl KnownNodes {
             given: endpoints.clone(),
             known: endpoints,
             leader: None,
-            open: HashMap::new(),
+            connectors: HashMap::new(),
             began_anew: 0,
         };
         Self {
@@ -145,13 +168,12 @@ impl KnownNodes {
         }
     }
 
-    /// Repeats `call` until it gets an answer or a refusal, or until the deadline. `call` gets a connection and the time limit of the
-    /// attempt.
+    /// Repeats `call` until it gets an answer or a refusal, or until the deadline, which slow links prolong.
     pub(super) async fn run<T, F>(
         &self,
         kind: CallKind,
         deadline: Instant,
-        call: impl Fn(NodeConnection, Duration) -> F,
+        call: impl Fn(OpenNode) -> F,
     ) -> Result<T, MetadError>
     where
         F: Future<Output = Result<T, Status>>,
@@ -160,8 +182,11 @@ impl KnownNodes {
         let mut pause = self.timing.backoff;
         let mut next_node = NextNode::default();
         let mut hinted = None;
+        let (fast_deadline, mut deadline) = (deadline, deadline);
+        let mut attempt_max = self.timing.attempt;
         loop {
             let (address, round_over) = self.next(hinted.take(), &mut next_node);
+            deadline = deadline.max(fast_deadline + self.allowance(&address) * CALL_ALLOWANCES);
             if round_over {
                 let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.5));
                 if timeout_at(deadline, sleep(jittered)).await.is_err() {
@@ -174,7 +199,9 @@ impl KnownNodes {
             if left.is_zero() || (next_node.tries > 1 && left < ATTEMPT_MIN) {
                 return Err(history.final_error(kind));
             }
-            match self.attempt(&address, deadline, &call).await {
+            let ended = self.attempt(&address, deadline, attempt_max, &call).await;
+            deadline = deadline.max(fast_deadline + self.allowance(&address) * CALL_ALLOWANCES);
+            match ended {
                 Ok(answer) => {
                     self.lock().leader = Some(address);
                     return Ok(answer);
@@ -189,6 +216,18 @@ impl KnownNodes {
                     });
                     self.learn(hint.as_deref());
                     hinted = hint.filter(|hint| *hint != address);
+                }
+                Err(AttemptError::Unanswered { reason, replaced }) => {
+                    let reason = format!("{address}: {reason}");
+                    history.no_leader = Some(reason.clone());
+                    history.uncertain = Some(reason);
+                    if replaced {
+                        hinted = Some(address);
+                    } else {
+                        self.forget_leader(&address);
+                        // The links between the leader and its followers may be slower than the link of this client.
+                        attempt_max = self.timing.attempt * 2;
+                    }
                 }
                 Err(AttemptError::Lost { reason, sent }) => {
                     let reason = format!("{address}: {reason}");
@@ -225,87 +264,101 @@ impl KnownNodes {
         (address, round_over)
     }
 
-    /// One attempt with one node.
+    /// One attempt with one node. On a fast network, the node has `attempt_max` to answer.
     pub(super) async fn attempt<T, F>(
         &self,
         address: &str,
         deadline: Instant,
-        call: &impl Fn(NodeConnection, Duration) -> F,
+        attempt_max: Duration,
+        call: &impl Fn(OpenNode) -> F,
     ) -> Result<T, AttemptError>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let open = self.open(address, deadline).await?;
-        let left = deadline.saturating_duration_since(Instant::now());
-        let limit = left.min(self.timing.attempt);
-        let ended = timeout(limit, call(open, limit)).await;
+        let node = self.connector(address);
+        let open = self.open(&node, deadline).await?;
+        let began = Instant::now();
+        let limit = deadline.saturating_duration_since(began).min(attempt_max);
+        let calling = call(OpenNode {
+            node: Arc::clone(&node),
+            open: open.clone(),
+        });
+        // The boxes keep the futures of all callers small.
+        let ended = tokio::select! {
+            biased;
+            ended = open.wait(began + limit, Box::pin(calling)) => ended,
+            () = Box::pin(until_replaced(&node, &open, CALL_QUIET)) => {
+                let reason = "the connection was dead".into();
+                return Err(AttemptError::Unanswered { reason, replaced: true });
+            }
+        };
         let failed = match ended {
-            Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(status)) => classify(&status),
-            Err(_) => AttemptError::Lost {
-                reason: format!("no answer within {limit:?}"),
-                sent: true,
-            },
+            Some(Ok(answer)) => {
+                open.round_trip.record_at_most(began.elapsed());
+                return Ok(answer);
+            }
+            Some(Err(status)) => classify(&status),
+            None => {
+                let reason = format!("no answer within {limit:?}");
+                if open.activity.silent_since() > began + limit / 2 {
+                    return Err(AttemptError::Unanswered {
+                        reason,
+                        replaced: false,
+                    });
+                }
+                AttemptError::Lost { reason, sent: true }
+            }
         };
         if matches!(failed, AttemptError::Lost { .. }) {
             // The connection may be dead, so the next attempt opens a new one.
-            self.lock().open.remove(address);
+            node.forget(&open);
         }
         Err(failed)
     }
 
-    /// Returns an open connection, or opens one and checks that the node belongs to the cluster. An error here means that the request was
-    /// not sent.
-    async fn open(&self, address: &str, deadline: Instant) -> Result<NodeConnection, AttemptError> {
-        let generation = self.dial.generation();
-        if let Some((dialled, open)) = self.lock().open.get(address)
-            && *dialled == generation
-        {
-            return Ok(open.clone());
-        }
-        let lost = |reason: String| AttemptError::Lost {
-            reason,
-            sent: false,
-        };
+    /// Returns an open connection, or opens one, and checks that the node belongs to the cluster. An error here means
+    /// that the request was not sent.
+    async fn open(
+        &self,
+        node: &NodeConnector,
+        deadline: Instant,
+    ) -> Result<Connection<NodeConnection>, AttemptError> {
         let left = deadline.saturating_duration_since(Instant::now());
         let limit = left.min(self.timing.connect);
-        let greeted = timeout(limit, async {
-            let channel = connect_over(address, self.dial.clone(), limit)
-                .await
-                .map_err(lost)?;
-            let mut stub = Stub::new(versioned(channel))
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX);
-            let mut request = Request::new(HelloRequest {});
-            request.set_timeout(limit);
-            match stub.hello(request).await {
-                Ok(hello) => Ok((stub, hello.into_inner())),
-                Err(status) => match classify(&status) {
-                    refused @ AttemptError::Final { .. } => Err(refused),
-                    AttemptError::Redirected(_) => {
-                        Err(lost("it did not answer the greeting".into()))
-                    }
-                    AttemptError::Lost { reason, .. } => Err(lost(reason)),
-                },
-            }
-        });
-        let (stub, hello) = greeted
-            .await
-            .map_err(|_| lost(format!("no answer to the greeting within {limit:?}")))??;
-        if ClusterId::from_wire(hello.cluster) != Ok(self.cluster) {
-            return Err(lost("it belongs to another cluster".into()));
-        }
-        let open = NodeConnection::new(stub);
+        let connected = node.connect(None, limit).await;
+        let open = connected.ok_or_else(|| format!("no connection within {limit:?}"))??;
+        let hello = &open.stub.hello;
+        let problem = if ClusterId::from_wire(hello.cluster.clone()) != Ok(self.cluster) {
+            "it belongs to another cluster"
+        } else if !self.lock().is_current(hello.began_anew) {
+            "it belongs to the cluster as it was before a restore and must be stopped"
+        } else {
+            return Ok(open);
+        };
+        node.forget(&open);
+        Err(problem.to_owned().into())
+    }
+
+    fn connector(&self, address: &str) -> Arc<NodeConnector> {
         let mut state = self.lock();
-        if !state.is_current(hello.began_anew) {
-            return Err(lost(
-                "it belongs to the cluster as it was before a restore and must be stopped".into(),
-            ));
+        if let Some(connector) = state.connectors.get(address) {
+            return Arc::clone(connector);
         }
-        state
-            .open
-            .insert(address.to_owned(), (generation, open.clone()));
-        Ok(open)
+        let NodesState {
+            connectors, known, ..
+        } = &mut *state;
+        connectors.retain(|address, _| known.contains(address));
+        let connector = NodeConnector::new(address, Arc::clone(&self.dial), |channel| {
+            NodeConnection::greet(channel).boxed()
+        });
+        let connector = Arc::new(connector);
+        connectors.insert(address.to_owned(), Arc::clone(&connector));
+        connector
+    }
+
+    /// The time that the link to a node adds to deadlines.
+    pub(super) fn allowance(&self, address: &str) -> Duration {
+        self.connector(address).round_trip.allowance()
     }
 
     /// Remembers the leader that a node named.
@@ -352,7 +405,10 @@ impl KnownNodes {
 
     /// Drops the connection to a node that does not answer.
     pub(super) fn drop_connection(&self, address: &str) {
-        self.lock().open.remove(address);
+        let node = self.connector(address);
+        if let Some(open) = node.current() {
+            node.forget(&open);
+        }
     }
 
     fn forget_leader(&self, address: &str) {

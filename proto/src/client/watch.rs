@@ -10,8 +10,7 @@
 //! sends something every few seconds.
 
 use super::SharedClient;
-use super::connection::NodeConnection;
-use super::retry::{AttemptError, classify};
+use super::retry::{AttemptError, OpenNode, classify};
 use crate::api::MetadError;
 use crate::watch::{Change, WatchEvent, WatchRequest};
 use crate::wire::{Wire, pb};
@@ -27,7 +26,7 @@ use tonic::Streaming;
 /// Maximum number of events that wait for the watcher. When the queue is full, the client stops reading; the node then ends the stream
 /// after some time, and the watch continues with a new one.
 const WATCH_QUEUE_MAX: usize = 64;
-/// Time without any event after which a stream counts as dead.
+/// Time without any event after which a stream counts as dead on a fast network.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of changes accepted for one index. The largest log entry makes fewer.
 const INDEX_CHANGES_MAX: usize = 1 << 20;
@@ -110,7 +109,7 @@ impl WatchTask {
             match self.round(last.as_deref()).await {
                 Ok((address, stream)) => {
                     (pause, refused_rounds) = (timing.backoff, 0);
-                    match self.read(stream).await {
+                    match self.read(&address, stream).await {
                         StreamEnd::Unwatched => return,
                         StreamEnd::Resume(reason) => {
                             tracing::debug!(%address, reason, "the watch continues at another node");
@@ -161,12 +160,15 @@ impl WatchTask {
         };
         for address in addresses {
             let deadline = Instant::now() + nodes.timing.read;
-            let call = |open: NodeConnection, _| {
-                let mut stub = open.stub;
+            let call = |at: OpenNode| {
+                let mut stub = at.open.stub.stub;
                 let message = message.clone();
                 async move { Ok(stub.watch(message).await?.into_inner()) }
             };
-            match nodes.attempt(&address, deadline, &call).await {
+            match nodes
+                .attempt(&address, deadline, nodes.timing.attempt, &call)
+                .await
+            {
                 Ok(stream) => return Ok((address, stream)),
                 Err(AttemptError::Final {
                     error: error @ (MetadError::TooOld { .. } | MetadError::Unreachable(_)),
@@ -187,7 +189,9 @@ impl WatchTask {
                     ended.all = false;
                     ended.reasons.push(format!("{address} has no leader"));
                 }
-                Err(AttemptError::Lost { reason, .. }) => {
+                Err(
+                    AttemptError::Lost { reason, .. } | AttemptError::Unanswered { reason, .. },
+                ) => {
                     ended.all = false;
                     ended.reasons.push(format!("{address}: {reason}"));
                 }
@@ -196,12 +200,13 @@ impl WatchTask {
         Err(ended)
     }
 
-    async fn read(&mut self, mut stream: Streaming<pb::WatchEvent>) -> StreamEnd {
+    async fn read(&mut self, address: &str, mut stream: Streaming<pb::WatchEvent>) -> StreamEnd {
         let mut parts: Vec<Change> = Vec::new();
         let mut parts_index = 0;
         loop {
+            let silence_max = SILENCE_MAX + self.shared.nodes.allowance(address);
             let message = tokio::select! {
-                message = timeout(SILENCE_MAX, stream.message()) => message,
+                message = timeout(silence_max, stream.message()) => message,
                 () = self.sender.closed() => return StreamEnd::Unwatched,
             };
             let kind = match message {
@@ -212,7 +217,8 @@ impl WatchTask {
                     // If the error persists, the next request gets it again.
                     let reason = match classify(&status) {
                         AttemptError::Final { error, .. } => error.to_string(),
-                        AttemptError::Lost { reason, .. } => reason,
+                        AttemptError::Lost { reason, .. }
+                        | AttemptError::Unanswered { reason, .. } => reason,
                         AttemptError::Redirected(_) => "the node has no leader".into(),
                     };
                     return StreamEnd::Resume(reason);

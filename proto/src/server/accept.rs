@@ -8,7 +8,7 @@ use super::ConnectionSlots;
 use super::connection_slots::{EvictingSlots, Slot};
 use super::limits::ConnectionLimits;
 use crate::api::Role;
-use crate::dial::ByteStream;
+use crate::dial::{ByteStream, configure};
 use crate::identity::{PeerIdentity, unix_time_ms};
 use crate::tls;
 use futures::Stream;
@@ -32,9 +32,9 @@ use tonic::transport::server::Connected;
 use tracing::{debug, warn};
 
 /// Time for a TLS handshake.
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
-/// Lifetime of a connection without a client certificate or above a limit. It has to suffice for a join.
-const UNAUTHENTICATED_LIFETIME: Duration = Duration::from_secs(30);
+const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
+/// Lifetime of a connection without a client certificate or above a limit. It has to suffice for a join on a slow link.
+const UNAUTHENTICATED_LIFETIME: Duration = Duration::from_secs(60);
 /// Pause after a failed accept. Without it, the next one would fail too, for example when there are no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -254,7 +254,7 @@ impl Acceptor {
         from: SocketAddr,
         (slot, handshake): (OwnedSemaphorePermit, Slot),
     ) -> Option<AcceptedConnection> {
-        if let Err(error) = stream.set_nodelay(true) {
+        if let Err(error) = configure(&stream) {
             debug!(%from, %error, "connection lost");
             return None;
         }

@@ -8,10 +8,11 @@ use crate::api::{AgentReport, MetadError, Mutation, Role};
 use crate::client::{MUTATIONS_IN_FLIGHT_MAX, PAGE_MAX, RECORDS_MAX};
 use crate::identity::PeerIdentity;
 use crate::query::Query;
-use crate::raft::RAFT_CALLS_IN_FLIGHT_MAX;
+use crate::raft::{RAFT_CALLS_IN_FLIGHT_MAX, RaftRpc};
 use crate::wire::{PROTOCOL_KEY, Wire, WireError, check_protocol, failure_of, pb, status_of};
-use futures::StreamExt;
+use bytes::Bytes;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use prost::Message as _;
 use qsfs_zstor::id::{AgentId, MetadId};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{Instrument, Span, debug, debug_span, warn};
 
 /// Time in which an agent has to send its id after it opened a session.
-const SESSION_OPEN_DEADLINE: Duration = Duration::from_secs(5);
+const SESSION_OPEN_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(super) struct GrpcService {
     pub(super) own: PeerIdentity,
@@ -204,19 +205,24 @@ impl pb::raft_server::Raft for GrpcService {
             let (own, raft) = (own.clone(), raft.clone());
             async move {
                 let pb::RaftCall { call, message } = call?;
-                let reply =
-                    handle_raft_message(&own, &*raft, from, message.unwrap_or_default()).await;
+                let Some(message) = message else {
+                    // A beat gets no answer.
+                    drop(raft.handle(from, RaftRpc::Append, Bytes::new()).await);
+                    return Ok(None);
+                };
+                let reply = handle_raft_message(&own, &*raft, from, message).await;
                 let reply = reply.unwrap_or_else(|error| pb::RaftReply {
                     kind: Some(pb::raft_reply::Kind::Error(error.to_string())),
                 });
-                Ok(pb::RaftAnswer {
+                Ok::<_, Status>(Some(pb::RaftAnswer {
                     call,
                     reply: Some(reply),
-                })
+                }))
             }
             .instrument(span.clone())
         });
         let answers = answers.buffer_unordered(RAFT_CALLS_IN_FLIGHT_MAX);
+        let answers = answers.try_filter_map(|answer| std::future::ready(Ok(answer)));
         Ok(Response::new(answers.boxed()))
     }
 }
@@ -321,7 +327,12 @@ impl pb::metad_server::Metad for GrpcService {
         };
         let _timer = qsfs_metrics::requests("metad", query.operation()).start_timer();
         let answering = async {
-            let fresh = self.service.barrier(consistency).await?;
+            let fresh = match (&query, consistency) {
+                (Query::Report(_), Consistency::Linearizable) => {
+                    self.service.report_barrier().await?
+                }
+                _ => self.service.barrier(consistency).await?,
+            };
             check_fence(&*self.service, name.as_deref())?;
             if let Some((directory, name)) = self.service.directory().zip(name.as_deref()) {
                 directory.seen(&peer, name);
