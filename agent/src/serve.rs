@@ -26,8 +26,8 @@ use crate::scrub::scrubber::Scrubber;
 use crate::scrub::state_file::ScrubStateFile;
 use crate::{AgentError, AgentServeOptions};
 use futures::FutureExt;
+use qsfs_proto::agent_probe::AgentProbe;
 use qsfs_proto::client::MetadClient;
-use qsfs_proto::dial::reach_agent;
 use qsfs_proto::identity::{Identity, LiveIdentity};
 use qsfs_proto::renewal::{IdentityDir, Renewal};
 use qsfs_proto::tls::{AGENT_SERVER_NAME, ClientAuth, client_config, server_config};
@@ -169,15 +169,15 @@ async fn serve_with(
 /// Checks the identity behind an address: the certificate of an agent, or the marker of an attached 0-db. An address where something else
 /// answers counts as unreachable.
 fn check_addresses(tls: ClientTls, cluster: ClusterId) -> CheckAddress {
+    let probe = AgentProbe::new(tls.config);
     Box::new(move |backend| {
-        let (tls, address) = (tls.clone(), backend.address.clone());
-        let place = (backend.location.clone(), backend.node.clone());
+        let (probe, backend) = (probe.clone(), backend.clone());
         async move {
-            if !address.tls {
-                let owner = attached::owner(cluster, &place.0, &place.1);
-                return attached::check_address(&address, &owner).await;
+            if !backend.address.tls {
+                let owner = attached::owner(cluster, &backend.location, &backend.node);
+                return attached::check_address(&backend.address, &owner).await;
             }
-            let reached = reach_agent(&address.endpoint, &tls.config, &place).await;
+            let reached = probe.check(&backend).await;
             reached.map_err(|error| error.to_string())
         }
         .boxed()

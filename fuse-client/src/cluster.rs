@@ -33,6 +33,11 @@ pub trait Cluster: Send + Sync + 'static {
     async fn volume(&self, name: &VolumeName) -> Result<Volume, MetadError>;
     /// Finds a volume by id.
     async fn volume_by_id(&self, id: VolumeId) -> Result<Volume, MetadError>;
+    /// Finds a volume by id, in a state that is at least as new as that of every earlier answer. It is cheaper than
+    /// [`Self::volume_by_id`].
+    async fn volume_after_earlier_reads(&self, id: VolumeId) -> Result<Volume, MetadError> {
+        self.volume_by_id(id).await
+    }
     /// Returns the encoding records of these datafiles, as far as they exist.
     async fn records(
         &self,
@@ -102,6 +107,11 @@ impl Cluster for MetadClient {
         Self::volume_by_id(self, id).await
     }
 
+    async fn volume_after_earlier_reads(&self, id: VolumeId) -> Result<Volume, MetadError> {
+        self.monotonic(|client| async move { client.volume_by_id(id).await })
+            .await
+    }
+
     async fn records(
         &self,
         volume: VolumeId,
@@ -129,10 +139,13 @@ impl Cluster for MetadClient {
     }
 
     async fn backends(&self) -> Result<Vec<Backend>, MetadError> {
+        let backends = Self::backends(self).await?;
         // The list is refreshed regularly, so this is also where metad nodes that joined later are discovered. If that
         // fails, the known nodes remain in use.
-        let _ = self.members().await;
-        Self::backends(self).await
+        let _ = self
+            .monotonic(|client| async move { client.members().await })
+            .await;
+        Ok(backends)
     }
 
     async fn backend_facts(&self) -> Result<Vec<BackendFacts>, MetadError> {

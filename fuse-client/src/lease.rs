@@ -1,9 +1,10 @@
 //! The lease: the exclusive right to write the volume.
 //!
 //! Mounting acquires it under a new epoch. It is renewed after each third of its lifetime, together with a report for
-//! `qsfs status`. A writer that cannot reach metad continues locally: without a majority nobody else can take over
-//! either. A writer that learns of a higher epoch stops writing, unless that epoch only comes from a cluster restored
-//! from a backup ([`crate::session`] decides).
+//! `qsfs status`. The pause begins when the answer has arrived, so the times of the renewals tell metad how slow the
+//! link is. A writer that cannot reach metad continues locally: without a majority nobody else can take over either. A
+//! writer that learns of a higher epoch stops writing, unless that epoch only comes from a cluster restored from a
+//! backup ([`crate::session`] decides).
 
 use crate::cluster::Cluster;
 use crate::error::MountError;
@@ -169,12 +170,18 @@ pub async fn keep<F>(
         };
         let renewed = tokio::select! {
             () = cancelled.cancelled() => return,
-            renewed = cluster.mutate(mutation, period) => renewed,
+            renewed = cluster.mutate(mutation, period * 3) => renewed,
         };
         if silent && renewed.is_ok() {
             silent = false;
             tracing::info!("metad can be reached again; the lease was renewed");
         }
+        // After a failure there is no time for a full pause.
+        let pause = if renewed.is_ok() {
+            period
+        } else {
+            (period / 4).max(RENEW_MIN)
+        };
         let current = match renewed {
             Ok(_) => outdated().then(|| lease.epoch.get()),
             Err(MetadError::Fenced { current }) => Some(current),
@@ -199,7 +206,7 @@ pub async fn keep<F>(
         }
         tokio::select! {
             () = cancelled.cancelled() => return,
-            () = tokio::time::sleep(period) => {}
+            () = tokio::time::sleep(pause) => {}
             // Limits how often requested renewals reach metad.
             () = async {
                 tokio::time::sleep(RENEW_MIN).await;

@@ -15,6 +15,7 @@
 pub mod apply_observer;
 pub mod broken;
 pub mod disk;
+mod distance;
 pub mod host;
 pub mod nemesis;
 pub mod net;
@@ -132,6 +133,7 @@ pub fn run(options: &SimOptions, mut tick: impl FnMut(Duration)) -> SimReport {
         &mut sim,
         &world,
         Nemesis::new(&world, plan, orders),
+        options.kinds.contains(&plan::DISTANCE),
         &mut tick,
     );
     let virtual_time = sim.elapsed();
@@ -142,6 +144,7 @@ fn drive(
     sim: &mut Sim<'_>,
     world: &Arc<SimWorld>,
     mut nemesis: Nemesis,
+    is_distant: bool,
     tick: &mut impl FnMut(Duration),
 ) {
     let mut began = None;
@@ -164,7 +167,13 @@ fn drive(
         let began = *began.get_or_insert(now);
         let now_ms = u64::try_from((now - began).as_millis()).unwrap_or(u64::MAX);
         nemesis.act(sim, now_ms);
+        if is_distant {
+            nemesis.set_latency(sim, distance::latency(now_ms));
+        }
         if nemesis.is_over(now_ms) {
+            if is_distant {
+                nemesis.set_latency(sim, TICK);
+            }
             nemesis.heal(sim);
             world.working.store(false, Ordering::Relaxed);
             world.calm.store(true, Ordering::Relaxed);

@@ -128,6 +128,22 @@ fn an_isolated_node_returns_without_an_election() {
     }
 }
 
+/// Followers took a full queue in a router for the death of their leader.
+#[test]
+fn slow_links_cause_no_election() {
+    let mut seeds = ["1", "2"].into_iter();
+    in_parallel(
+        move || seeds.next(),
+        |seed| {
+            let ended = sim(&[seed, "--faults", "distance", "--trace"]);
+            let lines = ended.output.lines();
+            let later = lines.filter(|line| line.contains(" term ") && !line.contains(" term 1 "));
+            assert!(ended.clean, "seed {seed}: {}", ended.output);
+            assert_eq!(later.collect::<Vec<_>>(), [""; 0], "seed {seed}");
+        },
+    );
+}
+
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     let mut traces = Vec::new();

@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Number of agents that check one address.
 const CHECKERS: usize = 3;
-/// Deadline of one check, with connection and TLS handshake, also on a busy machine.
-const DEADLINE: Duration = Duration::from_secs(5);
+/// Longest time for one check. A check has a deadline of its own that follows the link, 5 s on a fast network.
+const DEADLINE: Duration = Duration::from_secs(40);
 /// Number of consecutive failures before an address is reported as unreachable, however long they took.
 const FAILURES_MIN: u32 = 3;
 /// Number of checks of a reachable address within `down_after_ms`.

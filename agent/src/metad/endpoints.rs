@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Time between two refreshes.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two refreshes while three nodes or more are known.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
+/// The same while two nodes are known, so that a third is about to join.
+const REFRESH_INTERVAL_PAIR: Duration = Duration::from_secs(5);
 /// The same while only one node is known. If that node fails, the agent cannot learn of any other.
 const REFRESH_INTERVAL_ALONE: Duration = Duration::from_millis(500);
 
@@ -33,19 +35,22 @@ impl EndpointRefresh {
     async fn run_loop(&mut self) {
         loop {
             // After an error the client keeps the known addresses, and the next round asks again.
-            if let Ok(members) = self.client.members().await {
+            if let Ok(members) = self
+                .client
+                .monotonic(|client| async move { client.members().await })
+                .await
+            {
                 let mut endpoints: Vec<String> =
                     members.into_iter().map(|member| member.address).collect();
                 endpoints.sort_unstable();
                 self.save(endpoints);
             }
-            let alone = self.config.metad.len() < 2;
-            tokio::time::sleep(if alone {
-                REFRESH_INTERVAL_ALONE
-            } else {
-                REFRESH_INTERVAL
-            })
-            .await;
+            let pause = match self.config.metad.len() {
+                0 | 1 => REFRESH_INTERVAL_ALONE,
+                2 => REFRESH_INTERVAL_PAIR,
+                _ => REFRESH_INTERVAL,
+            };
+            tokio::time::sleep(pause).await;
         }
     }
 

@@ -32,7 +32,7 @@ impl VolumeView {
             .await
             .map_err(MountError::metad("look up the tail"))?;
         let volume = cluster
-            .volume_by_id(id)
+            .volume_after_earlier_reads(id)
             .await
             .map_err(MountError::metad("look up the volume"))?;
         Ok(Self {

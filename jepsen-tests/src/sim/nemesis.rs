@@ -225,6 +225,11 @@ impl Nemesis {
         }
     }
 
+    /// Sets the time that a message needs between any two nodes.
+    pub(super) fn set_latency(&self, sim: &Sim<'_>, latency: Duration) {
+        self.for_pairs(|a, b| sim.set_link_latency(a, b, latency));
+    }
+
     fn for_pairs(&self, mut act: impl FnMut(&str, &str)) {
         let nodes = self.world.nodes.lock();
         let names: Vec<String> = nodes.iter().map(|slot| slot.name.clone()).collect();

@@ -105,6 +105,10 @@ pub const KINDS: [&str; 8] = [
 /// do not include it, because it is used to check that it causes no election.
 pub const ABSENCE: &str = "absence";
 
+/// Additional kind: the links between the nodes are slow, with a round trip of up to 2.6 s. Random plans do not
+/// include it, because it is used to check that it causes no election.
+pub const DISTANCE: &str = "distance";
+
 /// Faults with their times in milliseconds, in order.
 #[derive(Debug, Clone, Default)]
 pub struct FaultPlan {
@@ -178,6 +182,8 @@ fn add_fault(builder: &mut PlanBuilder, kind: &str) {
             }
             builder.add(span, SimFault::HealNetwork);
         }
+        // It holds for the whole run.
+        DISTANCE => {}
         ABSENCE => {
             builder.add(0, SimFault::Isolate(Who::First));
             builder.add(span, SimFault::HealNetwork);

@@ -1,7 +1,8 @@
 //! Proposals and linearizable reads.
 //!
 //! A linearizable read needs one round of heartbeats, which confirms that this node still leads. Reads that arrive during a round share the
-//! next one, so any number of concurrent reads costs at most two rounds. Proposals are grouped in the same way (`consensus/proposer.rs`).
+//! next one, so any number of concurrent reads costs at most two rounds. On a slow link rounds overlap, so that a read
+//! waits for one round trip and not for two. Proposals are grouped in the same way (`consensus/proposer.rs`).
 
 pub mod clock;
 mod proposer;
@@ -14,16 +15,24 @@ use crate::state::kv::KvError;
 use crate::state_machine::StateMachine;
 use clock::LeaderClock;
 use openraft::error::{CheckIsLeaderError, RaftError};
+use parking_lot::Mutex;
 use proposer::Proposer;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::server::CallError;
 use qsfs_proto::server::RequestId;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 /// Reads that may wait for the next round.
 const READERS_MAX: usize = 16_384;
+
+/// How long a round delays the next one at most.
+const ROUND_OVERLAP_AFTER: Duration = Duration::from_millis(250);
+
+/// Age up to which a round confirms [`Consensus::recent_barrier`].
+const RECENT_ROUND_AGE: Duration = Duration::from_secs(3);
 
 /// Minimum time between log lines about failed rounds.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,6 +52,7 @@ pub struct Consensus {
     machine: StateMachine,
     clock: Arc<LeaderClock>,
     readers: mpsc::Sender<oneshot::Sender<ReadIndexResult>>,
+    rounds: Arc<Mutex<Rounds>>,
     proposer: Proposer,
     cluster_level: watch::Sender<u32>,
 }
@@ -51,13 +61,15 @@ impl Consensus {
     /// Starts the tasks that handle reads and proposals; they end when the last clone is dropped.
     pub fn start(raft: Raft, machine: StateMachine, wall: Arc<dyn WallClock>) -> Self {
         let (readers, waiting) = mpsc::channel(READERS_MAX);
-        tokio::spawn(handle_reads(raft.clone(), waiting));
+        let rounds = Arc::default();
+        tokio::spawn(handle_reads(raft.clone(), waiting, Arc::clone(&rounds)));
         Self {
             proposer: Proposer::start(raft.clone()),
             raft,
             machine,
             clock: Arc::new(LeaderClock::new(wall)),
             readers,
+            rounds,
             cluster_level: watch::Sender::new(1),
         }
     }
@@ -122,6 +134,17 @@ impl Consensus {
         wait.await.map_err(|_| lost())?
     }
 
+    /// [`Self::barrier`] for callers that accept a confirmation from a moment ago. Also returns a time before the
+    /// confirmation.
+    pub(crate) async fn recent_barrier(&self) -> Result<(Instant, u64), CallError> {
+        let confirmed = self.rounds.lock().confirmed;
+        let recent = confirmed.filter(|(began, _)| began.elapsed() < RECENT_ROUND_AGE);
+        match recent {
+            Some(recent) if self.leads() => Ok(recent),
+            _ => Ok((Instant::now(), self.barrier().await?)),
+        }
+    }
+
     /// Proposes a command and waits until it is applied.
     pub async fn propose(
         &self,
@@ -153,23 +176,48 @@ impl Consensus {
     }
 }
 
-async fn handle_reads(raft: Raft, mut waiting: mpsc::Receiver<oneshot::Sender<ReadIndexResult>>) {
-    let mut failed_rounds = FailedRounds::default();
+/// Outcomes of the rounds of heartbeats.
+#[derive(Debug, Default)]
+struct Rounds {
+    /// Start and commit index of the newest round that a majority confirmed.
+    confirmed: Option<(Instant, u64)>,
+    failed: FailedRounds,
+}
+
+type Reader = oneshot::Sender<ReadIndexResult>;
+
+async fn handle_reads(raft: Raft, mut waiting: mpsc::Receiver<Reader>, rounds: Arc<Mutex<Rounds>>) {
     while let Some(first) = waiting.recv().await {
         let mut readers = vec![first];
         while let Ok(next) = waiting.try_recv() {
             readers.push(next);
         }
-        let answer = confirm_leadership(&raft).await;
-        if let Err(CallError::Refused(reason @ MetadError::NoQuorum(_))) = &answer
-            && let Some(rounds) = failed_rounds.record(Instant::now())
+        let mut round = Box::pin(run_round(raft.clone(), readers, Arc::clone(&rounds)));
+        if tokio::time::timeout(ROUND_OVERLAP_AFTER, &mut round)
+            .await
+            .is_err()
         {
-            tracing::error!(%reason, rounds, "reads are refused: no majority confirms that this metad leads");
+            tokio::spawn(round);
         }
-        for reader in readers {
-            // The caller may have gone away.
-            drop(reader.send(answer.clone()));
+    }
+}
+
+async fn run_round(raft: Raft, readers: Vec<Reader>, rounds: Arc<Mutex<Rounds>>) {
+    let began = Instant::now();
+    let answer = confirm_leadership(&raft).await;
+    let mut rounds = rounds.lock();
+    match &answer {
+        Ok(index) => rounds.confirmed = rounds.confirmed.max(Some((began, *index))),
+        Err(CallError::Refused(reason @ MetadError::NoQuorum(_))) => {
+            if let Some(rounds) = rounds.failed.record(Instant::now()) {
+                tracing::error!(%reason, rounds, "reads are refused: no majority confirms that this metad leads");
+            }
         }
+        Err(_) => {}
+    }
+    for reader in readers {
+        // The caller may have gone away.
+        drop(reader.send(answer.clone()));
     }
 }
 

@@ -38,6 +38,7 @@ use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tracing::Instrument as _;
 use watch::Watchers;
 
@@ -181,8 +182,18 @@ impl MetadService for Service {
     ) -> Result<Applied, CallError> {
         let span = mutations::span(&mutation);
         let _timer = qsfs_metrics::requests("metad", mutations::operation(&mutation)).start_timer();
+        if leases::lease_taken_by(&mutation).is_some() {
+            let allowance = self.network.allowance_max();
+            self.memory
+                .with_term(|term| term.holders.set_cluster_allowance(allowance));
+        }
+        let (arrived, renewed) = (Instant::now(), leases::lease_renewed_by(&mutation));
         let committed = async {
             let committed = self.commit(caller, id, mutation).await;
+            if let (Ok(_), Some(lease)) = (&committed, renewed) {
+                self.memory
+                    .with_term(|term| term.holders.record_renewal(lease, arrived));
+            }
             committed.inspect_err(|error| tracing::debug!(?error, "not committed"))
         };
         committed.instrument(span).await
@@ -207,6 +218,14 @@ impl MetadService for Service {
                 })
             }
         }
+    }
+
+    async fn report_barrier(&self) -> Result<Freshness, CallError> {
+        let (confirmed, applied) = self.consensus.recent_barrier().await?;
+        Ok(Freshness {
+            applied,
+            age_ms: u64::try_from(confirmed.elapsed().as_micros().div_ceil(1_000)).ok(),
+        })
     }
 
     async fn volume(&self, _: &PeerIdentity, name: &VolumeName) -> Result<Volume, CallError> {

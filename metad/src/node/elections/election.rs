@@ -1,23 +1,29 @@
 //! Monitors the leader and decides when this node asks for votes. It replaces openraft's election timer, which is switched off.
 //!
 //! - Before asking for votes, a node asks the other voters whether they still hear the leader (`prevote`).
-//! - After two missed heartbeats a voter connects to the leader's address. If the connection is *refused*, the process has probably ended, and
-//!   the voter acts as soon as the leader's lease has expired. Voters take turns in the order of their ids, far enough apart that the first one
-//!   wins. It is not proof: a firewall may refuse connections too.
+//! - After a missed heartbeat a voter connects to the leader's address. If the connection is *refused*, the process has
+//!   probably ended, and the voter acts as soon as the leader's lease has expired. Voters take turns in the order of
+//!   their ids, far enough apart that the first one wins. It is not proof: a firewall may refuse connections too.
 //! - If the connection is accepted (the leader may be busy) or times out (its machine may be gone), the voter waits longer.
 //!
 //! After an election without a winner the next one has twice the time: votes must be durable, and on overloaded disks or processors a new
 //! election would only cancel one that was about to succeed.
 //!
+//! All times hold on a fast network. On a slow link the [allowance](qsfs_proto::round_trip) is added. It follows from
+//! the round trip to the leader, and from how late the leader's messages arrive, which shows within a second that a
+//! queue is filling.
+//!
 //! A wrong guess costs one election. Who leads is decided by votes alone.
 
 use super::prevote::{self, PreVoteGrant, PreVoteReply, PreVoteRequest, VoterState};
 use crate::log::storage::LogStore;
+use crate::node::peers::heartbeats::GAP_MAX;
 use crate::node::peers::network::Network;
 use crate::raft::{LogId, Raft, Vote};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use qsfs_proto::round_trip::{RecentPeak, allowance_for};
 use qsfs_zstor::id::MetadId;
 use rand::Rng as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,8 +34,10 @@ use tokio_util::sync::CancellationToken;
 
 /// How often the leader is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Silence after which a connection to the leader's address is tried: two heartbeats.
-const PROBE_AFTER: Duration = Duration::from_millis(300);
+/// Silence after which a connection to the leader's address is tried: a heartbeat is missing.
+const PROBE_AFTER: Duration = Duration::from_millis(400);
+/// A longer gap between two messages of the leader was an outage, and says nothing about the link.
+const OUTAGE_AFTER: Duration = Duration::from_millis(1_500);
 /// Silence after which the leader's lease (450 ms) has expired on the other voters too, even if its last message reached them a little later.
 const LEASE_OVER: Duration = prevote::LEASE_OVER_AFTER;
 /// Time between the turns of two voters: longer than an election takes.
@@ -45,7 +53,7 @@ const PREVOTE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for the leader's own reply once a majority has granted the pre-vote.
 const LEADER_REPLY_GRACE: Duration = Duration::from_millis(100);
 /// A leader is considered to lead while a majority replied to it within this time.
-const FOLLOWER_CONTACT_MAX: Duration = Duration::from_millis(1_500);
+const FOLLOWER_CONTACT_MAX: Duration = Duration::from_secs(3);
 /// Time for an election: for the first one, and at most.
 const ELECTION_TIMEOUT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
 
@@ -53,7 +61,16 @@ const ELECTION_TIMEOUT: (Duration, Duration) = (Duration::from_millis(500), Dura
 #[derive(Debug, Clone)]
 pub struct LeaderContact {
     since: Instant,
-    last: Arc<Mutex<BTreeMap<u64, Instant>>>,
+    last: Arc<Mutex<BTreeMap<u64, HeardLeader>>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct HeardLeader {
+    at: Instant,
+    /// By how much its messages were later than on a fast network.
+    lateness: RecentPeak,
+    /// Whether its address has refused a connection since.
+    refuses: bool,
 }
 
 impl Default for LeaderContact {
@@ -68,17 +85,50 @@ impl Default for LeaderContact {
 impl LeaderContact {
     /// Records a message from `leader`.
     pub fn note(&self, leader: u64) {
-        self.last.lock().insert(leader, Instant::now());
+        let (mut last, at) = (self.last.lock(), Instant::now());
+        let before = last.get(&leader).copied();
+        let mut lateness = before.map(|before| before.lateness).unwrap_or_default();
+        if let Some(gap) = before
+            .map(|before| at - before.at)
+            .filter(|gap| *gap < OUTAGE_AFTER)
+        {
+            lateness.record(gap.saturating_sub(GAP_MAX), at);
+        }
+        last.insert(
+            leader,
+            HeardLeader {
+                at,
+                lateness,
+                refuses: false,
+            },
+        );
+    }
+
+    fn note_refusal(&self, leader: u64) {
+        self.last
+            .lock()
+            .entry(leader)
+            .and_modify(|heard| heard.refuses = true);
+    }
+
+    /// The time that is added to the silence of `leader`, given the round trip to it. A process that has ended gets
+    /// none.
+    fn allowance(&self, leader: u64, round_trip: Duration) -> Duration {
+        match self.last.lock().get(&leader) {
+            Some(heard) if heard.refuses => Duration::ZERO,
+            Some(heard) => allowance_for(round_trip.max(heard.lateness.get(Instant::now()))),
+            None => allowance_for(round_trip),
+        }
     }
 
     /// Time since any leader was heard.
     pub(crate) fn silence(&self) -> Duration {
-        let newest = self.last.lock().values().max().copied();
+        let newest = self.last.lock().values().map(|heard| heard.at).max();
         newest.unwrap_or(self.since).elapsed()
     }
 
     fn silence_of(&self, leader: u64) -> Duration {
-        let last = self.last.lock().get(&leader).copied();
+        let last = self.last.lock().get(&leader).map(|heard| heard.at);
         last.unwrap_or(self.since).elapsed()
     }
 }
@@ -173,14 +223,14 @@ impl Elections {
     }
 
     fn voter_state(&self) -> VoterState {
-        let silence = self.silence();
+        let (silence, allowance) = (self.silence(), self.allowance());
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let hears = |id: &u64| {
             *id == metrics.id
                 || self
                     .network
-                    .replied_within(MetadId(*id), FOLLOWER_CONTACT_MAX)
+                    .is_responsive(MetadId(*id), FOLLOWER_CONTACT_MAX)
         };
         let voters = metrics.membership_config.membership().get_joint_config();
         let hearing = voters.iter().flatten().copied().filter(hears).collect();
@@ -190,7 +240,17 @@ impl Elections {
                 && !self.log.is_paused(),
             silence,
             last: self.last(),
+            allowance,
         }
+    }
+
+    /// The time that is added to the silence of the leader, or of the candidate that this node has voted for.
+    fn allowance(&self) -> Duration {
+        let awaited = self.raft.metrics().borrow().vote.leader_id().voted_for();
+        awaited.map_or(Duration::ZERO, |id| {
+            let round_trip = self.network.round_trip(MetadId(id)).longest();
+            self.leader_contact.allowance(id, round_trip)
+        })
     }
 
     /// Time during which, as far as this node knows, there was no leader: it heard none, did not lead, and did not vote.
@@ -245,20 +305,24 @@ impl Elections {
                     (prevote_after, refusal_counts) = (random_between(PREVOTE_AFTER), true);
                     continue;
                 }
-                let due = silent >= prevote_after
+                let due = silent >= prevote_after + self.allowance()
                     || (refusal_counts && self.refuses_connections(&voter_view).await);
+                let asked = Instant::now();
                 if voter_view.others.is_empty() || (due && self.wins_prevote(&voter_view).await) {
+                    // The votes take as long as the pre-votes, and the link may lose one.
+                    let link_time = self.network.allowance_max().min(asked.elapsed() * 3);
                     (prevote_after, refusal_counts) = (random_between(PREVOTE_AFTER), true);
                     failed = match self
-                        .start_election(&voter_view, election_timeout(failed))
+                        .start_election(&voter_view, election_timeout(failed) + link_time)
                         .await
                     {
                         true => 0,
                         false => failed + 1,
                     };
                 } else if due {
+                    let waited = self.silence().saturating_sub(self.allowance());
                     (prevote_after, refusal_counts) =
-                        (self.silence() + random_between(PREVOTE_RETRY), false);
+                        (waited + random_between(PREVOTE_RETRY), false);
                 }
             }
         })
@@ -292,9 +356,10 @@ impl Elections {
             return false;
         };
         let is_silent = || self.leader_contact.silence_of(leader) >= PROBE_AFTER;
-        if !is_silent() || !self.network.refuses(address).await {
+        if !is_silent() || !self.network.refuses(MetadId(leader), address).await {
             return false;
         }
+        self.leader_contact.note_refusal(leader);
         sleep(wait_for_turn(
             self.leader_contact.silence_of(leader),
             voter_view.rank(leader),
@@ -322,7 +387,9 @@ impl Elections {
             })
             .collect();
         let mut yes = BTreeSet::from([own]);
-        let mut until = Instant::now() + PREVOTE_TIMEOUT;
+        let mut possible: BTreeSet<u64> = voter_view.others.keys().copied().chain([own]).collect();
+        let mut until = Instant::now() + PREVOTE_TIMEOUT + self.network.allowance_max();
+        self.grant.lock().count_from(until - PREVOTE_TIMEOUT);
         let mut leader = voter_view.leader;
         while let Ok(Some((id, reply))) = timeout_at(until, replies.next()).await {
             match reply {
@@ -331,19 +398,22 @@ impl Elections {
                     return false;
                 }
                 Some(PreVoteReply::Granted) => drop(yes.insert(id)),
-                Some(PreVoteReply::Denied) | None => {}
+                Some(PreVoteReply::Denied) | None => drop(possible.remove(&id)),
+            }
+            if !prevote::is_majority(&voter_view.voters, &possible) {
+                break;
             }
             leader = leader.filter(|leader| *leader != id);
             if prevote::is_majority(&voter_view.voters, &yes) {
                 if leader.is_none() {
                     break;
                 }
-                until = until.min(Instant::now() + LEADER_REPLY_GRACE);
+                until = until.min(Instant::now() + LEADER_REPLY_GRACE + self.allowance() / 2);
             }
         }
         drop(replies);
         let mut grant = self.grant.lock();
-        let held = grant.holder(Instant::now()) == Some(own);
+        let held = grant.was_given_to(own);
         let wins = held && prevote::is_majority(&voter_view.voters, &yes);
         if held && !wins {
             grant.release();
@@ -379,6 +449,22 @@ mod tests {
             assert!(first > lease && second >= first);
             assert!(silent > LEASE_OVER || second == first + TURN_INTERVAL);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_messages_earn_a_leader_more_time_but_an_outage_or_a_refusal_does_not() {
+        let contact = LeaderContact::default();
+        let after_gap = async |ms| {
+            tokio::time::advance(Duration::from_millis(ms)).await;
+            contact.note(1);
+            contact.allowance(1, Duration::from_millis(10)).as_millis()
+        };
+        for on_time in [0, 300, 340, 5_000] {
+            assert_eq!(after_gap(on_time).await, 0);
+        }
+        assert_eq!((after_gap(600).await, after_gap(300).await), (1_200, 1_200));
+        contact.note_refusal(1);
+        assert!(contact.allowance(1, Duration::from_secs(2)).is_zero());
     }
 
     #[test]

@@ -4,7 +4,8 @@
 //! it hears nothing; on an overloaded machine leaders would replace each other endlessly. So a node asks for votes only if a majority of the
 //! voters hears no leader either.
 //!
-//! A grant lasts one second and is kept in memory only. It prevents two candidates from disturbing each other; safety depends on votes alone.
+//! A grant lasts one second, on slow links longer, and is kept in memory only. It prevents two candidates from
+//! disturbing each other; safety depends on votes alone.
 
 use crate::raft::LogId;
 use serde::{Deserialize, Serialize};
@@ -44,17 +45,29 @@ pub(crate) struct VoterState {
     pub(crate) silence: Duration,
     /// Its last log entry.
     pub(crate) last: Option<LogId>,
+    /// The time that a slow link to the leader adds to [`LEASE_OVER_AFTER`] and to the life of a grant.
+    pub(crate) allowance: Duration,
 }
 
-/// The node to which a voter granted its pre-vote, and when; itself while it is a candidate.
+/// The node to which a voter granted its pre-vote, and until when; itself while it is a candidate.
 #[derive(Debug, Default)]
 pub(crate) struct PreVoteGrant(Option<(u64, Instant)>);
 
 impl PreVoteGrant {
     /// The holder of the grant, unless it has expired.
     pub(crate) fn holder(&self, now: Instant) -> Option<u64> {
-        let (to, at) = self.0?;
-        (now.saturating_duration_since(at) < GRANT_LIFE).then_some(to)
+        let (to, until) = self.0?;
+        (now < until).then_some(to)
+    }
+
+    /// Whether the newest grant went to `node`, even if it has expired.
+    pub(crate) fn was_given_to(&self, node: u64) -> bool {
+        self.0.is_some_and(|(to, _)| to == node)
+    }
+
+    /// Lets the grant last until [`GRANT_LIFE`] after `start`.
+    pub(crate) fn count_from(&mut self, start: Instant) {
+        self.0 = self.0.map(|(to, _)| (to, start + GRANT_LIFE));
     }
 
     /// Ends the grant.
@@ -66,7 +79,7 @@ impl PreVoteGrant {
     pub(crate) fn give(&mut self, own: u64, to: u64, now: Instant) -> bool {
         let holder = self.holder(now);
         if holder.is_none_or(|holder| holder == own && to < own) {
-            self.0 = Some((to, now));
+            self.0 = Some((to, now + GRANT_LIFE));
         }
         self.holder(now) == Some(to)
     }
@@ -83,8 +96,10 @@ pub(crate) fn reply(
     if voter_state.leads {
         return PreVoteReply::Leading;
     }
-    let would = voter_state.silence >= LEASE_OVER_AFTER && request.last >= voter_state.last;
+    let would = voter_state.silence >= LEASE_OVER_AFTER + voter_state.allowance
+        && request.last >= voter_state.last;
     if would && grant.give(own, from, now) {
+        grant.count_from(now + voter_state.allowance);
         PreVoteReply::Granted
     } else {
         PreVoteReply::Denied
@@ -111,6 +126,7 @@ mod tests {
             leads: false,
             silence: LEASE_OVER_AFTER,
             last,
+            allowance: Duration::ZERO,
         }
     }
 
@@ -136,6 +152,11 @@ mod tests {
             ..quiet(None)
         };
         assert_eq!(ask(hears, log(9, 9)), PreVoteReply::Denied);
+        let distant = VoterState {
+            allowance: Duration::from_secs(3),
+            ..quiet(None)
+        };
+        assert_eq!(ask(distant, log(9, 9)), PreVoteReply::Denied);
         let leads = VoterState {
             leads: true,
             ..quiet(None)

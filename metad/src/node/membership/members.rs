@@ -16,11 +16,11 @@ use tokio::time::Instant;
 /// A learner that lacks at most this many entries becomes a voter.
 const CAUGHT_UP_ENTRIES: u64 = 100;
 
-/// A peer that replied within this time is healthy.
+/// A peer that replied within this time is healthy. A slow link prolongs it.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(3);
 
-/// How long voters have to answer before a removal is decided.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long voters have to answer before a removal is decided. They are asked about once a second.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often their replies are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -61,7 +61,10 @@ pub(crate) async fn reconcile(consensus: &Consensus) -> bool {
     let membership = metrics.membership_config.membership();
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let named: BTreeSet<u64> = rows.iter().map(|row| row.id.0).collect();
-    voters != named || membership.nodes().any(|(id, _)| !named.contains(id))
+    // During a change the voters are those of both halves, so they may look complete already.
+    membership.get_joint_config().len() > 1
+        || voters != named
+        || membership.nodes().any(|(id, _)| !named.contains(id))
 }
 
 fn next_step(raft: &Raft, rows: &[MemberRow]) -> Option<ChangeMembers<u64, BasicNode>> {
@@ -119,7 +122,7 @@ pub(crate) fn list(raft: &Raft, network: &Network, rows: &[MemberRow]) -> Vec<Me
         location: row.location.clone(),
         address: row.address.clone(),
         voter: voters.contains(&row.id.0),
-        healthy: row.id.0 == metrics.id || network.replied_within(row.id, HEALTHY_WITHIN),
+        healthy: row.id.0 == metrics.id || network.is_responsive(row.id, HEALTHY_WITHIN),
         leader: metrics.current_leader == Some(row.id.0),
     };
     let mut members: Vec<Member> = rows.iter().map(member).collect();
@@ -134,7 +137,7 @@ pub(crate) fn list(raft: &Raft, network: &Network, rows: &[MemberRow]) -> Vec<Me
                 location: UNKNOWN_LOCATION.parse().ok()?,
                 address: node.addr.clone(),
                 voter: voters.contains(id),
-                healthy: *id == metrics.id || network.replied_within(MetadId(*id), HEALTHY_WITHIN),
+                healthy: *id == metrics.id || network.is_responsive(MetadId(*id), HEALTHY_WITHIN),
                 leader: false,
             })
         }));
@@ -156,7 +159,9 @@ async fn probe_members(
             let leads = member.leader;
             member.healthy = leads || network.replied_within(member.id, began.elapsed());
         }
-        if VotersLeft::without(&members, id).have_quorum() || began.elapsed() > REPLY_TIMEOUT {
+        if VotersLeft::without(&members, id).have_quorum()
+            || began.elapsed() > REPLY_TIMEOUT + network.allowance_max()
+        {
             return members;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -184,12 +189,13 @@ pub(crate) async fn transfer(
         return refused(format!("metad {} {text}", next.name));
     }
     tracing::info!(metad = %next.id, name = %next.name, "transferring the leadership");
-    log.pause_leadership(LEADER_PAUSE);
+    let pause = LEADER_PAUSE + network.round_trip(to).allowance();
+    log.pause_leadership(pause);
     tokio::time::sleep(LEASE_OVER).await;
     let asked = network.elect(to, &next.address, REPLY_TIMEOUT).await;
     let mut metrics = consensus.raft().metrics();
     let leads = metrics.wait_for(|metrics| metrics.current_leader == Some(to.0));
-    match tokio::time::timeout(LEADER_PAUSE, leads).await {
+    match tokio::time::timeout(pause, leads).await {
         Ok(Ok(_)) => Ok(()),
         _ => {
             let reason = asked
@@ -235,7 +241,7 @@ pub(crate) async fn remove(
         let named = membership.nodes().any(|(known, _)| *known == id.0);
         !named && membership.get_joint_config().len() == 1
     });
-    match tokio::time::timeout(CHANGE_DEADLINE, gone).await {
+    match tokio::time::timeout(CHANGE_DEADLINE + network.allowance_max(), gone).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(_)) => Err(MetadError::Unknown("this node is stopping".into()).into()),
         Err(_) => Err(MetadError::Unknown("the change is taking long".into()).into()),

@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep};
 
 /// How often the node checks for its removal.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Silence after which removal notices are believed. A leader sends every 150 ms, and a new one is elected within a second or two.
+/// Silence after which removal notices are believed. A leader sends every 300 ms, and a new one is elected within a
+/// second or two.
 const LEADER_SILENCE: Duration = Duration::from_secs(5);
 
 /// The refusal sent to a removed node. It recognises the message by its text, which is therefore part of the protocol between metads.

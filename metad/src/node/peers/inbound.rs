@@ -2,6 +2,7 @@
 //!
 //! The certificate of the caller determines its Raft id. A message in the name of another node is refused.
 
+use super::heartbeats::FollowerState;
 use super::install_snapshot::SnapshotReceiver;
 use super::network::{Network, PayloadError, body_of, decode, encode};
 use super::node_info::NodeInfo;
@@ -105,6 +106,13 @@ impl RaftTransport for Inbound {
     async fn handle(&self, from: MetadId, rpc: RaftRpc, payload: Bytes) -> Result<Bytes, String> {
         let text = |error: PayloadError| error.to_string();
         match rpc {
+            RaftRpc::Append if payload.is_empty() => {
+                // A beat has no vote, so only that of the known leader counts.
+                if self.raft.metrics().borrow().current_leader == Some(from.0) {
+                    self.elections.leader_contact().note(from.0);
+                }
+                Ok(Bytes::new())
+            }
             RaftRpc::Append => {
                 // The certificate and the payload version were valid, so an entry that cannot be decoded comes from a newer program.
                 let body = body_of(&payload).map_err(text)?;
@@ -122,12 +130,16 @@ impl RaftTransport for Inbound {
                     // The commit index still applies to entries that this node has.
                     request.entries.clear();
                 }
-                let most = sizes.applied_at_once;
+                let (most, told) = (sizes.applied_at_once, request.leader_commit);
                 self.log
                     .limit_apply_batch(&mut request, machine.applied(), most);
+                let state = match request.leader_commit == told {
+                    true => FollowerState::Current,
+                    false => FollowerState::Applying,
+                };
                 let answer = self.raft.append_entries(request).await;
                 known?;
-                Ok(encode(&answer))
+                Ok(state.append_to(encode(&answer)))
             }
             RaftRpc::Vote => {
                 let request: VoteRequest<u64> = decode(&payload).map_err(text)?;

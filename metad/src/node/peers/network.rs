@@ -1,12 +1,17 @@
 //! Outgoing Raft messages, encoded with postcard inside the opaque calls of proto. Incoming ones are handled in `inbound`.
+//!
+//! The deadlines hold on a fast network. [`RaftPeer::call`] prolongs them on a slow link, and while a large message
+//! moves.
 
 use super::commit_notices::CommitNotices;
+use super::heartbeats::{self, FollowerState, HeartbeatAction};
 use super::node_info::NodeInfo;
 use crate::log::storage::LogStore;
 use crate::node::elections::prevote::{PreVoteReply, PreVoteRequest};
+use crate::node::membership::members::HEALTHY_WITHIN;
 use crate::node::membership::removal::RemovalNotices;
 use crate::raft::proposed::encode_append;
-use crate::raft::{LogId, TypeConfig};
+use crate::raft::{LogId, TypeConfig, Vote};
 use crate::state_machine::StateMachine;
 use bytes::Bytes;
 use openraft::error::{
@@ -22,6 +27,7 @@ use parking_lot::Mutex;
 use qsfs_proto::dial::Dial;
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_proto::raft::{RaftCallError, RaftPeer, RaftRpc};
+use qsfs_proto::round_trip::RoundTrip;
 use qsfs_proto::tls::TlsError;
 use qsfs_zstor::id::MetadId;
 use serde::Serialize;
@@ -31,9 +37,9 @@ use std::io::ErrorKind;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-/// Longest wait until a follower has stored entries. It gets no other message meanwhile.
+/// Longest wait until a follower has stored entries. It gets only beats meanwhile.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Longest wait for the answer to a message without entries, such as a heartbeat.
@@ -51,7 +57,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Time after which an attempted connection counts as not refused.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Age at which the report of a peer is ignored. Peers report every second.
+/// How often a leader that waits for a reply checks whether a beat is due.
+const BEAT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Age at which the report of a peer is ignored. Peers report every few seconds.
 const INFO_MAX_AGE: Duration = Duration::from_secs(30);
 
 /// Version of the payload encoding: the first byte of every payload.
@@ -109,7 +118,8 @@ pub struct Network {
     transport: Transport,
     me: u64,
     last_replies: LastReplies,
-    /// Peers that did not reply to the last message. Only changes are logged.
+    followers: Arc<Mutex<BTreeMap<u64, FollowerContact>>>,
+    /// Peers that have stopped replying. Only changes are logged.
     unresponsive: Arc<Mutex<BTreeSet<u64>>>,
     peers: Peers,
     removal_notices: RemovalNotices,
@@ -126,6 +136,16 @@ type Peers = Arc<Mutex<BTreeMap<u64, (String, RaftPeer)>>>;
 /// When each peer last replied.
 type LastReplies = Arc<Mutex<BTreeMap<u64, Instant>>>;
 
+/// What this node, as the leader, last sent to a follower and heard from it.
+#[derive(Debug, Clone, Copy)]
+struct FollowerContact {
+    sent: Instant,
+    /// Whether the newest append that has ended was a success.
+    agrees: bool,
+    /// The state in the newest reply.
+    state: Option<FollowerState>,
+}
+
 impl std::fmt::Debug for Network {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Network({})", self.me)
@@ -139,6 +159,7 @@ impl Network {
             transport,
             me: me.0,
             last_replies: LastReplies::default(),
+            followers: Arc::default(),
             unresponsive: Arc::default(),
             peers: Peers::default(),
             removal_notices: RemovalNotices::default(),
@@ -185,7 +206,7 @@ impl Network {
         deadline: Duration,
     ) -> Result<u64, String> {
         let peer = self.peer(leader, address).map_err(|e| e.to_string())?;
-        let info = serde_json::to_string(&self.own_info()).map_err(|e| e.to_string())?;
+        let info = self.own_info().to_json().map_err(|e| e.to_string())?;
         let reply = peer.call(RaftRpc::ReadIndex, encode(&info), deadline);
         let reply = reply.await;
         decode(&reply.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
@@ -226,8 +247,37 @@ impl Network {
 
     /// Whether an address refuses connections, which suggests that its process has ended. Always false in a simulation, where a partition looks
     /// the same.
-    pub(crate) async fn refuses(&self, address: &str) -> bool {
-        matches!(self.transport, Transport::Tls(_)) && refuses(address).await
+    pub(crate) async fn refuses(&self, peer: MetadId, address: &str) -> bool {
+        let limit = PROBE_TIMEOUT + self.round_trip(peer).longest();
+        matches!(self.transport, Transport::Tls(_)) && refuses(address, limit).await
+    }
+
+    /// The measured round trip to a peer.
+    pub(crate) fn round_trip(&self, peer: MetadId) -> RoundTrip {
+        let peers = self.peers.lock();
+        let known = peers
+            .get(&peer.0)
+            .map(|(_, peer)| peer.round_trip().clone());
+        known.unwrap_or_default()
+    }
+
+    /// The time that the link to the most distant peer adds to deadlines.
+    pub(crate) fn allowance_max(&self) -> Duration {
+        let peers = self.peers.lock();
+        let allowances = peers
+            .values()
+            .map(|(_, peer)| peer.round_trip().allowance());
+        allowances.max().unwrap_or_default()
+    }
+
+    /// Reads or changes the contact with a follower.
+    fn follower<T>(&self, id: u64, with: impl FnOnce(&mut FollowerContact) -> T) -> T {
+        let mut followers = self.followers.lock();
+        with(followers.entry(id).or_insert_with(|| FollowerContact {
+            sent: Instant::now(),
+            agrees: false,
+            state: None,
+        }))
     }
 
     fn peer(&self, target: MetadId, address: &str) -> Result<RaftPeer, TlsError> {
@@ -242,8 +292,13 @@ impl Network {
         }
     }
 
-    /// Logs when a peer stops replying and when it replies again.
+    /// Logs when a peer stops replying and when it replies again. A single late reply is not worth a warning.
     fn log_reply_change(&self, (peer, address): (u64, &str), failed: Option<&RaftCallError>) {
+        if matches!(failed, Some(RaftCallError::Timeout { .. }))
+            && self.is_responsive(MetadId(peer), HEALTHY_WITHIN)
+        {
+            return;
+        }
         let mut unresponsive = self.unresponsive.lock();
         match failed {
             Some(error) if unresponsive.insert(peer) => {
@@ -256,6 +311,11 @@ impl Network {
         }
     }
 
+    /// [`Self::replied_within`] a time that holds on a fast network, plus the allowance of the peer's link.
+    pub(crate) fn is_responsive(&self, peer: MetadId, span: Duration) -> bool {
+        self.replied_within(peer, span + self.round_trip(peer).allowance())
+    }
+
     /// Whether a peer has replied to any message within this time.
     pub fn replied_within(&self, peer: MetadId, span: Duration) -> bool {
         let last_replies = self.last_replies.lock();
@@ -266,8 +326,8 @@ impl Network {
 }
 
 /// Whether the machine at this address, or a firewall in front of it, refuses connections.
-async fn refuses(address: &str) -> bool {
-    match timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await {
+async fn refuses(address: &str, limit: Duration) -> bool {
+    match timeout(limit, TcpStream::connect(address)).await {
         Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,
         Ok(Ok(_)) | Err(_) => false,
     }
@@ -307,6 +367,7 @@ impl RaftNetworkFactory<TypeConfig> for Outbound {
         PeerConnection {
             link: Arc::new(link),
             notices: CommitNotices::default(),
+            known: None,
         }
     }
 }
@@ -315,6 +376,9 @@ impl RaftNetworkFactory<TypeConfig> for Outbound {
 pub struct PeerConnection {
     link: Arc<PeerLink>,
     notices: CommitNotices,
+    /// The vote, last entry and commit index that the follower has confirmed on this connection. Each round that
+    /// confirms a read uses new connections, so its heartbeats are always sent.
+    known: Option<(Vote, Option<LogId>, Option<LogId>)>,
 }
 
 /// What is needed to send messages to one peer.
@@ -358,8 +422,61 @@ impl PeerLink {
         } else {
             APPEND_TIMEOUT
         };
-        let answer = self.call(RaftRpc::Append, payload, deadline, RPCTypes::AppendEntries);
-        (request.leader_commit, answer.await)
+        let (network, target) = (&self.network, self.target);
+        network.follower(target, |contact| contact.sent = Instant::now());
+        let reply = tokio::select! {
+            biased;
+            reply = self.exchange(RaftRpc::Append, payload, deadline, RPCTypes::AppendEntries) => reply,
+            never = self.keep_beating() => match never {},
+        };
+        let answer = match reply {
+            Ok(reply) => self.parse(&reply).map(|(answer, rest)| {
+                network.follower(target, |contact| {
+                    contact.state = FollowerState::parse(&rest)
+                });
+                answer
+            }),
+            Err(error) => Err(error),
+        };
+        let agrees = matches!(answer, Ok(AppendEntriesResponse::Success));
+        network.follower(target, |contact| contact.agrees = agrees);
+        (request.leader_commit, answer)
+    }
+
+    /// Sends a beat, unless the leader is paused or has no connection. Returns whether it was sent.
+    fn beat(&self) -> bool {
+        let sent =
+            !self.log.is_paused() && self.peer(RaftRpc::Append).is_ok_and(|peer| peer.beat());
+        if sent {
+            self.network
+                .follower(self.target, |contact| contact.sent = Instant::now());
+        }
+        sent
+    }
+
+    /// Sends beats to a follower that knows them, for as long as a reply is awaited.
+    async fn keep_beating(&self) -> std::convert::Infallible {
+        loop {
+            sleep(BEAT_CHECK_INTERVAL).await;
+            let contact = self.network.follower(self.target, |contact| *contact);
+            if contact.state.is_some() && contact.sent.elapsed() >= heartbeats::BEAT_AFTER {
+                self.beat();
+            }
+        }
+    }
+
+    /// Skips a heartbeat that tells the follower nothing new, or sends a beat instead. Returns false if it must be
+    /// sent.
+    fn spare_heartbeat(&self) -> bool {
+        let contact = self.network.follower(self.target, |contact| *contact);
+        let replied = self.network.last_replies.lock().get(&self.target).copied();
+        let since_reply = replied.map_or(Duration::MAX, |at| at.elapsed());
+        contact.agrees
+            && match heartbeats::choose(contact.state, contact.sent.elapsed(), since_reply) {
+                HeartbeatAction::Skip => true,
+                HeartbeatAction::Beat => self.beat(),
+                HeartbeatAction::Send => false,
+            }
     }
 
     async fn call<A, E>(
@@ -373,6 +490,39 @@ impl PeerLink {
         A: DeserializeOwned,
         E: std::error::Error + DeserializeOwned,
     {
+        let reply = self.exchange(rpc, payload, deadline, action).await?;
+        Ok(self.parse(&reply)?.0)
+    }
+
+    /// Decodes a reply. Also returns the bytes that follow it.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the error type is that of openraft"
+    )]
+    fn parse<A, E>(&self, reply: &Bytes) -> CallResult<(A, Bytes), E>
+    where
+        A: DeserializeOwned,
+        E: std::error::Error + DeserializeOwned,
+    {
+        let decoded = body_of(reply).and_then(|body| {
+            let (answer, rest) = postcard::take_from_bytes::<Result<A, E>>(&body)?;
+            Ok((answer, body.slice_ref(rest)))
+        });
+        match decoded {
+            Ok((Ok(answer), rest)) => Ok((answer, rest)),
+            Ok((Err(error), _)) => Err(RPCError::RemoteError(RemoteError::new(self.target, error))),
+            Err(error) => Err(RPCError::Network(NetworkError::new(&AnyError::new(&error)))),
+        }
+    }
+
+    /// Sends a message and returns the encoded reply.
+    async fn exchange<E: std::error::Error>(
+        &self,
+        rpc: RaftRpc,
+        payload: Bytes,
+        deadline: Duration,
+        action: RPCTypes,
+    ) -> CallResult<Bytes, E> {
         let peer = self
             .peer(rpc)
             .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
@@ -404,10 +554,7 @@ impl PeerLink {
         };
         let mut last_replies = self.network.last_replies.lock();
         last_replies.insert(self.target, Instant::now());
-        drop(last_replies);
-        let answer: Result<A, E> = decode(&reply)
-            .map_err(|error| RPCError::Network(NetworkError::new(&AnyError::new(&error))))?;
-        answer.map_err(|error| RPCError::RemoteError(RemoteError::new(self.target, error)))
+        Ok(reply)
     }
 }
 
@@ -417,13 +564,18 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Appended {
-        if rpc.entries.is_empty() && self.notices.delay(&rpc, &self.link) {
+        let is_known = self.known == Some((rpc.vote, rpc.prev_log_id, rpc.leader_commit));
+        if rpc.entries.is_empty()
+            && ((is_known && self.link.spare_heartbeat()) || self.notices.delay(&rpc, &self.link))
+        {
             return Ok(AppendEntriesResponse::Success);
         }
-        let began = Instant::now();
+        let last = rpc.entries.last().map(|entry| entry.log_id);
+        let (began, vote, last) = (Instant::now(), rpc.vote, last.or(rpc.prev_log_id));
         let (told, answer) = self.link.append(rpc).await;
         if matches!(answer, Ok(AppendEntriesResponse::Success)) {
             self.notices.answered(began, told);
+            self.known = Some((vote, last, told));
         }
         answer
     }
@@ -478,9 +630,9 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         // The connection is not accepted, as when the process is busy or stopped.
-        assert!(!refuses(&address).await);
+        assert!(!refuses(&address, PROBE_TIMEOUT).await);
         drop(listener);
-        assert!(refuses(&address).await);
-        assert!(!refuses("not an address").await);
+        assert!(refuses(&address, PROBE_TIMEOUT).await);
+        assert!(!refuses("not an address", PROBE_TIMEOUT).await);
     }
 }

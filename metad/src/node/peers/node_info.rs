@@ -1,5 +1,5 @@
-//! What every metad reports about itself to the leader, once a second, with its request for the commit index ([`super::staleness`]). It is
-//! encoded as JSON, so that unknown fields are ignored and missing ones have defaults.
+//! What every metad reports about itself to the leader, every few seconds, with its request for the commit index
+//! ([`super::staleness`]). It is encoded as JSON, so that unknown fields are ignored and missing ones have defaults.
 
 use crate::backup::BackupState;
 use crate::environment::CommandSet;
@@ -45,6 +45,22 @@ impl NodeInfo {
         }
     }
 
+    /// The JSON of the report, without the fields that have their default value.
+    pub(super) fn to_json(&self) -> serde_json::Result<String> {
+        let mut report = serde_json::to_value(self)?;
+        remove_defaults(&mut report, &serde_json::to_value(Self::default())?);
+        Ok(report.to_string())
+    }
+
+    /// The report without the figures that change all the time. When this part changes, the leader is told at once.
+    pub(super) fn steady_part(self) -> Self {
+        Self {
+            clock_ms: 0,
+            disk_free_bytes: 0,
+            ..self
+        }
+    }
+
     /// Sets [`Self::clock_ahead_ms`] of a report that arrived at `now_ms` on the leader's wall clock.
     pub fn heard_at(mut self, now_ms: u64) -> Self {
         if self.clock_ms > 0 {
@@ -54,6 +70,16 @@ impl NodeInfo {
                 .wrapping_sub(now_ms.cast_signed());
         }
         self
+    }
+}
+
+fn remove_defaults(value: &mut serde_json::Value, default: &serde_json::Value) {
+    if let Some(fields) = value.as_object_mut() {
+        fields.retain(|name, field| {
+            let differs = *field != default[name];
+            remove_defaults(field, &default[name]);
+            differs
+        });
     }
 }
 
@@ -90,6 +116,15 @@ mod tests {
                 .unwrap_err()
                 .contains("upgrade all of them first")
         );
+    }
+
+    #[test]
+    fn a_report_is_the_same_without_its_default_fields() {
+        let mut info = NodeInfo::of(CommandSet::default(), 5);
+        (info.backup.shrunk, info.process.pid) = (Some((9, 0)), 77);
+        let json = info.to_json().unwrap();
+        assert!(!json.contains("warnings"), "{json}");
+        assert_eq!(serde_json::from_str::<NodeInfo>(&json).unwrap(), info);
     }
 
     #[test]

@@ -1,13 +1,14 @@
 //! An upper bound on the age of the local state, for stale reads and watches.
 //!
-//! Every second the node asks the leader for the commit index, which the leader returns after a majority has confirmed that it leads. Once
-//! that index is applied here, this node was up to date at the moment *before it asked*. The bound depends on this node's clock alone:
-//! neither a deposed leader nor a delayed message can make it too small.
+//! Every few seconds the node asks the leader for the commit index, which the leader returns after a majority has
+//! confirmed that it leads. Once that index is applied here, this node was up to date at the moment *before it asked*.
+//! The bound depends on this node's clock alone: neither a deposed leader nor a delayed message can make it too small.
 //!
 //! The request carries the node's report about itself, and on the leader this task also computes the cluster's feature level.
+//! A request is sent early when the leader or the report has changed.
 
 use super::network::Network;
-use super::node_info::cluster_level;
+use super::node_info::{NodeInfo, cluster_level};
 use crate::node::consensus::Consensus;
 use parking_lot::Mutex;
 use qsfs_zstor::id::MetadId;
@@ -16,9 +17,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Time between two requests.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// Longest wait for an answer, and again for its index to be applied.
+/// Time between two requests while nothing changes. Each costs the leader a round of heartbeats.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two checks whether a request is due.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Longest wait for an answer on a fast network, and for its index to be applied.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// When this node was last known to be up to date. Clones share the state.
@@ -46,36 +49,50 @@ pub(crate) async fn run(
     fresh: Staleness,
     stop: CancellationToken,
 ) {
+    // When the last successful request was sent, to which leader, and with which report.
+    let mut last: Option<(Instant, Option<u64>, NodeInfo)> = None;
     loop {
-        let asked = Instant::now();
         if consensus.leads() {
-            let rows = consensus.machine().read(|state| state.members());
-            let members = rows.unwrap_or_default();
-            let levels = members.iter().map(|row| network.info_of(row.id));
-            // A member that is down must not block commands of a level that its log already needs.
-            let in_use = consensus.machine().read(|state| state.level_in_use()).ok();
-            let level =
-                cluster_level(levels.map(|info| info.map(|info| info.feature_level).or(in_use)));
-            consensus.set_cluster_level(level);
+            update_cluster_level(&consensus, &network);
         }
-        if let Ok(Some(index)) = timeout(TIMEOUT, commit_index(&consensus, &network)).await {
+        let leader = consensus.raft().metrics().borrow().current_leader;
+        let info = network.own_info().steady_part();
+        // The requests also measure the round trip, from which this node derives how long the leader may be silent.
+        let in_doubt = leader.is_some_and(|id| network.round_trip(MetadId(id)).is_in_doubt());
+        let is_current = last.as_ref().is_some_and(|(asked, told, report)| {
+            asked.elapsed() < INTERVAL && *told == leader && *report == info
+        });
+        if (in_doubt || !is_current)
+            && let Some((asked, index)) = commit_index(&consensus, &network).await
+        {
             let mut applied = consensus.machine().applied_index();
             let reached = timeout(TIMEOUT, applied.wait_for(|applied| *applied >= index));
             if matches!(reached.await, Ok(Ok(_))) {
                 fresh.record_up_to_date(asked);
+                last = Some((asked, leader, info));
             }
         }
         tokio::select! {
-            () = sleep(INTERVAL) => {}
+            () = sleep(CHECK_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
     }
 }
 
-/// The commit index of the cluster, confirmed by a majority.
-async fn commit_index(consensus: &Consensus, network: &Network) -> Option<u64> {
+fn update_cluster_level(consensus: &Consensus, network: &Network) {
+    let rows = consensus.machine().read(|state| state.members());
+    let members = rows.unwrap_or_default();
+    let levels = members.iter().map(|row| network.info_of(row.id));
+    // A member that is down must not block commands of a level that its log already needs.
+    let in_use = consensus.machine().read(|state| state.level_in_use()).ok();
+    let level = cluster_level(levels.map(|info| info.map(|info| info.feature_level).or(in_use)));
+    consensus.set_cluster_level(level);
+}
+
+/// The commit index of the cluster, and a time before a majority confirmed it.
+async fn commit_index(consensus: &Consensus, network: &Network) -> Option<(Instant, u64)> {
     if consensus.leads() {
-        return consensus.barrier().await.ok();
+        return consensus.recent_barrier().await.ok();
     }
     let (leader, address) = {
         let metrics = consensus.raft().metrics();
@@ -86,6 +103,7 @@ async fn commit_index(consensus: &Consensus, network: &Network) -> Option<u64> {
     };
     let clock_ms = consensus.machine().environment().clock.now_ms();
     network.update_own_info(|info| info.clock_ms = clock_ms);
-    let asked = network.read_index(MetadId(leader), &address, TIMEOUT);
-    asked.await.ok()
+    let asked = Instant::now();
+    let index = network.read_index(MetadId(leader), &address, TIMEOUT).await;
+    Some((asked, index.ok()?))
 }

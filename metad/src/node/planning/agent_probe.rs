@@ -4,20 +4,18 @@
 use super::leader_memory::{LeaderMemory, LeaderTerm};
 use crate::plan::unreachable::UnreachableAddress;
 use futures::{StreamExt, stream};
+use qsfs_proto::agent_probe::AgentProbe;
 use qsfs_proto::api::Backend;
-use qsfs_proto::dial::reach_agent;
 use qsfs_proto::identity::LiveIdentity;
-use qsfs_proto::tls::{AGENT_SERVER_NAME, client_config};
-use qsfs_zdb::client::{ClientConfig, ClientTls, Password, ZdbClient};
+use qsfs_proto::tls::client_config;
+use qsfs_zdb::client::{ClientConfig, Password, ZdbClient};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// Time between two rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for one address, including the TLS handshake.
-const TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of addresses tried in parallel.
 const CONCURRENCY: usize = 32;
 
@@ -27,11 +25,8 @@ pub(crate) async fn run(
     identity: LiveIdentity,
     stop: CancellationToken,
 ) {
-    let tls = match client_config(identity) {
-        Ok(config) => ClientTls {
-            config,
-            server_name: AGENT_SERVER_NAME.to_owned(),
-        },
+    let probe = match client_config(identity) {
+        Ok(config) => AgentProbe::new(config),
         Err(error) => {
             tracing::error!(%error, "cannot check the addresses of agents");
             return;
@@ -46,11 +41,8 @@ pub(crate) async fn run(
             continue;
         };
         let tries = accused.into_iter().map(|(accused, backend)| {
-            let tls = &tls;
-            async move {
-                let reached = timeout(TIMEOUT, is_reachable(&backend, tls)).await;
-                (reached != Ok(true)).then_some(accused)
-            }
+            let probe = &probe;
+            async move { (!is_reachable(&backend, probe).await).then_some(accused) }
         });
         let unreached = stream::iter(tries).buffer_unordered(CONCURRENCY);
         let unreached: Vec<UnreachableAddress> =
@@ -73,13 +65,11 @@ fn accused(term: &mut LeaderTerm) -> Vec<(UnreachableAddress, Backend)> {
     found.collect()
 }
 
-async fn is_reachable(backend: &Backend, tls: &ClientTls) -> bool {
+/// Both kinds of check have their own deadlines.
+async fn is_reachable(backend: &Backend, probe: &AgentProbe) -> bool {
     let address = &backend.address;
     if address.tls {
-        let place = (backend.location.clone(), backend.node.clone());
-        return reach_agent(&address.endpoint, &tls.config, &place)
-            .await
-            .is_ok();
+        return probe.check(backend).await.is_ok();
     }
     let password = address.password.as_ref();
     let client = ZdbClient::new(ClientConfig {

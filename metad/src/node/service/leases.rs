@@ -4,10 +4,14 @@
 //! The state refuses to give away a lease that has not expired in log time. But log time follows the leaders' wall clocks: right after a change of
 //! leader, a lease that was just renewed may seem expired. So before a lease is taken from its holder, or its volume deleted, the leader
 //! also checks its own monotonic clock, after it has applied everything granted by earlier leaders. An explicit takeover skips this check.
+//!
+//! On slow links the leader waits longer, up to a second lifetime. A writer pauses for a third of the lifetime between
+//! the answer to one renewal and the next renewal, so the rest of the time between two renewals is its round trip.
 
 use qsfs_proto::api::{MetadError, Mutation, Volume};
+use qsfs_proto::round_trip::{RecentPeak, allowance_for};
 use qsfs_proto::server::RequestId;
-use qsfs_zstor::id::{ClientId, VolumeId};
+use qsfs_zstor::id::{ClientId, Epoch, VolumeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -23,6 +27,19 @@ pub struct LeaseHolders {
     /// Applies to volumes that are not listed.
     since: Instant,
     heard: BTreeMap<VolumeId, Instant>,
+    renewals: BTreeMap<VolumeId, Renewals>,
+    /// The time that the links between the metad nodes add to deadlines. It also covers a holder that this leader has
+    /// not heard yet.
+    cluster_allowance: Duration,
+}
+
+/// The renewals of one lease.
+#[derive(Debug)]
+struct Renewals {
+    epoch: Epoch,
+    newest: Instant,
+    /// Time between two of them.
+    gap: RecentPeak,
 }
 
 impl Default for LeaseHolders {
@@ -37,6 +54,8 @@ impl LeaseHolders {
         Self {
             since: now,
             heard: BTreeMap::new(),
+            renewals: BTreeMap::new(),
+            cluster_allowance: Duration::ZERO,
         }
     }
 
@@ -44,16 +63,52 @@ impl LeaseHolders {
     pub fn record_contact(&mut self, volume: VolumeId, at: Instant) {
         if self.heard.len() >= HOLDERS_MAX && !self.heard.contains_key(&volume) {
             self.heard.clear();
+            self.renewals.clear();
             self.since = at;
         }
-        self.heard.insert(volume, at);
+        // Requests may end in another order than they arrived.
+        let heard = self.heard.entry(volume).or_insert(at);
+        *heard = at.max(*heard);
+    }
+
+    /// Records a granted renewal that arrived at this time.
+    pub(super) fn record_renewal(&mut self, (volume, epoch): (VolumeId, Epoch), at: Instant) {
+        match self.renewals.get_mut(&volume) {
+            Some(renewals) if renewals.epoch == epoch => {
+                renewals
+                    .gap
+                    .record(at.saturating_duration_since(renewals.newest), at);
+                renewals.newest = renewals.newest.max(at);
+            }
+            _ => {
+                let gap = RecentPeak::default();
+                self.renewals.insert(
+                    volume,
+                    Renewals {
+                        epoch,
+                        newest: at,
+                        gap,
+                    },
+                );
+            }
+        }
+    }
+
+    pub(super) fn set_cluster_allowance(&mut self, allowance: Duration) {
+        self.cluster_allowance = allowance;
     }
 
     /// Whether the lease may be taken from its holder, if leases live for `ttl`.
     pub fn may_take(&self, volume: VolumeId, ttl: Duration, now: Instant) -> bool {
         let heard = self.heard.get(&volume).copied().unwrap_or(self.since);
         let silent = now.saturating_duration_since(heard.max(self.since));
-        silent >= ttl + ttl / MARGIN_SHARE
+        let gap = self
+            .renewals
+            .get(&volume)
+            .map(|renewals| renewals.gap.get(now));
+        let round_trip = gap.unwrap_or_default().saturating_sub(ttl / 3);
+        let allowance = allowance_for(round_trip).max(self.cluster_allowance);
+        silent >= ttl + ttl / MARGIN_SHARE + allowance.min(ttl)
     }
 }
 
@@ -103,6 +158,14 @@ pub(super) fn lease_extended_by(mutation: &Mutation) -> Option<VolumeId> {
         Mutation::AcquireLease { volume, .. } | Mutation::RenewLease { volume, .. } => {
             Some(*volume)
         }
+        _ => None,
+    }
+}
+
+/// The lease that this mutation renews.
+pub(super) fn lease_renewed_by(mutation: &Mutation) -> Option<(VolumeId, Epoch)> {
+    match mutation {
+        Mutation::RenewLease { volume, epoch, .. } => Some((*volume, *epoch)),
         _ => None,
     }
 }
@@ -160,6 +223,22 @@ mod tests {
                 prop_assert_eq!(may, at >= last.unwrap_or(0) + 33);
             }
         }
+    }
+
+    #[test]
+    fn a_holder_on_a_slow_link_gets_more_time_and_its_successor_does_not() {
+        let (mut now, mut holders) = (Instant::now(), LeaseHolders::default());
+        let mut seconds_until_free = |epoch, round_trip_ms| {
+            for _ in 0..3 {
+                now += TTL / 3 + Duration::from_millis(round_trip_ms);
+                holders.record_contact(volume(1), now);
+                holders.record_renewal((volume(1), Epoch(epoch)), now);
+            }
+            (0..100).find(|s| holders.may_take(volume(1), TTL, now + Duration::from_secs(*s)))
+        };
+        assert_eq!(seconds_until_free(1, 20), Some(33));
+        assert_eq!(seconds_until_free(1, 2_050), Some(45));
+        assert_eq!(seconds_until_free(2, 20), Some(33));
     }
 
     #[test]

@@ -4,8 +4,9 @@ use openraft::{Config, SnapshotPolicy};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time between the leader's heartbeats.
-const HEARTBEAT_MS: u64 = 150;
+/// openraft offers a heartbeat after one and a half times this, so every 100 ms. The network layer decides which to
+/// send.
+const HEARTBEAT_MS: u64 = 67;
 /// Range of openraft's election timeout. The upper value is also its leader lease. Its own elections, after the lease and a
 /// random part of the range, happen only in tests: the service decides itself when to ask for votes.
 pub const ELECTION_MS: (u64, u64) = (300, 450);

@@ -10,8 +10,11 @@ use openraft::{AsyncRuntime, OptionalSend, TokioInstant, TokioRuntime};
 use rand::RngCore as _;
 use std::time::Duration;
 
-/// Longer than every deadline of our network, except that of snapshots, which openraft knows.
-const TIMEOUT_MIN: Duration = Duration::from_secs(10);
+/// openraft's deadlines of appends and votes are at most this long. Its other deadlines are longer, and stay as they
+/// are.
+const MESSAGE_TIMEOUT_MAX: Duration = Duration::from_millis(super::config::ELECTION_MS.0);
+/// Their replacement: longer than every deadline of our network, also for a large message on a slow link.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// tokio with the differences that the module describes.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -73,7 +76,15 @@ impl AsyncRuntime for Runtime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(TIMEOUT_MIN), future)
+        let is_message = duration <= MESSAGE_TIMEOUT_MAX;
+        TokioRuntime::timeout(
+            if is_message {
+                NETWORK_TIMEOUT
+            } else {
+                duration
+            },
+            future,
+        )
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
