@@ -1,5 +1,6 @@
 //! `qsfs agent`: run the storage agent of a node.
 
+use crate::address::{self, DaemonAddresses};
 use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::shutdown_signals;
 use crate::table::print_plan;
@@ -10,6 +11,9 @@ use qsfs_agent::{AttachSpec, BackendSpec, JoinOptions, ServeOptions};
 use qsfs_zstor::id::{LocationName, NodeName};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+
+/// Port on which an agent serves its backends by default.
+const PORT: u16 = 7410;
 
 /// Data directory of the agent that the service runs.
 pub(crate) const DATA_DIR: &str = "/var/lib/qsfs/agent";
@@ -30,9 +34,9 @@ pub(crate) enum AgentCommand {
         /// Name of this node, unique in its location [default: host name]
         #[arg(long)]
         name: Option<NodeName>,
-        /// Address to serve the backends on
-        #[arg(long, value_name = "ADDRESS:PORT", default_value = "0.0.0.0:7410")]
-        listen: SocketAddr,
+        /// Address to serve the backends on [default: port 7410 of all interfaces]
+        #[arg(long, value_name = "ADDRESS:PORT")]
+        listen: Option<SocketAddr>,
         /// Address at which others reach the backends, if it differs from --listen
         #[arg(long, value_name = "HOST:PORT")]
         advertise: Option<String>,
@@ -137,7 +141,8 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
             metrics,
         } => {
             let token = token.read()?;
-            let advertise = advertise.or_else(|| crate::address::advertised(listen, Some(&token)));
+            let DaemonAddresses { listen, advertise } =
+                address::complete((listen, PORT), advertise, Some(&token));
             let name = match name {
                 Some(name) => name,
                 None => crate::client::host_name().parse()?,

@@ -5,6 +5,7 @@ mod members;
 mod set_address;
 mod watch;
 
+use crate::address::{self, DaemonAddresses};
 use crate::connection::ClusterConnection;
 use crate::http::HttpAddress;
 use crate::metrics::{DaemonRole, MetricsArgument};
@@ -24,6 +25,9 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::TcpListener;
+
+/// Port on which a node listens by default.
+const PORT: u16 = 7400;
 
 /// Start of the output line with the path of the cluster file. Scripts rely on it.
 pub(crate) const CLUSTER_FILE_LABEL: &str = "cluster file: ";
@@ -104,9 +108,9 @@ pub(crate) struct NodeArguments {
     /// Location of this node: the failure domain above it, such as a datacenter
     #[arg(long)]
     location: LocationName,
-    /// Address to listen on
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = "0.0.0.0:7400")]
-    listen: SocketAddr,
+    /// Address to listen on [default: port 7400 of all interfaces]
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    listen: Option<SocketAddr>,
     /// Address at which others reach this node, if it differs from --listen
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
@@ -124,10 +128,8 @@ impl NodeArguments {
         self.data.clone().unwrap_or_else(|| DATA_DIR.into())
     }
 
-    fn advertise(&self, token: Option<&str>) -> Option<String> {
-        self.advertise
-            .clone()
-            .or_else(|| crate::address::advertised(self.listen, token))
+    fn addresses(&self, token: Option<&str>) -> DaemonAddresses {
+        address::complete((self.listen, PORT), self.advertise.clone(), token)
     }
 }
 
@@ -235,15 +237,16 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
                 .await
         }
         MetadCommand::Join { token, node, then } => {
-            // Listen first, so that the token is not used up for a node that cannot serve.
-            let listener = listen(node.listen).await?;
             let token = token.read()?;
+            let addresses = node.addresses(Some(&token));
+            // Listen first, so that the token is not used up for a node that cannot serve.
+            let listener = listen(addresses.listen).await?;
             qsfs_metad::join(JoinOptions {
-                advertise: node.advertise(Some(&token)),
+                advertise: addresses.advertise,
                 token,
                 name: node.name.clone(),
                 location: node.location.clone(),
-                listen: node.listen.to_string(),
+                listen: addresses.listen.to_string(),
                 data: node.data(),
             })
             .await?;
@@ -375,13 +378,14 @@ async fn bootstrap(
         );
     }
     // Check everything that can fail before anything is created, so that a failed bootstrap can be repeated.
-    let listener = listen(node.listen).await?;
+    let addresses = node.addresses(None);
+    let listener = listen(addresses.listen).await?;
     check_writable(&file, &data)?;
     let done = qsfs_metad::bootstrap(BootstrapOptions {
         name: node.name.clone(),
         location: node.location.clone(),
-        listen: node.listen.to_string(),
-        advertise: node.advertise(None),
+        listen: addresses.listen.to_string(),
+        advertise: addresses.advertise,
         data: node.data(),
         settings: settings.apply_to(ClusterSettings::default()),
         certificate_life: settings.certificate_life,

@@ -166,9 +166,10 @@ pub(crate) fn warn_of_new_address(
     label: &ClusterLabel,
     node: &super::NodeArguments,
 ) -> anyhow::Result<()> {
-    let address = node
-        .advertise(None)
-        .unwrap_or_else(|| node.listen.to_string());
+    let addresses = node.addresses(None);
+    let address = addresses
+        .advertise
+        .unwrap_or_else(|| addresses.listen.to_string());
     let known: Vec<_> = label
         .state()
         .members()?
@@ -190,13 +191,13 @@ pub(crate) async fn apply(
     node: &super::NodeArguments,
     cluster: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let data = node.data();
+    let (data, addresses) = (node.data(), node.addresses(None));
     let restored = qsfs_metad::restore(RestoreOptions {
         backup,
         name: node.name.clone(),
         location: node.location.clone(),
-        listen: node.listen.to_string(),
-        advertise: node.advertise(None),
+        listen: addresses.listen.to_string(),
+        advertise: addresses.advertise,
         data: node.data(),
     })
     .await?;
