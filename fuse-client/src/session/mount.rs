@@ -14,7 +14,7 @@ use crate::store::LocalStore;
 use crate::store::layout::Stage;
 use crate::tail::progress::TailProgress;
 use parking_lot::Mutex;
-use qsfs_proto::api::ClientReport;
+use qsfs_proto::api::{ClientReport, UploadReport};
 use qsfs_zstor::id::{DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
@@ -215,6 +215,7 @@ impl Mount {
             .unwrap_or_default();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         let blocked = || self.pusher()?.status().blocked;
+        let backlog = store.backlog().status();
         ClientReport {
             at_risk_bytes: risk.bytes,
             at_risk_age_s: risk
@@ -229,6 +230,11 @@ impl Mount {
                 .unwrap_or_default(),
             tail: self.tail.report(self.namespace().applied_sequence()),
             disk_full: self.cache.full().unwrap_or_default(),
+            upload: backlog.moving.then_some(UploadReport {
+                left_bytes: backlog.left_bytes,
+                bytes_per_s: backlog.bytes_per_s,
+                eta_s: backlog.eta_s,
+            }),
         }
     }
 

@@ -3,6 +3,7 @@
 //! - [`leader`]: the loop that follows the state, plans and carries out decisions
 //! - [`agents`]: sessions with agents; reports come in, orders go out
 //! - [`leader_memory`]: what the leader knows during its term; nothing of it is replicated
+//! - `repair_progress`: the rate of repairs, and whether agents still make progress
 //! - `agent_probe`: connects to the addresses at which agents could not reach each other
 
 pub(crate) mod agent_probe;
@@ -10,3 +11,4 @@ pub mod agents;
 pub mod leader;
 pub mod leader_memory;
 pub(crate) mod reencode;
+pub(crate) mod repair_progress;

@@ -3,6 +3,7 @@
 pub mod certificates;
 pub mod findings;
 mod metads;
+mod pauses;
 mod record_scan;
 mod recovery;
 mod tails;
@@ -28,8 +29,8 @@ use certificates::Certificates;
 use findings::{StatusInputs, VolumeInputs};
 use qsfs_proto::api::Drills;
 use qsfs_proto::api::FollowerReport;
-use qsfs_proto::api::Role;
 use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict, Volume};
+use qsfs_proto::api::{RepairControls, Role};
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::status::{
     BackendStatus, LossBudget, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
@@ -64,6 +65,7 @@ struct StateView {
     members: Vec<MemberRow>,
     others_joined: bool,
     rot: RotStatus,
+    controls: RepairControls,
 }
 
 /// The status as `caller` may see it: only the volumes that its certificate permits.
@@ -118,6 +120,7 @@ fn state_view(state: &State<&Rows>) -> Result<StateView, KvError> {
         members: state.members()?,
         others_joined: state.others_joined()?,
         rot: state.rot()?,
+        controls: state.repair_controls()?,
     })
 }
 
@@ -137,6 +140,8 @@ fn leader_view(term: &mut LeaderTerm, now_ms: u64, wall_ms: u64) -> LeaderView {
             bytes_per_s,
             eta_s: eta_s.filter(|_| pending_shards > 0),
             waiting_for: term.plan.waiting_for.as_ref().map(ToString::to_string),
+            controls: None,
+            working_at: term.working_at(),
         },
         bad_shards,
         unreached: unreached(&term.facts),
@@ -214,6 +219,7 @@ fn assemble(
         .iter()
         .map(|(volume, totals, drills)| volume_inputs(volume, totals, drills, view, now_ms))
         .collect();
+    let resilver = pauses::with_controls(view.resilver.clone(), &state.controls);
     let inputs = StatusInputs {
         backends: &state.backends,
         facts: &view.facts,
@@ -227,10 +233,11 @@ fn assemble(
         counting: view.counting,
         bad_shards: view.bad_shards,
         unreached: &view.unreached,
-        resilver: &view.resilver,
+        resilver: &resilver,
     };
     let mut found = findings::find(&inputs);
     recovery::find(&inputs, &view.stored_backup, &mut found);
+    pauses::find(&state.controls, now_ms, &mut found);
     // Most severe first, otherwise in the order found.
     found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let verdict = found
@@ -242,7 +249,7 @@ fn assemble(
         findings: found,
         quorum,
         volumes: volumes.into_iter().map(|volume| volume.status).collect(),
-        resilver: view.resilver.clone(),
+        resilver,
         last_stored_backup_ms: view.stored_backup.newest_ms,
         last_backup_ms: nodes
             .iter()
@@ -305,6 +312,7 @@ fn volume_inputs(
             drills: Some(drills.clone()),
             kit_recovers_cluster: view.stored_backup.kits.contains(&volume.id),
             tail: said.tail.filter(|_| writes && fresh),
+            upload: said.upload.filter(|_| writes && fresh),
             followers: view
                 .followers
                 .iter()

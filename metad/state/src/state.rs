@@ -24,6 +24,7 @@ pub mod record_set;
 pub mod records;
 pub mod recovery;
 pub mod removed_volumes;
+mod repair_controls;
 pub mod row;
 pub mod sessions;
 pub mod settings;
@@ -428,5 +429,6 @@ fn mutate<K: Kv>(
             members::set_address(state, *member, address)
         }
         Mutation::FenceClients { names } => clients::fence(state, names),
+        Mutation::ControlRepairs(change) => repair_controls::change(state, change, now_ms),
     }
 }

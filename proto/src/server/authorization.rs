@@ -95,6 +95,7 @@ pub(super) fn permit_mutation(
         | Mutation::SetPolicy { .. }
         | Mutation::SetMemberAddress { .. }
         | Mutation::FenceClients { .. }
+        | Mutation::ControlRepairs(_)
         | Mutation::SetVolumeGrace { .. } => Allowed::Admin,
         Mutation::AcquireLease { volume, .. }
         | Mutation::RenewLease { volume, .. }

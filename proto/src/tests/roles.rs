@@ -146,6 +146,7 @@ table!(mutations: Mutation;
     Mutation::SetMemberAddress { .. } => ADMIN,
         Mutation::SetMemberAddress { member: MetadId(1), address: "h:1".into() };
     Mutation::FenceClients { .. } => ADMIN, Mutation::FenceClients { names: vec![] };
+    Mutation::ControlRepairs(_) => ADMIN, Mutation::ControlRepairs(crate::api::RepairChange::PauseHeal(true));
 );
 
 table!(queries: Query;

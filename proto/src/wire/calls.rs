@@ -89,7 +89,7 @@ wire_oneof!(Mutation in mutation;
         RecordDrill = RecordDrill { volume, result },
         RequestSnapshot = RequestSnapshot { volume, request, done },
     }
-    values { SetSettings }
+    values { SetSettings, ControlRepairs }
     units {}
 );
 

@@ -7,8 +7,9 @@ use crate::api::{
     ClientReport, ClusterSettings, DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head,
     Intent, JoinGrant, JoinRequest, KnownClient, Lease, Member, MetadError, Mutation,
     OperationTotal, PlacementAnswer, ProcessReport, RebuildJob, RemovedVolume, RemovedVolumes,
-    Role, Secret, SegmentId, ShardReport, SnapshotRequest, TailLog, TailReport, TailSegment,
-    TokenInfo, Verdict, Volume, VolumeSettings, VolumeTail,
+    RepairChange, RepairControls, RepairLimit, Role, Secret, SegmentId, ShardReport,
+    SnapshotRequest, TailLog, TailReport, TailSegment, TokenInfo, UploadReport, Verdict, Volume,
+    VolumeSettings, VolumeTail,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -227,6 +228,24 @@ arb_struct!(OperationTotal {
     bytes,
     time_us
 });
+arb_struct!(UploadReport {
+    left_bytes,
+    bytes_per_s,
+    eta_s
+});
+arb_struct!(RepairLimit { location, limit });
+arb_struct!(RepairControls {
+    heal_paused_ms,
+    scrub_paused_ms,
+    limits
+});
+arb_enum!(RepairChange:
+    |r| Self::PauseHeal(Arb::arb(r)),
+    |r| Self::PauseScrub(Arb::arb(r)),
+    |r| Self::SetLimit(Arb::arb(r)),
+    |r| Self::RemoveLimit(Arb::arb(r)),
+    |_| Self::Enable,
+);
 arb_struct!(ProcessReport {
     follower,
     role,
@@ -260,7 +279,8 @@ arb_struct!(ClientReport {
     local_bytes,
     push_blocked,
     disk_full,
-    tail
+    tail,
+    upload
 });
 arb_enum!(FsyncMode: |_| Self::Local, |_| Self::Remote, |r| Self::Degrade(Arb::arb(r)));
 arb_struct!(DrillResult {
@@ -439,6 +459,7 @@ arb_struct!(VolumeStatus {
     followers,
     drills,
     kit_recovers_cluster,
+    upload,
     loss_budget,
 });
 arb_struct!(ResilverStatus {
@@ -446,7 +467,9 @@ arb_struct!(ResilverStatus {
     running,
     bytes_per_s,
     eta_s,
-    waiting_for
+    waiting_for,
+    controls,
+    working_at
 });
 arb_struct!(RotStatus {
     found_by_read,
@@ -533,6 +556,7 @@ arb_enum!(Mutation:
     |r| Self::RegisterBackend { agent: Arb::arb(r), address: Arb::arb(r), capacity_bytes: Arb::arb(r) },
     |r| Self::SetBackendIntent { backend: Arb::arb(r), intent: Arb::arb(r) },
     |r| Self::SetSettings(Arb::arb(r)),
+    |r| Self::ControlRepairs(Arb::arb(r)),
     |r| Self::CreateToken { hash: Arb::arb(r), role: Arb::arb(r), ttl_ms: Arb::arb(r) },
     |r| Self::RevokeToken { prefix: Arb::arb(r) },
     |r| Self::SetCertificateLife { life_ms: Arb::arb(r) },

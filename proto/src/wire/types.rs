@@ -4,9 +4,10 @@ use super::{Wire, WireError, pb, required, wire_enum, wire_list, wire_struct};
 use crate::api::{
     AddressCheck, Agent, Backend, BackendAddress, BackendFacts, ClientReport, ClusterSettings,
     DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head, Intent, KnownClient, Lease,
-    Member, OperationTotal, PlacementAnswer, ProcessReport, RemovedVolume, RemovedVolumes, Role,
-    SegmentId, ShardReport, SnapshotRequest, TailLog, TailReport, TailSegment, TokenInfo, Verdict,
-    Volume, VolumeSettings, VolumeTail,
+    Member, OperationTotal, PlacementAnswer, ProcessReport, RemovedVolume, RemovedVolumes,
+    RepairChange, RepairControls, RepairLimit, Role, SegmentId, ShardReport, SnapshotRequest,
+    TailLog, TailReport, TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings,
+    VolumeTail,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -184,7 +185,8 @@ wire_struct!(ClientReport {
     local_bytes,
     push_blocked,
     disk_full,
-    tail
+    tail,
+    upload
 });
 super::wire_oneof!(FsyncMode in fsync_mode; fields {} values { Degrade } units { Local, Remote });
 wire_struct!(DrillResult {
@@ -305,6 +307,22 @@ wire_struct!(OperationTotal {
     bytes,
     time_us
 });
+wire_struct!(UploadReport {
+    left_bytes,
+    bytes_per_s,
+    eta_s
+});
+wire_struct!(RepairLimit { location, limit });
+wire_struct!(RepairControls {
+    heal_paused_ms,
+    scrub_paused_ms,
+    limits
+});
+super::wire_oneof!(RepairChange in repair_change;
+    fields {}
+    values { PauseHeal, PauseScrub, SetLimit, RemoveLimit }
+    units { Enable }
+);
 wire_struct!(ProcessReport {
     follower,
     role,
@@ -385,6 +403,7 @@ wire_struct!(VolumeStatus {
     followers,
     drills,
     kit_recovers_cluster,
+    upload,
     loss_budget,
     to_reencode,
 });
@@ -393,7 +412,9 @@ wire_struct!(ResilverStatus {
     running,
     bytes_per_s,
     eta_s,
-    waiting_for
+    waiting_for,
+    controls,
+    working_at
 });
 wire_struct!(RotStatus {
     found_by_read,

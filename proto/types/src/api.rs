@@ -8,6 +8,7 @@ mod member;
 mod mutation;
 mod process;
 mod recovery;
+mod repair;
 mod request_id;
 mod settings;
 mod tail;
@@ -24,6 +25,7 @@ pub use member::{Member, VotersLeft};
 pub use mutation::{Applied, Mutation};
 pub use process::{OperationTotal, ProcessReport};
 pub use recovery::{DrillResult, Drills, LABEL_FILE};
+pub use repair::{REPAIR_FETCH, REPAIR_STORE, RepairChange, RepairControls, RepairLimit};
 pub use request_id::RequestId;
 pub use settings::{ClusterSettings, RESTORED_GRACE_MS, VolumeSettings};
 pub use tail::{
@@ -31,7 +33,7 @@ pub use tail::{
     TailReport, TailSegment, VolumeTail,
 };
 pub use volume::{
-    ClientReport, Head, Lease, PlacementAnswer, RemovedVolume, RemovedVolumes, Volume,
+    ClientReport, Head, Lease, PlacementAnswer, RemovedVolume, RemovedVolumes, UploadReport, Volume,
 };
 
 use serde::{Deserialize, Serialize};

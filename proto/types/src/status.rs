@@ -1,6 +1,6 @@
 //! The output of `qsfs status --json` as types. Scripts rely on it: fields and values must not change.
 
-use crate::api::{Drills, FollowerReport, TailReport};
+use crate::api::{Drills, FollowerReport, RepairControls, TailReport, UploadReport};
 use serde::{Deserialize, Serialize};
 
 /// Version of the JSON format.
@@ -113,6 +113,9 @@ pub struct VolumeStatus {
     /// Whether the recovery kit of the volume opens the label of the cluster that the backends have now.
     #[serde(default)]
     pub kit_recovers_cluster: bool,
+    /// Progress of the push as reported by the writer; null unless a push is moving bytes.
+    #[serde(default)]
+    pub upload: Option<UploadReport>,
 }
 
 /// Progress of re-silvering, which restores the policy of all datafiles.
@@ -128,6 +131,12 @@ pub struct ResilverStatus {
     pub eta_s: Option<u64>,
     /// Why there is no progress.
     pub waiting_for: Option<String>,
+    /// Pauses and limits; null if there are none.
+    #[serde(default)]
+    pub controls: Option<RepairControls>,
+    /// The location of each agent that rebuilds or re-encodes now. These agents share the limits.
+    #[serde(default)]
+    pub working_at: Vec<String>,
 }
 
 /// Numbers of damaged shards since the cluster was created. The counters are replicated.

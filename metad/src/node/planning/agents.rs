@@ -144,7 +144,11 @@ async fn handle_report(
             memory.with_term(|term| {
                 let running = term.facts.running.get(&(volume, datafile));
                 let awaited = running.map(|job| (job.agent, job.shard) == (agent, shard));
-                if error.is_none() {
+                if let Some(job) = running.filter(|_| awaited == Some(true) && error.is_none()) {
+                    term.index.note_rebuilt((volume, datafile), job.to);
+                }
+                // An agent that reports its traffic has counted these bytes already.
+                if error.is_none() && term.repairs.fetched_bytes(agent).is_none() {
                     term.record_rebuild(bytes, now_ms);
                 }
                 // The result may belong to an order that was given up or came from another leader, and not to the running job.

@@ -14,7 +14,7 @@ use crate::state::ChangedKeys;
 use crate::state::command::Command;
 use crate::state::kv::KvError;
 use crate::state_machine::{StateMachine, StateMachineError};
-use qsfs_proto::api::AgentOrder;
+use qsfs_proto::api::{AgentOrder, Mutation, RepairChange};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -198,6 +198,12 @@ async fn plan_once(
     let more = update_index(consensus, memory, &touched).await?;
     let planned = memory.with_term(|term| {
         consensus.machine().read(|state| {
+            if state.repair_controls()?.heal_paused_ms.is_some() {
+                // A job that is held makes no progress, but is not late.
+                for job in term.facts.running.values_mut() {
+                    job.since_ms = now_ms;
+                }
+            }
             term.facts.expire(now_ms);
             term.facts.feature_level = consensus.cluster_level();
             let limits = Limits::default();
@@ -213,7 +219,7 @@ async fn plan_once(
     if more {
         wake_at_ms = Some(now_ms);
     }
-    let mut proposals = Vec::new();
+    let mut proposals = Vec::from_iter(enable_repair_controls(consensus)?);
     memory.with_term(|term| {
         term.plan = planned;
         let decisions = std::mem::take(&mut term.plan.decisions);
@@ -233,6 +239,20 @@ async fn plan_once(
         }
     }
     Ok(wake_at_ms)
+}
+
+/// The command that lets admins pause and limit repairs while a metadata node is down, which is when they most need to. The level of a
+/// node that is down is known only from the commands in the log.
+fn enable_repair_controls(consensus: &Consensus) -> Result<Option<Command>, KvError> {
+    let command = Command::Mutation(Mutation::ControlRepairs(RepairChange::Enable));
+    if command.feature_level() > consensus.cluster_level() {
+        return Ok(None);
+    }
+    consensus.machine().read(|state| {
+        // A cluster with fewer than three nodes commits nothing while one is down.
+        let needed = !state.has_repair_controls()? && state.members()?.len() >= 3;
+        Ok(needed.then_some(command))
+    })
 }
 
 /// Sends orders to agents. Returns the command of a decision that must be committed instead.
@@ -256,7 +276,9 @@ fn execute(term: &mut LeaderTerm, decision: Decision, now_ms: u64) -> Option<Com
                 agent,
                 since_ms: now_ms,
             };
+            let shard_bytes = stored_shard_bytes(&job.record);
             if agents::send(term, agent, AgentOrder::Rebuild(*job)) {
+                term.repairs.ordered(shard_bytes, now_ms);
                 tracing::debug!(
                     %agent, volume = %record.0, datafile = %record.1, shard = running.shard, backend = %running.to,
                     "rebuild ordered"

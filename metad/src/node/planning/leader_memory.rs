@@ -1,6 +1,7 @@
 //! What the leader knows during its term: facts about backends, the planner's index, agent sessions, reports of writers. None of it is
 //! replicated; a new leader collects it again within a heartbeat.
 
+use super::repair_progress::RepairProgress;
 use crate::node::service::leases::{LeaseHolders, RefusedTakeovers};
 use crate::plan::Plan;
 use crate::plan::deleting_bytes::DeletingBytes;
@@ -9,14 +10,11 @@ use crate::plan::index::Index;
 use parking_lot::Mutex;
 use qsfs_proto::api::{AgentOrder, AgentReport, ClientReport, ProcessReport};
 use qsfs_zstor::id::{AgentId, Epoch, VolumeId};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use tokio::sync::{Notify, mpsc};
 
 /// Period over which the rebuild rate is measured.
-pub const RATE_WINDOW_MS: u64 = 10_000;
-
-/// Finished rebuilds kept to compute the rate.
-const RATE_SAMPLES_MAX: usize = 4_096;
+pub const RATE_WINDOW_MS: u64 = 60_000;
 
 /// Session of a connected agent.
 #[derive(Debug)]
@@ -62,7 +60,7 @@ pub struct LeaderTerm {
     /// The newest plan.
     pub plan: Plan,
     pub(crate) stored_backup: crate::stored_backup::writer::StoredBackupState,
-    rebuilds: VecDeque<(u64, u64)>,
+    pub(crate) repairs: RepairProgress,
     serial: u64,
 }
 
@@ -82,26 +80,12 @@ impl LeaderTerm {
 
     /// Records a finished rebuild of `bytes`.
     pub fn record_rebuild(&mut self, bytes: u64, now_ms: u64) {
-        self.rebuilds.push_back((now_ms, bytes));
-        if self.rebuilds.len() > RATE_SAMPLES_MAX {
-            self.rebuilds.pop_front();
-        }
+        self.repairs.rebuilt(bytes, now_ms);
     }
 
     /// Recent rebuild rate in bytes per second, and the mean size of a rebuilt shard.
     pub fn rate(&self, now_ms: u64) -> (u64, u64) {
-        let since = now_ms.saturating_sub(RATE_WINDOW_MS);
-        let recent: Vec<_> = self
-            .rebuilds
-            .iter()
-            .filter(|(at, _)| *at >= since)
-            .collect();
-        let bytes: u64 = recent.iter().map(|(_, bytes)| bytes).sum();
-        let count = recent.len() as u64;
-        (
-            bytes * 1_000 / RATE_WINDOW_MS,
-            bytes.checked_div(count).unwrap_or(0),
-        )
+        self.repairs.rate(now_ms)
     }
 
     /// A serial number for a new session.

@@ -26,8 +26,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Time between two looks for work, and for agents that have lost their session.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Longest time for one datafile.
-const DEADLINE: Duration = Duration::from_secs(3_600);
+/// Time without progress after which a datafile is given up. Agents of older programs report no progress, and need this long.
+const STALL_MAX: Duration = Duration::from_secs(3_600);
+/// Attempts for one datafile before the next has its turn. Agents keep what they have fetched of the last datafile only.
+const ATTEMPTS_MAX: u32 = 3;
+/// Longest rest after a datafile, whose time may include a pause or a limit.
+const REST_MAX: Duration = Duration::from_secs(60);
 /// Pause after a datafile could not be re-encoded.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// Answers that may wait: more than a stripe has agents.
@@ -60,8 +64,9 @@ impl Reencoder {
 
     async fn reencode_volume(&self, id: VolumeId) {
         let mut after = DatafileId(0);
+        let mut attempts = 0;
         while let Some(repairs) = self.memory.with_term(|term| term.facts.running.len()) {
-            if repairs > 0 {
+            if repairs > 0 || self.is_paused() {
                 sleep(LOOK_EVERY).await;
                 continue;
             }
@@ -78,18 +83,31 @@ impl Reencoder {
             let Some(reached) = outdated.or(page.last()) else {
                 return;
             };
-            after = reached.datafile;
             let begun = Instant::now();
             if let Some(record) = outdated
                 && let Err(error) = self.reencode(&volume, record).await
             {
-                tracing::warn!(volume = %volume.name, datafile = %after, %error, "a datafile was not re-encoded; it is tried again later");
+                tracing::warn!(volume = %volume.name, datafile = %record.datafile, %error, "a datafile was not re-encoded; it is tried again later");
                 sleep(FAILURE_PAUSE).await;
+                attempts += 1;
+                if attempts < ATTEMPTS_MAX {
+                    continue;
+                }
             } else {
                 // Clients have disks and network for themselves half of the time.
-                sleep(begun.elapsed()).await;
+                sleep(begun.elapsed().min(REST_MAX)).await;
             }
+            after = reached.datafile;
+            attempts = 0;
         }
+    }
+
+    fn is_paused(&self) -> bool {
+        let controls = self
+            .consensus
+            .machine()
+            .read(|state| state.repair_controls());
+        controls.is_ok_and(|controls| controls.heal_paused_ms.is_some())
     }
 
     async fn reencode(&self, volume: &Volume, old: &EncodingRecord) -> Result<(), ReencodeFailure> {
@@ -111,7 +129,7 @@ impl Reencoder {
         let planned = stripe.record(&unknown, &placed.backends)?;
         backends.retain(|backend| placed.backends.contains(&backend.id));
         let replacing = async {
-            let hashes = timeout(DEADLINE, self.store(old, &planned, &backends)).await??;
+            let hashes = self.store(old, &planned, &backends).await?;
             let new = EncodingRecord {
                 version: old.version,
                 ..stripe.record(&hashes, &placed.backends)?
@@ -122,6 +140,8 @@ impl Reencoder {
             Ok(())
         };
         let replaced = replacing.await;
+        self.memory
+            .with_term(|term| term.repairs.reencoding.clear());
         if replaced.is_err() {
             self.consensus
                 .propose_internal(Command::DiscardStripe(Box::new(planned)))
@@ -158,7 +178,22 @@ impl Reencoder {
             .flatten()
             .ok_or("an agent is not connected or is busy")?;
         let mut agreed = None;
+        let mut fetched_before = None;
+        let mut progressed = Instant::now();
         while !waiting.is_empty() {
+            let fetched = self.memory.with_term(|term| {
+                term.repairs.reencoding = waiting.keys().copied().collect();
+                let counters = waiting
+                    .keys()
+                    .map(|agent| term.repairs.fetched_bytes(*agent));
+                counters.collect::<Vec<_>>()
+            });
+            if fetched != fetched_before || self.is_paused() {
+                fetched_before = fetched;
+                progressed = Instant::now();
+            } else if progressed.elapsed() > STALL_MAX {
+                return Err("the agents make no progress".into());
+            }
             let answer = timeout(LOOK_EVERY, answers.recv()).await;
             if let Ok(Some((
                 agent,

@@ -156,6 +156,9 @@ impl Directory for Service {
             false => format!("{name} {} {}", report.host, report.pid),
         };
         self.memory.with_term(|term| {
+            if is_agent {
+                term.record_repair_traffic(&report, self.consensus.now_ms());
+            }
             let reports = &mut term.processes;
             if reports.remove(&key).is_none() {
                 reports.retain(|_, old| old.received_ms + REPORT_LIFE_MS > now_ms);

@@ -4,7 +4,7 @@ use super::{Service, leases};
 use crate::node::planning::leader_memory::{LeaderTerm, WriterReport};
 use crate::placement;
 use crate::state::command::{Command, Reply};
-use qsfs_proto::api::{Applied, Intent, MetadError, Mutation};
+use qsfs_proto::api::{Applied, Intent, MetadError, Mutation, RepairChange};
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{CallError, RequestId};
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, VolumeId};
@@ -154,6 +154,7 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::GiveUpBackend { backend, .. } => ("give_up_backend", of_backend(backend)),
         Mutation::SetMemberAddress { .. } => ("set_member_address", Ids::default()),
         Mutation::FenceClients { .. } => ("fence_clients", Ids::default()),
+        Mutation::ControlRepairs(_) => ("control_repairs", Ids::default()),
     }
 }
 
@@ -191,6 +192,10 @@ impl Service {
         self.check_drain(&mutation)?;
         if let Mutation::SetMemberAddress { address, .. } = &mutation {
             super::join::check_address(address)?;
+        }
+        if let Mutation::ControlRepairs(RepairChange::SetLimit(new)) = &mutation {
+            let parsed = new.limit.parse::<qsfs_link::Limit>();
+            parsed.map_err(|error| MetadError::Invalid(error.to_string()))?;
         }
         let report = self.take_report(&mut mutation);
         self.check_lease(&mutation, &id).await?;

@@ -310,11 +310,16 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
     }
     let late_s = volume.push_interval_ms / 1_000 + PUSH_TIME_S;
     if status.at_risk_age_s > late_s {
-        let text = format!(
-            "{} of {name} are not pushed yet, the oldest for {}",
-            units::bytes(status.at_risk_bytes),
-            units::seconds(status.at_risk_age_s)
-        );
+        let age = units::seconds(status.at_risk_age_s);
+        let text = match status.upload.filter(|upload| upload.bytes_per_s > 0) {
+            Some(upload) => format!(
+                "{name} is being uploaded: {upload}; the oldest data that is not pushed was written {age} ago"
+            ),
+            None => format!(
+                "{} of {name} are not pushed yet, the oldest for {age}",
+                units::bytes(status.at_risk_bytes)
+            ),
+        };
         found.push(finding("AT_RISK_AGE", name, StatusVerdict::Warning, text));
     }
     if !volume.push_blocked.is_empty() {

@@ -8,7 +8,7 @@ use qsfs_types::api::{AddressCheck, BackendFacts};
 use qsfs_zstor::id::{AgentId, BackendId};
 use std::collections::BTreeMap;
 
-/// A rebuild without news for this long is planned again.
+/// A rebuild is planned again if its agent has made no progress for this long.
 pub const JOB_DEADLINE_MS: u64 = 10 * 60_000;
 
 /// A deletion without news for this long is sent again.
@@ -28,7 +28,7 @@ pub struct RunningJob {
     pub to: BackendId,
     /// The agent that carries it out.
     pub agent: AgentId,
-    /// When it was sent.
+    /// When it was sent, or when its agent last made progress.
     pub since_ms: u64,
 }
 
@@ -176,6 +176,13 @@ impl Facts {
             error,
         };
         self.failed.insert(record, failed);
+    }
+
+    /// Starts the deadlines of an agent's rebuilds anew. This includes the jobs in its queue, which wait for those that make progress.
+    pub fn rebuilds_progressed(&mut self, agent: AgentId, now_ms: u64) {
+        for job in self.running.values_mut().filter(|job| job.agent == agent) {
+            job.since_ms = now_ms;
+        }
     }
 
     /// Ends a deletion.

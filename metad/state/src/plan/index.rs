@@ -198,6 +198,8 @@ pub struct Index {
     blocked: RecordSet,
     /// Why, for the first of them.
     reasons: BTreeMap<RecordName, BlockReason>,
+    /// Records of which a shard was just rebuilt, with the backend that got it.
+    just_rebuilt: BTreeMap<RecordName, BackendId>,
     pending_shards: u64,
     bad_shards: u64,
     /// Records to assess again.
@@ -500,6 +502,21 @@ impl Index {
     pub(super) fn work(&self, max: usize) -> Vec<RecordName> {
         let work = self.work.values().flat_map(RecordSet::iter);
         work.take(max).collect()
+    }
+
+    /// Notes that a shard of a record was rebuilt on a backend, so that the planner can continue with that record.
+    pub fn note_rebuilt(&mut self, name: RecordName, on: BackendId) {
+        self.just_rebuilt.insert(name, on);
+    }
+
+    /// Takes the notes of [`Self::note_rebuilt`] whose records have further shards to rebuild.
+    pub(super) fn take_just_rebuilt(&mut self) -> BTreeMap<RecordName, BackendId> {
+        let mut noted = std::mem::take(&mut self.just_rebuilt);
+        noted.retain(|name, _| {
+            let assessment = self.assessments.get(*name);
+            assessment.is_some_and(|one| one.to_rebuild > 0)
+        });
+        noted
     }
 
     /// The first known reason why a record is blocked, and the number of blocked records.

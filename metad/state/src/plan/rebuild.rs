@@ -3,6 +3,9 @@
 //! Records that need work are taken with the fewest spare shards first. For each, `zstor::placement` says which shards should move
 //! and which backends could take them. `choose_backend_for_rebuilt_shard` then picks one shard and its new backend, and the agent
 //! that hosts this backend gets the job.
+//!
+//! One exception to the order: an agent that has fetched a stripe from other locations also makes the other lost shards that its
+//! location can take. Their jobs come first, because they need no further traffic between locations.
 
 use super::assess::{ShardHealth, shard_health};
 use super::facts::{Facts, RecordName};
@@ -51,11 +54,22 @@ pub(super) fn plan<K: Kv>(
         *load.entry(job.to).or_default() += 1;
     }
     let mut running = facts.running.len();
-    for name in index.work(limits.examined_max) {
-        if running >= max {
+    let mut just_rebuilt = index.take_just_rebuilt();
+    let continued: Vec<_> = just_rebuilt
+        .iter()
+        .map(|(name, on)| (*name, Some(*on)))
+        .collect();
+    let paused = state.repair_controls()?.heal_paused_ms.is_some();
+    let others = index
+        .work(limits.examined_max)
+        .into_iter()
+        .map(|name| (name, None));
+    let mut ordered = BTreeSet::new();
+    for (name, rebuilt_on) in continued.into_iter().chain(others) {
+        if paused || running >= max {
             break;
         }
-        if facts.running.contains_key(&name) {
+        if facts.running.contains_key(&name) || ordered.contains(&name) {
             continue;
         }
         if let Some(failed) = facts.failed.get(&name)
@@ -69,20 +83,48 @@ pub(super) fn plan<K: Kv>(
         };
         match next_step(state, index, facts, limits, &load, (name, &record))? {
             NextStep::Rebuild(shard, to) => {
+                just_rebuilt.remove(&name);
+                if rebuilt_on.is_some_and(|on| !is_made_already(index, &record, on, to)) {
+                    continue;
+                }
                 let Some(agent) = index.sites().backend(to).map(|backend| backend.agent) else {
                     continue;
                 };
                 running += 1;
                 *load.entry(to).or_default() += 1;
+                ordered.insert(name);
                 let job = Box::new(RebuildJob { record, shard, to });
                 plan.decisions.push(Decision::Rebuild { agent, job });
             }
             NextStep::TargetBusy => {}
-            NextStep::Blocked(reason) => index.set_blocked(name, reason),
+            NextStep::Blocked(reason) => {
+                just_rebuilt.remove(&name);
+                index.set_blocked(name, reason);
+            }
         }
+    }
+    for (name, on) in just_rebuilt {
+        index.note_rebuilt(name, on);
     }
     plan.waiting_for = waiting_for(index, facts, now_ms);
     Ok(())
+}
+
+/// Whether the agent that has just rebuilt a shard on `rebuilt_on` has also made the shard that goes to `to`. It makes as many as bring
+/// its location to `m` shards, the most that a stripe can lose.
+fn is_made_already(
+    index: &Index,
+    record: &EncodingRecord,
+    rebuilt_on: BackendId,
+    to: BackendId,
+) -> bool {
+    let sites = index.sites();
+    let location = |backend| sites.backend(backend).map(|backend| &backend.location);
+    let there = record.shards.iter().filter(|shard| {
+        location(shard.backend) == location(to)
+            && shard_health(shard, sites.backend(shard.backend)).readable()
+    });
+    location(rebuilt_on) == location(to) && there.count() < record.geometry.parity()
 }
 
 fn next_step<K: Kv>(

@@ -15,7 +15,9 @@ use crate::state::kv::MemoryKv;
 use crate::state::{ChangedKeys, State, apply};
 use crate::testing::{MemoryCluster, VOLUME, policy, record};
 use proptest::prelude::*;
-use qsfs_types::api::{BackendFacts, ClusterSettings, Intent, Mutation, ShardReport, Verdict};
+use qsfs_types::api::{
+    BackendFacts, ClusterSettings, Intent, Mutation, RepairChange, ShardReport, Verdict,
+};
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, Stream};
 use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -496,6 +498,46 @@ fn a_shard_is_not_deleted_where_it_is_being_rebuilt() {
     world.facts.running.clear();
     world.settle(0);
     assert!(world.well(), "{:?}", world.waiting_for);
+}
+
+#[test]
+fn nothing_is_rebuilt_during_a_pause() {
+    let mut world = World::new();
+    world.commit(1, &[1, 3, 5, 7]);
+    let pause = |paused| Mutation::ControlRepairs(RepairChange::PauseHeal(paused));
+    world.mutate(pause(true));
+    let controls = world.cluster.state().repair_controls().unwrap();
+    assert_eq!(world.cluster.state().level_in_use().unwrap(), 7);
+    world.failed.insert(BackendId(1));
+    world.settle(lost_ms());
+    assert_eq!(world.index.pending_shards().0, 1);
+    world.mutate(pause(true));
+    assert_eq!(world.cluster.state().repair_controls().unwrap(), controls);
+    world.mutate(pause(false));
+    world.settle(0);
+    assert_eq!(world.index.pending_shards().0, 0);
+}
+
+#[test]
+fn the_second_lost_shard_of_a_location_follows_the_first_at_once() {
+    let mut world = World::new();
+    for datafile in 1..=40 {
+        world.commit(datafile, &[1, 3, 5, 7]);
+    }
+    world.failed.extend([BackendId(1), BackendId(5)]);
+    world.mutate(Mutation::ControlRepairs(RepairChange::PauseHeal(true)));
+    world.settle(lost_ms());
+    world.mutate(Mutation::ControlRepairs(RepairChange::PauseHeal(false)));
+    let first_job = |world: &mut World| match world.plan().decisions.remove(0) {
+        Decision::Rebuild { agent, job } => (agent, job),
+        other => panic!("{other:?}"),
+    };
+    let (agent, job) = first_job(&mut world);
+    let (datafile, to) = (job.record.datafile, job.to);
+    world.carry_out(Decision::Rebuild { agent, job });
+    assert_ne!(first_job(&mut world).1.record.datafile, datafile);
+    world.index.note_rebuilt((VOLUME, datafile), to);
+    assert_eq!(first_job(&mut world).1.record.datafile, datafile);
 }
 
 #[test]

@@ -55,6 +55,9 @@ impl<K: Kv> State<K> {
 
     /// A feature level that every member needs to follow the log at all. These tables are filled without any step by an admin.
     pub fn level_in_use(&self) -> Result<u32, KvError> {
+        if self.has_repair_controls()? {
+            return Ok(7);
+        }
         for (table, level) in [(Table::Tail, 6), (Table::Recovery, 6), (Table::Client, 5)] {
             let prefix = Key::of(table).done();
             if !self

@@ -19,8 +19,8 @@ pub use qsfs_types::api::RequestId as Request;
 ///
 /// Level 2: the lifetime of certificates is a setting. Level 3: shards may be deleted before they are due.
 /// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses can change.
-/// Level 6: volumes have tails, drills and secrets for the label of the cluster.
-pub const FEATURE_LEVEL: u32 = 6;
+/// Level 6: volumes have tails, drills and secrets for the label of the cluster. Level 7: repairs can be paused and limited.
+pub const FEATURE_LEVEL: u32 = 7;
 
 /// A proposal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +122,7 @@ impl Command {
                 | Mutation::RequestSnapshot { .. }
                 | Mutation::SetHandover { .. },
             ) => 6,
+            Self::Mutation(Mutation::ControlRepairs(_)) => 7,
             Self::Group(entries) => {
                 let levels = entries.iter().map(|entry| entry.command.feature_level());
                 levels.max().unwrap_or(1)

@@ -4,7 +4,7 @@ use super::{
     BackendAddress, ClientReport, ClusterSettings, Head, Intent, Role, ShardReport, Volume,
     VolumeSettings,
 };
-use super::{DrillResult, FsyncMode, Handover, Secret, SnapshotRequest, TailLog};
+use super::{DrillResult, FsyncMode, Handover, RepairChange, Secret, SnapshotRequest, TailLog};
 use qsfs_zstor::id::{
     AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, LocationName, MetadId, NodeName,
     VolumeId, VolumeName,
@@ -287,6 +287,8 @@ pub enum Mutation {
         /// From the writer: the change is committed, which ends this request.
         done: bool,
     },
+    /// Admin: pause, resume or limit repairs and scrubs.
+    ControlRepairs(RepairChange),
 }
 
 /// Result of a [`Mutation`] that was applied.

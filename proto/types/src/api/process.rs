@@ -34,7 +34,7 @@ pub struct ProcessReport {
     pub fenced_clients: u64,
     /// Problems of its setup, each with what to do.
     pub warnings: Vec<String>,
-    /// Requests of programs to a mount since it began.
+    /// Requests of programs to a mount, or the repair traffic of an agent, since the process began.
     pub operations: Vec<OperationTotal>,
     /// Set if the mount follows another writer.
     pub follower: Option<super::FollowerReport>,

@@ -1,9 +1,11 @@
 //! Volumes, their leases, and the placement of their stripes.
 
 use super::VolumeSettings;
+use crate::units;
 use qsfs_zstor::id::{BackendId, ClientId, DatafileId, Epoch, KeyId, VolumeId, VolumeName};
 use qsfs_zstor::policy::Policy;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// The point to which a volume can be recovered when its client is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -89,6 +91,33 @@ pub struct ClientReport {
     /// `None` if the mount has no tail. Not part of logged mutations either.
     #[serde(skip)]
     pub tail: Option<super::TailReport>,
+    /// `None` unless a push is moving bytes. Not part of logged mutations either.
+    #[serde(skip)]
+    pub upload: Option<UploadReport>,
+}
+
+/// Progress of the push of a mount. All sizes count written bytes, before compression and parity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct UploadReport {
+    /// Bytes that are not stored on the backends yet.
+    pub left_bytes: u64,
+    /// Recent rate; 0 if it is not measured yet.
+    pub bytes_per_s: u64,
+    /// Time left at that rate; null without a rate.
+    pub eta_s: Option<u64>,
+}
+
+impl fmt::Display for UploadReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} left", units::bytes(self.left_bytes))?;
+        if self.bytes_per_s > 0 {
+            write!(f, " at {}/s", units::bytes(self.bytes_per_s))?;
+        }
+        match self.eta_s {
+            Some(eta_s) => write!(f, ", about {}", units::seconds(eta_s)),
+            None => Ok(()),
+        }
+    }
 }
 
 /// Backends for the `k + m` shards of one new stripe.

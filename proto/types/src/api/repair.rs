@@ -1,0 +1,44 @@
+//! How an admin holds back repairs and scrubs.
+
+use qsfs_zstor::id::LocationName;
+use serde::{Deserialize, Serialize};
+
+/// The [operation](super::OperationTotal) under which an agent reports the bytes that it has read for rebuilds and re-encoding.
+pub const REPAIR_FETCH: &str = "repair-fetch";
+/// The [operation](super::OperationTotal) under which an agent reports the bytes of the pieces that it has rebuilt.
+pub const REPAIR_STORE: &str = "repair-store";
+
+/// The pauses and limits in force. metad stores them in one row, whose encoding is positional.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RepairControls {
+    /// Since when rebuilds, moves and re-encoding are paused, in ms since the epoch; null if they are not.
+    pub heal_paused_ms: Option<u64>,
+    /// Since when scrubs are paused, in ms since the epoch; null if they are not.
+    pub scrub_paused_ms: Option<u64>,
+    /// The locations that have a limit, by name.
+    pub limits: Vec<RepairLimit>,
+}
+
+/// The rate at which a location receives repair traffic from other locations, and at which it sends such traffic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairLimit {
+    /// The location.
+    pub location: LocationName,
+    /// A rate, or rates by time of day, such as `08:00=1MB,23:00=off`.
+    pub limit: String,
+}
+
+/// A change of the [`RepairControls`]. Variants are logged by position: append new ones.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RepairChange {
+    /// Pauses (true) or resumes rebuilds, moves and re-encoding.
+    PauseHeal(bool),
+    /// Pauses (true) or resumes scrubs.
+    PauseScrub(bool),
+    /// Sets the limit of a location.
+    SetLimit(RepairLimit),
+    /// Removes the limit of a location.
+    RemoveLimit(LocationName),
+    /// Changes nothing, but records that all metadata nodes know these changes. Later ones are then accepted while a node is down.
+    Enable,
+}
