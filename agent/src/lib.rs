@@ -22,6 +22,7 @@ mod certificate;
 mod config;
 pub mod control;
 mod error;
+mod gate;
 mod handler;
 pub mod jobs;
 mod join;

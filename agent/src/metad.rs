@@ -4,6 +4,7 @@
 
 use async_trait::async_trait;
 use qsfs_proto::api::{AgentOrder, AgentReport, MetadError, ShardReport};
+use qsfs_proto::status::ResilverStatus;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use tokio::sync::mpsc;
@@ -51,6 +52,10 @@ pub trait MetadApi: Send + Sync + 'static {
     /// to date before the first answer of such a cluster arrives.
     fn began_anew_s(&self) -> u64 {
         0
+    }
+    /// The state of repairs in the cluster, with their pauses and limits.
+    async fn repair_status(&self) -> Result<ResilverStatus, MetadError> {
+        Ok(ResilverStatus::default())
     }
     /// Opens a session with the leader.
     async fn session(&self, agent: AgentId) -> Result<MetadSession, MetadError>;

@@ -15,6 +15,7 @@ use crate::backends::{attached, authorization, local_socket};
 use crate::certificate;
 use crate::config::{AgentConfig, AgentDir};
 use crate::jobs::JobLimits;
+use crate::jobs::leftovers::Leftovers;
 use crate::jobs::rebuild::Rebuilder;
 use crate::jobs::runner::JobRunner;
 use crate::metad::MetadApi;
@@ -26,6 +27,7 @@ use crate::scrub::scrubber::Scrubber;
 use crate::scrub::state_file::ScrubStateFile;
 use crate::{AgentError, AgentServeOptions};
 use futures::FutureExt;
+use qsfs_link::Class;
 use qsfs_proto::agent_probe::AgentProbe;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::identity::{Identity, LiveIdentity};
@@ -46,6 +48,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum bytes of requests and answers of all clients in memory. Rebuilds need memory besides ([`JobLimits`]).
 const INFLIGHT_BYTES: usize = 64 << 20;
+/// Maximum bytes of requests that are still being received. A piece from a client on a slow link takes seconds.
+const ARRIVING_BYTES: usize = 48 << 20;
+/// Maximum number of connections. A client has some for each backend and each class of traffic.
+const CONNECTIONS_MAX: usize = 4_096;
 /// Maximum number of orders, and of reports, that wait between the session and the job runner.
 const SESSION_QUEUE: usize = 256;
 
@@ -120,6 +126,8 @@ async fn serve_with(
         // Only the agent itself creates namespaces.
         admin: Admin::Nobody,
         inflight_bytes: INFLIGHT_BYTES,
+        arriving_bytes: ARRIVING_BYTES,
+        connections_max: CONNECTIONS_MAX,
         ..ServerConfig::default()
     };
     // When one part ends, all others are stopped too.
@@ -213,7 +221,8 @@ fn open_backends(
             continue;
         }
         let client = connect_plain(&attached.address());
-        let store = Arc::new(RemoteBackend(client.clone())) as Arc<dyn BackendStore>;
+        let store =
+            Arc::new(RemoteBackend(client.with_class(Class::Background))) as Arc<dyn BackendStore>;
         let probe = AttachedProbe {
             client,
             owner: attached::owner(config.cluster, &config.location, &config.node),
@@ -240,6 +249,14 @@ pub(crate) fn spawn_tasks(
     let (settings, settings_seen) = watch::channel(None);
     let (report_sender, reports) = mpsc::channel(SESSION_QUEUE);
     let (event_sender, events) = mpsc::channel(SESSION_QUEUE);
+    stores.traffic.set_asking(true);
+    let following = Arc::clone(&stores.traffic).follow(Arc::clone(&cluster), settings_seen.clone());
+    tasks.spawn(
+        shutdown
+            .clone()
+            .run_until_cancelled_owned(following)
+            .map(drop),
+    );
     let mut scrub_orders: BTreeMap<BackendId, mpsc::Sender<()>> = BTreeMap::new();
     for backend in backends.iter() {
         // Holds one order, because several pending orders would have the effect of one.
@@ -253,6 +270,7 @@ pub(crate) fn spawn_tasks(
             progress: Arc::clone(&backend.progress),
             settings: settings_seen.clone(),
             orders,
+            gate: stores.traffic.scrub.clone(),
             shutdown: shutdown.clone(),
         };
         tasks.spawn(scrubber.run());
@@ -280,6 +298,7 @@ pub(crate) fn spawn_tasks(
         rebuilder: Arc::new(Rebuilder {
             cluster: Arc::clone(&cluster),
             stores,
+            leftovers: Leftovers::default(),
         }),
         events,
         reports: report_sender,

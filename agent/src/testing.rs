@@ -8,7 +8,10 @@ use crate::metad::{MetadApi, MetadSession, ShardSwap};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use qsfs_proto::api::{AgentOrder, AgentReport, MetadError, RebuildJob, ShardReport};
+use qsfs_proto::api::{
+    AgentOrder, AgentReport, Backend, BackendAddress, Intent, MetadError, RebuildJob, ShardReport,
+    Verdict,
+};
 use qsfs_zstor::codec::{ShardHashes, Stripe, StripeEncoder};
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, Salt, ShardHash, Stream, VolumeId};
 use qsfs_zstor::key::ObjectIds;
@@ -36,13 +39,17 @@ pub(crate) struct MemStore {
     pub(crate) values: Mutex<BTreeMap<Vec<u8>, (Bytes, u64)>>,
     /// Whether the backend is unreachable.
     pub(crate) away: Mutex<bool>,
-    /// Number of further values that fit; `None` is unlimited.
-    pub(crate) room: Mutex<Option<usize>>,
+    /// Number of values that fit; `None` is unlimited.
+    pub(crate) holds_max: Mutex<Option<usize>>,
+    /// Number of values that were read.
+    pub(crate) served: Mutex<usize>,
+    /// The backend is unreachable once it has served this many.
+    pub(crate) serves_max: Mutex<Option<usize>>,
 }
 
 impl MemStore {
     fn here(&self) -> Result<(), BackendStoreError> {
-        if *self.away.lock() {
+        if *self.away.lock() || *self.serves_max.lock() == Some(*self.served.lock()) {
             return Err(BackendStoreError::Unavailable("away".into()));
         }
         Ok(())
@@ -80,15 +87,15 @@ impl MemStore {
 impl BackendStore for MemStore {
     async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, BackendStoreError> {
         self.here()?;
-        Ok(self.values.lock().get(key).map(|(value, _)| value.clone()))
+        let value = self.values.lock().get(key).map(|(value, _)| value.clone());
+        *self.served.lock() += usize::from(value.is_some());
+        Ok(value)
     }
 
     async fn set(&self, key: &[u8], value: Bytes) -> Result<(), BackendStoreError> {
         self.here()?;
-        if let Some(room) = &mut *self.room.lock() {
-            *room = room
-                .checked_sub(1)
-                .ok_or_else(|| BackendStoreError::Full("no room".into()))?;
+        if *self.holds_max.lock() == Some(self.len()) {
+            return Err(BackendStoreError::Full("no room".into()));
         }
         self.values.lock().insert(key.to_vec(), (value, 1));
         Ok(())
@@ -293,6 +300,58 @@ impl Bench {
             backends,
             stores,
         }
+    }
+
+    /// Backends at the locations with these one-letter names, each with an agent of its own. This agent has the backend `own`. Backends
+    /// at a location in capitals are lost.
+    pub(crate) fn at_locations(locations: &str, own: u64) -> Self {
+        let bench = Self::new(locations.len() as u64);
+        Self {
+            stores: bench.agent_of(locations, own),
+            ..bench
+        }
+    }
+
+    /// The backends as the agent of `own` sees them; see [`Self::at_locations`].
+    pub(crate) fn agent_of(&self, locations: &str, own: u64) -> Arc<BackendStores> {
+        let all = self.backends.clone();
+        let stores = BackendStores::new(Box::new(move |address| {
+            all[address.namespace.parse::<usize>().unwrap()].clone()
+        }));
+        stores.host(
+            BackendId(own),
+            self.backends[usize::try_from(own).unwrap()].clone(),
+        );
+        let backend = |(id, location): (u64, char)| Backend {
+            id: BackendId(id),
+            agent: AgentId(id),
+            location: location.to_lowercase().to_string().parse().unwrap(),
+            node: format!("n{id}").parse().unwrap(),
+            address: BackendAddress {
+                endpoint: String::new(),
+                namespace: id.to_string(),
+                password: None,
+                tls: false,
+            },
+            capacity_bytes: 1 << 30,
+            verdict: if location.is_uppercase() {
+                Verdict::Lost
+            } else {
+                Verdict::Up
+            },
+            verdict_since_ms: 0,
+            intent: Intent::Serve,
+        };
+        stores.update((0..).zip(locations.chars()).map(backend).collect());
+        Arc::new(stores)
+    }
+
+    /// The number of values that these backends have served.
+    pub(crate) fn served(&self, backends: std::ops::Range<usize>) -> usize {
+        self.backends[backends]
+            .iter()
+            .map(|backend| *backend.served.lock())
+            .sum()
     }
 
     /// Stores a stripe of `object_bytes` on the first backends and commits it.

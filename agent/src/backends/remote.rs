@@ -3,37 +3,50 @@
 use crate::backends::store::{BackendStore, BackendStoreError, StoredKey, StoredKeyPage};
 use async_trait::async_trait;
 use bytes::Bytes;
+use qsfs_link::Class;
 use qsfs_proto::api::BackendAddress;
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, ZdbClient};
 use std::time::Duration;
 
-/// Deadline for connecting, with TLS handshake and selection of the namespace.
+/// Deadline for connecting to an attached 0-db of this agent, with the selection of the namespace.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Deadline for one request.
+/// The same for a backend of another agent: several round trips over a link that may be long, full and lossy.
+const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time for which a connection may move no byte while a request waits.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum bytes in transfer to and from one backend.
 const INFLIGHT_BYTES: usize = 8 << 20;
 /// Number of connections to one backend.
 const CONNECTIONS: usize = 2;
 
-/// Makes a client for a backend. It uses `tls` unless the backend is an attached 0-db.
+/// Makes a client that fetches from a backend for repairs, and gives way to all other traffic.
+/// It uses `tls` unless the backend is an attached 0-db.
 pub(crate) fn connect(address: &BackendAddress, tls: &ClientTls) -> ZdbClient {
-    client(address, address.tls.then(|| tls.clone()))
+    client(
+        address,
+        address.tls.then(|| tls.clone()),
+        PEER_CONNECT_TIMEOUT,
+    )
+    .with_class(Class::Background)
 }
 
 /// Makes a client for an attached 0-db, without TLS.
 pub(crate) fn connect_plain(address: &BackendAddress) -> ZdbClient {
-    client(address, None)
+    client(address, None, CONNECT_TIMEOUT)
 }
 
-fn client(address: &BackendAddress, tls: Option<ClientTls>) -> ZdbClient {
+fn client(
+    address: &BackendAddress,
+    tls: Option<ClientTls>,
+    connect_timeout: Duration,
+) -> ZdbClient {
     let mut config = ClientConfig::new(address.endpoint.clone(), address.namespace.clone());
     config.password = address
         .password
         .as_ref()
         .map(|secret| Password::new(secret.0.clone()));
     config.tls = tls;
-    config.connect_timeout = CONNECT_TIMEOUT;
+    config.connect_timeout = connect_timeout;
     config.request_timeout = REQUEST_TIMEOUT;
     config.connections = CONNECTIONS;
     config.inflight_bytes = INFLIGHT_BYTES;

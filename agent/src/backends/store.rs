@@ -1,6 +1,7 @@
 //! The interface to backends, which store pieces. It is implemented by hosted backends, whose storage engine runs in this process, and by a
 //! 0-db client.
 
+use crate::jobs::traffic::{RepairTraffic, Route};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -62,7 +63,7 @@ pub struct StoredKeyPage {
     pub keys: Vec<StoredKey>,
 }
 
-/// Stores pieces. Every call ends within a deadline of its own.
+/// Stores pieces. Every call ends unless it keeps making progress.
 #[async_trait]
 pub trait BackendStore: Send + Sync + 'static {
     /// Reads a value. The backend verifies it as far as it can.
@@ -106,6 +107,7 @@ pub struct BackendStores {
     known: Mutex<BTreeMap<BackendId, KnownBackend>>,
     listed: Mutex<Arc<Vec<Backend>>>,
     pub(crate) handler: Arc<crate::handler::HostedHandler>,
+    pub(crate) traffic: Arc<RepairTraffic>,
 }
 
 struct KnownBackend {
@@ -124,6 +126,7 @@ impl BackendStores {
             known: Mutex::new(BTreeMap::new()),
             listed: Mutex::default(),
             handler: Arc::default(),
+            traffic: Arc::default(),
         }
     }
 
@@ -169,6 +172,25 @@ impl BackendStores {
                 .and_then(|old| old.store);
             known.insert(backend.id, KnownBackend { backend, store });
         }
+    }
+
+    /// The way from a backend to this agent; `None` if the backend is at this agent's location, or unknown.
+    pub(crate) fn route(&self, backend: BackendId) -> Option<Route> {
+        let own: Vec<_> = self.own.lock().keys().copied().collect();
+        let known = self.known.lock();
+        let here = &own.iter().find_map(|id| known.get(id))?.backend.location;
+        let source = &known.get(&backend)?.backend;
+        (source.location != *here).then(|| self.traffic.route(source.agent, &source.location, here))
+    }
+
+    /// The verdict on a backend as metad lists it. A retired backend counts as lost.
+    pub(crate) fn verdict(&self, backend: BackendId) -> Option<Verdict> {
+        let known = self.known.lock();
+        let backend = &known.get(&backend)?.backend;
+        Some(match backend.intent {
+            Intent::Retire => Verdict::Lost,
+            Intent::Serve | Intent::Drain => backend.verdict,
+        })
     }
 
     /// The store of any backend and its rank as a source of reads; lower is better. `None` when the backend is unknown, lost or retired.

@@ -6,22 +6,25 @@
 //!
 //! Invariants: the new backend is recorded only when all pieces are durable and the shard's hash matches the record; pieces are deleted
 //! only after a fresh read shows that no record places the shard there; memory holds a few rows, never the whole shard. A crash leaves at
-//! most pieces that belong to no record, which a later scrub deletes.
+//! most pieces that belong to no record, which the next job for the shard uses or a later scrub deletes.
 
 use crate::backends::store::{BackendStore, BackendStores};
-use crate::jobs::source_shards::{RowPayloads, SourceShards};
-use crate::jobs::{JobOutcome, ShardKey};
+use crate::jobs::leftovers::{Fate, Leftover, LeftoverHold, Leftovers};
+use crate::jobs::source_shards::{SourceShards, present};
+use crate::jobs::{JobOutcome, ShardKey, traffic};
 use crate::metad::{MetadApi, ShardSwap};
+use crate::scrub::scrubber::verify_shard;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream;
-use qsfs_proto::api::{MetadError, RebuildJob};
+use qsfs_proto::api::{MetadError, REPAIR_STORE, RebuildJob};
 use qsfs_zstor::codec::{RebuildError, ShardRebuilder, Stripe};
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::piece::PieceKey;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
@@ -55,6 +58,7 @@ enum JobError {
 pub(crate) struct Rebuilder {
     pub(crate) cluster: Arc<dyn MetadApi>,
     pub(crate) stores: Arc<BackendStores>,
+    pub(crate) leftovers: Leftovers,
 }
 
 enum RebuildState {
@@ -65,7 +69,7 @@ enum RebuildState {
 }
 
 impl Rebuilder {
-    /// Rebuilds a shard with at most `window_rows` rows in memory. After a failure it deletes the pieces that it stored.
+    /// Rebuilds a shard with at most `window_rows` rows in memory. After a failure, its pieces are kept for the next attempt.
     pub(crate) async fn rebuild(
         &self,
         job: &RebuildJob,
@@ -90,21 +94,26 @@ impl Rebuilder {
         window_rows: u32,
         cancel: CancellationToken,
     ) -> JobOutcome {
-        let mut wrote = false;
-        let run = self.run(job, window_rows as usize, &mut wrote);
+        let mut hold = self.leftovers.hold(&job.record, job.shard, job.to).await;
+        let run = self.run(job, window_rows as usize, &mut hold.entry);
         let result = tokio::select! {
             result = run => Some(result),
             () = cancel.cancelled() => None,
         };
         match result {
             Some(Ok(bytes)) => {
+                hold.entry.stored_at = None;
                 tracing::info!(bytes, "rebuilt shard");
                 JobOutcome::Rebuilt { bytes }
             }
             failed => {
-                if wrote {
-                    self.remove_partial(job).await;
-                }
+                // A backend that cannot store needs its room, and pieces that gave a wrong hash are of no use.
+                let is_useless = matches!(
+                    failed,
+                    Some(Err(JobError::Store { .. } | JobError::Rebuild(_)))
+                );
+                self.settle(&mut hold.entry, !is_useless && !self.leftovers.is_full())
+                    .await;
                 let Some(Err(error)) = failed else {
                     return JobOutcome::Cancelled;
                 };
@@ -120,7 +129,7 @@ impl Rebuilder {
         &self,
         job: &RebuildJob,
         window: usize,
-        wrote: &mut bool,
+        leftover: &mut Leftover,
     ) -> Result<u64, JobError> {
         let target = self.stores.own(job.to).ok_or(JobError::NotOurs(job.to))?;
         let record = match self.check_record(job).await? {
@@ -128,19 +137,32 @@ impl Rebuilder {
             RebuildState::Done => return Ok(0),
         };
         let stripe = Stripe::of(&record).map_err(RebuildError::from)?;
-        let sources = SourceShards::new(&record, stripe, job.shard, &self.stores);
-        let in_place = record.shards[job.shard as usize].backend == job.to;
-        *wrote = true;
+        let own = self
+            .leftovers
+            .backends_with(ShardKey::of(&record, job.shard));
+        let own = std::iter::once(job.to).chain(own).collect();
+        let sources = SourceShards::for_shard(&record, stripe, job.shard, own, &self.stores);
+        let mut spares: Vec<_> = sources
+            .also_wanted(&self.stores)
+            .into_iter()
+            .filter(|shard| record.shards[*shard as usize].backend != job.to)
+            .filter_map(|shard| self.leftovers.try_hold(&record, shard, job.to))
+            .collect();
         let made = loop {
-            let mut rebuilder = ShardRebuilder::new(&record, job.shard)?;
-            let bytes = copy_rows(&mut rebuilder, &sources, job, &target, window, in_place).await;
-            match bytes.and_then(|bytes| Ok(rebuilder.verify().map(|()| bytes)?)) {
+            match make_shard(&record, &sources, &target, window, leftover, &mut spares).await {
                 // Every piece verified, but the rebuilt shard is wrong: a source is not the shard that was committed.
-                Err(JobError::Rebuild(RebuildError::HashMismatch(_)))
-                    if sources.find_corrupt_sources() || sources.exclude(job.shard) => {}
+                Err(JobError::Rebuild(RebuildError::HashMismatch(_))) if sources.distrust() => {}
+                // The backend may have room for the ordered shard alone.
+                Err(JobError::Store { .. }) if !spares.is_empty() => {
+                    for mut spare in std::mem::take(&mut spares) {
+                        self.settle(&mut spare.entry, false).await;
+                    }
+                }
                 result => break result,
             }
         };
+        // The jobs for these shards may be ordered as soon as this one is recorded.
+        drop(spares);
         let swapped = match made {
             Ok(bytes) => self.swap(job, record).await.map(|()| bytes),
             Err(error) => Err(error),
@@ -156,16 +178,24 @@ impl Rebuilder {
         swapped
     }
 
-    /// Reads the record of the job's shard from metad.
-    async fn current_record(&self, job: &RebuildJob) -> Result<EncodingRecord, JobError> {
+    /// Reads the current record of a stripe from metad; `None` if the stripe was released or replaced.
+    async fn read_again(
+        &self,
+        record: &EncodingRecord,
+    ) -> Result<Option<EncodingRecord>, MetadError> {
         let records = self
             .cluster
-            .records(job.record.volume, &[job.record.datafile])
+            .records(record.volume, &[record.datafile])
             .await?;
-        records
-            .into_iter()
-            .find(|record| ShardKey::of(record, job.shard) == ShardKey::of(&job.record, job.shard))
-            .filter(|record| record.shards.len() > job.shard as usize)
+        Ok(records.into_iter().find(|now| {
+            ShardKey::of(now, 0) == ShardKey::of(record, 0)
+                && now.shards.len() == record.shards.len()
+        }))
+    }
+
+    async fn current_record(&self, job: &RebuildJob) -> Result<EncodingRecord, JobError> {
+        self.read_again(&job.record)
+            .await?
             .ok_or(JobError::Released)
     }
 
@@ -211,23 +241,39 @@ impl Rebuilder {
         Err(JobError::Contended)
     }
 
-    /// Deletes what a failed run stored, unless a record places the shard on that backend. If the shard was to be rebuilt in place and its
-    /// datafile was released, nothing is deleted: older pieces would be lost too, and metad orders their deletion.
-    async fn remove_partial(&self, job: &RebuildJob) {
-        let unclaimed = match self.current_record(job).await {
-            Ok(record) => record.shards[job.shard as usize].backend != job.to,
-            Err(JobError::Released) => job.record.shards[job.shard as usize].backend != job.to,
-            Err(error) => {
-                tracing::warn!(%error, datafile = %job.record.datafile, shard = job.shard, "cannot find out whether the pieces of a failed rebuild are in use; a later scrub deletes them if not");
-                false
+    /// Deletes the leftovers for which no job will come.
+    pub(crate) async fn tidy_up(&self) {
+        for mut hold in self.leftovers.unused() {
+            if !self.stores.traffic.heal.is_open() {
+                // The time of a pause does not count.
+                hold.entry.stored_at = hold.entry.stored_at.map(|_| Instant::now());
+                continue;
             }
-        };
-        let Some(target) = self.stores.own(job.to).filter(|_| unclaimed) else {
+            self.settle(&mut hold.entry, true).await;
+        }
+    }
+
+    /// Deletes the pieces of a leftover, unless a record names them or, with `may_keep`, a job may still come for them.
+    async fn settle(&self, leftover: &mut Leftover, may_keep: bool) {
+        if leftover.stored_at.is_none() {
+            return;
+        }
+        // Without an answer, the pieces may be in use. The next `tidy_up` asks again.
+        let Ok(current) = self.read_again(&leftover.record).await else {
             return;
         };
-        if let Err(error) = delete_shard(&target, &job.record, job.shard).await {
-            tracing::warn!(%error, datafile = %job.record.datafile, shard = job.shard, backend = %job.to, "cannot delete the pieces of a failed rebuild; a later scrub deletes them");
+        match leftover.fate(current.as_ref(), Instant::now()) {
+            Fate::Keep if may_keep => return,
+            Fate::Recorded => {}
+            Fate::Keep | Fate::Delete => {
+                if let Some(store) = self.stores.own(leftover.backend)
+                    && let Err(error) = delete_shard(&store, &leftover.record, leftover.shard).await
+                {
+                    tracing::warn!(%error, datafile = %leftover.record.datafile, shard = leftover.shard, backend = %leftover.backend, "cannot delete unused pieces of a rebuild; a later scrub deletes them");
+                }
+            }
         }
+        leftover.stored_at = None;
     }
 
     /// Deletes the pieces of a shard from a backend, unless a record places the shard there.
@@ -273,43 +319,53 @@ impl Rebuilder {
     }
 }
 
-/// Rebuilds all rows and stores them on the target. Returns the number of bytes in the shard.
-async fn copy_rows(
-    rebuilder: &mut ShardRebuilder,
+/// Makes the pieces of the `wanted` shard that the target lacks, and checks the whole shard. Rows that are computed from `k` shards also
+/// give the pieces of the `spares`. Returns the number of bytes in the shard.
+async fn make_shard(
+    record: &EncodingRecord,
     sources: &SourceShards,
-    job: &RebuildJob,
     target: &Arc<dyn BackendStore>,
     window: usize,
-    in_place: bool,
+    wanted: &mut Leftover,
+    spares: &mut [LeftoverHold<'_>],
 ) -> Result<u64, JobError> {
-    let (sender, receiver) = mpsc::channel::<(PieceKey, Bytes)>(1);
+    let (shard, backend) = (wanted.shard, wanted.backend);
+    let cannot_store = |reason: String| JobError::Store { backend, reason };
+    let mut rebuilder = ShardRebuilder::new(record, shard)?;
     let stored_bytes = rebuilder.stripe().layout().stored_shard_bytes();
+    let (sender, receiver) = mpsc::channel::<(PieceKey, Bytes)>(1);
     let read = async move {
+        let mut spare_rebuilders = Vec::new();
+        for spare in spares {
+            spare_rebuilders.push((ShardRebuilder::new(record, spare.entry.shard)?, spare));
+        }
+        let mut resumed = false;
         let mut rows = stream::iter(0..rebuilder.rows())
-            .map(|row| async move { (row, fetch(sources, row).await) })
+            .map(|row| async move { (row, sources.fetch_wanted(row).await) })
             .buffered(window);
         while let Some((row, fetched)) = rows.next().await {
             let fetched = fetched.map_err(JobError::SourceShards)?;
-            let present: Vec<(usize, &[u8])> = fetched
-                .iter()
-                .map(|(shard, payload)| (*shard, payload.as_ref()))
-                .collect();
-            let own = present
-                .iter()
-                .any(|(shard, _)| *shard == job.shard as usize);
+            let present = present(&fetched.payloads);
             let piece = rebuilder.rebuild_row(row, &present)?;
-            let skip = in_place && own;
-            if !skip
-                && sender
-                    .send((piece.header.key(), piece.value))
-                    .await
-                    .is_err()
-            {
-                // The writer has failed and returns the error.
-                break;
+            wanted.stored_at = Some(Instant::now());
+            if fetched.copied_from == Some(backend) {
+                resumed = true;
+                continue;
+            }
+            traffic::count(REPAIR_STORE, piece.value.len());
+            let mut pieces = vec![piece];
+            if fetched.copied_from.is_none() {
+                for (rebuilder, spare) in &mut spare_rebuilders {
+                    pieces.push(rebuilder.rebuild_row(row, &present)?);
+                    spare.entry.stored_at = Some(Instant::now());
+                }
+            }
+            for piece in pieces {
+                // This fails only after the writer, whose error is returned.
+                drop(sender.send((piece.header.key(), piece.value)).await);
             }
         }
-        Ok::<(), JobError>(())
+        Ok::<_, JobError>((rebuilder, resumed))
     };
     let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let mut writes = receiver
@@ -317,23 +373,21 @@ async fn copy_rows(
         .buffer_unordered(window.div_ceil(2));
     let write = async move {
         while let Some(stored) = writes.next().await {
-            stored.map_err(|error| JobError::Store {
-                backend: job.to,
-                reason: error.to_string(),
-            })?;
+            stored.map_err(|error| cannot_store(error.to_string()))?;
         }
         Ok(())
     };
-    let ((), ()) = futures::future::try_join(read, write).await?;
-    Ok(stored_bytes)
-}
-
-/// The wanted shard's own piece if an old copy has it, otherwise pieces of `k` other shards.
-async fn fetch(sources: &SourceShards, row: u32) -> Result<RowPayloads, String> {
-    match sources.fetch_own(row).await {
-        Some(own) => Ok(own),
-        None => sources.fetch_row(row).await,
+    // If a source fails, the pieces that are made already are still stored.
+    let read = async move { Ok::<_, JobError>(read.await) };
+    let (read, ()) = futures::future::try_join(read, write).await?;
+    let (rebuilder, resumed) = read?;
+    rebuilder.verify()?;
+    if resumed && record.shards[shard as usize].backend != backend {
+        // Old pieces may have been deleted as orphans while the rest was fetched.
+        let verified = verify_shard(target, record, shard).await;
+        verified.map_err(|problem| cannot_store(problem.to_string()))?;
     }
+    Ok(stored_bytes)
 }
 
 /// Deletes all pieces of a shard. Returns how many there were.

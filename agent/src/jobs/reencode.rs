@@ -1,84 +1,156 @@
 //! Encodes a stored object in another geometry, without its key.
 //!
-//! The data shards are copied into a temporary file and checked against the hashes of the record. Every row of the new stripe is then
-//! computed from that file, and the pieces for this agent's backends are stored. Only one row is in memory at a time.
+//! The data shards are made from the nearest `k` shards, written to a temporary file and checked against the hashes of the record. Every
+//! row of the new stripe is then computed from that file, and the pieces for this agent's backends are stored. The file is kept for a
+//! while: if this agent or another one fails, the next attempt fetches only the rows that are missing.
 
-use super::source_shards::SourceShards;
+use super::source_shards::{RowPayloads, SourceShards, present};
+use super::{JobLimits, WINDOW_ROWS_MAX};
 use crate::backends::store::BackendStores;
 use anyhow::Result;
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use qsfs_proto::api::AgentReport;
 use qsfs_zstor::codec::{ShardHashes, ShardRebuilder, Stripe, StripeEncoder};
 use qsfs_zstor::id::ShardHash;
 use qsfs_zstor::piece::PIECE_HEADER_BYTES;
-use qsfs_zstor::record::{EncodingRecord, ShardState};
+use qsfs_zstor::record::EncodingRecord;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 
-/// Carries out the order, and returns the answer to it.
-pub(super) async fn run(
-    stores: &BackendStores,
-    spool_dir: &Path,
-    from: &EncodingRecord,
-    to: &EncodingRecord,
-) -> AgentReport {
-    let working = async {
-        let spool = Arc::new(tempfile::tempfile_in(spool_dir)?);
-        for shard in 0..u32::try_from(from.geometry.data())? {
-            copy_shard(stores, from, shard, &spool).await?;
+/// Time for which the file of an object waits for another attempt.
+const KEEP_FOR: Duration = Duration::from_secs(600);
+
+/// The rows of an object that were fetched so far.
+struct Spool {
+    stripe: Stripe,
+    file: File,
+    /// The number of rows in the file, and a rebuilder for each data shard that has seen them.
+    rows: Mutex<(u32, Vec<ShardRebuilder>)>,
+}
+
+impl Spool {
+    fn append(&self, row: u32, payloads: &RowPayloads) -> Result<()> {
+        let (written, rebuilders) = &mut *self.rows.lock();
+        // An attempt that was aborted may still have written this row.
+        if row < *written {
+            return Ok(());
         }
-        store_shards(stores, to, &spool).await
-    };
-    let (hashes, error) = match working.await {
-        Ok(hashes) => (hashes, None),
-        Err(error) => (Vec::new(), Some(format!("{error:#}"))),
-    };
-    AgentReport::Reencoded {
-        salt: to.salt,
-        hashes,
-        error,
+        let present = present(payloads);
+        for (shard, rebuilder) in rebuilders.iter_mut().enumerate() {
+            let piece = rebuilder.rebuild_row(row, &present)?;
+            let offset = self.stripe.layout().piece_offset(shard, row);
+            self.file
+                .write_all_at(&piece.value[PIECE_HEADER_BYTES..], offset)?;
+        }
+        *written = row + 1;
+        Ok(())
     }
 }
 
-async fn copy_shard(
-    stores: &BackendStores,
-    record: &EncodingRecord,
-    shard: u32,
-    spool: &Arc<File>,
-) -> Result<()> {
-    let mut rebuilder = ShardRebuilder::new(record, shard)?;
-    let stripe = *rebuilder.stripe();
-    let sources = SourceShards::new(record, stripe, shard, stores);
-    if record.shards[shard as usize].state != ShardState::Stored {
-        sources.exclude(shard);
+/// Carries out orders to re-encode, one at a time.
+pub(super) struct ObjectReencoder {
+    stores: Arc<BackendStores>,
+    spool_dir: PathBuf,
+    /// The spool of the last order, and when it was last in use.
+    kept: Mutex<Option<(Arc<Spool>, Instant)>>,
+}
+
+impl ObjectReencoder {
+    pub(super) fn new(stores: Arc<BackendStores>, spool_dir: PathBuf) -> Self {
+        Self {
+            stores,
+            spool_dir,
+            kept: Mutex::default(),
+        }
     }
-    for row in 0..rebuilder.rows() {
-        let payloads = match sources.fetch_own(row).await {
-            Some(own) => own,
-            None => sources.fetch_row(row).await.map_err(anyhow::Error::msg)?,
+
+    /// Carries out the order, and returns the answer to it.
+    pub(super) async fn run(&self, from: &EncodingRecord, to: &EncodingRecord) -> AgentReport {
+        let working = async { store_shards(&self.stores, to, &self.fetch(from).await?).await };
+        let (hashes, error) = match working.await {
+            Ok(hashes) => (hashes, None),
+            Err(error) => (Vec::new(), Some(format!("{error:#}"))),
         };
-        let spool = Arc::clone(spool);
-        let copy = move || {
-            let present: Vec<_> = payloads
+        AgentReport::Reencoded {
+            salt: to.salt,
+            hashes,
+            error,
+        }
+    }
+
+    /// Frees the file if no attempt has used it for a while.
+    pub(super) fn tidy_up(&self) {
+        self.kept.lock().take_if(|(spool, used)| {
+            if Arc::strong_count(spool) > 1 {
+                *used = Instant::now();
+            }
+            used.elapsed() > KEEP_FOR
+        });
+    }
+
+    /// The spool of the last attempt if that was for the same stripe, otherwise an empty one.
+    fn spool(&self, record: &EncodingRecord, stripe: Stripe) -> Result<Arc<Spool>> {
+        let kept = self.kept.lock().take();
+        let spool = match kept.filter(|(spool, _)| spool.stripe == stripe) {
+            Some((spool, _)) => spool,
+            None => {
+                let shards = 0..u32::try_from(record.geometry.data())?;
+                let rebuilders = shards.map(|shard| ShardRebuilder::new(record, shard));
+                Arc::new(Spool {
+                    stripe,
+                    file: tempfile::tempfile_in(&self.spool_dir)?,
+                    rows: Mutex::new((0, rebuilders.collect::<Result<_, _>>()?)),
+                })
+            }
+        };
+        *self.kept.lock() = Some((Arc::clone(&spool), Instant::now()));
+        Ok(spool)
+    }
+
+    /// Returns the complete and verified object.
+    async fn fetch(&self, record: &EncodingRecord) -> Result<Arc<Spool>> {
+        let stripe = Stripe::of(record)?;
+        let sources = &SourceShards::new(record, stripe, None, &self.stores);
+        let row_bytes = record.geometry.data() as u64 * u64::from(record.piece_bytes);
+        let window =
+            (JobLimits::default().job_bytes_max / row_bytes).clamp(1, WINDOW_ROWS_MAX.into());
+        loop {
+            let spool = self.spool(record, stripe)?;
+            let written = spool.rows.lock().0;
+            let mut rows = stream::iter(written..stripe.layout().pieces_per_shard())
+                .map(|row| async move { (row, sources.fetch_row(row).await) })
+                .buffered(usize::try_from(window)?);
+            while let Some((row, payloads)) = rows.next().await {
+                let (spool, payloads) = (Arc::clone(&spool), payloads.map_err(anyhow::Error::msg)?);
+                spawn_blocking(move || spool.append(row, &payloads)).await??;
+            }
+            let verified = spool
+                .rows
+                .lock()
+                .1
                 .iter()
-                .map(|(shard, payload)| (*shard, &payload[..]))
-                .collect();
-            let piece = rebuilder.rebuild_row(row, &present)?;
-            let offset = stripe.layout().piece_offset(shard as usize, row);
-            spool.write_all_at(&piece.value[PIECE_HEADER_BYTES..], offset)?;
-            anyhow::Ok(rebuilder)
-        };
-        rebuilder = spawn_blocking(copy).await??;
+                .try_for_each(ShardRebuilder::verify);
+            let Err(error) = verified else {
+                return Ok(spool);
+            };
+            self.kept.lock().take();
+            if !sources.distrust() {
+                return Err(error.into());
+            }
+        }
     }
-    Ok(rebuilder.verify()?)
 }
 
 async fn store_shards(
     stores: &BackendStores,
     record: &EncodingRecord,
-    spool: &Arc<File>,
+    spool: &Arc<Spool>,
 ) -> Result<Vec<ShardHash>> {
     let encoder = Arc::new(StripeEncoder::new(Stripe::of(record)?));
     let mut hashes = ShardHashes::new(encoder.stripe());
@@ -107,9 +179,13 @@ async fn store_shards(
         );
     }
     for row in 0..encoder.rows() {
+        stores.traffic.heal.pass().await;
         let (encoder, spool) = (Arc::clone(&encoder), Arc::clone(spool));
-        let encode =
-            move || encoder.encode_row(row, |offset, buffer| spool.read_exact_at(buffer, offset));
+        let encode = move || {
+            encoder.encode_row(row, |offset, buffer| {
+                spool.file.read_exact_at(buffer, offset)
+            })
+        };
         for (piece, target) in spawn_blocking(encode).await??.into_iter().zip(&targets) {
             hashes.add(&piece.header);
             if let Some(store) = target {
@@ -120,4 +196,38 @@ async fn store_shards(
         }
     }
     Ok(hashes.all().expect("all rows were encoded"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+    use crate::testing::Bench;
+    use qsfs_zstor::id::{BackendId, Salt};
+
+    #[tokio::test]
+    async fn a_second_attempt_fetches_only_the_missing_rows_and_local_parity_replaces_distant_data()
+    {
+        let bench = Bench::at_locations("aabbb", 4);
+        let from = bench.commit(1, "2+1", 400_000).await;
+        let geometry = "3+1".parse().unwrap();
+        let new = Stripe::of(&from)
+            .unwrap()
+            .reencoded(geometry, Salt::from_bytes([9; 16]))
+            .unwrap();
+        let unknown = [ShardHash::from_bytes([0; 32]); 4];
+        let to = new.record(&unknown, &[0, 1, 3, 4].map(BackendId)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let reencoder = ObjectReencoder::new(Arc::clone(&bench.stores), dir.path().to_owned());
+        for (serves_max, succeeds) in [(Some(5), false), (None, true), (None, true)] {
+            for backend in &bench.backends[..2] {
+                *backend.serves_max.lock() = serves_max;
+            }
+            let report = reencoder.run(&from, &to).await;
+            let succeeded = matches!(report, AgentReport::Reencoded { error: None, .. });
+            assert_eq!(succeeded, succeeds, "{report:?}");
+        }
+        assert_eq!(bench.served(0..2), bench.backends[0].len());
+        assert_eq!(bench.backends[4].len(), new.shard_keys(3).count());
+    }
 }

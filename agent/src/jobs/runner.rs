@@ -1,7 +1,7 @@
 //! Runs the jobs that metad orders: passes orders to the job queue, starts what it says, and sends the results back.
 
 use crate::jobs::rebuild::Rebuilder;
-use crate::jobs::reencode;
+use crate::jobs::reencode::ObjectReencoder;
 use crate::jobs::{JobAction, JobEvent, JobId, JobLimits, JobOutcome, JobQueue, ShardJob};
 use crate::metad::session::SessionEvent;
 use qsfs_proto::api::{AgentOrder, AgentReport, ClusterSettings};
@@ -9,9 +9,13 @@ use qsfs_zstor::id::BackendId;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+
+/// Time between two looks for fetched data that is no longer needed.
+const TIDY_EVERY: Duration = Duration::from_secs(5);
 
 /// Task that handles the events of the session.
 pub(crate) struct JobRunner {
@@ -34,12 +38,17 @@ impl JobRunner {
         let mut running = JoinSet::new();
         let mut cancels = BTreeMap::new();
         let mut reencoding = JoinSet::new();
+        let stores = Arc::clone(&self.rebuilder.stores);
+        let reencoder = Arc::new(ObjectReencoder::new(stores, self.spool_dir.clone()));
+        let mut tidying =
+            std::pin::pin!(tidy_up(Arc::clone(&self.rebuilder), Arc::clone(&reencoder)));
         // Unsent answers. None may be lost when the channel is full, because metad waits for it. There are at most as many as orders in a
         // session.
         let mut answers = VecDeque::new();
         loop {
             let event = tokio::select! {
                 () = self.shutdown.cancelled() => return,
+                () = &mut tidying => return,
                 free = self.reports.reserve(), if !answers.is_empty() => {
                     match (free, answers.pop_front()) {
                         (Ok(free), Some(answer)) => free.send(answer),
@@ -48,7 +57,7 @@ impl JobRunner {
                     continue;
                 }
                 event = self.events.recv() => match event {
-                    Some(SessionEvent::Order(order)) => match self.handle_order(order, &mut reencoding) {
+                    Some(SessionEvent::Order(order)) => match self.handle_order(order, &reencoder, &mut reencoding) {
                         Some(job) => JobEvent::Ordered(job),
                         None => continue,
                     },
@@ -102,14 +111,15 @@ impl JobRunner {
     fn handle_order(
         &self,
         order: AgentOrder,
+        reencoder: &Arc<ObjectReencoder>,
         reencoding: &mut JoinSet<AgentReport>,
     ) -> Option<ShardJob> {
         match order {
             AgentOrder::Reencode { from, to } => {
                 // metad orders one at a time, so it has given up an earlier one.
                 reencoding.abort_all();
-                let (stores, dir) = (Arc::clone(&self.rebuilder.stores), self.spool_dir.clone());
-                reencoding.spawn(async move { reencode::run(&stores, &dir, &from, &to).await });
+                let reencoder = Arc::clone(reencoder);
+                reencoding.spawn(async move { reencoder.run(&from, &to).await });
                 None
             }
             AgentOrder::Rebuild(job) => {
@@ -143,6 +153,15 @@ impl JobRunner {
                 None
             }
         }
+    }
+}
+
+/// Runs until it is dropped.
+async fn tidy_up(rebuilder: Arc<Rebuilder>, reencoder: Arc<ObjectReencoder>) {
+    loop {
+        tokio::time::sleep(TIDY_EVERY).await;
+        rebuilder.tidy_up().await;
+        reencoder.tidy_up();
     }
 }
 

@@ -1,20 +1,29 @@
 //! Reads the shards from which a lost shard is rebuilt. For each row it chooses the backends to read from.
 //!
+//! A copy of the wanted piece comes first, then the shards at this location. The rest of a row comes from the other locations that have
+//! room first, so that each contributes what its link and its limit allow. A much slower one is asked only for what no other has.
+//!
 //! Invariants: every returned payload was verified and belongs to the requested piece; when a shard's piece is damaged or its backend does
 //! not answer, another shard replaces it for that row, and it is read last for further rows.
 
+use super::lane::LaneSlot;
+use super::traffic::{self, RepairTraffic, Route};
 use crate::backends::store::{BackendStore, BackendStoreError, BackendStores};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use qsfs_proto::api::ShardReport;
+use qsfs_proto::api::{REPAIR_FETCH, ShardReport, Verdict};
 use qsfs_zstor::codec::{ShardHashes, Stripe};
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceHeader, verify_piece};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tokio::time::Instant;
+
+/// A source that is this many times slower than another is avoided, because its rows would hold up all others.
+const SLOW_FACTOR: usize = 4;
 
 /// Why a piece cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -65,6 +74,32 @@ struct SourceShard {
     backend: BackendId,
     rank: u8,
     store: Arc<dyn BackendStore>,
+    /// `None` at this location.
+    route: Option<Route>,
+}
+
+impl SourceShard {
+    fn new(shard: u32, backend: BackendId, stores: &BackendStores) -> Option<Self> {
+        let (rank, store) = stores.source(backend)?;
+        Some(Self {
+            shard,
+            backend,
+            rank,
+            store,
+            route: stores.route(backend),
+        })
+    }
+}
+
+/// How much a source is preferred. Less is better, and the fields count in their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Preference {
+    failures: u32,
+    rank: u8,
+    is_distant: bool,
+    is_slow: bool,
+    /// Orders sources that do not compete for a row.
+    fixed_place: Option<u32>,
 }
 
 #[derive(Default)]
@@ -73,14 +108,27 @@ struct SourceHealth {
     failures: BTreeMap<u32, u32>,
     findings: BTreeMap<u32, ShardState>,
     excluded: Vec<u32>,
+    /// The backends whose copies of the wanted shard are not read any more.
+    excluded_copies: BTreeSet<BackendId>,
+    /// Whether a copy has supplied a piece since copies were last excluded.
+    copied: bool,
+    /// Whether all rows use the same shards, so that the hashes of these shards become known.
+    steady: bool,
 }
 
-/// The shards of a stripe from which one of them is rebuilt.
+/// The shards of a stripe from which its rows are read.
 pub(crate) struct SourceShards {
     stripe: Stripe,
     record: EncodingRecord,
-    wanted: u32,
+    /// The shard that is rebuilt, if any.
+    wanted: Option<u32>,
+    /// The other shards.
     sources: Vec<SourceShard>,
+    /// The backends at this location that have an intact shard, once for each shard.
+    neighbours: Vec<BackendId>,
+    /// Places that may have pieces of the wanted shard, the nearest first.
+    copies: Vec<SourceShard>,
+    traffic: Arc<RepairTraffic>,
     learned: Mutex<SourceHealth>,
     seen: Mutex<ShardHashes>,
 }
@@ -88,84 +136,180 @@ pub(crate) struct SourceShards {
 /// Payloads of one row, by shard.
 pub(crate) type RowPayloads = Vec<(usize, Bytes)>;
 
+/// What the wanted piece of a row is made from.
+pub(crate) struct FetchedRow {
+    pub(crate) payloads: RowPayloads,
+    /// The backend that had the piece itself. If `None`, the payloads are those of `k` other shards.
+    pub(crate) copied_from: Option<BackendId>,
+}
+
+/// Borrows payloads for the codec.
+pub(crate) fn present(payloads: &RowPayloads) -> Vec<(usize, &[u8])> {
+    let borrowed = payloads
+        .iter()
+        .map(|(shard, payload)| (*shard, payload.as_ref()));
+    borrowed.collect()
+}
+
 impl SourceShards {
-    /// All shards of the record whose backends can be read, including an old copy of the wanted shard.
+    /// All shards of the record, except the wanted one, whose backends can be read.
     pub(crate) fn new(
         record: &EncodingRecord,
         stripe: Stripe,
-        wanted: u32,
+        wanted: Option<u32>,
         stores: &BackendStores,
     ) -> Self {
-        let mut sources = Vec::new();
-        for (index, shard) in (0u32..).zip(&record.shards) {
-            // A shard that was reported as damaged may still have good pieces, so it is read last.
-            let doubt = if shard.state == ShardState::Stored {
-                0
-            } else {
-                4
+        let (mut sources, mut neighbours) = (Vec::new(), Vec::new());
+        for (index, shard) in (0u32..)
+            .zip(&record.shards)
+            .filter(|(index, _)| Some(*index) != wanted)
+        {
+            let Some(mut source) = SourceShard::new(index, shard.backend, stores) else {
+                continue;
             };
-            if let Some((rank, store)) = stores.source(shard.backend) {
-                sources.push(SourceShard {
-                    shard: index,
-                    backend: shard.backend,
-                    rank: rank + doubt,
-                    store,
-                });
+            let is_up = stores
+                .verdict(shard.backend)
+                .is_none_or(|verdict| verdict == Verdict::Up);
+            if shard.state != ShardState::Stored {
+                // A shard that was reported as damaged may still have good pieces, so it is read last.
+                source.rank += 4;
+            } else if is_up && source.route.is_none() {
+                neighbours.push(shard.backend);
             }
+            sources.push(source);
         }
         Self {
             stripe,
             record: record.clone(),
             wanted,
             sources,
+            neighbours,
+            copies: Vec::new(),
+            traffic: Arc::clone(&stores.traffic),
             learned: Mutex::new(SourceHealth::default()),
             seen: Mutex::new(ShardHashes::new(&stripe)),
         }
     }
 
-    /// The wanted shard's own piece, if its old copy has it undamaged.
-    pub(crate) async fn fetch_own(&self, row: u32) -> Option<RowPayloads> {
-        let source = self
-            .sources
-            .iter()
-            .find(|source| source.shard == self.wanted)?;
-        if self.learned.lock().excluded.contains(&self.wanted) {
-            return None;
+    /// The sources for the rebuild of one shard. `own` are backends of this agent on which earlier jobs may have left pieces of it.
+    pub(crate) fn for_shard(
+        record: &EncodingRecord,
+        stripe: Stripe,
+        wanted: u32,
+        mut own: Vec<BackendId>,
+        stores: &BackendStores,
+    ) -> Self {
+        let mut sources = Self::new(record, stripe, Some(wanted), stores);
+        if !sources.is_local() {
+            // The agent that rebuilt a neighbour may have made this shard too.
+            own.extend(&sources.neighbours);
         }
-        match self.fetch(source, row).await {
-            Ok(payload) => Some(vec![(source.shard as usize, payload)]),
-            Err(PieceProblem::Unavailable(_)) => {
-                // Otherwise every row would wait for the timeout.
-                self.exclude(self.wanted);
-                None
-            }
-            Err(_) => None,
+        own.push(record.shards[wanted as usize].backend);
+        let mut listed = BTreeSet::new();
+        own.retain(|backend| listed.insert(*backend));
+        let copies = own
+            .into_iter()
+            .filter_map(|backend| SourceShard::new(wanted, backend, stores));
+        sources.copies = copies.collect();
+        sources
+    }
+
+    /// Whether this location has enough shards to make every other.
+    fn is_local(&self) -> bool {
+        self.neighbours.len() >= self.record.geometry.data()
+    }
+
+    /// The other lost shards that will probably be placed at this location, which takes up to `m` shards of a stripe. Making them from
+    /// the same rows saves fetching the stripe from other locations again.
+    pub(crate) fn also_wanted(&self, stores: &BackendStores) -> Vec<u32> {
+        if self.is_local() {
+            return Vec::new();
+        }
+        let lost = (0u32..).zip(&self.record.shards).filter(|(index, shard)| {
+            // A damaged shard is rebuilt where it is.
+            let damaged_here =
+                shard.state != ShardState::Stored && stores.route(shard.backend).is_none();
+            Some(*index) != self.wanted
+                && (damaged_here || stores.verdict(shard.backend) == Some(Verdict::Lost))
+        });
+        let room = self
+            .record
+            .geometry
+            .parity()
+            .saturating_sub(self.neighbours.len() + 1);
+        lost.map(|(index, _)| index).take(room).collect()
+    }
+
+    /// The wanted piece itself if a copy has it undamaged, otherwise the pieces of `k` other shards.
+    pub(crate) async fn fetch_wanted(&self, row: u32) -> Result<FetchedRow, String> {
+        // Computing a piece from this location's shards is cheaper than fetching it from another location.
+        let is_cheap = |copy: &&SourceShard| copy.route.is_none() || !self.is_local();
+        let (cheap, distant): (Vec<_>, Vec<_>) = self.copies.iter().partition(is_cheap);
+        if let Some(copied) = self.fetch_copy(cheap, row).await {
+            return Ok(copied);
+        }
+        match self.fetch_row(row).await {
+            Ok(payloads) => Ok(FetchedRow {
+                payloads,
+                copied_from: None,
+            }),
+            Err(error) => self.fetch_copy(distant, row).await.ok_or(error),
         }
     }
 
-    /// Payloads of one row from any `k` other shards. The error lists every problem that was met.
-    pub(crate) async fn fetch_row(&self, row: u32) -> Result<RowPayloads, String> {
-        let needed = self.stripe.layout().geometry().data();
-        let mut candidates = self.order().into_iter();
-        let mut asked = FuturesUnordered::new();
-        let mut good: RowPayloads = Vec::with_capacity(needed);
-        let mut problems = Vec::new();
-        loop {
-            while good.len() + asked.len() < needed {
-                let Some(source) = candidates.next() else {
-                    // Waits for the pending reads, so that the error has the right count.
-                    while let Some((source, got)) = asked.next().await {
-                        self.take(source, got, &mut good, &mut problems);
-                    }
-                    return Err(self.too_few(row, good.len(), &problems));
-                };
-                asked.push(async move { (source, self.fetch(source, row).await) });
+    async fn fetch_copy(&self, copies: Vec<&SourceShard>, row: u32) -> Option<FetchedRow> {
+        for copy in copies {
+            if self.learned.lock().excluded_copies.contains(&copy.backend) {
+                continue;
             }
-            match asked.next().await {
-                Some((source, got)) => self.take(source, got, &mut good, &mut problems),
-                None => return Ok(good),
+            let (_, slot) = self.wait_for(copy, row).await;
+            match self.fetch(copy, slot, row).await {
+                Ok(payload) => {
+                    self.learned.lock().copied = true;
+                    return Some(FetchedRow {
+                        payloads: vec![(copy.shard as usize, payload)],
+                        copied_from: Some(copy.backend),
+                    });
+                }
+                // Otherwise every row would wait for the timeout.
+                Err(PieceProblem::Unavailable(_)) => {
+                    self.learned.lock().excluded_copies.insert(copy.backend);
+                }
+                Err(_) => {}
             }
         }
+        None
+    }
+
+    /// Payloads of one row from any `k` shards other than the wanted one. The error lists every problem that was met.
+    pub(crate) async fn fetch_row(&self, row: u32) -> Result<RowPayloads, String> {
+        let needed = self.stripe.layout().geometry().data();
+        let mut unasked = self.order(row);
+        let (mut waiting, mut asked) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut good: RowPayloads = Vec::with_capacity(needed);
+        let mut problems = Vec::new();
+        while good.len() < needed {
+            let lacking = needed - good.len() - asked.len();
+            if lacking == 0 {
+                waiting.clear();
+            } else if waiting.is_empty() {
+                // The best sources that are left compete.
+                let best = unasked.first().map(|(preference, _)| *preference);
+                let equals = unasked
+                    .iter()
+                    .take_while(|(preference, _)| Some(*preference) == best);
+                waiting.extend(equals.map(|(_, source)| self.wait_for(source, row)));
+            }
+            tokio::select! {
+                Some((source, slot)) = waiting.next() => {
+                    unasked.retain(|(_, other)| other.shard != source.shard);
+                    asked.push(async move { (source, self.fetch(source, slot, row).await) });
+                }
+                Some((source, got)) = asked.next() => self.take(source, got, &mut good, &mut problems),
+                else => return Err(self.too_few(row, good.len(), &problems)),
+            }
+        }
+        Ok(good)
     }
 
     fn take(
@@ -189,11 +333,7 @@ impl SourceShards {
 
     fn too_few(&self, row: u32, good: usize, problems: &[String]) -> String {
         let needed = self.stripe.layout().geometry().data();
-        let known = self
-            .sources
-            .iter()
-            .filter(|source| source.shard != self.wanted)
-            .count();
+        let known = self.sources.len();
         format!(
             "row {row}: {good} good shards of {needed} needed; {known} other shards are on usable backends{}{}",
             if problems.is_empty() { "" } else { "; " },
@@ -201,27 +341,75 @@ impl SourceShards {
         )
     }
 
-    async fn fetch(&self, source: &SourceShard, row: u32) -> Result<Bytes, PieceProblem> {
+    fn piece_bytes(&self, row: u32) -> u64 {
+        (PIECE_HEADER_BYTES + self.stripe.layout().piece_len(row)) as u64
+    }
+
+    /// Waits until a source has room for a request.
+    async fn wait_for<'a>(
+        &self,
+        source: &'a SourceShard,
+        row: u32,
+    ) -> (&'a SourceShard, Option<LaneSlot<'a>>) {
+        let Some(route) = &source.route else {
+            self.traffic.heal.pass().await;
+            return (source, None);
+        };
+        let slot = self
+            .traffic
+            .wait_for_source(route, self.piece_bytes(row))
+            .await;
+        (source, Some(slot))
+    }
+
+    async fn fetch(
+        &self,
+        source: &SourceShard,
+        slot: Option<LaneSlot<'_>>,
+        row: u32,
+    ) -> Result<Bytes, PieceProblem> {
+        if let Some(route) = &source.route {
+            self.traffic
+                .wait_to_receive(route, self.piece_bytes(row))
+                .await;
+        }
         let key = self.stripe.piece_key(source.shard, row).to_bytes();
+        let begun = Instant::now();
         let got = source.store.get(&key).await;
         let (header, payload) = verify_value(got, &self.stripe, source.shard, row)?;
+        if let Some(slot) = slot {
+            slot.leave(begun.elapsed());
+        }
+        traffic::count(REPAIR_FETCH, payload.len());
         self.seen.lock().add(&header);
         Ok(payload)
     }
 
-    fn order(&self) -> Vec<&SourceShard> {
+    /// The sources for a row, the best first.
+    fn order(&self, row: u32) -> Vec<(Preference, &SourceShard)> {
         let learned = self.learned.lock();
-        let mut order: Vec<&SourceShard> = self
-            .sources
-            .iter()
-            .filter(|source| {
-                source.shard != self.wanted && !learned.excluded.contains(&source.shard)
-            })
+        let speed = |source: &SourceShard| source.route.as_ref().map(Route::speed);
+        let usable = || {
+            self.sources
+                .iter()
+                .filter(|source| !learned.excluded.contains(&source.shard))
+        };
+        let fastest = usable().filter_map(speed).max().unwrap_or(0);
+        let preference = |source: &SourceShard| Preference {
+            failures: learned.failures.get(&source.shard).copied().unwrap_or(0),
+            rank: source.rank,
+            is_distant: source.route.is_some(),
+            is_slow: !learned.steady
+                && speed(source).is_some_and(|speed| speed * SLOW_FACTOR <= fastest),
+            fixed_place: (learned.steady || source.route.is_none()).then_some(source.shard),
+        };
+        let mut order: Vec<_> = usable()
+            .map(|source| (preference(source), source))
             .collect();
-        order.sort_by_key(|source| {
-            let failures = learned.failures.get(&source.shard).copied().unwrap_or(0);
-            (failures, source.rank, source.shard)
-        });
+        // Equal sources take turns at being first, which spreads the rows over them even if all have room.
+        let turn = (row as usize).checked_rem(order.len()).unwrap_or(0);
+        order.rotate_left(turn);
+        order.sort_by_key(|(preference, _)| *preference);
         order
     }
 
@@ -233,18 +421,23 @@ impl SourceShards {
         }
     }
 
-    /// Excludes a shard from further reads. Returns whether it was in use before.
-    pub(crate) fn exclude(&self, shard: u32) -> bool {
+    /// After a result with a wrong hash, although every piece verified: changes the sources so that another pass can succeed. Returns false
+    /// if nothing is left to try.
+    pub(crate) fn distrust(&self) -> bool {
+        let found = self.find_corrupt_sources();
         let mut learned = self.learned.lock();
-        let used = self.sources.iter().any(|source| source.shard == shard)
-            && !learned.excluded.contains(&shard);
-        learned.excluded.push(shard);
-        used
+        let copied = std::mem::take(&mut learned.copied);
+        let was_steady = std::mem::replace(&mut learned.steady, true);
+        // The last pass has stored wrong pieces, too.
+        learned
+            .excluded_copies
+            .extend(self.copies.iter().map(|copy| copy.backend));
+        found || copied || !was_steady
     }
 
-    /// After a rebuild with a wrong hash: excludes the shards whose pieces all verify but whose hash differs from the record, and notes
-    /// them for a report. Returns whether there are any.
-    pub(crate) fn find_corrupt_sources(&self) -> bool {
+    /// Excludes the shards whose pieces all verify but whose hash differs from the record, and notes them for a report. Returns whether
+    /// there are any.
+    fn find_corrupt_sources(&self) -> bool {
         let seen = self.seen.lock();
         let mut learned = self.learned.lock();
         let before = learned.excluded.len();
@@ -264,7 +457,7 @@ impl SourceShards {
     pub(crate) fn reports(&self) -> Vec<ShardReport> {
         let learned = self.learned.lock();
         let news = learned.findings.iter().filter(|(shard, _)| {
-            **shard != self.wanted
+            Some(**shard) != self.wanted
                 && self.record.shards[**shard as usize].state == ShardState::Stored
         });
         news.map(|(shard, state)| ShardReport {

@@ -80,4 +80,8 @@ impl MetadApi for MetadClient {
         let later = self.list_records(volume, None, datafile, 1).await;
         Ok(!empty_if_no_volume(later)?.is_empty())
     }
+
+    async fn repair_status(&self) -> Result<qsfs_proto::status::ResilverStatus, MetadError> {
+        Ok(self.status().await?.resilver)
+    }
 }

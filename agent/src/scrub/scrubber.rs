@@ -4,6 +4,7 @@
 //! its current record before it is reported, because it may have moved meanwhile; the scrub waits while metad does not answer.
 
 use crate::backends::store::BackendStore;
+use crate::gate::Gate;
 use crate::jobs::ShardKey;
 use crate::jobs::source_shards::{PieceProblem, verify_value};
 use crate::metad::MetadApi;
@@ -70,6 +71,7 @@ pub(crate) struct Scrubber {
     pub(crate) progress: Arc<Mutex<ScrubProgress>>,
     pub(crate) settings: watch::Receiver<Option<ClusterSettings>>,
     pub(crate) orders: mpsc::Receiver<()>,
+    pub(crate) gate: Gate,
     pub(crate) shutdown: CancellationToken,
 }
 
@@ -174,6 +176,7 @@ impl Scrubber {
     }
 
     async fn run_action(&mut self, action: ScrubAction, orphans: &mut Orphans) -> ScrubEvent {
+        self.gate.pass().await;
         match action {
             ScrubAction::FetchPage { after } => {
                 if after.1 == DatafileId(0) {
@@ -252,6 +255,7 @@ impl Scrubber {
         let mut orphaned_bytes = 0;
         let mut from = None;
         loop {
+            self.gate.pass().await;
             let page = self
                 .store
                 .keys(from)

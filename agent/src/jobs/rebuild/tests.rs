@@ -8,6 +8,7 @@ fn rebuilder(bench: &Bench) -> Rebuilder {
     Rebuilder {
         cluster: bench.metad.clone(),
         stores: Arc::clone(&bench.stores),
+        leftovers: Leftovers::default(),
     }
 }
 
@@ -97,7 +98,7 @@ async fn too_few_readable_shards_fail_with_the_reason_and_leave_nothing_behind()
 async fn a_full_target_fails_with_the_reason_and_its_partial_pieces_are_removed() {
     let bench = Bench::new(7);
     let record = bench.commit(1, "4+2", OBJECT_BYTES).await;
-    *bench.backends[6].room.lock() = Some(3);
+    *bench.backends[6].holds_max.lock() = Some(3);
     let reason = error(rebuild(&bench, &bench.job(&record, 0, 6)).await);
     assert!(reason.contains("full"), "{reason}");
     assert_eq!(bench.backends[6].len(), 0);
@@ -191,31 +192,127 @@ async fn a_repeated_rebuild_succeeds_at_once_and_deletes_nothing() {
     assert_eq!(bench.backends[6].snapshot(), stored);
 }
 
+async fn succeed(rebuilder: &Rebuilder, job: &RebuildJob) {
+    let outcome = rebuilder.rebuild(job, 3, CancellationToken::new()).await;
+    assert!(matches!(outcome, JobOutcome::Rebuilt { .. }), "{outcome:?}");
+}
+
 #[tokio::test]
-async fn a_cancelled_rebuild_removes_its_pieces() {
-    let bench = Bench::new(7);
-    let record = bench.commit(1, "4+2", OBJECT_BYTES).await;
-    // A piece left over from an earlier run that was killed.
-    let (key, value) = bench.backends[0].snapshot().into_iter().next().unwrap();
-    bench.backends[6].set(&key, value).await.unwrap();
-    let job = bench.job(&record, 0, 6);
-    let cancel = CancellationToken::new();
-    let rebuilder = rebuilder(&bench);
-    let mut run = std::pin::pin!(rebuilder.rebuild(&job, 1, cancel.clone()));
-    assert!(
-        futures::poll!(&mut run).is_ready() || {
-            cancel.cancel();
-            true
-        }
-    );
-    let outcome = run.await;
-    match outcome {
-        JobOutcome::Cancelled => assert_eq!(bench.backends[6].len(), 0),
-        JobOutcome::Rebuilt { .. } => {
-            assert_eq!(bench.metad.record(&record).shards[0].backend, BackendId(6))
-        }
-        other => panic!("{other:?}"),
+async fn a_rebuild_reads_its_own_location_first_and_spreads_the_rest() {
+    let bench = Bench::at_locations("aabbcCc", 6);
+    let record = bench.commit(1, "4+2", 10 * OBJECT_BYTES).await;
+    let rows = bench.backends[0].len();
+    succeed(&rebuilder(&bench), &bench.job(&record, 5, 6)).await;
+    assert_eq!(bench.backends[6].snapshot(), bench.backends[5].snapshot());
+    assert_eq!((bench.served(4..5), bench.served(0..4)), (rows, 3 * rows));
+    let least = bench.served(0..2).min(bench.served(2..4));
+    assert!(least > rows * 5 / 4, "{least} of {rows}");
+}
+
+#[tokio::test]
+async fn the_shards_that_a_location_has_lost_cross_the_links_once() {
+    for second in [6, 7] {
+        let locations = "aabbCCcc";
+        let bench = Bench::at_locations(locations, 6);
+        let record = bench.commit(1, "4+2", OBJECT_BYTES).await;
+        let first = rebuilder(&bench);
+        succeed(&first, &bench.job(&record, 4, 6)).await;
+        first.tidy_up().await;
+        let other = Rebuilder {
+            stores: bench.agent_of(locations, 7),
+            ..rebuilder(&bench)
+        };
+        let agent = if second == 6 { &first } else { &other };
+        succeed(agent, &bench.job(&record, 5, second)).await;
+        first.tidy_up().await;
+        let rows = bench.backends[0].len();
+        assert_eq!(bench.served(0..4), 4 * rows);
+        let stored = |backends: &[usize]| -> Vec<_> {
+            backends
+                .iter()
+                .flat_map(|at| bench.backends[*at].snapshot())
+                .collect()
+        };
+        assert_eq!(stored(&[6, 7]), stored(&[4, 5]));
     }
+}
+
+#[tokio::test]
+async fn a_shard_that_was_not_ordered_does_not_take_the_last_room() {
+    let bench = Bench::at_locations("aabbCCc", 6);
+    let record = bench.commit(1, "4+2", OBJECT_BYTES).await;
+    *bench.backends[6].holds_max.lock() = Some(bench.backends[4].len());
+    succeed(&rebuilder(&bench), &bench.job(&record, 4, 6)).await;
+    assert_eq!(bench.backends[6].snapshot(), bench.backends[4].snapshot());
+}
+
+/// A rebuild whose source went away after four rows.
+async fn interrupted() -> (Bench, Rebuilder, RebuildJob) {
+    let bench = Bench::at_locations("aabbCCc", 6);
+    let record = bench.commit(1, "4+1", OBJECT_BYTES).await;
+    let (rebuilder, job) = (rebuilder(&bench), bench.job(&record, 4, 6));
+    *bench.backends[0].serves_max.lock() = Some(4);
+    error(rebuilder.rebuild(&job, 1, CancellationToken::new()).await);
+    *bench.backends[0].serves_max.lock() = None;
+    rebuilder.tidy_up().await;
+    assert_eq!(bench.backends[6].len(), 4);
+    (bench, rebuilder, job)
+}
+
+#[tokio::test]
+async fn a_retry_fetches_only_the_missing_rows_also_after_a_restart() {
+    let (bench, _, job) = interrupted().await;
+    succeed(&rebuilder(&bench), &job).await;
+    assert_eq!(bench.backends[6].snapshot(), bench.backends[4].snapshot());
+    assert_eq!(bench.served(0..1), bench.backends[0].len());
+}
+
+#[tokio::test]
+async fn the_pieces_of_a_failed_rebuild_are_deleted_when_their_datafile_is_released() {
+    let (bench, rebuilder, _) = interrupted().await;
+    bench.metad.records.lock().clear();
+    *bench.metad.away.lock() = true;
+    rebuilder.tidy_up().await;
+    assert_eq!(bench.backends[6].len(), 4);
+    *bench.metad.away.lock() = false;
+    rebuilder.tidy_up().await;
+    assert_eq!(bench.backends[6].len(), 0);
+}
+
+#[tokio::test]
+async fn a_wrong_distant_shard_is_found_although_rows_use_different_sources() {
+    let bench = Bench::at_locations("Aabbccd", 6);
+    let record = bench.commit(1, "4+2", OBJECT_BYTES).await;
+    let stripe = Stripe::of(&record).unwrap();
+    for key in stripe.shard_keys(2) {
+        let payload = vec![7; stripe.layout().piece_len(key.piece)];
+        let value = qsfs_zstor::piece::encode_piece(&stripe, 2, key.piece, &payload);
+        bench.backends[2]
+            .set(&key.to_bytes(), value.into())
+            .await
+            .unwrap();
+    }
+    succeed(&rebuilder(&bench), &bench.job(&record, 0, 6)).await;
+    assert_eq!(bench.backends[6].snapshot(), bench.backends[0].snapshot());
+    assert_eq!(bench.metad.reports.lock()[0].shard, 2);
+}
+
+#[tokio::test]
+async fn a_paused_rebuild_reads_nothing_and_can_be_cancelled_or_resumed() {
+    let bench = Bench::at_locations("aabbcCc", 6);
+    let record = bench.commit(1, "4+2", OBJECT_BYTES).await;
+    let (rebuilder, job) = (rebuilder(&bench), bench.job(&record, 5, 6));
+    bench.stores.traffic.heal.set_paused(true);
+    let cancel = CancellationToken::new();
+    let mut cancelled = std::pin::pin!(rebuilder.rebuild(&job, 3, cancel.clone()));
+    assert!(futures::poll!(&mut cancelled).is_pending());
+    cancel.cancel();
+    assert_eq!(cancelled.await, JobOutcome::Cancelled);
+    let mut resumed = std::pin::pin!(succeed(&rebuilder, &job));
+    assert!(futures::poll!(&mut resumed).is_pending());
+    assert_eq!((bench.served(0..7), bench.backends[6].len()), (0, 0));
+    bench.stores.traffic.heal.set_paused(false);
+    resumed.await;
 }
 
 #[tokio::test]
@@ -236,23 +333,6 @@ async fn a_released_datafile_is_not_rebuilt() {
     bench.metad.records.lock().clear();
     assert!(error(rebuild(&bench, &job).await).contains("released"));
     assert_eq!(bench.backends[6].len(), 0);
-}
-
-#[tokio::test]
-async fn a_failed_rebuild_of_a_released_shard_deletes_only_its_own_pieces() {
-    let bench = Bench::new(7);
-    let record = bench.commit(1, "4+2", OBJECT_BYTES).await;
-    let (moved, in_place) = (bench.job(&record, 1, 6), bench.job(&record, 1, 1));
-    let shard = bench.backends[1].snapshot();
-    for (key, value) in &shard {
-        bench.backends[6].set(key, value.clone()).await.unwrap();
-    }
-    bench.metad.records.lock().clear();
-    let rebuilder = rebuilder(&bench);
-    rebuilder.remove_partial(&moved).await;
-    assert_eq!(bench.backends[6].len(), 0);
-    rebuilder.remove_partial(&in_place).await;
-    assert_eq!(bench.backends[1].snapshot(), shard);
 }
 
 #[tokio::test]

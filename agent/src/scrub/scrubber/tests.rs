@@ -30,6 +30,7 @@ fn start(bench: &Bench, backend: u64, data: tempfile::TempDir) -> Running {
         progress: Arc::clone(&progress),
         settings: receiver,
         orders: order_receiver,
+        gate: bench.stores.traffic.scrub.clone(),
         shutdown: shutdown.clone(),
     };
     Running {
