@@ -57,8 +57,8 @@ pub(crate) const FINDINGS: &[(&str, &str, &str)] = &[
     (
         "AT_RISK_AGE",
         "Data older than the push interval is not pushed yet. It exists only on the machine that mounts the volume, and in its tail.",
-        "Find out why the client does not push: check its log and the state of the backends. `qsfs sync DIR --allow-degraded` \
-         pushes now.",
+        "If the text shows a rate, the upload makes progress: keep your other copy until it has ended. Otherwise find out why the \
+         client does not push: check its log and the state of the backends. `qsfs sync DIR --allow-degraded` pushes now.",
     ),
     (
         "TAIL_BEHIND",
@@ -131,6 +131,18 @@ pub(crate) const FINDINGS: &[(&str, &str, &str)] = &[
         "RESILVER_WAITING",
         "Shards must be rebuilt, but something is missing. The text says what.",
         "Provide what is missing, usually backends with room at the right location.",
+    ),
+    (
+        "HEAL_PAUSED",
+        "An admin has run `qsfs heal pause`. No shard is rebuilt, moved or re-encoded, so every failure lowers what the data \
+         survives, and drains do not end. The pause has no end of its own.",
+        "Run `qsfs heal resume`. If repairs take too much of a link, limit them instead: `qsfs heal limit LOCATION RATE`.",
+    ),
+    (
+        "SCRUB_PAUSED",
+        "An admin has run `qsfs scrub pause`. Damage in data that nobody reads stays unnoticed, and shards that belong to no \
+         record keep their space. The pause has no end of its own.",
+        "Run `qsfs scrub resume`. Scrubs continue where they stopped.",
     ),
     (
         "AT_RISK_UNKNOWN",

@@ -1,10 +1,13 @@
-//! `qsfs heal`: show the progress of re-silvering, which returns all datafiles to their policy.
+//! `qsfs heal`: show, pause and limit re-silvering, which returns all datafiles to their policy.
 
 use crate::connection::ClusterConnection;
-use crate::table::{print, print_json};
+use crate::table::{print, print_json, printable};
 use crate::units;
 use clap::Subcommand;
+use qsfs_link::Limit;
+use qsfs_proto::api::{MetadError, Mutation, RepairChange, RepairLimit};
 use qsfs_proto::status::ResilverStatus;
+use qsfs_zstor::id::LocationName;
 use std::path::Path;
 
 /// Subcommands of `qsfs heal`.
@@ -16,14 +19,83 @@ pub(crate) enum HealCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Hold all rebuilds, moves and re-encoding, also running ones, until `qsfs heal resume`
+    Pause,
+    /// Continue repairs where they were paused
+    Resume,
+    /// Limit the repair traffic that a location receives from other locations, and that it sends to them
+    Limit {
+        /// Name of the location
+        location: LocationName,
+        /// Rate in each direction, such as 1MB, 8Mbit or off; or rates by time of day, such as 08:00=1MB,23:00=off
+        #[arg(value_name = "RATE")]
+        limit: Limit,
+    },
 }
 
 /// Runs a subcommand of `qsfs heal`.
 pub(crate) async fn run(command: &HealCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let HealCommand::Status { json } = command;
     let connection = ClusterConnection::open(cluster)?;
+    match command {
+        HealCommand::Status { json } => status(&connection, *json).await,
+        HealCommand::Pause => {
+            control(&connection, RepairChange::PauseHeal(true)).await?;
+            print("repairs are paused: no lost shard is rebuilt until `qsfs heal resume`\n")
+        }
+        HealCommand::Resume => {
+            control(&connection, RepairChange::PauseHeal(false)).await?;
+            print("repairs continue; `qsfs heal status` shows their progress\n")
+        }
+        HealCommand::Limit { location, limit } => set_limit(&connection, location, limit).await,
+    }
+}
+
+/// Changes the pauses or limits of the cluster.
+pub(crate) async fn control(
+    connection: &ClusterConnection,
+    change: RepairChange,
+) -> anyhow::Result<()> {
+    connection
+        .client()
+        .mutate(Mutation::ControlRepairs(change))
+        .await?;
+    Ok(())
+}
+
+async fn set_limit(
+    connection: &ClusterConnection,
+    location: &LocationName,
+    limit: &Limit,
+) -> anyhow::Result<()> {
+    let agents = connection.client().agents().await?;
+    if !agents.iter().any(|agent| agent.location == *location) {
+        let text = format!("location {location}; `qsfs location list` shows all locations");
+        return Err(MetadError::NotFound(text).into());
+    }
+    if limit.is_off() {
+        control(connection, RepairChange::RemoveLimit(location.clone())).await?;
+        return print(&format!("repair traffic of {location} has no limit\n"));
+    }
+    let new = RepairLimit {
+        location: location.clone(),
+        limit: limit.to_string(),
+    };
+    let text = limit_line(&new);
+    control(connection, RepairChange::SetLimit(new)).await?;
+    print(&text)
+}
+
+fn limit_line(set: &RepairLimit) -> String {
+    format!(
+        "repair traffic of {} is limited to {}\n",
+        set.location,
+        printable(&set.limit)
+    )
+}
+
+async fn status(connection: &ClusterConnection, as_json: bool) -> anyhow::Result<()> {
     let status = connection.client().status().await?;
-    if *json {
+    if as_json {
         return print_json("resilver", &status.resilver);
     }
     let below: u64 = status
@@ -31,14 +103,31 @@ pub(crate) async fn run(command: &HealCommand, cluster: Option<&Path>) -> anyhow
         .iter()
         .map(|volume| volume.below_policy)
         .sum();
+    let limits = status
+        .resilver
+        .controls
+        .iter()
+        .flat_map(|controls| &controls.limits);
     print(&format!(
-        "{}\ndatafiles below policy: {below}\n",
-        line(&status.resilver)
+        "{}\ndatafiles below policy: {below}\n{}",
+        line(&status.resilver),
+        limits.map(limit_line).collect::<String>()
     ))
 }
 
 /// Summarises re-silvering in one line.
 pub(crate) fn line(resilver: &ResilverStatus) -> String {
+    if let Some(since_ms) = resilver
+        .controls
+        .as_ref()
+        .and_then(|controls| controls.heal_paused_ms)
+    {
+        return format!(
+            "re-silver: paused {}, {} shards to rebuild",
+            units::since(since_ms),
+            resilver.pending_shards
+        );
+    }
     if resilver.pending_shards == 0 && resilver.running == 0 && resilver.waiting_for.is_none() {
         return "re-silver: nothing to do".to_owned();
     }

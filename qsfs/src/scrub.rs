@@ -1,8 +1,10 @@
-//! `qsfs scrub`: start and monitor scrubs, which read and verify every piece.
+//! `qsfs scrub`: start, pause and monitor scrubs, which read and verify every piece.
 
 use crate::connection::ClusterConnection;
+use crate::heal::control;
 use crate::table::{TextTable, print, print_json};
 use clap::Subcommand;
+use qsfs_proto::api::RepairChange;
 use qsfs_proto::status::Status;
 use qsfs_zstor::id::BackendId;
 use serde_json::json;
@@ -23,6 +25,10 @@ pub(crate) enum ScrubCommand {
         #[arg(long, value_name = "ID")]
         backend: Option<u64>,
     },
+    /// Hold all scrubs, also running ones, until `qsfs scrub resume`
+    Pause,
+    /// Continue scrubs where they were paused
+    Resume,
 }
 
 /// Runs a subcommand of `qsfs scrub`.
@@ -31,7 +37,18 @@ pub(crate) async fn run(command: &ScrubCommand, cluster: Option<&Path>) -> anyho
     match command {
         ScrubCommand::Start { backend } => {
             connection.client().scrub(backend.map(BackendId)).await?;
-            print("scrub started; `qsfs scrub status` shows its progress\n")
+            print(match paused_ms(&connection.client().status().await?) {
+                Some(_) => "scrubs are paused: this one starts after `qsfs scrub resume`\n",
+                None => "scrub started; `qsfs scrub status` shows its progress\n",
+            })
+        }
+        ScrubCommand::Pause => {
+            control(&connection, RepairChange::PauseScrub(true)).await?;
+            print("scrubs are paused: only reads find damage until `qsfs scrub resume`\n")
+        }
+        ScrubCommand::Resume => {
+            control(&connection, RepairChange::PauseScrub(false)).await?;
+            print("scrubs continue; `qsfs scrub status` shows their progress\n")
         }
         ScrubCommand::Status { json } => status(&connection, *json).await,
     }
@@ -41,7 +58,10 @@ async fn status(connection: &ClusterConnection, as_json: bool) -> anyhow::Result
     let facts = connection.client().backend_facts().await?;
     let status = connection.client().status().await?;
     if as_json {
-        return print_json("scrub", &json!({ "backends": facts, "rot": status.rot }));
+        return print_json(
+            "scrub",
+            &json!({ "backends": facts, "rot": status.rot, "paused_ms": paused_ms(&status) }),
+        );
     }
     let mut table = TextTable::new(&["BACKEND", "PROGRESS", "LAST SCRUB", "BAD SHARDS"]);
     for fact in &facts {
@@ -54,7 +74,15 @@ async fn status(connection: &ClusterConnection, as_json: bool) -> anyhow::Result
         ]);
     }
     table.print()?;
+    if let Some(since_ms) = paused_ms(&status) {
+        let since = crate::units::since(since_ms);
+        print(&format!("paused {since}; `qsfs scrub resume` continues\n"))?;
+    }
     print(&(bad_shards_line(&status) + "\n"))
+}
+
+fn paused_ms(status: &Status) -> Option<u64> {
+    status.resilver.controls.as_ref()?.scrub_paused_ms
 }
 
 fn last_scrub_of(status: &Status, id: BackendId) -> String {

@@ -295,6 +295,9 @@ fn volume_lines(volume: &VolumeStatus) -> String {
         budget.backends,
         at_risk(volume)
     );
+    if let Some(upload) = volume.upload {
+        let _ = write!(text, "\n  upload: {upload}");
+    }
     let followers = volume.followers.iter().map(tail::follower_line);
     for line in volume.tail.iter().map(tail::tail_line).chain(followers) {
         let _ = write!(text, "\n  {line}");

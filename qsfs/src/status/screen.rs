@@ -14,6 +14,7 @@ const LINES: usize = 23;
 /// Lines that the tables keep however many findings there are.
 const TABLE_LINES_MIN: usize = 8;
 const FOLLOWER_LINES_MAX: usize = 3;
+const UPLOAD_LINES_MAX: usize = 2;
 /// Most characters of a name in a table.
 const NAME_COLUMNS: usize = 16;
 
@@ -54,6 +55,7 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
             "new policy: {to_reencode} datafiles left to re-encode"
         ));
     }
+    summary.extend(limit(uploads(&status.volumes), UPLOAD_LINES_MAX));
     let mut followers: Vec<_> = status
         .volumes
         .iter()
@@ -113,6 +115,19 @@ fn findings(findings: &[Finding], room: usize) -> Vec<String> {
             .map(|line| coloured(&cut(&line, COLUMNS), finding.severity))
     });
     limit(lines.collect(), room)
+}
+
+/// One line for each running upload, the largest first.
+fn uploads(volumes: &[VolumeStatus]) -> Vec<String> {
+    let mut uploads: Vec<_> = volumes
+        .iter()
+        .filter_map(|volume| Some((&volume.name, volume.upload?)))
+        .collect();
+    uploads.sort_by_key(|(_, upload)| Reverse(upload.left_bytes));
+    let lines = uploads
+        .iter()
+        .map(|(name, upload)| format!("upload of {}: {upload}", cut(name, NAME_COLUMNS)));
+    lines.collect()
 }
 
 fn at_risk(volumes: &[VolumeStatus]) -> String {
@@ -201,6 +216,8 @@ mod tests {
                         name: long.clone(),
                         writer: Some(long.clone()),
                         to_reencode: 1,
+                        upload: Some(Default::default()),
+                        followers: vec![Default::default()],
                         ..VolumeStatus::default()
                     };
                     let backend = |number: usize| BackendStatus {

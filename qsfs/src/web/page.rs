@@ -96,6 +96,7 @@ fn volumes(status: &Status) -> Markup {
                 h3 { (volume.name) small { (units::bytes(volume.bytes)) ", policy " (volume.policy) } }
                 dl {
                     dt { "At risk" } dd { (status::at_risk(volume)) }
+                    @if let Some(upload) = volume.upload { dt { "Upload" } dd { (upload.to_string()) } }
                     dt { "May still fail" } dd { (status::may_still_fail(volume)) }
                     dt { "Writer" } dd { (volume.writer.as_deref().unwrap_or("none")) }
                 }

@@ -35,7 +35,14 @@ fn names(text: &str, quote: char) -> BTreeSet<String> {
 
 #[test]
 fn every_finding_of_metad_is_explained() {
-    let files = ["findings", "metads", "certificates", "tails", "recovery"];
+    let files = [
+        "findings",
+        "metads",
+        "certificates",
+        "tails",
+        "recovery",
+        "pauses",
+    ];
     let texts = files.map(|file| repository(&format!("metad/src/node/status/{file}.rs")));
     let found = names(&texts.concat(), '"');
     assert!(found.len() > 15, "{found:?}");

@@ -35,6 +35,7 @@ mod recover;
 mod recovery_kits;
 mod released_data;
 mod removed_volumes;
+mod repair_controls;
 mod snapshots;
 mod soak;
 mod zdb_server;

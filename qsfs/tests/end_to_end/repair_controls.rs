@@ -1,0 +1,141 @@
+//! Repairs and scrubs are paused, limited and resumed.
+
+use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
+use qsfs_proto::status::{BackendStatus, Status};
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+const PIECE_BYTES: u64 = 512 << 10;
+
+fn wait_status(cluster: &DevCluster, what: &str, wanted: impl Fn(&Status) -> bool) -> Status {
+    wait_for(what, || {
+        let status = cluster.status()?;
+        holds(wanted(&status), format!("{status:?}")).map(|()| status)
+    })
+}
+
+/// The bytes on the backends that are up.
+fn stored_bytes(status: &Status) -> u64 {
+    let up = status
+        .backends
+        .iter()
+        .filter(|backend| backend.state == "up");
+    up.map(|backend| backend.used_bytes).sum()
+}
+
+/// Replaces the leader, and waits until all agents that run report to the new one.
+fn change_leader(cluster: &DevCluster) -> Status {
+    let former = cluster.status().unwrap().quorum.leader;
+    wait_for("another leader", || {
+        let output = cluster.qsfs(&["metad", "transfer"]);
+        holds(output.code == 0, output.stderr)
+    });
+    wait_for("the agents to report", || {
+        let output = cluster.qsfs(&["scrub", "status", "--json"]);
+        let reported = output.stdout.matches("\"healthy\"").count();
+        holds(reported == 12, output.stdout)
+    });
+    wait_status(cluster, "a new leader", |status| {
+        status.quorum.leader != former
+    })
+}
+
+#[test]
+fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
+    if skip_reason().is_some() {
+        return;
+    }
+    let options = ["--locations", "3", "--backends", "4", "--policy", "4+2"];
+    let cluster = DevCluster::start(
+        Path::new(env!("CARGO_BIN_EXE_qsfs")),
+        DevOptions::with(&options),
+    );
+    shell(
+        cluster.base(),
+        "head -c 12M /dev/urandom > file && cp file mnt/",
+    );
+    cluster.sync();
+    cluster
+        .qsfs(&["heal", "limit", "nowhere", "1MB"])
+        .fails_naming(&["nowhere", "location list"]);
+    cluster.qsfs(&["heal", "limit", "loc1", "fast"]).code_is(2);
+    // This lets one piece leave each location, and the next one after minutes.
+    for location in ["loc1", "loc2", "loc3"] {
+        cluster.qsfs(&["heal", "limit", location, "1 kB/s"]).ok();
+    }
+    let shown = cluster.qsfs(&["heal", "status"]).ok().stdout;
+    assert!(shown.contains("loc2 is limited to 1"), "{shown}");
+
+    eprintln!("-- the limit holds a rebuild");
+    let full = wait_status(&cluster, "the shards to be reported", |status| {
+        stored_bytes(status) > 18 << 20
+    });
+    let lost = full
+        .backends
+        .iter()
+        .max_by_key(|backend| backend.used_bytes)
+        .unwrap();
+    let dirs = cluster.backend_dirs();
+    let size = |dir: &Path| {
+        shell(dir, "du -sb . | cut -f1")
+            .trim()
+            .parse::<u64>()
+            .unwrap()
+    };
+    let (_, dir) = dirs.iter().max_by_key(|(_, dir)| size(dir)).unwrap();
+    fs::remove_dir_all(dir).unwrap();
+    let is_down = |backend: &&BackendStatus| backend.state == "down";
+    let down = wait_status(&cluster, "the backend to be down", |status| {
+        status.backends.iter().any(|backend| is_down(&backend))
+    });
+    let id = down.backends.iter().find(is_down).unwrap().id.to_string();
+    cluster.qsfs(&["backend", "give-up", &id, "--apply"]).ok();
+    wait_status(&cluster, "a rebuild to run", |status| {
+        !status.resilver.working_at.is_empty()
+    });
+    let is_held = |status: &Status| {
+        status.resilver.pending_shards > 0
+            && stored_bytes(status) + lost.used_bytes < stored_bytes(&full) + 3 * PIECE_BYTES
+    };
+    let status = change_leader(&cluster);
+    assert!(is_held(&status), "{status:?}");
+
+    eprintln!("-- the pause holds it without the limit");
+    cluster.qsfs(&["heal", "pause"]).ok();
+    cluster.qsfs(&["scrub", "pause"]).ok();
+    for location in ["loc1", "loc2", "loc3"] {
+        cluster.qsfs(&["heal", "limit", location, "OFF"]).ok();
+    }
+    let started = cluster.qsfs(&["scrub", "start"]).ok().stdout;
+    assert!(started.contains("paused"), "{started}");
+    let status = change_leader(&cluster);
+    assert!(is_held(&status), "{status:?}");
+    assert!(
+        status
+            .backends
+            .iter()
+            .all(|backend| backend.last_scrub.is_none()),
+        "{status:?}"
+    );
+    cluster.wait_finding("HEAL_PAUSED");
+    cluster.wait_finding("SCRUB_PAUSED");
+
+    eprintln!("-- both continue");
+    cluster.qsfs(&["scrub", "resume"]).ok();
+    let status = wait_status(&cluster, "the scrubs to end", |status| {
+        let mut up = status
+            .backends
+            .iter()
+            .filter(|backend| backend.state == "up");
+        up.all(|backend| backend.last_scrub.is_some())
+    });
+    assert!(is_held(&status), "{status:?}");
+    cluster.qsfs(&["heal", "resume"]).ok();
+    let status = cluster.wait_healed(Duration::from_secs(60));
+    assert_eq!(status.resilver.controls, None);
+    cluster.evict();
+    shell(cluster.base(), "cmp file mnt/file");
+}
