@@ -241,7 +241,7 @@ impl Soak {
         for directory in [1, 3, 5] {
             self.volume.remove_directory(directory)?;
         }
-        self.volume.cluster.sync();
+        self.volume.sync();
         let (_, percent) = self.stored().map_err(anyhow::Error::msg)?;
         self.report.stored_percent_busy = self.report.stored_percent_busy.max(percent);
         let percent = wait_within(SPACE_PATIENCE, "the space of deleted files", || {
@@ -257,8 +257,8 @@ impl Soak {
 
     /// Mounts the volume as on another machine, with nothing but the recovery kit, and compares everything.
     fn recover(&mut self) -> anyhow::Result<()> {
+        self.volume.sync();
         let cluster = &self.volume.cluster;
-        cluster.sync();
         cluster.on_mount(&["umount"], &[]).ok();
         let (dir, state) = (cluster.scratch("elsewhere"), cluster.scratch("state"));
         let home = cluster.scratch("home-elsewhere");

@@ -14,6 +14,9 @@ const WRITE_BITS_MAX: u32 = 23;
 /// Highest offset of an ordinary write.
 const OFFSET_MAX: u64 = 6 << 20;
 
+/// Limits in MB per second: low enough to be felt, and high enough for a full volume to be pushed in seconds.
+const LIMIT_MEGABYTES: std::ops::RangeInclusive<u8> = 20..=80;
+
 /// The name of a file: that of a directory, and one in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FilePlace {
@@ -139,6 +142,40 @@ pub enum SoakStep {
         /// What is written.
         seed: u64,
     },
+    /// Writes a file without a name (`O_TMPFILE`), then links it in the place of a file.
+    Publish {
+        /// The name that it gets.
+        file: FilePlace,
+        /// How much is written.
+        bytes: u64,
+        /// What is written.
+        seed: u64,
+    },
+    /// Changes the limits of the mount, or that of the repairs at a location.
+    Limit {
+        /// The traffic.
+        what: SoakLimit,
+        /// MB per second; `None` lifts the limit.
+        megabytes: Option<u8>,
+    },
+    /// Pauses or resumes healing and scrubbing.
+    Pause {
+        /// Whether healing is paused afterwards.
+        heal: bool,
+        /// Whether scrubbing is paused afterwards.
+        scrub: bool,
+    },
+}
+
+/// The traffic that a limit applies to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SoakLimit {
+    /// What the mount sends.
+    Upload,
+    /// What the mount fetches.
+    Download,
+    /// Repairs at the first location.
+    Repair,
 }
 
 /// The endless sequence of steps of a seed.
@@ -191,7 +228,24 @@ impl Iterator for Steps {
     fn next(&mut self) -> Option<SoakStep> {
         let file = self.place();
         Some(match self.random.random_range(0..1_000) {
-            0..250 => SoakStep::Write {
+            0..20 => SoakStep::Publish {
+                file,
+                bytes: self.size(),
+                seed: self.seed(),
+            },
+            20..30 => SoakStep::Limit {
+                what: [SoakLimit::Upload, SoakLimit::Download, SoakLimit::Repair]
+                    [self.random.random_range(0..3)],
+                megabytes: self
+                    .random
+                    .random_bool(0.5)
+                    .then(|| self.random.random_range(LIMIT_MEGABYTES)),
+            },
+            30..35 => SoakStep::Pause {
+                heal: self.random.random(),
+                scrub: self.random.random(),
+            },
+            35..250 => SoakStep::Write {
                 file,
                 offset: self.offset(),
                 bytes: self.size(),

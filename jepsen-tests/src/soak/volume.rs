@@ -3,14 +3,15 @@
 use super::compare::name;
 use super::contents::fill;
 use super::model::VolumeModel;
-use super::plan::{FILLER, FilePlace, SoakStep};
+use super::plan::{FILLER, FilePlace, SoakLimit, SoakStep};
 use crate::DevCluster;
 use anyhow::{Context as _, ensure};
-use rustix::fs::{FallocateFlags, copy_file_range, fallocate};
+use rustix::fs::{AtFlags, CWD, FallocateFlags, copy_file_range, fallocate, linkat};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{FileExt, OpenOptionsExt as _};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -202,6 +203,58 @@ impl SoakVolume {
         Ok(())
     }
 
+    /// Writes a new file that has no name, and returns it with the number of bytes that were accepted.
+    fn write_unnamed(&self, bytes: u64, seed: u64) -> io::Result<(File, u64)> {
+        let mut options = File::options();
+        options.write(true).custom_flags(libc::O_TMPFILE);
+        let file = options.open(self.cluster.mount())?;
+        let written = write(&file, 0, bytes, seed)?;
+        Ok((file, written))
+    }
+
+    fn publish(&mut self, place: FilePlace, bytes: u64, seed: u64) -> anyhow::Result<()> {
+        let (file, written) = self.write_unnamed(bytes, seed)?;
+        let born = file.metadata()?.created()?;
+        self.create_parent(place)?;
+        self.remove(place)?;
+        let (open, path) = (
+            format!("/proc/self/fd/{}", file.as_raw_fd()),
+            self.path(place),
+        );
+        linkat(CWD, open, CWD, &path, AtFlags::SYMLINK_FOLLOW)?;
+        ensure!(
+            fs::metadata(&path)?.created()? == born,
+            "{} has another birth time than before it had a name",
+            path.display()
+        );
+        let number = self.model.tree.create(place);
+        self.model.tree.contents_mut(number).write(0, written, seed);
+        self.counters.written_bytes += written;
+        Ok(())
+    }
+
+    fn limit(&self, what: SoakLimit, megabytes: Option<u8>) {
+        let rate = megabytes.map_or_else(|| "off".to_owned(), |rate| format!("{rate}MB"));
+        let of_mount = |option| self.cluster.on_mount(&["limit"], &[option, &rate]);
+        match what {
+            SoakLimit::Upload => of_mount("--upload-limit"),
+            SoakLimit::Download => of_mount("--download-limit"),
+            SoakLimit::Repair => self.cluster.qsfs(&["heal", "limit", "loc1", &rate]),
+        }
+        .ok();
+    }
+
+    fn set_paused(&self, work: &str, is_paused: bool) {
+        let verb = if is_paused { "pause" } else { "resume" };
+        self.cluster.qsfs(&[work, verb]).ok();
+    }
+
+    /// `qsfs sync`. It waits for the full policy, which may take healing.
+    pub fn sync(&self) {
+        self.set_paused("heal", false);
+        self.cluster.sync();
+    }
+
     /// Makes a snapshot, or removes it if it exists.
     fn snapshot(&mut self, number: u8) {
         let name = snapshot_name(number);
@@ -222,6 +275,8 @@ impl SoakVolume {
     fn kill(&mut self, place: FilePlace, after: Duration, seed: u64) -> anyhow::Result<()> {
         self.truncate(place, 0)?;
         let file = self.open(place)?;
+        // The next mount must give back the space of this file.
+        let unnamed = self.write_unnamed(PART_BYTES, 0)?;
         let answered = AtomicU64::new(0);
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
@@ -239,7 +294,7 @@ impl SoakVolume {
             self.cluster.kill(&["mount"]);
             writer.join().expect("the writer does not panic");
         });
-        drop(file);
+        drop((file, unnamed));
         self.cluster.start_again(&["mount"]);
         self.counters.kills += 1;
         let answered = answered.into_inner();
@@ -312,14 +367,24 @@ impl SoakVolume {
             }
             SoakStep::Remove { file } => self.remove(file)?,
             SoakStep::RemoveDirectory { directory } => self.remove_directory(directory)?,
-            SoakStep::Snapshot { number } => self.snapshot(number),
-            SoakStep::Sync => self.cluster.sync(),
+            SoakStep::Snapshot { number } => {
+                // A snapshot must neither show nor keep a file that has no name.
+                let _unnamed = self.write_unnamed(PART_BYTES, 0)?;
+                self.snapshot(number);
+            }
+            SoakStep::Sync => self.sync(),
             SoakStep::Evict => drop(self.cluster.evict()),
             SoakStep::Kill {
                 file,
                 after_ms,
                 seed,
             } => self.kill(file, Duration::from_millis(after_ms), seed)?,
+            SoakStep::Publish { file, bytes, seed } => self.publish(file, bytes, seed)?,
+            SoakStep::Limit { what, megabytes } => self.limit(what, megabytes),
+            SoakStep::Pause { heal, scrub } => {
+                self.set_paused("heal", heal);
+                self.set_paused("scrub", scrub);
+            }
         }
         Ok(())
     }
