@@ -36,6 +36,7 @@ mod recovery_kits;
 mod released_data;
 mod removed_volumes;
 mod repair_controls;
+mod slow_links;
 mod snapshots;
 mod soak;
 mod zdb_server;
