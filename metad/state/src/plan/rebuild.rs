@@ -60,13 +60,17 @@ pub(super) fn plan<K: Kv>(
         .map(|(name, on)| (*name, Some(*on)))
         .collect();
     let paused = state.repair_controls()?.heal_paused_ms.is_some();
+    let awaited_until_ms = new_backend_awaited_until_ms(index, facts, now_ms);
+    if let Some(until_ms) = awaited_until_ms {
+        plan.wake_at(until_ms);
+    }
     let others = index
         .work(limits.examined_max)
         .into_iter()
         .map(|name| (name, None));
     let mut ordered = BTreeSet::new();
     for (name, rebuilt_on) in continued.into_iter().chain(others) {
-        if paused || running >= max {
+        if paused || awaited_until_ms.is_some() || running >= max {
             break;
         }
         if facts.running.contains_key(&name) || ordered.contains(&name) {
@@ -108,6 +112,22 @@ pub(super) fn plan<K: Kv>(
     }
     plan.waiting_for = waiting_for(index, facts, now_ms);
     Ok(())
+}
+
+/// Until when rebuilds wait for the first report of a backend that was just added. It usually replaces a lost disk. Without the
+/// wait, the first shards would be rebuilt at another location and then cross the links again.
+fn new_backend_awaited_until_ms(index: &Index, facts: &Facts, now_ms: u64) -> Option<u64> {
+    index
+        .backends()
+        .filter(|backend| backend.intent == Intent::Serve && backend.verdict == Verdict::Up)
+        .filter(|backend| !facts.backends.contains_key(&backend.id))
+        .map(|backend| {
+            backend
+                .verdict_since_ms
+                .saturating_add(index.settings().suspect_after_ms)
+        })
+        .filter(|until_ms| now_ms < *until_ms)
+        .max()
 }
 
 /// Whether the agent that has just rebuilt a shard on `rebuilt_on` has also made the shard that goes to `to`. It makes as many as bring

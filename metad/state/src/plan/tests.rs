@@ -519,6 +519,29 @@ fn nothing_is_rebuilt_during_a_pause() {
 }
 
 #[test]
+fn rebuilds_wait_for_the_first_report_of_a_new_backend() {
+    let mut world = World::new();
+    world.commit(1, &[1, 3, 5, 7]);
+    world.mutate(Mutation::SetBackendIntent {
+        backend: BackendId(1),
+        intent: Intent::Drain,
+    });
+    world.cluster.register_backend(AgentId(1), "c");
+    world.index = Index::build(&world.cluster.state()).unwrap();
+    let waiting = world.plan();
+    assert!(
+        waiting.decisions.is_empty() && waiting.wake_at_ms.is_some(),
+        "{waiting:?}"
+    );
+    world.beat();
+    let decisions = world.plan().decisions;
+    assert!(
+        matches!(decisions[..], [Decision::Rebuild { .. }]),
+        "{decisions:?}"
+    );
+}
+
+#[test]
 fn the_second_lost_shard_of_a_location_follows_the_first_at_once() {
     let mut world = World::new();
     for datafile in 1..=40 {
