@@ -302,8 +302,8 @@ impl Bench {
         }
     }
 
-    /// Backends at the locations with these one-letter names, each with an agent of its own. This agent has the backend `own`. Backends
-    /// at a location in capitals are lost.
+    /// Backends at the locations with these one-letter names, each with an agent of its own. This agent has the backend
+    /// `own`. Backends at a location in capitals are lost.
     pub(crate) fn at_locations(locations: &str, own: u64) -> Self {
         let bench = Self::new(locations.len() as u64);
         Self {

@@ -1,7 +1,7 @@
 //! The fetches of all repairs from one agent at another location.
 //!
-//! A lane has a window of pieces that follows the speed of that agent. So a slow agent is never asked for much: a row can still choose
-//! another source, and little traffic is left to arrive after a pause.
+//! A lane has a window of pieces that follows the speed of that agent. So a slow agent is never asked for much: a row
+//! can still choose another source, and little traffic is left to arrive after a pause.
 
 use parking_lot::Mutex;
 use std::time::Duration;

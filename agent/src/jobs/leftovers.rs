@@ -1,7 +1,9 @@
-//! The pieces that rebuilds have stored on this agent's backends and that no record names yet. They are kept for a while, so that the next
-//! job for the shard need not fetch them again: the retry of a failed job, or the job for a shard that was made along with another.
+//! The pieces that rebuilds have stored on this agent's backends and that no record names yet. They are kept for a
+//! while, so that the next job for the shard need not fetch them again: the retry of a failed job, or the job for a
+//! shard that was made along with another.
 //!
-//! Invariant: whoever stores or deletes such pieces holds their entry. The list is not persistent; after a crash, a scrub deletes them.
+//! Invariant: whoever stores or deletes such pieces holds their entry. The list is not persistent; after a crash, a
+//! scrub deletes them.
 
 use super::ShardKey;
 use parking_lot::Mutex;

@@ -69,7 +69,8 @@ enum RebuildState {
 }
 
 impl Rebuilder {
-    /// Rebuilds a shard with at most `window_rows` rows in memory. After a failure, its pieces are kept for the next attempt.
+    /// Rebuilds a shard with at most `window_rows` rows in memory. After a failure, its pieces are kept for the next
+    /// attempt.
     pub(crate) async fn rebuild(
         &self,
         job: &RebuildJob,
@@ -319,8 +320,8 @@ impl Rebuilder {
     }
 }
 
-/// Makes the pieces of the `wanted` shard that the target lacks, and checks the whole shard. Rows that are computed from `k` shards also
-/// give the pieces of the `spares`. Returns the number of bytes in the shard.
+/// Makes the pieces of the `wanted` shard that the target lacks, and checks the whole shard. Rows that are computed
+/// from `k` shards also give the pieces of the `spares`. Returns the number of bytes in the shard.
 async fn make_shard(
     record: &EncodingRecord,
     sources: &SourceShards,

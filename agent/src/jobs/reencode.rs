@@ -1,8 +1,9 @@
 //! Encodes a stored object in another geometry, without its key.
 //!
-//! The data shards are made from the nearest `k` shards, written to a temporary file and checked against the hashes of the record. Every
-//! row of the new stripe is then computed from that file, and the pieces for this agent's backends are stored. The file is kept for a
-//! while: if this agent or another one fails, the next attempt fetches only the rows that are missing.
+//! The data shards are made from the nearest `k` shards, written to a temporary file and checked against the hashes of
+//! the record. Every row of the new stripe is then computed from that file, and the pieces for this agent's backends
+//! are stored. The file is kept for a while: if this agent or another one fails, the next attempt fetches only the rows
+//! that are missing.
 
 use super::source_shards::{RowPayloads, SourceShards, present};
 use super::{JobLimits, WINDOW_ROWS_MAX};

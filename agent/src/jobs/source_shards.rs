@@ -1,7 +1,8 @@
 //! Reads the shards from which a lost shard is rebuilt. For each row it chooses the backends to read from.
 //!
-//! A copy of the wanted piece comes first, then the shards at this location. The rest of a row comes from the other locations that have
-//! room first, so that each contributes what its link and its limit allow. A much slower one is asked only for what no other has.
+//! A copy of the wanted piece comes first, then the shards at this location. The rest of a row comes from the other
+//! locations that have room first, so that each contributes what its link and its limit allow. A much slower one is
+//! asked only for what no other has.
 //!
 //! Invariants: every returned payload was verified and belongs to the requested piece; when a shard's piece is damaged or its backend does
 //! not answer, another shard replaces it for that row, and it is read last for further rows.
@@ -191,7 +192,8 @@ impl SourceShards {
         }
     }
 
-    /// The sources for the rebuild of one shard. `own` are backends of this agent on which earlier jobs may have left pieces of it.
+    /// The sources for the rebuild of one shard. `own` are backends of this agent on which earlier jobs may have left
+    /// pieces of it.
     pub(crate) fn for_shard(
         record: &EncodingRecord,
         stripe: Stripe,
@@ -219,8 +221,8 @@ impl SourceShards {
         self.neighbours.len() >= self.record.geometry.data()
     }
 
-    /// The other lost shards that will probably be placed at this location, which takes up to `m` shards of a stripe. Making them from
-    /// the same rows saves fetching the stripe from other locations again.
+    /// The other lost shards that will probably be placed at this location, which takes up to `m` shards of a stripe.
+    /// Making them from the same rows saves fetching the stripe from other locations again.
     pub(crate) fn also_wanted(&self, stores: &BackendStores) -> Vec<u32> {
         if self.is_local() {
             return Vec::new();
@@ -421,8 +423,8 @@ impl SourceShards {
         }
     }
 
-    /// After a result with a wrong hash, although every piece verified: changes the sources so that another pass can succeed. Returns false
-    /// if nothing is left to try.
+    /// After a result with a wrong hash, although every piece verified: changes the sources so that another pass can
+    /// succeed. Returns false if nothing is left to try.
     pub(crate) fn distrust(&self) -> bool {
         let found = self.find_corrupt_sources();
         let mut learned = self.learned.lock();
@@ -435,8 +437,8 @@ impl SourceShards {
         found || copied || !was_steady
     }
 
-    /// Excludes the shards whose pieces all verify but whose hash differs from the record, and notes them for a report. Returns whether
-    /// there are any.
+    /// Excludes the shards whose pieces all verify but whose hash differs from the record, and notes them for a report.
+    /// Returns whether there are any.
     fn find_corrupt_sources(&self) -> bool {
         let seen = self.seen.lock();
         let mut learned = self.learned.lock();

@@ -1,7 +1,7 @@
 //! Applies the pauses and limits of the cluster to this agent, and counts its repair traffic.
 //!
-//! The agent that fetches a piece keeps both limits: that of its own location and that of the source. A source that delayed its answers
-//! would look dead. Traffic within a location has no limit.
+//! The agent that fetches a piece keeps both limits: that of its own location and that of the source. A source that
+//! delayed its answers would look dead. Traffic within a location has no limit.
 
 use super::lane::{Lane, LaneSlot};
 use crate::gate::Gate;
@@ -18,7 +18,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-/// Time after which the agent asks again if metad did not answer, and how many agents share the limits while it fetches.
+/// Time after which the agent asks again if metad did not answer, and how many agents share the limits while it
+/// fetches.
 const ASK_EVERY: Duration = Duration::from_secs(3);
 
 /// This agent's shares of the limit of one location.
@@ -124,7 +125,8 @@ impl RepairTraffic {
         self.scrub.set_asking(asking);
     }
 
-    /// Keeps the pauses and limits up to date. metad sends the settings at the start of every session, and when pauses or limits change.
+    /// Keeps the pauses and limits up to date. metad sends the settings at the start of every session, and when pauses
+    /// or limits change.
     pub(crate) async fn follow(
         self: Arc<Self>,
         cluster: Arc<dyn MetadApi>,

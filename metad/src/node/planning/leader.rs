@@ -241,8 +241,8 @@ async fn plan_once(
     Ok(wake_at_ms)
 }
 
-/// The command that lets admins pause and limit repairs while a metadata node is down, which is when they most need to. The level of a
-/// node that is down is known only from the commands in the log.
+/// The command that lets admins pause and limit repairs while a metadata node is down, which is when they most need to.
+/// The level of a node that is down is known only from the commands in the log.
 fn enable_repair_controls(consensus: &Consensus) -> Result<Option<Command>, KvError> {
     let command = Command::Mutation(Mutation::ControlRepairs(RepairChange::Enable));
     if command.feature_level() > consensus.cluster_level() {

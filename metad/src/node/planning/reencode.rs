@@ -26,9 +26,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Time between two looks for work, and for agents that have lost their session.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Time without progress after which a datafile is given up. Agents of older programs report no progress, and need this long.
+/// Time without progress after which a datafile is given up. Agents of older programs report no progress, and need this
+/// long.
 const STALL_MAX: Duration = Duration::from_secs(3_600);
-/// Attempts for one datafile before the next has its turn. Agents keep what they have fetched of the last datafile only.
+/// Attempts for one datafile before the next has its turn. Agents keep what they have fetched of the last datafile
+/// only.
 const ATTEMPTS_MAX: u32 = 3;
 /// Longest rest after a datafile, whose time may include a pause or a limit.
 const REST_MAX: Duration = Duration::from_secs(60);

@@ -1,5 +1,5 @@
-//! The progress of repairs, from the byte counters that agents report every few seconds. On a slow link one shard takes many minutes, so
-//! finished jobs alone show neither the rate nor whether an agent still works.
+//! The progress of repairs, from the byte counters that agents report every few seconds. On a slow link one shard takes
+//! many minutes, so finished jobs alone show neither the rate nor whether an agent still works.
 
 use super::leader_memory::{LeaderTerm, RATE_WINDOW_MS};
 use qsfs_proto::api::{ProcessReport, REPAIR_FETCH, REPAIR_STORE};

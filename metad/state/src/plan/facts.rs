@@ -178,7 +178,8 @@ impl Facts {
         self.failed.insert(record, failed);
     }
 
-    /// Starts the deadlines of an agent's rebuilds anew. This includes the jobs in its queue, which wait for those that make progress.
+    /// Starts the deadlines of an agent's rebuilds anew. This includes the jobs in its queue, which wait for those that
+    /// make progress.
     pub fn rebuilds_progressed(&mut self, agent: AgentId, now_ms: u64) {
         for job in self.running.values_mut().filter(|job| job.agent == agent) {
             job.since_ms = now_ms;

@@ -4,8 +4,8 @@
 //! and which backends could take them. `choose_backend_for_rebuilt_shard` then picks one shard and its new backend, and the agent
 //! that hosts this backend gets the job.
 //!
-//! One exception to the order: an agent that has fetched a stripe from other locations also makes the other lost shards that its
-//! location can take. Their jobs come first, because they need no further traffic between locations.
+//! One exception to the order: an agent that has fetched a stripe from other locations also makes the other lost shards
+//! that its location can take. Their jobs come first, because they need no further traffic between locations.
 
 use super::assess::{ShardHealth, shard_health};
 use super::facts::{Facts, RecordName};
@@ -114,8 +114,8 @@ pub(super) fn plan<K: Kv>(
     Ok(())
 }
 
-/// Until when rebuilds wait for the first report of a backend that was just added. It usually replaces a lost disk. Without the
-/// wait, the first shards would be rebuilt at another location and then cross the links again.
+/// Until when rebuilds wait for the first report of a backend that was just added. It usually replaces a lost disk.
+/// Without the wait, the first shards would be rebuilt at another location and then cross the links again.
 fn new_backend_awaited_until_ms(index: &Index, facts: &Facts, now_ms: u64) -> Option<u64> {
     index
         .backends()
@@ -130,8 +130,8 @@ fn new_backend_awaited_until_ms(index: &Index, facts: &Facts, now_ms: u64) -> Op
         .max()
 }
 
-/// Whether the agent that has just rebuilt a shard on `rebuilt_on` has also made the shard that goes to `to`. It makes as many as bring
-/// its location to `m` shards, the most that a stripe can lose.
+/// Whether the agent that has just rebuilt a shard on `rebuilt_on` has also made the shard that goes to `to`. It makes
+/// as many as bring its location to `m` shards, the most that a stripe can lose.
 fn is_made_already(
     index: &Index,
     record: &EncodingRecord,

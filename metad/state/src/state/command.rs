@@ -19,7 +19,8 @@ pub use qsfs_types::api::RequestId as Request;
 ///
 /// Level 2: the lifetime of certificates is a setting. Level 3: shards may be deleted before they are due.
 /// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses can change.
-/// Level 6: volumes have tails, drills and secrets for the label of the cluster. Level 7: repairs can be paused and limited.
+/// Level 6: volumes have tails, drills and secrets for the label of the cluster. Level 7: repairs can be paused and
+/// limited.
 pub const FEATURE_LEVEL: u32 = 7;
 
 /// A proposal.

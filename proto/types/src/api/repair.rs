@@ -3,7 +3,8 @@
 use qsfs_zstor::id::LocationName;
 use serde::{Deserialize, Serialize};
 
-/// The [operation](super::OperationTotal) under which an agent reports the bytes that it has read for rebuilds and re-encoding.
+/// The [operation](super::OperationTotal) under which an agent reports the bytes that it has read for rebuilds and
+/// re-encoding.
 pub const REPAIR_FETCH: &str = "repair-fetch";
 /// The [operation](super::OperationTotal) under which an agent reports the bytes of the pieces that it has rebuilt.
 pub const REPAIR_STORE: &str = "repair-store";
@@ -39,6 +40,7 @@ pub enum RepairChange {
     SetLimit(RepairLimit),
     /// Removes the limit of a location.
     RemoveLimit(LocationName),
-    /// Changes nothing, but records that all metadata nodes know these changes. Later ones are then accepted while a node is down.
+    /// Changes nothing, but records that all metadata nodes know these changes. Later ones are then accepted while a
+    /// node is down.
     Enable,
 }
