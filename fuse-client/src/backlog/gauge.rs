@@ -22,8 +22,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(300);
 const STALLED_AFTER: Duration = Duration::from_secs(20);
 /// ... or for so long after an error.
 const STALLED_AFTER_ERROR: Duration = Duration::from_secs(5);
-/// After an error, sent bytes count as progress only for so long after the last stored piece. Attempts that keep failing
-/// send bytes, too.
+/// After an error, sent bytes count as progress only for so long after the last stored piece. Attempts that keep
+/// failing send bytes, too.
 const RETRY_GRACE: Duration = Duration::from_secs(60);
 /// The next transfer begins this long before the end of the last one, which is enough to encode and place its datafile.
 const OVERLAP_S: u64 = 3;

@@ -166,7 +166,7 @@ impl Lifecycle {
         self
     }
 
-    /// Lets the next transfer begin beside that of this datafile. If it returns true, a [`PushEvent::Tick`] must follow.
+    /// Lets the next transfer begin beside that of this datafile. If true, a [`PushEvent::Tick`] must follow.
     pub fn nearly_stored(&mut self, id: DatafileId) -> bool {
         let entry = self.entries.get_mut(&id);
         entry.is_some_and(|entry| !std::mem::replace(&mut entry.nearly_stored, true))
