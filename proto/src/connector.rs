@@ -9,6 +9,7 @@ use crate::channel::connect_over;
 use crate::dial::Dial;
 use crate::round_trip::{RoundTrip, until};
 use futures::future::BoxFuture;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -32,9 +33,16 @@ pub(crate) struct Connection<S> {
     pub(crate) round_trip: RoundTrip,
     /// [`Dial::generation`] at which the connection was opened.
     generation: u64,
+    /// Address of this machine in the connection.
+    local: Option<SocketAddr>,
 }
 
 impl<S> Connection<S> {
+    /// Whether this machine no longer has the address of the connection, so that no answer can arrive.
+    pub(crate) fn has_lost_address(&self) -> bool {
+        self.local.is_some_and(qsfs_link::has_lost_address)
+    }
+
     /// Waits for a call until `deadline`, which is prolonged by the allowance and while a transfer moves. `None` means
     /// that the time is over.
     pub(crate) async fn wait<T>(
@@ -205,7 +213,9 @@ where
         async move {
             let opening = async {
                 let (generation, activity) = (dial.generation(), Activity::new());
-                let channel = connect_over(&address, dial, &round_trip, &activity).await?;
+                let channel =
+                    connect_over(&address, Arc::clone(&dial), &round_trip, &activity).await?;
+                let local = dial.local_address();
                 let began = Instant::now();
                 let stub = greet(channel).await?;
                 round_trip.record(began.elapsed());
@@ -214,6 +224,7 @@ where
                     activity,
                     round_trip: round_trip.clone(),
                     generation,
+                    local,
                 })
             };
             match (round_trip.within(limit, opening).await, state.upgrade()) {

@@ -14,7 +14,7 @@ use rustls::{CertificateError, ClientConfig};
 use rustls_pki_types::ServerName;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
@@ -40,6 +40,11 @@ pub trait Dial: Send + Sync + 'static {
         _round_trip: &RoundTrip,
     ) -> io::Result<Box<dyn ByteStream>> {
         self.dial(address).await
+    }
+
+    /// The address of this machine in the newest connection, if it is known.
+    fn local_address(&self) -> Option<SocketAddr> {
+        None
     }
 
     /// Rises when the certificate of this process is renewed. Callers should then replace their connections; pending calls may finish on
@@ -78,6 +83,8 @@ pub(crate) struct TlsDial {
     config: Arc<ClientConfig>,
     /// `None` for a joining process, which has no certificate yet.
     identity: Option<LiveIdentity>,
+    /// See [`Dial::local_address`].
+    local: Mutex<Option<SocketAddr>>,
 }
 
 impl TlsDial {
@@ -86,6 +93,7 @@ impl TlsDial {
         Arc::new(Self {
             config,
             identity: None,
+            local: Mutex::default(),
         })
     }
 
@@ -94,6 +102,7 @@ impl TlsDial {
         Ok(Arc::new(Self {
             config: grpc_client_config(&identity)?,
             identity: Some(identity),
+            local: Mutex::default(),
         }))
     }
 }
@@ -122,7 +131,14 @@ impl Dial for TlsDial {
             }
         };
         let targets = lookup_host(address).await?;
-        Ok(Box::new(first_of(targets, shake).await?))
+        let stream = first_of(targets, shake).await?;
+        let local = stream.get_ref().0.local_addr().ok();
+        *self.local.lock().unwrap_or_else(PoisonError::into_inner) = local;
+        Ok(Box::new(stream))
+    }
+
+    fn local_address(&self) -> Option<SocketAddr> {
+        *self.local.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn generation(&self) -> u64 {

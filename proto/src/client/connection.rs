@@ -1,8 +1,8 @@
 //! A connection to a metad node, with one stream for the mutations of all callers.
 //!
-//! When the address of this machine changes, or a NAT router forgets a connection, only silence shows it. So a call
-//! that hears nothing first greets the node again, and then tries a new connection. If the new connection is greeted
-//! while the old one is still silent, the old one is dead.
+//! A connection is dead when this machine has lost its address. When a NAT router has forgotten a connection, only
+//! silence shows it. So a call that hears nothing first greets the node again, and then tries a new connection. If the
+//! new connection is greeted while the old one is still silent, the old one is dead.
 
 use super::retry::{AttemptError, classify};
 use crate::call_stream::{CallStream, NumberedReply};
@@ -89,13 +89,30 @@ impl NodeConnection {
     }
 }
 
-/// Returns when `open` has proven dead and another connection has replaced it. The node is greeted again whenever it
-/// has been silent for `quiet` and two round trips.
+/// Returns when `open` has proven dead, and the next call gets another connection. The checks begin after `quiet`.
 pub(super) async fn until_replaced(
     node: &NodeConnector,
     open: &Connection<NodeConnection>,
     quiet: Duration,
 ) {
+    let address_lost = async {
+        loop {
+            sleep(quiet).await;
+            if open.has_lost_address() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = address_lost => node.forget(open),
+        () = until_overtaken(node, open, quiet) => {}
+    }
+}
+
+/// Returns when a new connection was greeted while `open` was silent. The node is greeted again whenever it has been
+/// silent for `quiet` and two round trips.
+async fn until_overtaken(node: &NodeConnector, open: &Connection<NodeConnection>, quiet: Duration) {
     let silent_since = |start: Instant| open.activity.silent_since().max(start);
     let mut start = Instant::now();
     loop {
