@@ -2,7 +2,7 @@
 //!
 //! The requests neither read nor change stored data, every certificate may send them, and agents of every version
 //! answer them: a padded `PING` carries bytes to an agent, and the answer to `INFO` carries bytes back. They use a
-//! plain connection, because a `ZdbClient` would apply its own windows and limits to what is to be measured.
+//! plain connection, because a `ZdbClient` would apply the limits of this process to what is to be measured.
 
 use crate::table::TextTable;
 use futures::{StreamExt as _, stream};
@@ -28,6 +28,8 @@ const PINGS: usize = 3;
 const ROUND_TRIPS: u32 = 10;
 const TRANSFER_TIME_MIN: Duration = Duration::from_secs(1);
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(4);
+/// Above this round trip, a transfer ends before the agent sends at its full rate.
+const DISTANT_MS: f64 = 150.0;
 /// On a fast link, a transfer ends early with this many bytes.
 const TRANSFER_BYTES_MAX: usize = 32 << 20;
 /// If all transfers in turn would take longer, several locations are measured at once.
@@ -74,8 +76,9 @@ pub(super) async fn measure(
     let at_once = locations_at_once(round_trips.iter().flatten().copied());
     let located = agents.iter().zip(round_trips);
     let links = stream::iter(located).map(async |((location, address), round_trip)| {
-        let rates = async { rates(address, tls, transfer_time(round_trip?)).await };
-        let [up_bytes_per_s, down_bytes_per_s] = rates.await.unwrap_or_default();
+        // Down first: after an upload, its queue would delay the requests.
+        let down_bytes_per_s = rate(address, tls, Direction::Down, round_trip).await;
+        let up_bytes_per_s = rate(address, tls, Direction::Up, round_trip).await;
         LocationLink {
             location: location.clone(),
             round_trip_ms: round_trip.map(|time| time.as_micros() as f64 / 1e3),
@@ -122,16 +125,17 @@ async fn round_trip(address: &str, tls: &Arc<ClientConfig>) -> io::Result<Durati
     Ok(shortest)
 }
 
-/// Returns the bytes per second up and down.
-async fn rates(address: &str, tls: &Arc<ClientConfig>, time: Duration) -> Option<[Option<u64>; 2]> {
-    let connected = futures::future::try_join(connect(address, tls), connect(address, tls));
-    let (first, second) = timeout(PINGS_DEADLINE, connected).await.ok()?.ok()?;
-    // Down first: after an upload, its queue would delay the requests.
-    let down = rate(first, Direction::Down, time).await;
-    Some([rate(second, Direction::Up, time).await, down])
-}
-
-async fn rate(stream: TlsStream<TcpStream>, direction: Direction, time: Duration) -> Option<u64> {
+/// Measures the bytes per second in one direction. Each transfer has a new connection, because an agent closes one
+/// that has selected no namespace after ten seconds.
+async fn rate(
+    address: &str,
+    tls: &Arc<ClientConfig>,
+    direction: Direction,
+    round_trip: Option<Duration>,
+) -> Option<u64> {
+    let time = transfer_time(round_trip?);
+    let connected = timeout(PINGS_DEADLINE, connect(address, tls)).await;
+    let stream = connected.ok()?.ok()?;
     let padding = "0".repeat(PADDING_BYTES);
     let padded_ping = format!("*2\r\n$4\r\nPING\r\n${PADDING_BYTES}\r\n{padding}\r\n");
     let (request, answer_bytes) = match direction {
@@ -203,13 +207,15 @@ pub(super) fn render(links: &[LocationLink]) -> String {
             mbit(link.down_bytes_per_s),
         ]);
     }
-    let note = match links.iter().any(|link| link.shared) {
-        true => {
-            "To save time, several locations were measured at once. They shared the line of this machine.\n"
-        }
-        false => "",
-    };
-    format!("\n{}{note}", table.render())
+    let mut text = format!("\n{}", table.render());
+    if links.iter().any(|link| link.shared) {
+        text.push_str("To save time, several locations were measured at once. They shared the line of this machine.\n");
+    }
+    let mut round_trips_ms = links.iter().filter_map(|link| link.round_trip_ms);
+    if round_trips_ms.any(|ms| ms > DISTANT_MS) {
+        text.push_str("Over a long round trip, transfers gather speed slowly. Long transfers may be much faster than this.\n");
+    }
+    text
 }
 
 #[cfg(test)]

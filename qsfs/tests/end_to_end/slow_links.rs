@@ -5,6 +5,7 @@ use qsfs_jepsen_tests::lab::{self, AddressPlan, LabCluster, LabNetwork};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -91,6 +92,16 @@ fn a_rebuild_over_slow_uplinks_fetches_each_shard_once() {
     );
 }
 
+/// The warnings that the logs have gained since an earlier state.
+fn warnings_in(logs: &BTreeMap<String, String>, earlier: &BTreeMap<String, String>) -> Vec<String> {
+    let added = logs.iter().flat_map(|(name, log)| {
+        let known_lines = earlier.get(name).map_or(0, |log| log.lines().count());
+        log.lines().skip(known_lines)
+    });
+    let warnings = added.filter(|line| line.contains(" WARN "));
+    warnings.map(str::to_owned).collect()
+}
+
 /// A push from the leader's site filled the buffer of its router. The other nodes elected a new leader, the writer
 /// could not renew its lease, and the standby took the volume in the middle of the work.
 #[test]
@@ -105,6 +116,7 @@ fn a_push_from_the_site_of_the_leader_causes_no_failover() {
     let _standby = cluster.mount(C2, "v", "--standby");
     let before = cluster.status(C1).unwrap();
     assert_eq!(before.quorum.leader, Ams.name());
+    let logs_before = cluster.logs();
     let check = || {
         let now = cluster.status(C1).unwrap();
         assert_eq!(now.quorum.term, before.quorum.term, "an election");
@@ -127,11 +139,7 @@ fn a_push_from_the_site_of_the_leader_causes_no_failover() {
         }
     });
     check();
-    let logs = cluster.logs().into_values().collect::<String>();
-    let warnings: Vec<_> = logs
-        .lines()
-        .filter(|line| line.contains(" WARN "))
-        .collect();
+    let warnings = warnings_in(&cluster.logs(), &logs_before);
     assert!(warnings.len() < 10, "{warnings:#?}");
 }
 
