@@ -63,7 +63,7 @@ pub(crate) async fn run(
             asked.elapsed() < INTERVAL && *told == leader && *report == info
         });
         if (in_doubt || !is_current)
-            && let Some((asked, index)) = commit_index(&consensus, &network).await
+            && let Some((asked, index)) = commit_index_of(leader, &consensus, &network).await
         {
             let mut applied = consensus.machine().applied_index();
             let reached = timeout(TIMEOUT, applied.wait_for(|applied| *applied >= index));
@@ -87,6 +87,21 @@ fn update_cluster_level(consensus: &Consensus, network: &Network) {
     let in_use = consensus.machine().read(|state| state.level_in_use()).ok();
     let level = cluster_level(levels.map(|info| info.map(|info| info.feature_level).or(in_use)));
     consensus.set_cluster_level(level);
+}
+
+/// Like [`commit_index`], but gives up when another node leads. A request to a dead leader can take many seconds on a
+/// slow link, and a new leader refuses newer commands until it has updated the feature level.
+async fn commit_index_of(
+    leader: Option<u64>,
+    consensus: &Consensus,
+    network: &Network,
+) -> Option<(Instant, u64)> {
+    let mut server = consensus.raft().server_metrics();
+    tokio::select! {
+        biased;
+        index = commit_index(consensus, network) => index,
+        _ = server.wait_for(|now| now.current_leader != leader) => None,
+    }
 }
 
 /// The commit index of the cluster, and a time before a majority confirmed it.
