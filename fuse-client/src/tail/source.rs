@@ -161,6 +161,11 @@ impl TailSource {
                     return Ok(false);
                 }
             }
+            // A small cache makes small datafiles. On a slow link, they are left to the push as well.
+            if limits.push_works && file.closed && unsent >= sent.max(limits.backlog_bytes_max / 4)
+            {
+                return Ok(false);
+            }
             let wanted = usize::try_from(end - sent).unwrap_or(usize::MAX);
             let mut data = vec![0; wanted.min(limits.bytes.saturating_sub(batch.bytes))];
             if data.is_empty()
