@@ -14,6 +14,8 @@ const BUSY_BYTES_MIN: u64 = 1 << 20;
 const LONG_WINDOW: (usize, Duration) = (128, Duration::from_secs(60));
 /// The same for noticing that the link has become much slower.
 const SHORT_WINDOW: (usize, Duration) = (12, Duration::from_secs(3));
+/// The first step must have at least this size.
+const FIRST_STEP_BYTES_MIN: u64 = 16 << 10;
 /// Most steps that are kept, however often samples come.
 const STEPS_MAX: usize = 1_024;
 /// A rate is forgotten after so much time without work: the machine may be on another network by then.
@@ -106,6 +108,10 @@ impl PushGauge {
     }
 
     fn add_step(&mut self, bytes: u64) {
+        // The first stored piece is often one of a small journal, whose time says nothing about the link.
+        if self.steps.is_empty() && bytes < FIRST_STEP_BYTES_MIN {
+            return;
+        }
         let time = std::mem::take(&mut self.waited);
         self.steps.push_front(Step { bytes, time });
         self.steps.truncate(STEPS_MAX);
