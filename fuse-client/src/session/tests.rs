@@ -152,10 +152,12 @@ async fn what_is_synced_and_evicted_reads_back_equal() {
     let files: Vec<(String, Vec<u8>)> = (0..6)
         .map(|n| (format!("f{n}"), contents(n, 1_500_000)))
         .collect();
-    for (name, data) in &files {
+    // The first file fills no datafile, so that nothing is pushed meanwhile.
+    write(&session, &files[0].0, &files[0].1);
+    assert!(session.report().at_risk_bytes > 1_500_000);
+    for (name, data) in &files[1..] {
         write(&session, name, data);
     }
-    assert!(session.report().at_risk_bytes > 9_000_000);
     let synced = sync(&session).await.unwrap();
     assert!(synced.head > 0);
     assert_eq!(session.report().at_risk_bytes, 0);

@@ -233,7 +233,11 @@ impl LabCluster {
     pub fn is_rebuilt(&self, lost: &BackendStatus) -> Result<(), String> {
         let status = self.status(LabHost::Ams)?;
         let newest = status.backends.iter().max_by_key(|backend| backend.id);
-        let is_filled = newest.is_some_and(|new| new.id > 6 && new.shards >= lost.shards);
+        // The other disk of the site may get some of the shards.
+        let is_emptied = |backend: &BackendStatus| backend.id != lost.id || backend.shards == 0;
+        let is_filled = newest.is_some_and(|new| new.id > 6 && new.shards > 0)
+            && status.backends.iter().all(is_emptied)
+            && status.resilver.pending_shards == 0;
         let is_whole = status.volumes.iter().all(|volume| volume.below_policy == 0);
         let seen = format!("{:?} {newest:?}", status.resilver);
         holds(is_filled && is_whole, seen)

@@ -52,8 +52,9 @@ fn bad_shards_are_found_and_repaired() {
 #[test]
 fn exactly_the_files_that_cannot_be_read_are_named() {
     let Some(mut cluster) = start() else { return };
+    // All of it fits into one datafile, also before the mount has measured its link.
     cluster.shell(
-        "mkdir mnt/d && for n in $(seq 10 49); do head -c 500000 /dev/urandom > mnt/d/$n; done",
+        "mkdir mnt/d && for n in $(seq 10 49); do head -c 300000 /dev/urandom > mnt/d/$n; done",
     );
     cluster.run("sync ~/mnt").ok();
     let backends = Backends::of(&cluster);

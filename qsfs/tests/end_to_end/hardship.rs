@@ -225,6 +225,11 @@ fn damage_to_sealed(second: &SecondVolume<'_>, kept: &[u8]) {
         .iter()
         .map(|file| FileDamage::Flip.apply_to(file))
         .collect();
+    // A transfer that has read its datafile before the damage would succeed once the agents are back.
+    wait_for("the push to notice the damage", || {
+        let stderr = second.on(&["sync"], &["--timeout", "1"]).stderr;
+        holds(stderr.contains("damaged"), stderr)
+    });
     cluster.start_again(&AGENTS);
     wait_for("status to name what cannot be pushed", || {
         let status = cluster.status()?;

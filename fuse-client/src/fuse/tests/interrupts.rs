@@ -143,7 +143,9 @@ fn a_reader_outlives_the_interruption_of_another_one_of_the_same_pages() {
     let first = Waiting::start(&mounted, "file", READ, &mounted.store.fetches);
     std::thread::scope(|scope| {
         let second = scope.spawn(|| fs::read(mounted.path.join("file")).unwrap());
-        assert_eq!(first.interrupt(Signal::SIGINT).code(), Some(libc::EINTR));
+        // If the second reader holds the lock of the page, the kernel lets only a fatal signal end the first one.
+        let status = first.interrupt(Signal::SIGKILL);
+        assert_eq!(status.signal(), Some(libc::SIGKILL));
         mounted.store.away.store(false, Ordering::Relaxed);
         assert!(second.join().unwrap() == contents);
     });
