@@ -258,7 +258,8 @@ fn a_dev_mount_starts_again_after_an_unmount() {
     let file = cluster.mount().join("file");
     fs::write(&file, vec![7; 30_000_000]).unwrap();
     // umount(8) does not push first, unlike `qsfs umount`.
-    nix::mount::umount(cluster.mount()).unwrap();
+    // A child that another test is starting can still have the file open.
+    wait_for("the unmount", || nix::mount::umount(cluster.mount()));
     let output = cluster.dev(&["start", "mount"]);
     assert!(output.stdout.contains("started mount"), "{output:?}");
     assert_eq!(fs::metadata(&file).unwrap().len(), 30_000_000);

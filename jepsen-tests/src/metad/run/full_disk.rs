@@ -9,8 +9,11 @@ use std::time::{Duration, Instant};
 
 /// Name of the finding in the status.
 const FINDING: &str = "METAD_DISK_FULL";
-/// Time limit for a new term after the leader was paused.
-const TERM_WITHIN: Duration = Duration::from_secs(5);
+/// Time limit for a new term after the leader was paused. The late replies of an earlier pause look like a slow link,
+/// for which followers wait up to 30 seconds longer.
+const TERM_WITHIN: Duration = Duration::from_secs(35);
+/// Time for the resumed leader to learn of the new term, and for the node to report that it cannot save it.
+const REPORT_WITHIN: Duration = Duration::from_secs(5);
 
 impl FaultRun {
     /// Fills the disk of a running node, and forces new terms until the node fails to save one. (Its log has
@@ -36,6 +39,7 @@ impl FaultRun {
         self.testbed.kill(of)?;
         self.testbed.fill(of)?;
         self.testbed.serve(of)?;
+        let deadline = Instant::now() + HEALED_WITHIN;
         while !self.has_reported_full_disk(of, from)? {
             if Instant::now() > deadline {
                 let name = self.testbed.name(of);
@@ -141,12 +145,13 @@ impl FaultRun {
         self.testbed.pause(leader);
         let deadline = Instant::now() + TERM_WITHIN;
         while Instant::now() < deadline && !self.has_reported_full_disk(of, from)? {
-            if leader == of && self.leader().is_some_and(|next| next != of) {
+            if self.leader().is_some_and(|next| next != leader) {
                 break;
             }
             std::thread::sleep(Duration::from_millis(20));
         }
         self.testbed.resume(leader);
+        let deadline = Instant::now() + REPORT_WITHIN;
         while Instant::now() < deadline && !self.has_reported_full_disk(of, from)? {
             std::thread::sleep(Duration::from_millis(20));
         }
