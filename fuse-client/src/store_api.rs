@@ -156,8 +156,8 @@ pub trait Store: Send + Sync + 'static {
         false
     }
 
-    /// Counts bytes that a program has just written, and returns how long its answer is to be delayed so that it does not
-    /// outrun the push. Zero unless much data waits to be pushed. Must be cheap.
+    /// Counts bytes that a program has just written, and returns how long its answer is to be delayed so that it does
+    /// not outrun the push. Zero unless much data waits to be pushed. Must be cheap.
     fn write_delay(&self, bytes: u64) -> Duration {
         let _ = bytes;
         Duration::ZERO

@@ -16,7 +16,8 @@ const PERIODS_KEPT: u64 = 60;
 /// A drain lasts two round trips and this long, because the kernel's smoothed round trip follows with a delay.
 const DRAIN_EXTRA: Duration = Duration::from_millis(800);
 
-/// The smallest round trip of each of the last `PERIODS` periods that has a sample, with its number. The newest is last.
+/// The smallest round trip of each of the last `PERIODS` periods that has a sample, with its number. The newest is
+/// last.
 #[derive(Debug, Default)]
 struct Minima<const PERIODS: u64>(VecDeque<(u64, Duration)>);
 

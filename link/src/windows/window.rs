@@ -99,7 +99,8 @@ impl Window {
         bytes.max(BYTES_MIN) as usize
     }
 
-    /// True if even the smallest window has not shortened the queue. Then the queue is not ours, or the route is longer.
+    /// True if even the smallest window has not shortened the queue. Then the queue is not ours, or the route is
+    /// longer.
     pub(super) fn is_helpless(&mut self, now: Duration, baseline: &Baseline) -> bool {
         let too_long = baseline.without_us() + baseline.allowed_queue() + QUEUE_TARGET / 2;
         let is_stuck = self.is_smallest() && self.round_trip > too_long;

@@ -8,7 +8,8 @@
 //!
 //! The process `links` has a network namespace per location and carries the packets between them. The other processes
 //! start in the namespace of their location, which `D/links/LOCATION` points to. The network of the machine is not
-//! changed: there, the gateway listens at the addresses of the cluster, and connects onwards from the location `client`.
+//! changed: there, the gateway listens at the addresses of the cluster, and connects onwards from the location
+//! `client`.
 //!
 //! Without root, the namespaces belong to a user namespace. `fusermount3` cannot mount from there, so the mount stays
 //! outside and uses the gateway. Its rates and delays are the same, but its own connections do not see the link.
@@ -27,7 +28,8 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::process::Command;
 
-/// Bytes of a connection that the gateway holds on each side. With more, a sender could not tell whether its bytes move.
+/// Bytes of a connection that the gateway holds on each side. With more, a sender could not tell whether its bytes
+/// move.
 const GATEWAY_BUFFER_BYTES: u32 = 16 << 10;
 /// The segments of a loopback connection must be much smaller than that buffer.
 const GATEWAY_SEGMENT_BYTES: u32 = 1_460;

@@ -98,7 +98,8 @@ impl DevProcess {
         Ok(child)
     }
 
-    /// Like [`Self::spawn`], for a command that sends a [`StartReport`]. If it reports a failure, this waits for its end.
+    /// Like [`Self::spawn`], for a command that sends a [`StartReport`]. If it reports a failure, this waits for its
+    /// end.
     pub(super) async fn spawn_and_hear(
         &self,
         mut command: Command,
