@@ -21,6 +21,7 @@ mod disk_space;
 mod events;
 pub mod fenced_data;
 pub mod handles;
+mod ids;
 pub mod layout;
 pub mod open;
 pub mod pages;

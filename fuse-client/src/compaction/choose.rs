@@ -49,9 +49,9 @@ impl DatafileUse {
         self.bytes - self.live()
     }
 
-    /// Benefit divided by cost. `newest` is the highest id of all.
-    fn score(&self, newest: DatafileId) -> u128 {
-        let age = u128::from(newest.0.saturating_sub(self.id.0)) + 1;
+    /// Benefit divided by cost. `ids` are those of all datafiles, in order. The age is a rank, because ids have wide gaps.
+    fn score(&self, ids: &[DatafileId]) -> u128 {
+        let age = (ids.len() - ids.partition_point(|id| *id < self.id)) as u128;
         u128::from(self.dead()) * age * 1024 / u128::from(self.bytes + self.live()).max(1)
     }
 }
@@ -77,8 +77,6 @@ pub fn choose(
 ) -> Vec<DatafileId> {
     let live: u64 = datafiles.iter().map(DatafileUse::live).sum();
     let mut dead: u64 = datafiles.iter().map(DatafileUse::dead).sum();
-    let newest = datafiles.iter().map(|datafile| datafile.id).max();
-    let newest = newest.unwrap_or_default();
     let (mut chosen, mut copied) = (Vec::new(), 0);
     let mut fits = |datafile: &DatafileUse| {
         let fits = copied + datafile.live() <= copy_bytes_max;
@@ -100,7 +98,10 @@ pub fn choose(
         let worthwhile =
             |datafile: &&DatafileUse| datafile.live() <= datafile.bytes / 100 * live_percent;
         let mut candidates: Vec<&DatafileUse> = datafiles.iter().filter(worthwhile).collect();
-        candidates.sort_by_key(|datafile| std::cmp::Reverse((datafile.score(newest), datafile.id)));
+        let mut ids: Vec<_> = datafiles.iter().map(|datafile| datafile.id).collect();
+        ids.sort_unstable();
+        candidates
+            .sort_by_cached_key(|datafile| std::cmp::Reverse((datafile.score(&ids), datafile.id)));
         for datafile in candidates {
             if dead <= live / 100 * end {
                 break;

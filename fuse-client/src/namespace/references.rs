@@ -65,6 +65,19 @@ fn former_extent(key: &[u8], kept: &Slice) -> Result<Option<(Owner, FileExtent)>
 }
 
 impl Namespace {
+    /// Whether files use at least so many datafiles. It reads no more rows than that.
+    pub(crate) fn uses_datafiles(&self, at_least: usize) -> Result<bool, NamespaceError> {
+        let mut count = 0;
+        self.table.view().scan(b"l", b"m", &mut |_, _| {
+            count += 1;
+            Ok(match count < at_least {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            })
+        })?;
+        Ok(count >= at_least)
+    }
+
     /// All rows as they are now, for long scans. Operations continue in the meantime.
     pub(super) fn frozen_rows(&self) -> Result<FrozenRows, NamespaceError> {
         let _meta = self.writer.lock();

@@ -35,10 +35,13 @@ pub(super) fn predecessors(spans: &[MetaSpan]) -> Links {
             other.id < span.id && other.epoch <= span.epoch && other.last + 1 >= first
         };
         // The checkpoint of a former writer comes last: it may have operations that the takeover did not get. If it was never committed,
-        // the journals before it are still there.
+        // the journals before it are still there. Among such checkpoints, one that ends later may be of a history that a restore of metad
+        // has ended.
         let rank = |other: &MetaSpan| {
+            let is_certain = other.first.is_some() || other.epoch == span.epoch;
             (
-                other.first.is_some() || other.epoch == span.epoch,
+                is_certain,
+                is_certain || other.last + 1 == first,
                 other.epoch,
                 other.id,
             )
@@ -94,6 +97,14 @@ mod tests {
         );
         assert_eq!(chain(&[[3, 1, 0, 12], [4, 2, 10, 20]]), Some(vec![3, 4]));
         assert_eq!(chain(&[[1, 1, 1, 9], [6, 1, 21, 30]]), None);
+    }
+
+    #[test]
+    fn a_checkpoint_that_a_restore_has_undone_is_left_out() {
+        assert_eq!(
+            chain(&[[3, 1, 0, 12], [7, 1, 0, 30], [900, 50, 13, 20]]),
+            Some(vec![3, 900])
+        );
     }
 
     #[test]

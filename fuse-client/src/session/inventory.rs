@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::block_in_place;
 
-/// A volume that has had fewer datafiles is mounted after its inventory, so that the mount reports lost contents from the start.
-const SMALL_VOLUME_DATAFILES: u64 = 10_000;
+/// A volume whose files use fewer datafiles is mounted after its inventory, so that the mount reports lost contents from the start.
+const SMALL_VOLUME_DATAFILES: usize = 10_000;
 /// Pause after metad did not answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
@@ -38,8 +38,13 @@ impl Inventory {
         self,
     ) -> Result<BoxFuture<'static, BTreeSet<DatafileId>>, MountError> {
         // After a restore, files may be unreadable until the inventory has given metad their records.
-        if self.context.store.last_id().0 < SMALL_VOLUME_DATAFILES || self.is_restored() {
+        if self.is_restored() {
             return Ok(std::future::ready(self.take().await?).boxed());
+        }
+        let namespace = self.mount.filesystem.namespace();
+        let is_large = block_in_place(|| namespace.uses_datafiles(SMALL_VOLUME_DATAFILES))?;
+        if !is_large && let Ok(below_policy) = self.take().await {
+            return Ok(std::future::ready(below_policy).boxed());
         }
         Ok(self.take_with_retries().boxed())
     }

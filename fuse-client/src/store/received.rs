@@ -3,6 +3,7 @@
 //! The directory also says that the namespace has operations which no local journal has. The next mount then rebuilds it.
 
 use super::append::OpenData;
+use super::ids::first_id_after;
 use super::layout::{DatafileName, Stage, StateDir};
 use super::sealer::Close;
 use super::{LocalStore, io_error};
@@ -98,8 +99,8 @@ impl LocalStore {
         }
     }
 
-    /// Makes the store writable, and seals the received datafiles and a journal with these records. New datafiles get higher ids than
-    /// `last_known`.
+    /// Makes the store writable, and seals the received datafiles and a journal with these records. Every writer begins here. Its
+    /// datafiles get higher ids than `last_known`, which no other writer uses.
     pub(crate) fn adopt_received<'a>(
         &self,
         last_known: DatafileId,
@@ -107,7 +108,8 @@ impl LocalStore {
     ) -> Result<(), StoreError> {
         let received = self.received.read().clone();
         let last = received.keys().copied().fold(last_known, Ord::max);
-        self.next_id.fetch_max(last.next().0, Ordering::AcqRel);
+        let first = first_id_after(last.max(self.last_id()));
+        self.next_id.fetch_max(first.0, Ordering::AcqRel);
         for (id, open) in received.into_iter().filter(|(_, open)| open.bytes() > 0) {
             self.open_data.write().insert(id, Arc::clone(&open));
             self.sealer.close(Close::Data(open));

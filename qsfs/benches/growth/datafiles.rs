@@ -75,7 +75,7 @@ fn append_to_file(cluster: &Cluster, ino: Ino, ids: Range<u64>) -> Result<()> {
         };
         let write = Action::Write {
             ino,
-            offset: id * u64::from(DATAFILE_BYTES),
+            offset: sequence * u64::from(DATAFILE_BYTES),
             extents: vec![extent],
             clear_privileges: false,
         };
