@@ -2,7 +2,7 @@
 
 use crate::ensemble::{Ensemble, EnsembleChooser, are_apart};
 use crate::entry::{EntryId, TailItem};
-use crate::protocol::ReplicaAction;
+use crate::protocol::{ReplicaAction, ReplicaAnswer, ReplicaError};
 use crate::{TailCluster, TailError, ask};
 use futures::future::try_join_all;
 use qsfs_types::api::{SEGMENTS_MAX, SegmentId, TailLog, TailSegment};
@@ -136,7 +136,12 @@ impl TailWriter {
             acknowledged: None,
             last_sequence: None,
         };
-        self.ask_all(&segment, ReplicaAction::Create).await?;
+        let created = self.ask_all(&segment, ReplicaAction::Create).await?;
+        // Epochs can repeat after a restore of metad. The next attempt takes the next number.
+        if let Some(used) = created.iter().position(|answer| answer.next > 0) {
+            let reason = ReplicaError::failed("it has entries of another writer in this segment");
+            return Err(TailError::Member(segment.members[used], reason));
+        }
         self.set_segments([self.needed_segments(), vec![segment.clone()]].concat())
             .await?;
         let before = std::mem::replace(&mut self.quality, (redundant, segment.required));
@@ -245,7 +250,7 @@ impl TailWriter {
         &mut self,
         segment: &TailSegment,
         action: ReplicaAction,
-    ) -> Result<(), TailError> {
+    ) -> Result<Vec<ReplicaAnswer>, TailError> {
         let asked = segment
             .members
             .iter()
@@ -256,6 +261,6 @@ impl TailWriter {
             self.chooser.note_failed(*backend);
             self.close();
         }
-        answers.map(drop)
+        answers
     }
 }

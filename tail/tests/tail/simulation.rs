@@ -204,3 +204,29 @@ fn the_checker_catches_each_seeded_bug() {
         assert!(caught.is_some(), "{bug:?} went unnoticed");
     }
 }
+
+/// After two restores of metad, two writers can have the same epoch. The second one listed a segment with the entries of the first.
+#[tokio::test(start_paused = true)]
+async fn a_writer_does_not_take_on_the_entries_of_another_with_the_same_epoch() {
+    let world = SimulatedCluster::new(0, None);
+    world.0.lock().fault_rate = 0.0;
+    let demand = TailDemand {
+        across_locations: true,
+        remote_fsync: true,
+    };
+    for operation in [11_u64, 22] {
+        world.0.lock().log = TailLog::default();
+        let log = TailLog::default();
+        let mut writer = TailWriter::new(Arc::new(world.clone()), log, DatafileId(0));
+        let items = [TailItem {
+            sequence: 1,
+            place: None,
+            bytes: operation.to_le_bytes().to_vec().into(),
+        }];
+        while writer.open(demand).await.is_err()
+            || writer.append(DatafileId(1), &items).await.is_err()
+        {}
+    }
+    let (journal, _) = recover(&world, MayDiscard::Nothing).await.unwrap();
+    assert_eq!(journal, [22]);
+}
