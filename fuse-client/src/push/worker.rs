@@ -7,7 +7,7 @@ use super::meter::PushMeter;
 use super::transfer::{StoredStripe, TransferContext, transfer_or_continue};
 use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release, unfinished};
 use qsfs_proto::api::{Head, MetadError, Mutation};
-use qsfs_zstor::id::DatafileId;
+use qsfs_zstor::id::{DatafileId, Salt};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +18,8 @@ use tracing::{Instrument, Span};
 
 /// Results that wait for the task at once: each transfer reports twice, and one commit or question is under way.
 const RESULTS_MAX: usize = 2 * TRANSFERS_MAX + 1;
+/// Earlier stripes of a datafile that are remembered. The commit of an older one has long passed its deadline.
+const FORMER_SALTS_MAX: usize = 16;
 
 /// What a task that the worker started reports.
 enum Done {
@@ -40,6 +42,17 @@ struct StoredDatafile {
     span: Span,
 }
 
+/// How a record that metad has relates to a datafile that this writer wants to commit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RecordOrigin {
+    /// It describes the same bytes.
+    Ours,
+    /// A copy of this process has committed other bytes: the machine was put back to an image with its memory, or cloned.
+    Twin,
+    /// It is of another epoch.
+    Other,
+}
+
 /// See the module.
 pub(super) struct PushWorker {
     pub(super) context: Arc<TransferContext>,
@@ -47,6 +60,8 @@ pub(super) struct PushWorker {
     core: Lifecycle,
     meter: PushMeter,
     stored: BTreeMap<DatafileId, StoredDatafile>,
+    /// The salts of earlier stripes of the datafiles in `stored`. Their commits may have arrived late.
+    former_salts: BTreeMap<DatafileId, Vec<Salt>>,
     interrupted: Arc<InterruptedUploads>,
     /// The last error of each datafile that is not committed.
     errors: BTreeMap<DatafileId, String>,
@@ -76,6 +91,7 @@ impl PushWorker {
             committed,
             core: Lifecycle::new(head, TRANSFERS_MAX).oldest_first(),
             stored: BTreeMap::new(),
+            former_salts: BTreeMap::new(),
             interrupted: Arc::default(),
             errors: BTreeMap::new(),
             status,
@@ -200,7 +216,11 @@ impl PushWorker {
             Done::Transferred(id, Ok(stored)) => {
                 self.meter.stored(id);
                 self.errors.remove(&id);
-                self.stored.insert(id, stored);
+                if let Some(former) = self.stored.insert(id, stored) {
+                    let salts = self.former_salts.entry(id).or_default();
+                    salts.insert(0, former.stripe.record.salt);
+                    salts.truncate(FORMER_SALTS_MAX);
+                }
                 self.step(PushEvent::Stored(id)).await;
             }
             Done::Transferred(id, Err(why)) => {
@@ -220,30 +240,57 @@ impl PushWorker {
                 self.step(PushEvent::AskFailed(batch)).await;
             }
             Done::Committed(_, batch, result) => self.on_commit_answer(batch, result).await,
-            Done::Answered(_, batch, Ok(records)) => {
-                // Stored by this attempt, or by an earlier one of this epoch: a sealed datafile never changes.
-                let ours = |record: &EncodingRecord| {
-                    self.stored.get(&record.datafile).is_some_and(|stored| {
-                        let ours = &stored.stripe.record;
-                        // A recovery from the backends also records what was stored and never committed.
-                        let is_recovered = record.epoch.0 < self.context.cluster.began_anew()
-                            && (ours.stream, ours.plain_bytes)
-                                == (record.stream, record.plain_bytes);
-                        ours.salt == record.salt || ours.epoch == record.epoch || is_recovered
-                    })
-                };
-                let present = records
-                    .iter()
-                    .filter(|record| ours(record))
-                    .map(|record| record.datafile)
-                    .collect();
-                self.step(PushEvent::Answered { batch, present }).await;
-            }
+            Done::Answered(_, batch, Ok(records)) => self.on_records(batch, &records).await,
             Done::Answered(_, batch, Err(error)) => {
                 self.note_error(&batch, &error);
                 self.step(PushEvent::AskFailed(batch)).await;
             }
         }
+    }
+
+    fn origin(&self, record: &EncodingRecord) -> RecordOrigin {
+        let Some(stored) = self.stored.get(&record.datafile) else {
+            return RecordOrigin::Other;
+        };
+        let (ours, former) = (
+            &stored.stripe.record,
+            self.former_salts.get(&record.datafile),
+        );
+        if ours.salt == record.salt || former.is_some_and(|salts| salts.contains(&record.salt)) {
+            return RecordOrigin::Ours;
+        }
+        let is_alike = (ours.stream, ours.plain_bytes) == (record.stream, record.plain_bytes);
+        // Re-encoding gives a stripe a new salt.
+        let is_reencoded = ours.epoch == record.epoch && ours.geometry != record.geometry;
+        // A recovery from the backends also records what was stored and never committed.
+        let is_recovered = record.epoch.0 < self.context.cluster.began_anew();
+        if is_alike && (is_reencoded || is_recovered) {
+            RecordOrigin::Ours
+        } else if ours.epoch == record.epoch {
+            RecordOrigin::Twin
+        } else {
+            RecordOrigin::Other
+        }
+    }
+
+    async fn on_records(&mut self, batch: Vec<DatafileId>, records: &[EncodingRecord]) {
+        let mut present = BTreeSet::new();
+        for record in records {
+            match self.origin(record) {
+                RecordOrigin::Ours => drop(present.insert(record.datafile)),
+                RecordOrigin::Twin => {
+                    tracing::error!(
+                        datafile = %record.datafile,
+                        "the volume already has this datafile with other contents: this machine was put back to an earlier image, or \
+                         cloned. Writing stops. Mount the volume again: what was not pushed is kept aside for `qsfs cache export`"
+                    );
+                    self.context.store.fence(record.epoch);
+                    self.look_at_store().await;
+                }
+                RecordOrigin::Other => {}
+            }
+        }
+        self.step(PushEvent::Answered { batch, present }).await;
     }
 
     async fn on_commit_answer(&mut self, batch: Vec<DatafileId>, result: Result<(), MetadError>) {
@@ -379,6 +426,7 @@ impl PushWorker {
         for id in batch {
             self.errors.remove(id);
             self.meter.forget(*id);
+            self.former_salts.remove(id);
             let Some(StoredDatafile { stripe, span }) = self.stored.remove(id) else {
                 continue;
             };
