@@ -1,9 +1,10 @@
 //! Checks a whole volume with a read-only session of its own, so that the writer goes on undisturbed.
 //!
 //! ```text
-//! all records: shards, hashes, placement [-> repair] -> newest namespace: consistency, and which files use what is lost
+//! all records: shards, hashes, placement [-> repair] -> journals: one history -> newest namespace: consistency, and which files use what is lost
 //! ```
 
+pub(crate) mod history;
 mod stripes;
 
 use crate::cluster::all_records;
@@ -72,10 +73,12 @@ pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckR
     }
     .run(&mut report)
     .await?;
+    let foreign = history::check(session, options.read_percent, &mut report.problems).await?;
     let (mut affected, mut followed) = (Affected::default(), Ok(()));
     for _ in 0..LOOKS_MAX {
         followed = session.follow_now().await;
-        let before = std::mem::replace(&mut affected, find_affected(session, &bad).await?);
+        let before =
+            std::mem::replace(&mut affected, find_affected(session, &bad, &foreign).await?);
         if followed.is_ok() && affected.unrecorded.is_subset(&before.unrecorded) {
             break;
         }
@@ -138,6 +141,7 @@ pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckR
 async fn find_affected(
     session: &Session,
     bad: &BTreeMap<DatafileId, BadStripe>,
+    foreign: &BTreeSet<DatafileId>,
 ) -> Result<Affected, MountError> {
     let records = all_records(
         session.context.cluster.as_ref(),
@@ -171,6 +175,7 @@ async fn find_affected(
                 .unrecorded
                 .extend(is_unrecorded.then_some(datafile));
             if is_unrecorded
+                || foreign.contains(&datafile)
                 || bad
                     .get(&datafile)
                     .is_some_and(|stripe| stripe.has_lost(extent.offset..end))

@@ -1,7 +1,7 @@
 //! Recovery: brings a state directory, in whatever condition, to a complete namespace at the newest known operation.
 //!
 //! ```text
-//! 1. metad: head and records. If another writer took over, set aside what was not pushed.
+//! 1. metad: head and records. If the volume went on without this state directory, set aside what was not pushed.
 //! 2. Fetch the meta datafiles from recover_from to the head that are not local.
 //! 3. Open the local store, which cuts the journal to a prefix.
 //! 4. Replay the journal. If it does not fit the namespace, rebuild that from the newest checkpoint first.
@@ -10,6 +10,7 @@
 //! An empty state directory and that of a killed mount are recovered in the same way. If the cluster was restored from a backup since,
 //! [`take_back`] comes first.
 
+pub(crate) mod history;
 pub(crate) mod replay;
 mod taken_back;
 
@@ -22,6 +23,7 @@ use crate::store::fenced_data::set_aside;
 use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::{OpenContext, Opened, local_names, open};
 use futures::stream::{self, StreamExt, TryStreamExt};
+use history::{LocalHistory, set_followed};
 use qsfs_disk::datafile::Datafile;
 use qsfs_disk::media::{Media, OpenMode};
 use qsfs_proto::api::Volume;
@@ -142,6 +144,7 @@ pub(crate) async fn recover_as(
         report.set_aside = keep_superseded(&from, &by_id)?;
     }
     adopt_committed(&from, &by_id)?;
+    reset_foreign_namespace(&from, &by_id)?;
     drop_released(&from, &by_id)?;
     let start = match from.began_anew {
         true => taken_back::start(&from)?.max(head.recover_from),
@@ -173,11 +176,13 @@ pub(crate) async fn recover_as(
         .map_err(|error| MountError::Task(error.to_string()))?
 }
 
-/// Sets aside what was not pushed, because another writer wrote to the volume since. Local copies of committed datafiles stay.
+/// Sets aside what was not pushed, because the volume went on without it. Local copies of committed datafiles stay.
 fn keep_superseded(
     from: &RecoverFrom,
     records: &BTreeMap<DatafileId, &EncodingRecord>,
 ) -> Result<Vec<PathBuf>, MountError> {
+    // First, so that an interruption leaves no namespace without its journals.
+    Namespace::reset(&from.dir.names())?;
     // Fetched by a recovery that was interrupted: not written by this client.
     let theirs = |name: &DatafileName| {
         let record = records.get(&name.id);
@@ -195,11 +200,28 @@ fn keep_superseded(
     for path in &moved {
         tracing::error!(
             path = %path.display(),
-            "another writer took this volume over before this datafile was pushed; it is kept aside"
+            "the volume went on without this datafile: another writer took over, or this state directory was put back to an earlier \
+             copy. It is kept aside, and `qsfs cache export` gets its files back"
         );
     }
-    Namespace::reset(&from.dir.names())?;
     Ok(moved)
+}
+
+/// Removes the namespace unless the newest local journal is part of the volume, or still to be pushed. Otherwise the namespace may be of
+/// another history, in which the same sequence numbers mean other operations.
+fn reset_foreign_namespace(
+    from: &RecoverFrom,
+    records: &BTreeMap<DatafileId, &EncodingRecord>,
+) -> Result<(), MountError> {
+    let local = LocalHistory::read(&from.media, &from.dir)?;
+    let fits = |name: DatafileName| {
+        let record = records.get(&name.id);
+        name.stage != Stage::Pushed || record.is_some_and(|record| local.is_same(name, record))
+    };
+    if !local.newest_meta().is_some_and(fits) {
+        Namespace::reset(&from.dir.names())?;
+    }
+    Ok(())
 }
 
 /// Marks sealed datafiles as pushed that metad has a record of: the last mount ended before it could do so.
@@ -327,6 +349,10 @@ async fn fetch_missing(from: &RecoverFrom, wanted: &[&EncodingRecord]) -> Result
     from.media
         .create_dir_all(&datafiles)
         .map_err(|source| state_file("create", &datafiles, &source))?;
+    let newest = LocalHistory::read(&from.media, &from.dir)?.newest_meta();
+    if wanted.last().map(|record| record.datafile) > newest.map(|name| name.id) {
+        set_followed(&from.media, &from.dir, true)?;
+    }
     drop_damaged(from, wanted)?;
     let local: BTreeSet<DatafileId> = local_names(&from.media, &from.dir)?
         .iter()

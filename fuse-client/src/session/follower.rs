@@ -1,4 +1,7 @@
 //! A follower: a read-only session that applies what the writer pushes, and then its tail.
+//!
+//! After a restore of metad, the volume may lack what the follower shows, and go on differently. Inode numbers then mean other files, so
+//! the follower cannot change to that history under its programs. It keeps its state until the volume has its newest journal again.
 
 use super::view::VolumeView;
 use crate::cluster::{records_after, records_from};
@@ -6,6 +9,7 @@ use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::namespace::Namespace;
 use crate::push::transfer::TransferContext;
+use crate::recover::history::set_followed;
 use crate::recover::replay::MetaDatafile;
 use crate::recover::{fetch_meta, follow};
 use crate::store::layout::{DatafileName, Stage};
@@ -39,6 +43,8 @@ pub(super) struct Follower {
     /// The newest meta datafile that was applied.
     head: DatafileId,
     epoch: Epoch,
+    /// The last restore of metad after which the volume was found to have `head`.
+    began_anew: u64,
     reader: TailReader,
     receiver: TailReceiver,
     /// When the namespace last changed.
@@ -89,6 +95,7 @@ impl Follower {
             namespace: Arc::clone(namespace),
             head,
             epoch: context.epoch.get(),
+            began_anew: context.cluster.began_anew(),
             reader: TailReader::new(TailLink::of(context)),
             receiver: TailReceiver::new(&context.store, namespace),
             changed_at: Instant::now(),
@@ -109,6 +116,7 @@ impl Follower {
     pub(super) async fn look(&mut self, view: &VolumeView) -> Result<(), MountError> {
         self.follow_head(&view.volume).await?;
         if !self.has_unpushed() {
+            self.receiver.begin_reading(true);
             let mut sink = sink(&mut self.receiver, &mut self.changed_at);
             let (log, probe) = (&view.tail.log, TailReader::new(TailLink::of(&self.context)));
             match self.reader.follow(log, &mut sink).await {
@@ -132,8 +140,17 @@ impl Follower {
         self.follow_head(&view.volume).await?;
         let mut log = view.tail.log.clone();
         if !self.has_unpushed() {
-            let mut sink = sink(&mut self.receiver, &mut self.changed_at);
-            match self.reader.recover(&mut log, may_discard, &mut sink).await {
+            self.receiver.begin_reading(false);
+            let recovered = {
+                let mut sink = sink(&mut self.receiver, &mut self.changed_at);
+                self.reader.recover(&mut log, may_discard, &mut sink).await
+            };
+            if self.receiver.found_foreign_tail() {
+                tracing::warn!(
+                    "the tail does not continue the state of the volume: its writer was put back to an earlier image, or cloned"
+                );
+            }
+            match recovered {
                 Err(error @ (TailError::Member(..) | TailError::Gap(_))) => {
                     return Err(MountError::TailUnreadable(error));
                 }
@@ -150,7 +167,11 @@ impl Follower {
             self.namespace.applied_sequence(),
         )
         .await?;
-        block_in_place(|| self.receiver.adopt(&committed))?;
+        block_in_place(|| {
+            let store = &self.context.store;
+            set_followed(store.media(), store.dir(), false)?;
+            self.receiver.adopt(&committed)
+        })?;
         Ok(log)
     }
 
@@ -162,10 +183,45 @@ impl Follower {
         Ok(records.iter().map(|record| record.datafile).collect())
     }
 
+    /// Fails if metad was restored, and the volume does not have the newest journal that was applied.
+    async fn check_restore(&mut self, volume: &Volume) -> Result<(), MountError> {
+        let (cluster, head) = (&self.context.cluster, self.head);
+        let began_anew = cluster.began_anew();
+        if began_anew == self.began_anew {
+            return Ok(());
+        }
+        if volume.head.datafile < head {
+            return Err(self.ahead_of_restore());
+        }
+        if let Some(local) = self.context.store.catalog().get(head) {
+            let records = cluster.records(volume.id, &[head]).await;
+            let records = records.map_err(MountError::metad("list the volume's records"))?;
+            let known = records.first().map(|one| (one.stream, one.plain_bytes));
+            if known != Some((Stream::Meta, local.bytes)) {
+                return Err(self.ahead_of_restore());
+            }
+        }
+        self.began_anew = began_anew;
+        self.reader = TailReader::new(TailLink::of(&self.context));
+        self.receiver.note_restore();
+        Ok(())
+    }
+
+    fn ahead_of_restore(&self) -> MountError {
+        MountError::StateFile {
+            step: "follow the volume with the state in",
+            path: self.context.store.dir().root().to_owned(),
+            reason: "the metadata nodes were restored from a backup that lacks changes which this mount shows. It keeps its state \
+                     unless the machine that wrote them pushes them again. To see the volume as it is now, unmount it and mount it again"
+                .to_owned(),
+        }
+    }
+
     async fn follow_head(&mut self, volume: &Volume) -> Result<(), MountError> {
         self.check()?;
+        self.check_restore(volume).await?;
         if std::mem::replace(&mut self.epoch, volume.epoch) != volume.epoch {
-            // A new writer may use the ids of released datafiles again.
+            // A new writer of an older version may use the ids of released datafiles again.
             self.fetcher.clear();
         }
         if volume.head.datafile <= self.head {
@@ -182,7 +238,12 @@ impl Follower {
             self.head,
         )
         .await;
-        for record in records.map_err(MountError::metad("list the meta stream"))? {
+        let records = records.map_err(MountError::metad("list the meta stream"))?;
+        if self.context.cluster.began_anew() != self.began_anew {
+            return Err(self.ahead_of_restore());
+        }
+        block_in_place(|| set_followed(store.media(), store.dir(), true))?;
+        for record in records {
             let (id, bytes) = (record.datafile, record.plain_bytes);
             // What a checkpoint has replaced is being released.
             if id < volume.head.recover_from {

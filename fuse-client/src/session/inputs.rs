@@ -9,11 +9,12 @@ use crate::fetch::Fetcher;
 use crate::lease::HeldLease;
 use crate::namespace::Namespace;
 use crate::push::saved_records::SavedRecords;
+use crate::recover::history::LocalHistory;
 use crate::recover::{RecoverFrom, Recovered, local_datafiles, recover_as, take_back};
 use crate::store::layout::{DatafileName, Stage};
 use crate::store::open::local_names;
 use crate::tail::link::TailLink;
-use qsfs_proto::api::Volume;
+use qsfs_proto::api::{MetadError, Volume};
 use qsfs_tail::reader::TailReader;
 use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::EncodingRecord;
@@ -45,7 +46,7 @@ impl MountInputs {
         // Before the records are listed: if the cluster begins anew after this, the next renewal finds out.
         let began_anew = cluster.began_anew();
         let records = Arc::new(records_for_recovery(parts, &volume).await?);
-        take_back_unknown(parts, &records, began_anew).await?;
+        take_back_unknown(parts, &volume, &records, began_anew, standby)?;
         let connector = Arc::clone(&parts.connector);
         let backends = Arc::new(Backends::new(Arc::clone(&cluster), connector));
         let listed = backends.refresh(Duration::ZERO).await;
@@ -61,12 +62,21 @@ impl MountInputs {
             fetcher: Arc::clone(&fetcher),
             began_anew: began_anew > 0,
         };
-        let names = local_names(&parts.media, &parts.dir)?;
-        let has_unpushed = names.iter().any(|name| name.stage != Stage::Pushed);
-        let superseded = has_unpushed
-            && ((standby && lease.is_none()) || has_other_writer(parts, &view, &records));
+        let head = records
+            .iter()
+            .find(|record| record.datafile == volume.head.datafile);
+        let local = LocalHistory::read(&parts.media, &parts.dir)?;
+        let has_forked = || {
+            parts.media.exists(&parts.dir.followed())
+                || local.conflicts_with(&records)
+                || head.is_some_and(|head| !local.continues(head, began_anew))
+        };
+        let superseded = local.has_unpushed()
+            && ((standby && lease.is_none())
+                || has_other_writer(parts, &view, &records)
+                || block_in_place(has_forked));
         let mut recovered = recover_as(from.clone(), superseded).await?;
-        if lease.is_some() && recovered.opened.store.unpushed_bytes() > 0 {
+        if recovered.opened.store.unpushed_bytes() > 0 {
             let link = TailLink {
                 cluster: Arc::clone(&parts.cluster),
                 backends: Arc::clone(&backends),
@@ -92,9 +102,6 @@ impl MountInputs {
         }
         // Only now: with an epoch written earlier, an interrupted recovery would look complete. A follower has the state at the head, and
         // perhaps changes that its own client never pushed, so it takes the epoch of the head, not that of the current writer.
-        let head = records
-            .iter()
-            .find(|record| record.datafile == volume.head.datafile);
         let known = parts.client_file.epoch();
         let followed = head.map_or(known, |head| head.epoch.max(known));
         let epoch = lease.map_or(followed, |lease| lease.epoch.get());
@@ -105,6 +112,15 @@ impl MountInputs {
                 .wait_for_measurements(begun, volume.policy.geometry)
                 .await;
             measured.map_err(MountError::metad("list the backends"))?;
+        }
+        // A follower takes its state for that of the present cluster. A writer finds out with its next renewal.
+        if lease.is_none() && parts.cluster.began_anew() != began_anew {
+            return Err(MountError::Metad {
+                step: "recover the volume",
+                reason: MetadError::Unreachable(
+                    "the metadata nodes were restored meanwhile; mount again".to_owned(),
+                ),
+            });
         }
         Ok(Self {
             view,
@@ -155,35 +171,50 @@ fn show_snapshot(namespace: &Namespace, volume: &Volume, name: &str) -> Result<(
     })
 }
 
-/// Whether this state directory was only ever used by followers. Then its journals are those of another client, which pushes them again.
-fn only_followed(parts: &SessionParts) -> Result<bool, MountError> {
+/// Whether the newest journals in the state directory are those of another client. Only that client can push them again.
+fn has_followed(parts: &SessionParts, standby: bool) -> Result<bool, MountError> {
+    if parts.media.exists(&parts.dir.followed()) {
+        return Ok(true);
+    }
+    // Older versions left no mark. Their followers have no saved records, and nothing but fetched journals.
     let names = local_names(&parts.media, &parts.dir)?;
     let fetched = |name: &DatafileName| (name.stream, name.stage) == (Stream::Meta, Stage::Pushed);
-    Ok(!SavedRecords::exist(&parts.media, &parts.dir) && names.iter().all(fetched))
+    Ok((parts.read_only || standby || parts.takeover)
+        && !SavedRecords::exist(&parts.media, &parts.dir)
+        && names.iter().all(fetched))
 }
 
-/// After metad was restored from a backup: marks datafiles as not pushed that it has no record of. Must come before recovery.
-async fn take_back_unknown(
+/// Whether this client has committed data after the head that the restored metad has no record of. Blocking.
+fn wrote_after_backup(parts: &SessionParts, volume: &Volume, records: &[EncodingRecord]) -> bool {
+    let mut saved = SavedRecords::load(&parts.media, &parts.dir).split_off(&volume.head.datafile);
+    for record in records {
+        saved.remove(&record.datafile);
+    }
+    !saved.is_empty()
+}
+
+/// After metad was restored from a backup: marks datafiles as not pushed that it has no record of. Must come before recovery, which
+/// pushes them again or keeps them aside. What a mere follower has fetched stays as it is, and recovery drops it.
+fn take_back_unknown(
     parts: &mut SessionParts,
-    records: &Arc<Vec<EncodingRecord>>,
+    volume: &Volume,
+    records: &[EncodingRecord],
     began_anew: u64,
+    standby: bool,
 ) -> Result<(), MountError> {
-    if began_anew <= parts.client_file.began_anew() || parts.read_only && only_followed(parts)? {
+    if began_anew <= parts.client_file.began_anew() {
         return Ok(());
     }
-    let (media, dir, records) = (
-        Arc::clone(&parts.media),
-        parts.dir.clone(),
-        Arc::clone(records),
-    );
-    let last_epoch = parts.client_file.epoch();
-    let take = move || take_back(&media, &dir, &records, last_epoch);
-    let taken = tokio::task::spawn_blocking(take).await;
-    let datafiles = taken.map_err(|error| MountError::Task(error.to_string()))??;
+    let datafiles = block_in_place(|| {
+        if has_followed(parts, standby)? && !wrote_after_backup(parts, volume, records) {
+            return Ok(0);
+        }
+        take_back(&parts.media, &parts.dir, records, parts.client_file.epoch())
+    })?;
     if datafiles > 0 {
         tracing::warn!(
             datafiles,
-            "the metadata nodes were restored from an older state and have no record of some datafiles, which are pushed again"
+            "the metadata nodes were restored from an older state and have no record of some datafiles, which count as not pushed again"
         );
     }
     parts.client_file.set_began_anew(began_anew);

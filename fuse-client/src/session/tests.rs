@@ -5,6 +5,7 @@
 mod compaction;
 mod event_loop;
 mod followers;
+mod forks;
 mod inventory;
 mod restored;
 mod tail;

@@ -26,16 +26,20 @@ pub fn set_aside(
     let names = local_names(media, dir)?;
     // Not empty if an earlier call was interrupted, or if the mount moved them when it ended.
     let before = names_in(media, &target)?;
-    if before.is_empty() && names.iter().all(|name| name.stage == Stage::Pushed) {
+    let has_unpushed = names.iter().any(|name| name.stage != Stage::Pushed);
+    if before.is_empty() && !has_unpushed {
         return Ok(Vec::new());
     }
     let pushed = |name: &&DatafileName| (name.stream, name.stage) == (Stream::Meta, Stage::Pushed);
     let head = names.iter().chain(&before).filter(pushed).max().copied();
-    let goes = |name: &&DatafileName| {
-        name.stage != Stage::Pushed
-            || name.stream == Stream::Meta
-            || head.is_none_or(|head| name.id > head.id)
-            || released(name)
+    let goes = |name: &&DatafileName| match name.stream {
+        // Journals that were fetched after an earlier call are of the history that went on without the unpushed ones.
+        Stream::Meta => has_unpushed,
+        Stream::Data => {
+            name.stage != Stage::Pushed
+                || head.is_none_or(|head| name.id > head.id)
+                || released(name)
+        }
     };
     media
         .create_dir_all(&target)

@@ -6,6 +6,7 @@
 //! STATE/volume.kit                   the volume's key, 0600
 //! STATE/control.sock                 control socket of the running mount
 //! STATE/synced                       how far the journal is durable ([`super::synced_point`])
+//! STATE/followed                     exists if the newest journals were fetched from another writer
 //! STATE/names/                       the namespace store
 //! STATE/datafiles/{id:016x}.{data|meta}.{open|sealed|pushed}   (+ `.crc` of data files, written at seal)
 //! STATE/pushing/                     where unfinished pushes store shards ([`crate::push`])
@@ -127,6 +128,11 @@ impl StateDir {
     /// The synced point: how far the journal is durable.
     pub fn synced_point(&self) -> PathBuf {
         self.root.join("synced")
+    }
+
+    /// Exists if the newest journals were fetched from another writer.
+    pub(crate) fn followed(&self) -> PathBuf {
+        self.root.join("followed")
     }
 
     /// Namespace store.

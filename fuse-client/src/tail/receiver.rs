@@ -1,17 +1,22 @@
 //! Applies the tail of another writer, and keeps its items until they are committed. A takeover makes them this mount's own.
 //!
 //! If a tail is discarded, the volume continues from an earlier state than its followers show. They notice because every writer sends
-//! and pushes everything after the head, and what they get twice must be the same. All calls block.
+//! and pushes everything after the head, and what they get twice must be the same.
+//!
+//! A tail may also be of another history than the head, if its writer was put back to an earlier image. Such a tail begins before the
+//! head, so it has the last operation of the head in another version, and nothing after that is applied. All calls block.
 
 use crate::error::MountError;
-use crate::namespace::Namespace;
+use crate::namespace::{Namespace, Operation};
 use crate::recover::replay::{MetaDatafile, checkpoint_in, visit};
 use crate::store::LocalStore;
 use crate::store::append::KIND_RECORD;
+use crate::store::layout::Stage;
 use bytes::Bytes;
 use qsfs_tail::TailError;
 use qsfs_tail::entry::TailItem;
-use qsfs_zstor::id::DatafileId;
+use qsfs_zstor::id::{DatafileId, Stream};
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -26,6 +31,12 @@ pub(crate) struct TailReceiver {
     datafiles: BTreeMap<DatafileId, u64>,
     /// The namespace has operations that the volume has not.
     diverged: bool,
+    /// Whether programs may have seen the received operations.
+    is_shown: bool,
+    /// The tail that is being read is of another history than the namespace.
+    is_foreign: bool,
+    /// The last operation that was received before a restore of metad. A checkpoint cannot confirm that the volume still has it.
+    doubted: u64,
 }
 
 impl TailReceiver {
@@ -38,32 +49,83 @@ impl TailReceiver {
             records: BTreeMap::new(),
             datafiles: BTreeMap::new(),
             diverged: false,
+            is_shown: false,
+            is_foreign: false,
+            doubted: 0,
         }
     }
 
     pub(crate) fn check(&self) -> Result<(), TailError> {
         match self.diverged {
             true => Err(TailError::local(
-                "this mount shows changes that a takeover has discarded; unmount it and mount it again",
+                "this mount shows changes that a takeover or a restore has discarded; unmount it and mount it again",
             )),
             false => Ok(()),
         }
     }
 
-    /// Applies the items of an entry. Those that it has already are skipped.
+    /// Begins to read the tail. `is_shown` says whether programs see what is applied.
+    pub(crate) fn begin_reading(&mut self, is_shown: bool) {
+        self.is_shown |= is_shown;
+        self.is_foreign = false;
+    }
+
+    /// Whether reading ended at a tail of another history.
+    pub(crate) const fn found_foreign_tail(&self) -> bool {
+        self.is_foreign
+    }
+
+    /// Notes that metad was restored, which forgets the tail.
+    pub(crate) fn note_restore(&mut self) {
+        self.doubted = self.records.last_key_value().map_or(0, |(last, _)| *last);
+    }
+
+    /// Applies the items of an entry. Those that it has already are skipped. The operations before an item of another history count as
+    /// missing.
     pub(crate) fn apply(&mut self, items: Vec<TailItem>) -> Result<(), TailError> {
         for item in items {
-            if item.sequence > self.namespace.applied_sequence() + 1 {
-                return Err(TailError::Gap(item.sequence));
+            let sequence = item.sequence;
+            if self.is_foreign || sequence > self.namespace.applied_sequence() + 1 {
+                return Err(TailError::Gap(sequence));
             }
-            if item.sequence > self.committed {
-                self.apply_item(item).map_err(TailError::local)?;
+            let fits = match sequence.cmp(&self.committed) {
+                Ordering::Equal if item.place.is_none() => self.ends_head(&item.bytes),
+                Ordering::Less | Ordering::Equal => Ok(true),
+                Ordering::Greater => self.apply_item(item),
+            };
+            if !fits.map_err(TailError::local)? {
+                self.diverged |= self.is_shown && sequence > self.committed;
                 self.check()?;
+                self.is_foreign = true;
+                return Err(TailError::Gap(sequence));
             }
         }
         Ok(())
     }
 
+    /// Whether this record can be the last operation of the head.
+    fn ends_head(&self, record: &[u8]) -> Result<bool, MountError> {
+        let operation = Operation::decode(record).map_err(TailError::local)?;
+        // This is all that can be told if a checkpoint has replaced the journal with that operation.
+        let mut fits = operation.time <= self.namespace.clock();
+        if let Some(head) = self.store.catalog().at(Stream::Meta, Stage::Pushed).last() {
+            let file = MetaDatafile {
+                id: head.name.id,
+                path: self.store.path_of(head),
+            };
+            visit(self.store.media(), &file, |frame| {
+                if frame.kind == KIND_RECORD
+                    && Namespace::record_sequence(frame.payload)? == operation.sequence
+                {
+                    fits = frame.payload == record;
+                }
+                Ok(())
+            })?;
+        }
+        Ok(fits)
+    }
+
+    /// Returns false if the item contradicts what was received before.
     fn apply_item(
         &mut self,
         TailItem {
@@ -71,31 +133,31 @@ impl TailReceiver {
             place,
             bytes,
         }: TailItem,
-    ) -> Result<(), MountError> {
+    ) -> Result<bool, MountError> {
         if self.is_empty() {
             self.store.begin_receiving()?;
         }
         if let Some((id, offset)) = place {
             self.datafiles.entry(id).or_insert(sequence);
-            return Ok(self.store.receive(id, offset, &bytes)?);
+            self.store.receive(id, offset, &bytes)?;
+            return Ok(true);
         }
         if let Some(known) = self.records.get(&sequence) {
-            self.diverged |= *known != bytes;
-            return Ok(());
+            return Ok(*known == bytes);
         }
         for extent in Namespace::record_extents(&bytes).map_err(TailError::local)? {
             if self.store.has_received(&extent) {
                 let mut data = vec![0; extent.bytes as usize];
                 self.store
                     .read_data(extent.datafile, extent.offset, &mut data)?;
-                self.diverged |= crc32fast::hash(&data) != extent.crc;
+                if crc32fast::hash(&data) != extent.crc {
+                    return Ok(false);
+                }
             }
         }
-        if !self.diverged {
-            self.namespace.replay(&bytes)?;
-            self.records.insert(sequence, bytes);
-        }
-        Ok(())
+        self.namespace.replay(&bytes)?;
+        self.records.insert(sequence, bytes);
+        Ok(true)
     }
 
     fn is_empty(&self) -> bool {
@@ -105,7 +167,9 @@ impl TailReceiver {
     /// Compares the next committed meta datafile with what was received, and forgets what it includes.
     pub(crate) fn note_committed(&mut self, file: &MetaDatafile) -> Result<(), MountError> {
         let media = self.store.media();
-        let mut last = checkpoint_in(media, file)?.unwrap_or(0);
+        let checkpoint = checkpoint_in(media, file)?;
+        self.diverged |= checkpoint.is_some() && self.committed < self.doubted;
+        let mut last = checkpoint.unwrap_or(0);
         visit(media, file, |frame| {
             if frame.kind == KIND_RECORD {
                 last = Namespace::record_sequence(frame.payload)?;

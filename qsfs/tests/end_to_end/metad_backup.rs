@@ -1,5 +1,7 @@
 //! Backup and disaster recovery of the metadata: backup, verify, restore, recover, inspect, and watch.
 
+mod forks;
+
 use qsfs_jepsen_tests::binary::Binary;
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::wait::holds;
