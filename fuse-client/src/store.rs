@@ -260,6 +260,17 @@ impl LocalStore {
         self.space.made();
     }
 
+    /// Refuses all writes from now on: a copy of this process has committed changes under the same epoch.
+    pub(crate) fn stop_as_twin(&self, epoch: Epoch) {
+        if self.fenced().is_none() {
+            tracing::error!(
+                "the volume has changes that this mount has not made: its machine was put back to an earlier image, or cloned. Writing \
+                 stops. Mount the volume again; what was not pushed is then kept aside for `qsfs cache export`"
+            );
+            self.fence(epoch);
+        }
+    }
+
     /// The epoch of the writer that took over, if one did.
     pub fn fenced(&self) -> Option<Epoch> {
         *self.fenced.lock()

@@ -279,12 +279,8 @@ impl PushWorker {
             match self.origin(record) {
                 RecordOrigin::Ours => drop(present.insert(record.datafile)),
                 RecordOrigin::Twin => {
-                    tracing::error!(
-                        datafile = %record.datafile,
-                        "the volume already has this datafile with other contents: this machine was put back to an earlier image, or \
-                         cloned. Writing stops. Mount the volume again: what was not pushed is kept aside for `qsfs cache export`"
-                    );
-                    self.context.store.fence(record.epoch);
+                    self.context.store.stop_as_twin(record.epoch);
+                    self.context.epoch.renew_now();
                     self.look_at_store().await;
                 }
                 RecordOrigin::Other => {}

@@ -126,6 +126,9 @@ impl Follower {
                 followed => followed?,
             }
         }
+        if self.receiver.is_ahead_of_restore() {
+            return Err(self.ahead_of_restore());
+        }
         Ok(())
     }
 

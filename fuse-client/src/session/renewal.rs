@@ -148,10 +148,14 @@ impl LeaseRenewal {
         }
     }
 
-    /// Whether the cluster began anew under a running mount. A cluster that was restored by an old version still renews the lease.
+    /// Whether a renewed lease is of no use: the cluster began anew under a running mount, or the mount has stopped writing by itself. A
+    /// cluster that was restored by an old version still renews the lease.
     pub(super) fn is_outdated(&self) -> bool {
         let attached = self.attached.get();
-        attached.is_some_and(|attached| attached.comparison.is_some()) && !self.is_compared()
+        attached.is_some_and(|attached| {
+            attached.comparison.is_some()
+                && (!self.is_compared() || attached.mount.store.fenced().is_some())
+        })
     }
 
     /// metad refused the epoch held because `current` is newer. Finds out why, and stops all writes if another writer took over.

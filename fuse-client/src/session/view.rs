@@ -1,8 +1,10 @@
 //! Reads the volume from metad again and again: its settings, its head, its lease and where its tail is.
 
+use super::mount::Mount;
 use super::{Session, fitted_settings};
 use crate::cluster::Cluster;
 use crate::error::MountError;
+use crate::push::Pusher;
 use qsfs_proto::api::{Volume, VolumeTail};
 use qsfs_zstor::id::{ClientId, VolumeId};
 use std::sync::Arc;
@@ -52,6 +54,15 @@ impl VolumeView {
     }
 }
 
+/// Whether this is a writer, and the volume has a head that it has not committed.
+fn has_foreign_head(mount: &Mount, volume: &Volume) -> bool {
+    let head = volume.head.datafile;
+    // In this order, because the local copy of a journal is dropped after a later one is committed.
+    let is_sealed_here = mount.store.catalog().get(head).is_some();
+    let is_behind = |pusher: Pusher| pusher.status().head.datafile < head;
+    !is_sealed_here && mount.pusher().is_some_and(is_behind)
+}
+
 impl Session {
     /// Applies changes of the settings, and publishes each view. The mount of a snapshot has no use for the tail.
     pub(super) fn watch_volume(&self, is_snapshot: bool) {
@@ -76,6 +87,10 @@ impl Session {
                     continue;
                 };
                 let volume = &view.volume;
+                if volume.epoch == context.epoch.get() && has_foreign_head(&mount, volume) {
+                    context.store.stop_as_twin(volume.epoch);
+                    context.epoch.renew_now();
+                }
                 store.set_quota(volume.settings.quota_bytes);
                 store.set_geometry(volume.policy.geometry);
                 store

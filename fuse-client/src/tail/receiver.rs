@@ -35,8 +35,8 @@ pub(crate) struct TailReceiver {
     is_shown: bool,
     /// The tail that is being read is of another history than the namespace.
     is_foreign: bool,
-    /// The last operation that was received before a restore of metad. A checkpoint cannot confirm that the volume still has it.
-    doubted: u64,
+    /// The last operation that was received before a restore of metad, until a journal or the tail has it again.
+    doubted: Option<u64>,
 }
 
 impl TailReceiver {
@@ -51,7 +51,7 @@ impl TailReceiver {
             diverged: false,
             is_shown: false,
             is_foreign: false,
-            doubted: 0,
+            doubted: None,
         }
     }
 
@@ -77,7 +77,12 @@ impl TailReceiver {
 
     /// Notes that metad was restored, which forgets the tail.
     pub(crate) fn note_restore(&mut self) {
-        self.doubted = self.records.last_key_value().map_or(0, |(last, _)| *last);
+        self.doubted = self.records.last_key_value().map(|(last, _)| *last);
+    }
+
+    /// Whether it has operations from before a restore of metad that the volume does not have again.
+    pub(crate) const fn is_ahead_of_restore(&self) -> bool {
+        self.doubted.is_some()
     }
 
     /// Applies the items of an entry. Those that it has already are skipped. The operations before an item of another history count as
@@ -143,7 +148,9 @@ impl TailReceiver {
             return Ok(true);
         }
         if let Some(known) = self.records.get(&sequence) {
-            return Ok(*known == bytes);
+            let is_same = *known == bytes;
+            self.doubted.take_if(|last| is_same && *last == sequence);
+            return Ok(is_same);
         }
         for extent in Namespace::record_extents(&bytes).map_err(TailError::local)? {
             if self.store.has_received(&extent) {
@@ -168,7 +175,8 @@ impl TailReceiver {
     pub(crate) fn note_committed(&mut self, file: &MetaDatafile) -> Result<(), MountError> {
         let media = self.store.media();
         let checkpoint = checkpoint_in(media, file)?;
-        self.diverged |= checkpoint.is_some() && self.committed < self.doubted;
+        // A checkpoint does not tell which operations have led to it.
+        self.diverged |= checkpoint.is_some() && self.is_ahead_of_restore();
         let mut last = checkpoint.unwrap_or(0);
         visit(media, file, |frame| {
             if frame.kind == KIND_RECORD {
@@ -182,6 +190,7 @@ impl TailReceiver {
         })?;
         self.check()?;
         self.committed = self.committed.max(last);
+        self.doubted.take_if(|doubted| *doubted <= last);
         self.records = self.records.split_off(&(last + 1));
         for (id, _) in self
             .datafiles

@@ -254,6 +254,31 @@ async fn a_tail_of_another_history_is_not_applied() {
     }
 }
 
+/// A process that is put back with its memory has the right epoch. It showed its old state, and accepted writes on top of it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_writer_stops_when_its_twin_has_moved_the_head() {
+    let machines = Machines::new();
+    let session = machines.writer(1).await;
+    commit(&session, "base").await;
+    let head = session.local().last_id().next();
+    machines
+        .cluster
+        .0
+        .lock()
+        .volume
+        .as_mut()
+        .unwrap()
+        .head
+        .datafile = head;
+    let fenced = tokio::time::timeout(Duration::from_secs(30), session.fenced());
+    fenced.await.unwrap();
+    let refused = session
+        .filesystem
+        .mkdir(Ino::ROOT, b"d", 0o755, own_caller());
+    assert!(matches!(refused, Err(FsError::ReadOnly(_))));
+    session.stop().await;
+}
+
 /// The follower had fetched journals that the backup lacks. It pushed them again, without the records of their data.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_former_follower_that_comes_first_after_a_restore_continues_from_the_backup() {
@@ -302,6 +327,8 @@ async fn a_follower_keeps_its_state_when_the_volume_goes_on_from_a_backup() {
         machines.restore(&backup);
 
         let taker = machines.writer(3).await;
+        let error = follower.follow_now().await.unwrap_err().to_string();
+        assert!(error.contains("restored from a backup"), "{error}");
         commit(&taker, "other").await;
         commit_checkpoint(&taker).await;
         commit(&taker, "more").await;
@@ -327,6 +354,7 @@ async fn a_follower_goes_on_when_the_writer_has_pushed_everything_again() {
     commit(&writer, "old").await;
     let backup = machines.cluster.back_up();
     commit(&writer, "newer").await;
+    put(&writer, "unpushed");
     let follower = machines.follower(2).await;
     stop(writer).await;
     machines.restore(&backup);
@@ -336,7 +364,7 @@ async fn a_follower_goes_on_when_the_writer_has_pushed_everything_again() {
     let writer = machines.writer(1).await;
     commit(&writer, "latest").await;
     follower.follow_now().await.unwrap();
-    assert_shows(&follower, &["old", "newer", "latest"]).await;
+    assert_shows(&follower, &["old", "newer", "unpushed", "latest"]).await;
     writer.stop().await;
 }
 

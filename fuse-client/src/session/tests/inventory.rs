@@ -4,13 +4,21 @@ use super::*;
 use crate::namespace::{Action, Operation};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_volume_is_used_before_its_records_are_read_and_pushed_after_that() {
+async fn a_volume_is_used_before_its_records_are_read_and_pushed_after_that() {
     let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
     let session = begin(&cluster, &temp.path().join("first")).await;
     write(&session, "kept", b"1");
     sync(&session).await.unwrap();
     let lost = session.local().last_id().next();
     write(&session, "lost", b"2");
+    let is_large = |limit| {
+        session
+            .filesystem
+            .namespace()
+            .uses_datafiles(limit)
+            .unwrap()
+    };
+    assert!(is_large(2) && !is_large(3));
     session.end(soon(), &|_| {}).await.unwrap();
     let unused = DatafileId(20_000);
     {
