@@ -277,13 +277,17 @@ impl DevCluster {
             .ok_or_else(|| "status names no volume dev".to_owned())
     }
 
-    /// Waits until there are no findings or pending repairs, no datafile is below policy, and every backend is
-    /// up or lost for good.
+    /// Waits until there are no pending repairs, no datafile is below policy, every backend is up or lost for good,
+    /// and the only findings are those about lost backends.
     pub fn wait_healed(&self, patience: Duration) -> Status {
         wait_within(patience, "the cluster to heal by itself", || {
             let status = self.status()?;
             let settled = |state: &str| ["up", "lost", "retired"].contains(&state);
-            let healed = status.findings.is_empty()
+            let outages = ["BACKEND_DOWN", "NODE_DOWN", "LOCATION_DOWN"];
+            let healed = status
+                .findings
+                .iter()
+                .all(|finding| outages.contains(&finding.name.as_str()))
                 && status.resilver.pending_shards == 0
                 && status
                     .backends

@@ -469,7 +469,9 @@ async fn a_failed_backend_is_down_at_once_lost_later_and_its_shards_are_rebuilt(
                 one.await;
                 two.await;
                 let status = c.status().await.ok()?;
-                (status.findings.is_empty() && status.resilver.pending_shards == 0).then_some(())
+                // The dead disk stays a finding until it is retired.
+                let names: Vec<_> = status.findings.iter().map(|one| &one.name).collect();
+                (names == ["BACKEND_DOWN"] && status.resilver.pending_shards == 0).then_some(())
             }
         })
         .await;

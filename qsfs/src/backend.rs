@@ -11,7 +11,7 @@ use qsfs_agent::control::AgentChange;
 use qsfs_agent::options::parse_capacity;
 use qsfs_metad::placement::check_leaving;
 use qsfs_proto::api::{Intent, MetadError, Mutation};
-use qsfs_proto::status::{BackendStatus, Status};
+use qsfs_proto::status::{BackendStatus, Status, holds_tails};
 use qsfs_zstor::id::BackendId;
 use std::path::Path;
 use std::time::Duration;
@@ -176,6 +176,7 @@ pub(crate) fn backends_table(backends: &[BackendStatus]) -> TextTable {
         "CAPACITY",
         "SHARDS",
         "LAST SCRUB",
+        "TAILS",
     ]);
     for backend in backends {
         table.row(vec![
@@ -190,6 +191,7 @@ pub(crate) fn backends_table(backends: &[BackendStatus]) -> TextTable {
                 .last_scrub
                 .clone()
                 .unwrap_or_else(|| "never".to_owned()),
+            backend.tails.len().to_string(),
         ]);
     }
     table
@@ -209,16 +211,22 @@ async fn drain(
     let status = connection.client().status().await?;
     let backend = find(&status, id)?;
     let (shards, used) = (backend.shards, units::bytes(backend.used_bytes));
+    let tails = match &backend.tails[..] {
+        [] => String::new(),
+        volumes => format!("{}\n", holds_tails(id, volumes)),
+    };
     if !apply {
         check_policies_without(connection, id).await?;
         return print(&format!(
-            "would move {shards} shards ({used}) off backend {id} at {}/{}; run this again with --apply to carry it out\n",
+            "{tails}would move {shards} shards ({used}) off backend {id} at {}/{}; run this again with --apply to carry it out\n",
             backend.location, backend.node
         ));
     }
     connection.apply(intent(id, Intent::Drain)).await?;
     let Some(patience) = wait else {
-        return print(&format!("draining backend {id}: {shards} shards to move\n"));
+        return print(&format!(
+            "draining backend {id}: {shards} shards to move\n{tails}"
+        ));
     };
     wait_empty(connection, id, shards, patience).await
 }
@@ -233,9 +241,13 @@ async fn wait_empty(
     let deadline = tokio::time::Instant::now() + patience;
     loop {
         let status = connection.client().status().await?;
-        let left = find(&status, id)?.shards;
-        bar.set_message(format!("draining: {left} of {shards} shards left"));
-        if left == 0 {
+        let backend = find(&status, id)?;
+        let (left, tails) = (backend.shards, &backend.tails);
+        bar.set_message(match left {
+            0 => format!("draining: waiting for a push of {}", tails.join(", ")),
+            _ => format!("draining: {left} of {shards} shards left"),
+        });
+        if left == 0 && tails.is_empty() {
             bar.finish_and_clear();
             return print(&format!(
                 "backend {id} is empty; remove it from the cluster with `qsfs backend retire {id} --apply`\n"
@@ -243,7 +255,10 @@ async fn wait_empty(
         }
         if tokio::time::Instant::now() >= deadline {
             bar.finish_and_clear();
-            let text = format!("backend {id} still holds {left} shards; draining continues");
+            let text = match left {
+                0 => holds_tails(id, tails),
+                _ => format!("backend {id} still holds {left} shards; draining continues"),
+            };
             return Err(CommandError::new(exit::FINDINGS, text).into());
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -263,6 +278,12 @@ async fn retire(connection: &ClusterConnection, id: u64, apply: bool) -> anyhow:
         anyhow::bail!(
             "backend {id} still holds {} shards; move them off first with `qsfs backend drain {id} --apply`",
             backend.shards
+        );
+    }
+    if !backend.tails.is_empty() {
+        anyhow::bail!(
+            "{}. `qsfs backend drain {id} --apply --wait 10m` returns when the backend is empty",
+            holds_tails(id, &backend.tails)
         );
     }
     if !apply {

@@ -9,19 +9,29 @@ pub(crate) const FINDINGS: &[(&str, &str, &str)] = &[
         "No backend of a location answers. Data stays readable as long as the loss budget allows; new data is stored at the \
          other locations, below policy.",
         "Start the agents of that location (`systemctl start qsfs-agent`, or `qsfs agent serve`). Repairs then return all data to policy by \
-         themselves. If the location stays down for lost-after, its shards are rebuilt elsewhere.",
+         themselves. If the location stays down for lost-after, its shards are rebuilt elsewhere. The finding stays until \
+         the location returns, or `qsfs backend retire` has removed its backends.",
     ),
     (
         "NODE_DOWN",
         "No backend of one node answers, while others of its location do.",
         "Start its agent (`systemctl start qsfs-agent`, or `qsfs agent serve`), or repair the machine. After lost-after, its shards are rebuilt \
-         elsewhere.",
+         elsewhere. The finding stays until the node returns, or `qsfs backend retire` has removed its backends.",
     ),
     (
         "BACKEND_DOWN",
         "A backend does not answer, or its agent reports that its directory or disk fails.",
         "Mount or repair its disk. The agent uses it again within a minute, even if its shards were rebuilt elsewhere. If the \
-         disk is dead, `qsfs backend replace` puts a new one in its place, and `qsfs backend give-up` rebuilds its shards now.",
+         disk is dead, `qsfs backend replace` puts a new one in its place, and `qsfs backend give-up` rebuilds its shards now. \
+         The finding stays until the backend returns, or `qsfs backend retire` has removed it.",
+    ),
+    (
+        "DRAIN_BLOCKED",
+        "A backend that is being drained holds the tail of a volume whose writer is gone. The tail may have the only \
+         copies of the last changes, so the backend cannot be retired.",
+        "Mount the volume for writing, on another machine with --takeover; that pushes the changes. If no copy of the \
+         tail can be read any more, add --discard-tail. If the volume was removed, bring it back first, or delete it \
+         for good with `qsfs volume rm ID --now`.",
     ),
     (
         "AGENT_UNREACHABLE",
@@ -46,8 +56,8 @@ pub(crate) const FINDINGS: &[(&str, &str, &str)] = &[
     (
         "POLICY_BELOW",
         "Some datafiles survive fewer failures than the policy of their volume promises.",
-        "Nothing, as long as repairs make progress. `qsfs heal status` shows what they wait for, usually backends at another \
-         location.",
+        "Bring back or replace the disks, nodes or locations that the other findings name. Repairs then run by \
+         themselves. `qsfs heal status` shows their progress, or what they wait for.",
     ),
     (
         "DATA_UNREADABLE",
@@ -77,6 +87,19 @@ pub(crate) const FINDINGS: &[(&str, &str, &str)] = &[
         "FOLLOWER_BEHIND",
         "A read-only mount or a standby shows a state that is more than 30 seconds old.",
         "The text gives the reason. Check its connection to the agents, or unmount it and mount it again.",
+    ),
+    (
+        "STANDBY_NOT_READY",
+        "A standby could not become the writer now. If the writer fails, the volume may have none, and a handover to \
+         this standby is refused.",
+        "The text gives the reason. After a key rotation, unmount the standby and mount it with the new recovery kit. \
+         Otherwise check its log and its connection to the agents.",
+    ),
+    (
+        "SNAPSHOT_OVERDUE",
+        "The writer of a volume has not made a snapshot that the schedule demands. Recent changes are in no snapshot.",
+        "The text gives the reason, if the writer knows it. Otherwise check the log and the clock of that machine. \
+         `qsfs snapshot create` makes a snapshot now.",
     ),
     (
         "DRILL_FAILED",

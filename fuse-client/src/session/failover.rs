@@ -258,6 +258,7 @@ impl Session {
             standby: self.options.standby,
             age_ms: u64::try_from(age.current_at.elapsed().as_millis()).unwrap_or(u64::MAX),
             problem: self.mount.gap.clone().unwrap_or(age.problem),
+            accepts_handover: None,
         })
     }
 }

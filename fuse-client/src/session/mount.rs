@@ -230,6 +230,7 @@ impl Mount {
                 .unwrap_or_default(),
             tail: self.tail.report(self.namespace().applied_sequence()),
             disk_full: self.cache.full().unwrap_or_default(),
+            overdue_snapshot: None,
             upload: backlog.moving.then_some(UploadReport {
                 left_bytes: backlog.left_bytes,
                 bytes_per_s: backlog.bytes_per_s,

@@ -3,6 +3,7 @@
 pub mod certificates;
 pub mod findings;
 mod metads;
+mod outages;
 mod pauses;
 mod record_scan;
 mod recovery;
@@ -28,14 +29,15 @@ use crate::stored_backup::writer::StoredBackupState;
 use certificates::Certificates;
 use findings::{StatusInputs, VolumeInputs};
 use qsfs_proto::api::Drills;
-use qsfs_proto::api::FollowerReport;
 use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict, Volume};
+use qsfs_proto::api::{FollowerReport, OverdueSnapshot};
 use qsfs_proto::api::{RepairControls, Role};
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::status::{
     BackendStatus, LossBudget, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
     StatusVerdict, VolumeStatus,
 };
+use qsfs_zstor::id::BackendId;
 pub(super) use record_scan::RecordScans;
 use std::collections::BTreeMap;
 use unreachable::UnreachableAgent;
@@ -47,7 +49,7 @@ pub const REPORT_FRESH_MS: u64 = 30_000;
 struct LeaderView {
     stored_backup: StoredBackupState,
     followers: Vec<FollowerReport>,
-    facts: BTreeMap<qsfs_zstor::id::BackendId, BackendFacts>,
+    facts: BTreeMap<BackendId, BackendFacts>,
     writers: BTreeMap<qsfs_zstor::id::VolumeId, WriterReport>,
     health: BTreeMap<qsfs_zstor::id::VolumeId, VolumeHealth>,
     resilver: ResilverStatus,
@@ -62,6 +64,8 @@ struct LeaderView {
 struct StateView {
     volumes: Vec<(Volume, VolumeTotals, Drills)>,
     backends: Vec<(Backend, BackendLoad)>,
+    /// The volumes whose tails a backend holds.
+    tails: BTreeMap<BackendId, Vec<Volume>>,
     members: Vec<MemberRow>,
     others_joined: bool,
     rot: RotStatus,
@@ -84,9 +88,11 @@ pub(super) async fn gather(
     };
     let mut state = consensus.machine().read(state_view)?;
     if caller.role == Role::Client {
-        state
-            .volumes
-            .retain(|(volume, ..)| qsfs_proto::server::may_access_volume(caller, volume.id));
+        let may_see = |volume: &Volume| qsfs_proto::server::may_access_volume(caller, volume.id);
+        state.volumes.retain(|(volume, ..)| may_see(volume));
+        for volumes in state.tails.values_mut() {
+            volumes.retain(may_see);
+        }
     }
     let members = members::list(consensus.raft(), network, &state.members);
     let nodes: Vec<_> = members
@@ -117,6 +123,7 @@ fn state_view(state: &State<&Rows>) -> Result<StateView, KvError> {
     Ok(StateView {
         volumes,
         backends,
+        tails: state.tails_by_backend()?,
         members: state.members()?,
         others_joined: state.others_joined()?,
         rot: state.rot()?,
@@ -175,7 +182,7 @@ async fn follower_view(consensus: &Consensus, scans: &RecordScans) -> LeaderView
         health: count.health.clone(),
         resilver: ResilverStatus {
             pending_shards: count.pending_shards,
-            waiting_for: Some("not known: this metad does not lead".into()),
+            waiting_for: Some("a leader, because this metadata node does not plan repairs".into()),
             ..ResilverStatus::default()
         },
         bad_shards: count.bad_shards,
@@ -238,6 +245,12 @@ fn assemble(
     let mut found = findings::find(&inputs);
     recovery::find(&inputs, &view.stored_backup, &mut found);
     pauses::find(&state.controls, now_ms, &mut found);
+    tails::find_blocked_drains(&inputs, &state.tails, &mut found);
+    for (volume, ..) in &state.volumes {
+        if let Some(overdue) = overdue_snapshot(volume, view) {
+            found.push(findings::snapshot_overdue(volume, overdue));
+        }
+    }
     // Most severe first, otherwise in the order found.
     found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let verdict = found
@@ -261,9 +274,23 @@ fn assemble(
         backends: state
             .backends
             .iter()
-            .map(|(backend, load)| backend_status(backend, load, view.facts.get(&backend.id)))
+            .map(|(backend, load)| {
+                let tails = state.tails.get(&backend.id).map_or(&[][..], Vec::as_slice);
+                backend_status(backend, load, view.facts.get(&backend.id), tails)
+            })
             .collect(),
     }
+}
+
+/// What the present writer of the volume has reported about its schedule.
+fn overdue_snapshot<'a>(volume: &Volume, view: &'a LeaderView) -> Option<&'a OverdueSnapshot> {
+    let writer = view.writers.get(&volume.id)?;
+    let is_present = writer.epoch == volume.epoch && volume.lease.is_some();
+    writer
+        .report
+        .overdue_snapshot
+        .as_ref()
+        .filter(|_| is_present)
 }
 
 fn volume_inputs(
@@ -348,6 +375,7 @@ fn backend_status(
     backend: &Backend,
     load: &BackendLoad,
     facts: Option<&BackendFacts>,
+    tails: &[Volume],
 ) -> BackendStatus {
     let state = match (backend.intent, backend.verdict) {
         (Intent::Retire, _) => "retired",
@@ -372,5 +400,6 @@ fn backend_status(
             _ => 0,
         },
         last_scrub: scrubbed.map(time::rfc3339),
+        tails: tails::names(tails.iter()),
     }
 }

@@ -429,6 +429,9 @@ fn mutate<K: Kv>(
             members::set_address(state, *member, address)
         }
         Mutation::FenceClients { names } => clients::fence(state, names),
+        Mutation::ReplaceRecord { epoch, record } => {
+            records::replace_record(state, *epoch, record, now_ms)
+        }
         Mutation::ControlRepairs(change) => repair_controls::change(state, change, now_ms),
     }
 }

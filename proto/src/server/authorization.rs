@@ -110,6 +110,7 @@ pub(super) fn permit_mutation(
         | Mutation::RequestSnapshot { volume, .. }
         | Mutation::AbandonStripes { volume, .. }
         | Mutation::ReleaseDatafiles { volume, .. } => Allowed::Volume(*volume),
+        Mutation::ReplaceRecord { record, .. } => Allowed::Volume(record.volume),
         Mutation::SwapShard { .. }
         | Mutation::GiveUpBackend { .. }
         | Mutation::RegisterAgent { .. }

@@ -17,8 +17,11 @@ use crate::wire::pb::metad_client::MetadClient as Stub;
 use crate::wire::pb::raft_client::RaftClient;
 use crate::wire::{Wire, error_of, pb};
 use prost::Message as _;
-use qsfs_zstor::id::{AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, MetadId, VolumeId};
-use qsfs_zstor::record::ShardState;
+use qsfs_zstor::id::{
+    AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, MetadId, Salt, ShardHash, Stream,
+    VolumeId,
+};
+use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tonic::Status;
@@ -41,6 +44,29 @@ enum Caller {
 use Caller::{Admin, Agent, All, Anonymous, Metad, Other, Own};
 
 const CALLERS: [Caller; 7] = [Anonymous, Agent, Own, Other, All, Admin, Metad];
+
+fn own_record() -> EncodingRecord {
+    let shard = Shard {
+        backend: BackendId(1),
+        hash: ShardHash::from_bytes([0; 32]),
+        state: ShardState::Stored,
+    };
+    EncodingRecord {
+        volume: own(),
+        datafile: DatafileId(1),
+        stream: Stream::Data,
+        epoch: Epoch(1),
+        salt: Salt::from_bytes([2; 16]),
+        geometry: "1+1".parse().unwrap(),
+        chunk_bytes: 1 << 20,
+        plain_bytes: 5,
+        object_bytes: 9,
+        shard_bytes: 64,
+        piece_bytes: 1 << 19,
+        shards: vec![shard; 2],
+        version: 0,
+    }
+}
 
 /// Callers that may make a request.
 type Row = &'static [Caller];
@@ -96,6 +122,7 @@ table!(mutations: Mutation;
     };
     Mutation::AbandonStripes { .. } => VOLUME,
         Mutation::AbandonStripes { volume: own(), epoch: Epoch(1), records: vec![] };
+    Mutation::ReplaceRecord { .. } => VOLUME, Mutation::ReplaceRecord { epoch: Epoch(1), record: own_record() };
     Mutation::SwapShard { .. } => AGENTS, Mutation::SwapShard {
         volume: own(), datafile: DatafileId(1), shard: 0, from: BackendId(1), to: BackendId(2), version: 0,
     };

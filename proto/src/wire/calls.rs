@@ -74,6 +74,7 @@ wire_oneof!(Mutation in mutation;
         PurgeVolume = PurgeVolume { volume },
         SetVolumeGrace = SetVolumeGrace { grace_ms },
         AbandonStripes = AbandonStripes { volume, epoch, records },
+        ReplaceRecord = ReplaceRecord { epoch, record },
         RenameVolume = RenameVolume { volume, name },
         SetPolicy = SetPolicy { volume, policy },
         RotateKey = RotateKey { volume, epoch, key_id },

@@ -6,10 +6,10 @@ use crate::api::{
     AddressCheck, Agent, AgentOrder, AgentReport, Applied, Backend, BackendAddress, BackendFacts,
     ClientReport, ClusterSettings, DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head,
     Intent, JoinGrant, JoinRequest, KnownClient, Lease, Member, MetadError, Mutation,
-    OperationTotal, PlacementAnswer, ProcessReport, RebuildJob, RemovedVolume, RemovedVolumes,
-    RepairChange, RepairControls, RepairLimit, Role, Secret, SegmentId, ShardReport,
-    SnapshotRequest, TailLog, TailReport, TailSegment, TokenInfo, UploadReport, Verdict, Volume,
-    VolumeSettings, VolumeTail,
+    OperationTotal, OverdueSnapshot, PlacementAnswer, ProcessReport, RebuildJob, RemovedVolume,
+    RemovedVolumes, RepairChange, RepairControls, RepairLimit, Role, Secret, SegmentId,
+    ShardReport, SnapshotRequest, TailLog, TailReport, TailSegment, TokenInfo, UploadReport,
+    Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -280,8 +280,10 @@ arb_struct!(ClientReport {
     push_blocked,
     disk_full,
     tail,
-    upload
+    upload,
+    overdue_snapshot
 });
+arb_struct!(OverdueSnapshot { late_s, problem });
 arb_enum!(FsyncMode: |_| Self::Local, |_| Self::Remote, |r| Self::Degrade(Arb::arb(r)));
 arb_struct!(DrillResult {
     ended_ms,
@@ -332,7 +334,8 @@ arb_struct!(FollowerReport {
     holder,
     standby,
     age_ms,
-    problem
+    problem,
+    accepts_handover
 });
 
 arb_struct!(BackendAddress {
@@ -486,6 +489,7 @@ arb_struct!(BackendStatus {
     capacity_bytes,
     shards,
     last_scrub,
+    tails,
 });
 arb_struct!(Status {
     last_backup_ms,
@@ -557,6 +561,7 @@ arb_enum!(Mutation:
     |r| Self::SetBackendIntent { backend: Arb::arb(r), intent: Arb::arb(r) },
     |r| Self::SetSettings(Arb::arb(r)),
     |r| Self::ControlRepairs(Arb::arb(r)),
+    |r| Self::ReplaceRecord { epoch: Arb::arb(r), record: Arb::arb(r) },
     |r| Self::CreateToken { hash: Arb::arb(r), role: Arb::arb(r), ttl_ms: Arb::arb(r) },
     |r| Self::RevokeToken { prefix: Arb::arb(r) },
     |r| Self::SetCertificateLife { life_ms: Arb::arb(r) },

@@ -4,10 +4,10 @@ use super::{Wire, WireError, pb, required, wire_enum, wire_list, wire_struct};
 use crate::api::{
     AddressCheck, Agent, Backend, BackendAddress, BackendFacts, ClientReport, ClusterSettings,
     DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head, Intent, KnownClient, Lease,
-    Member, OperationTotal, PlacementAnswer, ProcessReport, RemovedVolume, RemovedVolumes,
-    RepairChange, RepairControls, RepairLimit, Role, SegmentId, ShardReport, SnapshotRequest,
-    TailLog, TailReport, TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings,
-    VolumeTail,
+    Member, OperationTotal, OverdueSnapshot, PlacementAnswer, ProcessReport, RemovedVolume,
+    RemovedVolumes, RepairChange, RepairControls, RepairLimit, Role, SegmentId, ShardReport,
+    SnapshotRequest, TailLog, TailReport, TailSegment, TokenInfo, UploadReport, Verdict, Volume,
+    VolumeSettings, VolumeTail,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -186,8 +186,10 @@ wire_struct!(ClientReport {
     push_blocked,
     disk_full,
     tail,
-    upload
+    upload,
+    overdue_snapshot
 });
+wire_struct!(OverdueSnapshot { late_s, problem });
 super::wire_oneof!(FsyncMode in fsync_mode; fields {} values { Degrade } units { Local, Remote });
 wire_struct!(DrillResult {
     ended_ms,
@@ -238,7 +240,8 @@ wire_struct!(FollowerReport {
     holder,
     standby,
     age_ms,
-    problem
+    problem,
+    accepts_handover
 });
 
 wire_struct!(BackendAddress {
@@ -430,6 +433,7 @@ wire_struct!(BackendStatus {
     capacity_bytes,
     shards,
     last_scrub,
+    tails,
     free_bytes,
 });
 wire_struct!(Status {

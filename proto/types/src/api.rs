@@ -33,7 +33,8 @@ pub use tail::{
     TailReport, TailSegment, VolumeTail,
 };
 pub use volume::{
-    ClientReport, Head, Lease, PlacementAnswer, RemovedVolume, RemovedVolumes, UploadReport, Volume,
+    ClientReport, Head, Lease, OverdueSnapshot, PlacementAnswer, RemovedVolume, RemovedVolumes,
+    UploadReport, Volume,
 };
 
 use serde::{Deserialize, Serialize};

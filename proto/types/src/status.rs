@@ -172,6 +172,19 @@ pub struct BackendStatus {
     /// Bytes that it can still store; 0 if it takes no shards now.
     #[serde(default)]
     pub free_bytes: u64,
+    /// Names of the volumes that have a part of their tail on it.
+    #[serde(default)]
+    pub tails: Vec<String>,
+}
+
+/// Says that a backend holds the tails of these volumes, and how it gets rid of them.
+pub fn holds_tails(backend: u64, volumes: &[String]) -> String {
+    let volumes = volumes.join(" and of ");
+    format!(
+        "backend {backend} holds the tail of {volumes}, with changes that are not pushed yet. While the backend is \
+         drained, the writer of a volume pushes them. If the writer is gone, mount the volume again, or on another \
+         machine with --takeover"
+    )
 }
 
 /// Status of the cluster.

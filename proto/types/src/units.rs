@@ -27,3 +27,8 @@ pub fn seconds(count: u64) -> String {
         _ => format!("{} d {} h", count / 86_400, count % 86_400 / 3_600),
     }
 }
+
+/// Formats a number of things whose plural ends with "s", such as `1 shard` or `2 shards`.
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}

@@ -38,6 +38,7 @@ fn every_finding_of_metad_is_explained() {
     let files = [
         "findings",
         "metads",
+        "outages",
         "certificates",
         "tails",
         "recovery",

@@ -155,6 +155,13 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::SetMemberAddress { .. } => ("set_member_address", Ids::default()),
         Mutation::FenceClients { .. } => ("fence_clients", Ids::default()),
         Mutation::ControlRepairs(_) => ("control_repairs", Ids::default()),
+        Mutation::ReplaceRecord { epoch, record } => {
+            let ids = Ids {
+                datafiles: Some(Datafiles::One(record.datafile)),
+                ..of_writer(&record.volume, epoch)
+            };
+            ("replace_record", ids)
+        }
     }
 }
 
@@ -190,6 +197,7 @@ impl Service {
         }
         self.check_mutation(caller, &mutation)?;
         self.check_drain(&mutation)?;
+        self.check_retirement(&mutation).await?;
         if let Mutation::SetMemberAddress { address, .. } = &mutation {
             super::join::check_address(address)?;
         }
@@ -237,6 +245,29 @@ impl Service {
         let (volumes, all) = self.read(|state| Ok((state.kept_volumes()?, state.backends()?)))?;
         placement::check_leaving(*leaving, &volumes, &all)
             .map_err(|text| MetadError::PolicyUnmet(text).into())
+    }
+
+    /// Refuses to retire a backend that holds a part of a tail. The state does not check this, because nodes of an
+    /// older version must apply the command in the same way.
+    async fn check_retirement(&self, mutation: &Mutation) -> Result<(), CallError> {
+        let Mutation::SetBackendIntent {
+            backend,
+            intent: Intent::Retire,
+        } = mutation
+        else {
+            return Ok(());
+        };
+        // A new leader may not have applied the newest segments yet.
+        self.consensus.barrier().await?;
+        let mut tails = self.read(|state| state.tails_by_backend())?;
+        let Some(volumes) = tails.remove(backend) else {
+            return Ok(());
+        };
+        let names: Vec<_> = volumes
+            .iter()
+            .map(|volume| volume.name.to_string())
+            .collect();
+        Err(MetadError::Invalid(qsfs_proto::status::holds_tails(backend.0, &names)).into())
     }
 
     /// Refuses to take a lease from its holder before this leader has waited long enough, which the state cannot know ([`leases`]).

@@ -54,7 +54,7 @@ pub(super) fn check_expiry(
     let left_ms = expires_ms.saturating_sub(now_ms);
     if let Some(severity) = severity(left_ms, life_ms) {
         let text = format!(
-            "the certificate of {whose} {} and was not renewed. Once it has expired, nobody can connect to this process; {advice}",
+            "the certificate of {whose} {}, and its renewal has failed. Without a valid certificate, nobody can connect to this process; {advice}",
             remaining(left_ms)
         );
         found.push(finding("CERTIFICATE_EXPIRES", subject, severity, text));

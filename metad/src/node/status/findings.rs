@@ -1,11 +1,11 @@
 //! The findings of the status: each has a name, a subject and a sentence for people.
 
 use super::certificates::{self, Certificates};
-use super::metads;
 use super::unreachable::{self, UnreachableAgent};
+use super::{metads, outages};
 use crate::node::peers::node_info::NodeInfo;
 use crate::state::backends::BackendLoad;
-use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict};
+use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, OverdueSnapshot, Volume};
 use qsfs_proto::status::{Finding, ResilverStatus, StatusVerdict, VolumeStatus};
 use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
@@ -88,7 +88,7 @@ pub(super) fn finding(
 /// Derives all findings.
 pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
-    check_reachability(inputs, &mut found);
+    outages::find(inputs, &mut found);
     unreachable::find(inputs, &mut found);
     check_backends(inputs, &mut found);
     for volume in inputs.volumes {
@@ -111,8 +111,8 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
     }
     if inputs.bad_shards > 0 {
         let text = format!(
-            "{} shards are missing or corrupt and are being rebuilt",
-            inputs.bad_shards
+            "{} must be rebuilt, because reads or scrubs found damage or missing pieces",
+            units::counted(inputs.bad_shards, "shard")
         );
         found.push(finding(
             "SHARDS_BAD",
@@ -124,7 +124,7 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
     let unwell = inputs.resilver.pending_shards > 0
         || inputs.volumes.iter().any(|v| v.status.below_policy > 0);
     if let (true, true, Some(waiting)) = (unwell, inputs.leads, &inputs.resilver.waiting_for) {
-        let text = format!("re-silver is waiting for: {waiting}");
+        let text = format!("repairs are waiting for {waiting}");
         found.push(finding(
             "RESILVER_WAITING",
             "resilver",
@@ -137,104 +137,16 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
     found
 }
 
-fn is_silent(backend: &Backend) -> bool {
-    matches!(backend.verdict, Verdict::Down | Verdict::Lost)
-}
-
-fn is_unreached(inputs: &StatusInputs<'_>, backend: &Backend) -> bool {
-    let unreached = inputs.unreached.iter().filter(|one| one.by_metad);
-    let mut addresses = unreached.map(|one| (one.address.agent, &one.address.endpoint));
-    addresses.any(|address| address == (backend.agent, &backend.address.endpoint))
-        && inputs
-            .facts
-            .get(&backend.id)
-            .is_some_and(|facts| facts.healthy)
-}
-
-/// Whether a backend that does not answer still matters: not if it is lost and empty.
-fn still_matters(backend: &Backend, load: &BackendLoad, below_policy: bool) -> bool {
-    backend.verdict == Verdict::Down || load.shards > 0 || below_policy
-}
-
-/// Backends of a location, by node.
-type Nodes<'a> = BTreeMap<&'a str, Vec<&'a (Backend, BackendLoad)>>;
-
-/// Reports the largest unit that does not answer: a location, a node or a backend.
-fn check_reachability(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
-    let below_policy = inputs.volumes.iter().any(|v| v.status.below_policy > 0);
-    let mut locations: BTreeMap<&str, Nodes<'_>> = BTreeMap::new();
-    for entry in inputs.backends {
-        if entry.0.intent != Intent::Retire {
-            let nodes = locations.entry(entry.0.location.as_str()).or_default();
-            nodes.entry(entry.0.node.as_str()).or_default().push(entry);
-        }
-    }
-    for (location, nodes) in locations {
-        let all: Vec<_> = nodes.values().flatten().collect();
-        if all.iter().all(|(backend, _)| is_silent(backend)) {
-            if all
-                .iter()
-                .any(|(b, load)| still_matters(b, load, below_policy))
-            {
-                let text = format!(
-                    "location {location} is down: none of its {} backends answer",
-                    all.len()
-                );
-                found.push(finding(
-                    "LOCATION_DOWN",
-                    location,
-                    StatusVerdict::Warning,
-                    text,
-                ));
-            }
-            continue;
-        }
-        for (node, backends) in nodes {
-            check_node(inputs, (location, node), &backends, found);
-        }
-    }
-}
-
-fn check_node(
-    inputs: &StatusInputs<'_>,
-    (location, node): (&str, &str),
-    backends: &[&(Backend, BackendLoad)],
-    found: &mut Vec<Finding>,
-) {
-    let silent: Vec<_> = backends
-        .iter()
-        .filter(|(backend, load)| is_silent(backend) && still_matters(backend, load, false))
-        // Covered by the finding about the unreachable address.
-        .filter(|(backend, _)| !is_unreached(inputs, backend))
-        .collect();
-    let unreported = |id: &BackendId| inputs.facts.get(id).is_none_or(|facts| facts.healthy);
-    if silent.len() == backends.len() && silent.iter().all(|(b, _)| unreported(&b.id)) {
-        let text = format!("node {node} at {location} does not answer");
-        let subject = format!("{location}/{node}");
-        found.push(finding("NODE_DOWN", subject, StatusVerdict::Warning, text));
-        return;
-    }
-    for (backend, load) in silent {
-        let problem = inputs
-            .facts
-            .get(&backend.id)
-            .map_or("", |f| f.problem.as_str());
-        let why = if problem.is_empty() {
-            "does not answer".to_owned()
-        } else {
-            format!("failed: {problem}")
-        };
-        let text = format!(
-            "backend {} on {location}/{node} {why}; its {} shards will be rebuilt elsewhere if it does not return",
-            backend.id, load.shards
-        );
-        found.push(finding(
-            "BACKEND_DOWN",
-            backend.id,
-            StatusVerdict::Warning,
-            text,
-        ));
-    }
+/// The finding for a scheduled snapshot that the writer has not made.
+pub(super) fn snapshot_overdue(volume: &Volume, overdue: &OverdueSnapshot) -> Finding {
+    let name = &volume.name;
+    let why = match overdue.problem.as_str() {
+        "" => "see the log and the clock of its writer",
+        known => known,
+    };
+    let late = units::seconds(overdue.late_s);
+    let text = format!("the scheduled snapshot of {name} is {late} late: {why}");
+    finding("SNAPSHOT_OVERDUE", name, StatusVerdict::Warning, text)
 }
 
 fn check_backends(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
@@ -258,7 +170,7 @@ fn check_backends(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
         let least = (backend.capacity_bytes / 100 * FULL_BELOW_PERCENT).max(SHARD_ROOM_BYTES);
         if facts.healthy && backend.intent == Intent::Serve && facts.free_bytes < least {
             let text = format!(
-                "backend {} on {}/{} is full: {} are free, less than the threshold of {}",
+                "backend {} on {}/{} is full: it has {} free, less than the threshold of {}",
                 backend.id,
                 backend.location,
                 backend.node,
@@ -294,16 +206,16 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
         let (severity, what) = if status.loss_budget.backends == 0 {
             (
                 StatusVerdict::Critical,
-                "the next loss makes data unavailable",
+                "the next failure makes data unavailable",
             )
         } else {
             (
                 StatusVerdict::Warning,
-                "data is available, but fewer further losses are survivable",
+                "the data is available, but survives fewer failures than it should",
             )
         };
         let text = format!(
-            "{} of {} datafiles of {name} are below its policy {}: {what}",
+            "{} of {} datafiles of {name} are below the policy {}: {what}",
             status.below_policy, status.datafiles, status.policy
         );
         found.push(finding("POLICY_BELOW", name, severity, text));
@@ -316,7 +228,7 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
                 "{name} is being uploaded: {upload}; the oldest data that is not pushed was written {age} ago"
             ),
             None => format!(
-                "{} of {name} are not pushed yet, the oldest for {age}",
+                "{} of {name} are not pushed yet; the oldest of this data was written {age} ago",
                 units::bytes(status.at_risk_bytes)
             ),
         };
@@ -339,8 +251,8 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
         ));
     }
     if let Some(silent_s) = volume.silent_writer_s {
-        let since = silent_s.map_or("to the metad that answers".to_owned(), |s| {
-            format!("for {s} s")
+        let since = silent_s.map_or("to this metadata node".to_owned(), |s| {
+            format!("for {}", units::seconds(s))
         });
         let text = format!(
             "the writer of {name} has not reported {since}: the amount of data at risk is unknown"

@@ -117,7 +117,7 @@ fn check_backups(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut Vec<
     }
     if let Some((before, now)) = state.shrunk {
         let text = format!(
-            "the newest backup of metad {name} has {now} rows, the previous one {before}: if this much was not deleted on purpose, keep the older backups and find the reason (qsfs metad verify FILE)"
+            "the newest backup of metad {name} has {now} rows, and the previous one had {before}: unless you have deleted that much, keep the older backups and find the reason (qsfs metad verify FILE)"
         );
         found.push(finding("BACKUP_SHRUNK", name, StatusVerdict::Warning, text));
     }
@@ -142,7 +142,7 @@ fn check_disk(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
         _ => StatusVerdict::Warning,
     };
     let text = format!(
-        "the disk of metad {} has {} MiB left of {}: without space for its log it takes no part in the cluster; make room, or move its data directory",
+        "the disk of metad {} has {} of {} MiB left: without space for its log, the node takes no part in the cluster; make room, or move its data directory",
         member.name,
         free >> 20,
         all >> 20

@@ -1,9 +1,11 @@
 //! Findings about the tails and the followers of volumes.
 
-use super::findings::finding;
-use qsfs_proto::api::{FollowerReport, ProcessReport};
-use qsfs_proto::status::{Finding, StatusVerdict, VolumeStatus};
+use super::findings::{StatusInputs, finding};
+use qsfs_proto::api::{FollowerReport, Intent, ProcessReport, Volume};
+use qsfs_proto::status::{Finding, StatusVerdict, VolumeStatus, holds_tails};
 use qsfs_proto::units;
+use qsfs_zstor::id::BackendId;
+use std::collections::BTreeMap;
 
 /// At-risk window above which the tail counts as behind. Replacing a member that hangs takes less.
 const WINDOW_MAX_MS: u64 = 5_000;
@@ -42,7 +44,7 @@ pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
             let window = units::seconds(tail.window_ms / 1_000);
             warn(
                 "TAIL_BEHIND",
-                format!("changes to {name} of the last {window} exist only on the client"),
+                format!("the last {window} of changes to {name} exist only on the client"),
                 &tail.problem,
             );
         }
@@ -55,13 +57,50 @@ pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
         }
     }
     for follower in &volume.followers {
+        let holder = &follower.holder;
+        if follower.standby && !follower.problem.is_empty() {
+            warn(
+                "STANDBY_NOT_READY",
+                format!("standby {holder} cannot take over volume {name}"),
+                &follower.problem,
+            );
+        }
         if follower.age_ms > FOLLOWER_AGE_MAX_MS {
             let age = units::seconds(follower.age_ms / 1_000);
             warn(
                 "FOLLOWER_BEHIND",
-                format!("{} shows {name} as it was {age} ago", follower.holder),
+                format!("follower {holder} of volume {name} is {age} behind the writer"),
                 &follower.problem,
             );
+        }
+    }
+}
+
+pub(super) fn names<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Vec<String> {
+    volumes.map(|volume| volume.name.to_string()).collect()
+}
+
+/// Reports the backends that are being drained and hold a tail that no writer will push.
+pub(super) fn find_blocked_drains(
+    inputs: &StatusInputs<'_>,
+    tails: &BTreeMap<BackendId, Vec<Volume>>,
+    found: &mut Vec<Finding>,
+) {
+    let has_no_writer = |volume: &&Volume| {
+        let lease = volume.lease.as_ref();
+        lease.is_none_or(|lease| lease.expires_ms < inputs.now_ms)
+    };
+    for (backend, _) in inputs.backends {
+        let held = tails.get(&backend.id).into_iter().flatten();
+        let abandoned = names(held.filter(has_no_writer));
+        if backend.intent == Intent::Drain && !abandoned.is_empty() {
+            let text = holds_tails(backend.id.0, &abandoned);
+            found.push(finding(
+                "DRAIN_BLOCKED",
+                backend.id,
+                StatusVerdict::Warning,
+                text,
+            ));
         }
     }
 }

@@ -4,6 +4,7 @@ use super::findings::{StatusInputs, finding};
 use crate::plan::unreachable::UnreachableAddress;
 use qsfs_proto::api::{Backend, Intent};
 use qsfs_proto::status::{Finding, StatusVerdict};
+use qsfs_proto::units;
 use qsfs_zstor::id::AgentId;
 
 /// An address that other agents cannot connect to.
@@ -38,16 +39,17 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
         if backends == 0 {
             continue;
         }
+        let backends = units::counted(backends as u64, "backend");
         let (place, checker) = (place(*agent), place(*checker));
         let text = if *by_metad {
             format!(
-                "{place} cannot be reached at {endpoint} (error of {checker}: {problem}): its {backends} backends there count as down. Open that port, or \
-                 correct the address: qsfs agent serve --data DIR --advertise HOST:PORT"
+                "{place} cannot be reached at {endpoint} ({checker} reports: {problem}), so it counts as down with {backends}. \
+                 Open that port, or correct the address: qsfs agent serve --data DIR --advertise HOST:PORT"
             )
         } else {
             format!(
-                "other agents cannot reach {place} at {endpoint} (error of {checker}: {problem}), though metad can: they cannot rebuild from its {backends} \
-                 backends there. Open that port for them"
+                "other agents cannot reach {place} at {endpoint} ({checker} reports: {problem}), though metad can. \
+                 So they cannot read from {backends} there for rebuilds. Open that port for them"
             )
         };
         found.push(finding(

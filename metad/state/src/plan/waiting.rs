@@ -1,7 +1,9 @@
 //! Why re-silvering does not progress: for one datafile, and for the whole cluster.
 //!
-//! Status shows the texts of `Display` after "waiting for"; tests and code match on the variants.
+//! Status shows a [`WaitingFor`] after the words "waiting for", so its text begins with what is awaited. Tests and code
+//! match on the variants.
 
+use qsfs_types::units;
 use qsfs_zstor::id::LocationName;
 use std::fmt::{self, Display, Formatter};
 
@@ -26,12 +28,17 @@ pub enum BlockReason {
 impl Display for BlockReason {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Self::VolumeDeleted => f.write_str("its volume is being deleted"),
+            Self::VolumeDeleted => f.write_str("the volume is being deleted"),
             Self::TooFewShards { readable, needed } => {
-                write!(f, "only {readable} of the {needed} shards needed answer")
+                write!(
+                    f,
+                    "a rebuild needs {needed} shards, and only {readable} can be read"
+                )
             }
             Self::MissingBackends(missing) => f.write_str(missing),
-            Self::NoSafeMove => f.write_str("a backend to which a shard can move without harm"),
+            Self::NoSafeMove => {
+                f.write_str("every possible move of a shard would make the data less safe")
+            }
         }
     }
 }
@@ -73,16 +80,47 @@ impl Display for WaitingFor {
                 let names: Vec<_> = locations.iter().map(LocationName::as_str).collect();
                 write!(
                     f,
-                    "{backends} backends at {} to come back, or to be given up as lost in {lost_in_s} s",
-                    names.join(", ")
+                    "{} at {} to come back; otherwise the rebuild begins in {}",
+                    units::counted(*backends as u64, "backend"),
+                    names.join(", "),
+                    units::seconds(*lost_in_s)
                 )
             }
             Self::BlockedDatafiles { reason, datafiles } => {
-                write!(f, "{reason} ({datafiles} datafiles)")
+                let awaited = match reason {
+                    BlockReason::VolumeDeleted => "the release",
+                    BlockReason::TooFewShards { .. } => "enough shards",
+                    BlockReason::MissingBackends(_) | BlockReason::NoSafeMove => {
+                        "more backends to take the shards"
+                    }
+                };
+                let datafiles = units::counted(*datafiles as u64, "datafile");
+                write!(f, "{awaited} of {datafiles}. The reason is that {reason}")
             }
             Self::RebuildRetry { error } => {
-                write!(f, "a rebuild failed and will be repeated: {error}")
+                write!(f, "the next try of a rebuild that failed: {error}")
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The status said "waiting for a 4+4 stripe should survive ...".
+    #[test]
+    fn the_text_names_what_is_awaited_before_it_gives_the_reason() {
+        let missing = "a 4+4 stripe should survive the loss of any 1 location but survives none";
+        let waiting = WaitingFor::BlockedDatafiles {
+            reason: BlockReason::MissingBackends(missing.to_owned()),
+            datafiles: 1,
+        };
+        assert_eq!(
+            format!("waiting for {waiting}"),
+            format!(
+                "waiting for more backends to take the shards of 1 datafile. The reason is that {missing}"
+            )
+        );
     }
 }

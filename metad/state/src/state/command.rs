@@ -20,7 +20,7 @@ pub use qsfs_types::api::RequestId as Request;
 /// Level 2: the lifetime of certificates is a setting. Level 3: shards may be deleted before they are due.
 /// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses can change.
 /// Level 6: volumes have tails, drills and secrets for the label of the cluster. Level 7: repairs can be paused and
-/// limited.
+/// limited, and writers can replace records.
 pub const FEATURE_LEVEL: u32 = 7;
 
 /// A proposal.
@@ -123,7 +123,7 @@ impl Command {
                 | Mutation::RequestSnapshot { .. }
                 | Mutation::SetHandover { .. },
             ) => 6,
-            Self::Mutation(Mutation::ControlRepairs(_)) => 7,
+            Self::Mutation(Mutation::ControlRepairs(_) | Mutation::ReplaceRecord { .. }) => 7,
             Self::Group(entries) => {
                 let levels = entries.iter().map(|entry| entry.command.feature_level());
                 levels.max().unwrap_or(1)

@@ -253,13 +253,37 @@ pub(super) fn replace_stripe<K: Kv>(
     now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
     let volume = state.existing_volume(new.volume)?;
+    let same_object = |old: &EncodingRecord| old.object_bytes == new.object_bytes;
+    exchange(state, &volume, new, same_object, now_ms)
+}
+
+/// As [`replace_stripe`], for the writer. It has encoded the datafile again, so the object may have another size.
+pub(super) fn replace_record<K: Kv>(
+    state: &mut State<K>,
+    epoch: Epoch,
+    new: &EncodingRecord,
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
+    let volume = state.volume_for_writer(new.volume, epoch)?;
+    exchange(state, &volume, new, |_| true, now_ms)
+}
+
+/// Gives a datafile another stripe, and schedules the shards of the present one for deletion.
+fn exchange<K: Kv>(
+    state: &mut State<K>,
+    volume: &Volume,
+    new: &EncodingRecord,
+    may_replace: impl FnOnce(&EncodingRecord) -> bool,
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
     let Some(old) = state.record(new.volume, new.datafile)? else {
         return Err(MetadError::NotFound(format!("datafile {}", new.datafile)).into());
     };
     let current = old.version;
-    let object = |of: &EncodingRecord| (of.epoch, of.stream, of.plain_bytes, of.object_bytes);
+    let contents = |of: &EncodingRecord| (of.epoch, of.stream, of.plain_bytes);
     if current != new.version
-        || object(&old) != object(new)
+        || contents(&old) != contents(new)
+        || !may_replace(&old)
         || old.salt == new.salt
         || state.tombstone_of(new)?.is_some()
     {
@@ -269,7 +293,7 @@ pub(super) fn replace_stripe<K: Kv>(
         version: 0,
         ..new.clone()
     };
-    check_record(state, &new, &volume)?;
+    check_record(state, &new, volume)?;
     new.version = current + 1;
     state.replace(&old, &new)?;
     let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);

@@ -4,8 +4,9 @@ use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
 use super::{ApplyCommandError, State};
 use qsfs_types::api::SnapshotRequest;
-use qsfs_types::api::{Applied, MetadError, SEGMENTS_MAX, TailLog, VolumeTail};
-use qsfs_zstor::id::{Epoch, VolumeId};
+use qsfs_types::api::{Applied, MetadError, SEGMENTS_MAX, TailLog, Volume, VolumeTail};
+use qsfs_zstor::id::{BackendId, Epoch, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Most members of a segment.
 const MEMBERS_MAX: usize = 8;
@@ -67,6 +68,20 @@ impl<K: Kv> State<K> {
     /// The tail of a volume. It is empty if there is no such volume.
     pub fn tail(&self, id: VolumeId) -> Result<VolumeTail, KvError> {
         Ok(self.row(&key(id))?.unwrap_or_default())
+    }
+
+    /// The backends that hold a part of a tail, each with the volumes. Removed volumes count, because they can be
+    /// brought back.
+    pub fn tails_by_backend(&self) -> Result<BTreeMap<BackendId, Vec<Volume>>, KvError> {
+        let mut held = BTreeMap::<_, Vec<_>>::new();
+        for volume in self.kept_volumes()? {
+            let segments = self.tail(volume.id)?.log.segments.into_iter();
+            let members: BTreeSet<_> = segments.flat_map(|segment| segment.members).collect();
+            for member in members {
+                held.entry(member).or_default().push(volume.clone());
+            }
+        }
+        Ok(held)
     }
 
     /// Forgets a log that the writer of `epoch` has not taken over, because the volume continues without it. That happens with a client

@@ -289,6 +289,13 @@ pub enum Mutation {
     },
     /// Admin: pause, resume or limit repairs and scrubs.
     ControlRepairs(RepairChange),
+    /// Writer: replace the record of a datafile whose shards are gone by that of another stripe with the same contents.
+    ReplaceRecord {
+        /// Epoch of the writer.
+        epoch: Epoch,
+        /// The new record, with the version and the epoch of the present one.
+        record: EncodingRecord,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

@@ -121,6 +121,9 @@ pub struct FollowerReport {
     pub age_ms: u64,
     /// Why it cannot follow or take over; empty if it can.
     pub problem: String,
+    /// Whether it has seen a request to hand the volume over to it, and can take over. Older versions do not say.
+    #[serde(default)]
+    pub accepts_handover: Option<bool>,
 }
 
 impl FollowerReport {

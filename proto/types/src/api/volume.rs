@@ -94,6 +94,18 @@ pub struct ClientReport {
     /// `None` unless a push is moving bytes. Not part of logged mutations either.
     #[serde(skip)]
     pub upload: Option<UploadReport>,
+    /// `None` unless the schedule should have made a snapshot by now. Not part of logged mutations either.
+    #[serde(skip)]
+    pub overdue_snapshot: Option<OverdueSnapshot>,
+}
+
+/// A scheduled snapshot that was not made in time.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct OverdueSnapshot {
+    /// Seconds since it was due. This is not a time of day, because the clock of the writer may be wrong.
+    pub late_s: u64,
+    /// Why it was not made; empty if that is not known.
+    pub problem: String,
 }
 
 /// Progress of the push of a mount. All sizes count written bytes, before compression and parity.

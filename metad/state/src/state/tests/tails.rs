@@ -61,3 +61,26 @@ fn a_writer_that_ignores_the_tail_ends_it_with_its_first_commit() {
     let second = cluster.acquire(2, true).unwrap();
     assert_eq!(segments_after_commit(&mut cluster, second, 2), 0);
 }
+
+#[test]
+fn a_backend_holds_the_tail_of_a_removed_volume_until_that_is_deleted_for_good() {
+    let mut cluster = MemoryCluster::new();
+    let (volume, epoch) = (VOLUME, cluster.acquire(1, false).unwrap());
+    let holders = |cluster: &MemoryCluster| -> Vec<_> {
+        cluster
+            .state()
+            .tails_by_backend()
+            .unwrap()
+            .into_keys()
+            .collect()
+    };
+    assert_eq!(holders(&cluster), []);
+    cluster.mutate(set_log(epoch, 1)).unwrap();
+    cluster
+        .mutate(Mutation::ReleaseLease { volume, epoch })
+        .unwrap();
+    cluster.mutate(Mutation::RemoveVolume { volume }).unwrap();
+    assert_eq!(holders(&cluster), [BackendId(1)]);
+    cluster.mutate(Mutation::PurgeVolume { volume }).unwrap();
+    assert_eq!(holders(&cluster), []);
+}

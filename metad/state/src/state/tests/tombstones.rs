@@ -125,3 +125,40 @@ fn a_reencoded_stripe_replaces_only_the_record_that_it_was_made_from() {
         0
     );
 }
+
+#[test]
+fn only_the_writer_replaces_a_record_and_only_by_one_of_the_same_contents() {
+    let mut cluster = MemoryCluster::new();
+    let former = cluster.acquire(1, false).unwrap();
+    let old = record(1, Stream::Meta, &[1, 2, 3, 4]);
+    cluster
+        .mutate(commit(former, vec![old.clone()], None))
+        .unwrap();
+    let epoch = cluster.acquire(1, false).unwrap();
+    let mut new = old.clone();
+    new.salt = qsfs_zstor::id::Salt::from_bytes([0xee; 16]);
+    new.object_bytes -= 1;
+    let mut other = new.clone();
+    other.plain_bytes += 1;
+    let mut replace = |epoch, record: &qsfs_zstor::record::EncodingRecord| {
+        let record = record.clone();
+        cluster.mutate(Mutation::ReplaceRecord { epoch, record })
+    };
+    assert_eq!(
+        replace(former, &new),
+        Err(MetadError::Fenced { current: epoch })
+    );
+    assert_eq!(
+        replace(epoch, &other),
+        Err(MetadError::VersionConflict { current: 0 })
+    );
+    replace(epoch, &new).unwrap();
+    assert_eq!(
+        replace(epoch, &old),
+        Err(MetadError::VersionConflict { current: 1 })
+    );
+    let stored = cluster.state().record(VOLUME, old.datafile).unwrap();
+    assert_eq!(stored.unwrap().salt, new.salt);
+    let deleted: Vec<_> = places(&cluster).iter().map(|place| place.salt).collect();
+    assert_eq!(deleted, [old.salt; 4]);
+}

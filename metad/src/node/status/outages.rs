@@ -1,0 +1,209 @@
+//! Findings about locations, nodes and backends that do not answer.
+//!
+//! Such a finding stays until the backends return or are retired, even when all their shards are rebuilt: the cluster
+//! has less room and fewer places to rebuild, and only a person can change that.
+
+use super::findings::{StatusInputs, finding};
+use crate::state::backends::BackendLoad;
+use qsfs_proto::api::{Backend, Intent, Verdict};
+use qsfs_proto::status::{Finding, StatusVerdict};
+use qsfs_proto::units;
+use std::collections::BTreeMap;
+
+type LoadedBackend = (Backend, BackendLoad);
+
+/// Reports the largest unit that does not answer: a location, a node or a backend.
+pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
+    let mut locations = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
+    for entry @ (backend, _) in inputs.backends {
+        if backend.intent != Intent::Retire {
+            let nodes = locations.entry(&backend.location).or_default();
+            nodes.entry(&backend.node).or_default().push(entry);
+        }
+    }
+    let mut warn = |name, subject: String, text| {
+        found.push(finding(name, subject, StatusVerdict::Warning, text))
+    };
+    for (location, nodes) in locations {
+        let all: Vec<_> = nodes.values().flatten().copied().collect();
+        // If agents report why all of these disks fail, they run, and their reasons say more.
+        if all.iter().all(|(backend, _)| is_silent(backend))
+            && all
+                .iter()
+                .any(|(backend, _)| failure(inputs, backend).is_none())
+        {
+            let advice = advice(&all, "Start its agents");
+            let text =
+                format!("location {location} is down: none of its backends answers. {advice}");
+            warn("LOCATION_DOWN", location.to_string(), text);
+            continue;
+        }
+        for (node, backends) in nodes {
+            let mut silent = backends.clone();
+            silent.retain(|(backend, _)| {
+                is_silent(backend) && !has_unreachable_address(inputs, backend)
+            });
+            if silent.len() == backends.len()
+                && silent
+                    .iter()
+                    .all(|(backend, _)| failure(inputs, backend).is_none())
+            {
+                let advice = advice(&silent, "Start its agent, or repair the machine");
+                let text = format!("node {node} at {location} does not answer. {advice}");
+                warn("NODE_DOWN", format!("{location}/{node}"), text);
+                continue;
+            }
+            for entry in silent {
+                warn(
+                    "BACKEND_DOWN",
+                    entry.0.id.to_string(),
+                    backend_text(inputs, entry),
+                );
+            }
+        }
+    }
+}
+
+fn backend_text(inputs: &StatusInputs<'_>, entry: &LoadedBackend) -> String {
+    let Backend {
+        id, location, node, ..
+    } = &entry.0;
+    let what = match failure(inputs, &entry.0) {
+        None | Some("") => "does not answer".to_owned(),
+        Some(problem) => format!("has failed ({problem})"),
+    };
+    let advice = advice(&[entry], "Mount or repair its disk");
+    format!("backend {id} on {location}/{node} {what}. {advice}")
+}
+
+/// Says how to bring these backends back, what happens to their shards, and how to give the backends up.
+fn advice(backends: &[&LoadedBackend], repair: &str) -> String {
+    let shards: u64 = backends.iter().map(|(_, load)| load.shards).sum();
+    let are_lost = backends
+        .iter()
+        .all(|(backend, _)| backend.verdict == Verdict::Lost);
+    let ids: Vec<_> = backends
+        .iter()
+        .map(|(backend, _)| backend.id.to_string())
+        .collect();
+    let retire = match &ids[..] {
+        [id] => format!("`qsfs backend retire {id} --apply`"),
+        _ => format!(
+            "`qsfs backend retire ID --apply` for the backends {}",
+            ids.join(", ")
+        ),
+    };
+    let counted = units::counted(shards, "shard");
+    match (shards, are_lost) {
+        (0, _) => format!("{repair}. It holds no shards; if it is gone for good, run {retire}"),
+        (_, false) => format!("{repair}. Otherwise its {counted} will be rebuilt elsewhere"),
+        (_, true) => format!(
+            "{repair}. If it is gone for good, wait for the rebuild of its {counted}, and then run {retire}"
+        ),
+    }
+}
+
+fn is_silent(backend: &Backend) -> bool {
+    matches!(backend.verdict, Verdict::Down | Verdict::Lost)
+}
+
+/// Why the backend has failed, if its agent has reported a failure.
+fn failure<'a>(inputs: &StatusInputs<'a>, backend: &Backend) -> Option<&'a str> {
+    let facts = inputs.facts.get(&backend.id)?;
+    (!facts.healthy).then_some(facts.problem.as_str())
+}
+
+/// Whether the finding about an unreachable address covers this backend.
+fn has_unreachable_address(inputs: &StatusInputs<'_>, backend: &Backend) -> bool {
+    let unreached = inputs.unreached.iter().filter(|one| one.by_metad);
+    let mut addresses = unreached.map(|one| (one.address.agent, &one.address.endpoint));
+    addresses.any(|address| address == (backend.agent, &backend.address.endpoint))
+        && inputs
+            .facts
+            .get(&backend.id)
+            .is_some_and(|facts| facts.healthy)
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+
+    use super::*;
+    use qsfs_proto::api::BackendAddress;
+    use qsfs_zstor::id::{AgentId, BackendId};
+
+    /// The findings of two locations with two nodes and four empty backends each, of which some are lost or retired.
+    fn findings(lost: &[u64], retired: &[u64]) -> Vec<Finding> {
+        let backend = |id: u64| Backend {
+            id: BackendId(id),
+            agent: AgentId(id / 2),
+            location: format!("loc{}", id / 4).parse().unwrap(),
+            node: format!("n{}", id / 2).parse().unwrap(),
+            address: BackendAddress {
+                endpoint: String::new(),
+                namespace: String::new(),
+                password: None,
+                tls: true,
+            },
+            capacity_bytes: 1 << 40,
+            verdict: if lost.contains(&id) {
+                Verdict::Lost
+            } else {
+                Verdict::Up
+            },
+            verdict_since_ms: 0,
+            intent: if retired.contains(&id) {
+                Intent::Retire
+            } else {
+                Intent::Serve
+            },
+        };
+        let backends: Vec<_> = (0..8)
+            .map(|id| (backend(id), BackendLoad::default()))
+            .collect();
+        let inputs = StatusInputs {
+            backends: &backends,
+            facts: &BTreeMap::new(),
+            volumes: &[],
+            members: &[],
+            others_joined: false,
+            nodes: &[],
+            certificates: &Default::default(),
+            now_ms: 0,
+            leads: true,
+            counting: false,
+            bad_shards: 0,
+            unreached: &[],
+            resilver: &Default::default(),
+        };
+        let mut found = Vec::new();
+        find(&inputs, &mut found);
+        found
+    }
+
+    /// When the shards of lost backends had been rebuilt, no finding named them any more.
+    #[test]
+    fn a_lost_disk_node_or_location_is_a_finding_until_it_is_retired() {
+        let cases: [(&[u64], _, _, _); 3] = [
+            (&[1], "BACKEND_DOWN", "1", "`qsfs backend retire 1 --apply`"),
+            (&[2, 3], "NODE_DOWN", "loc0/n1", "backends 2, 3"),
+            (
+                &[4, 5, 6, 7],
+                "LOCATION_DOWN",
+                "loc1",
+                "backends 4, 5, 6, 7",
+            ),
+        ];
+        for (lost, name, subject, advice) in cases {
+            let found = findings(lost, &[]);
+            assert_eq!(found.len(), 1, "{found:?}");
+            assert_eq!(
+                (found[0].name.as_str(), found[0].subject.as_str()),
+                (name, subject)
+            );
+            assert!(found[0].text.ends_with(advice), "{found:?}");
+            assert_eq!(findings(lost, &lost[1..]).len(), 1);
+            assert_eq!(findings(lost, lost), []);
+        }
+    }
+}
