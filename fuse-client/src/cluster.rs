@@ -2,8 +2,8 @@
 
 use async_trait::async_trait;
 use qsfs_proto::api::{
-    Applied, Backend, BackendFacts, ClusterSettings, MetadError, Mutation, PlacementAnswer,
-    RESTORED_GRACE_MS, Volume, VolumeTail,
+    Applied, Backend, BackendFacts, ClusterSettings, FollowerReport, MetadError, Mutation,
+    PlacementAnswer, RESTORED_GRACE_MS, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::status::Finding;
@@ -81,6 +81,10 @@ pub trait Cluster: Send + Sync + 'static {
     /// Reports how many committed datafiles are below policy.
     async fn policy_standing(&self, _volume: &VolumeName) -> Result<PolicyStanding, MetadError> {
         Ok(PolicyStanding::default())
+    }
+    /// The read-only mounts and standbys of a volume that report to metad.
+    async fn followers(&self, _volume: VolumeId) -> Result<Vec<FollowerReport>, MetadError> {
+        Ok(Vec::new())
     }
     /// Number of rebuilds that are running in the whole cluster.
     async fn running_rebuilds(&self) -> Result<u64, MetadError> {
@@ -183,6 +187,12 @@ impl Cluster for MetadClient {
             counting: status.findings.iter().any(counting),
             resilvering: below_policy > 0 && works && resilver.waiting_for.is_none(),
         })
+    }
+
+    async fn followers(&self, volume: VolumeId) -> Result<Vec<FollowerReport>, MetadError> {
+        let volumes = self.status().await?.volumes.into_iter();
+        let all = volumes.flat_map(|status| status.followers);
+        Ok(all.filter(|follower| follower.follows(volume)).collect())
     }
 
     async fn running_rebuilds(&self) -> Result<u64, MetadError> {

@@ -6,6 +6,10 @@
 //! writer that learns of a higher epoch stops writing, unless that epoch only comes from a cluster restored from a
 //! backup ([`crate::session`] decides).
 
+mod holder_id;
+
+pub(crate) use holder_id::{acquire_at_start, holder_id};
+
 use crate::cluster::Cluster;
 use crate::error::MountError;
 use qsfs_proto::api::{Applied, ClientReport, MetadError, Mutation};
@@ -121,13 +125,11 @@ pub async fn acquire(
     })
 }
 
-/// Acquires the lease; `None` if another client holds it.
-pub(crate) async fn acquire_if_free(
-    cluster: &dyn Cluster,
-    volume: VolumeId,
-    client: ClientId,
+/// Turns the refusal of a lease that another client holds into `None`.
+pub(crate) fn if_free(
+    acquired: Result<HeldLease, MountError>,
 ) -> Result<Option<HeldLease>, MountError> {
-    match acquire(cluster, volume, client, false).await {
+    match acquired {
         Err(MountError::Metad {
             reason: MetadError::Held { .. },
             ..

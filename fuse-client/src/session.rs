@@ -12,6 +12,7 @@ mod comparison;
 mod event_loop;
 mod failover;
 mod follower;
+mod handover;
 mod info;
 mod inputs;
 mod inventory;
@@ -92,7 +93,7 @@ pub struct SessionParts {
     pub dir: StateDir,
     /// The local disk.
     pub media: Arc<dyn Media>,
-    /// The client that holds the lease.
+    /// The client that the state directory belongs to.
     pub client: ClientId,
     /// `client.toml` of the state directory.
     pub client_file: ClientFile,
@@ -122,12 +123,16 @@ pub struct Session {
     mount: Arc<Mount>,
     volume: Volume,
     client: ClientId,
+    /// The id under which it holds the lease, or would hold it.
+    holder_id: ClientId,
     client_file: Arc<Mutex<ClientFile>>,
     options: TailOptions,
     /// Set while this is the writer.
     kept: Mutex<Option<KeptLease>>,
     follower: Arc<tokio::sync::Mutex<Follower>>,
     age: watch::Sender<FollowerAge>,
+    /// Why the last takeover has failed, until the volume has a writer again.
+    takeover_failure: Mutex<Option<String>>,
     views: watch::Sender<VolumeView>,
     running: Mutex<RoleTasks>,
     /// Ends the task that reads the views.
@@ -184,13 +189,16 @@ impl Session {
         mut parts: SessionParts,
         options: TailOptions,
     ) -> Result<Self, MountError> {
-        let (cluster, volume, client) = (Arc::clone(&parts.cluster), parts.volume.id, parts.client);
+        let (cluster, volume) = (Arc::clone(&parts.cluster), parts.volume.id);
+        let id = lease::holder_id(parts.client, &parts.dir);
         let lease = if parts.read_only {
             None
-        } else if options.standby && !parts.takeover {
-            lease::acquire_if_free(cluster.as_ref(), volume, client).await?
+        } else if parts.takeover {
+            Some(lease::acquire(cluster.as_ref(), volume, id, true).await?)
+        } else if options.standby {
+            lease::if_free(lease::acquire_at_start(cluster.as_ref(), volume, id).await)?
         } else {
-            Some(lease::acquire(cluster.as_ref(), volume, client, parts.takeover).await?)
+            Some(lease::acquire_at_start(cluster.as_ref(), volume, id).await?)
         };
         let kept = lease.clone().map(|lease| KeptLease::start(&cluster, lease));
         if let Some(lease) = &lease {
@@ -198,7 +206,7 @@ impl Session {
         }
         let inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
         let view = inputs.view.clone();
-        let (session, events) = Self::assemble(&parts, options, inputs, lease.as_ref())?;
+        let (session, events) = Self::assemble(&parts, options, inputs, id, lease.as_ref())?;
         let mount = &session.mount;
         // Operations after a gap cannot be read, and must not be overwritten.
         match (&kept, &mount.gap) {
@@ -228,6 +236,7 @@ impl Session {
         parts: &SessionParts,
         options: TailOptions,
         inputs: MountInputs,
+        holder_id: ClientId,
         lease: Option<&HeldLease>,
     ) -> Result<(Self, StoreEvents), MountError> {
         let MountInputs {
@@ -307,6 +316,7 @@ impl Session {
             mount,
             volume,
             client: parts.client,
+            holder_id,
             client_file: Arc::new(parts.client_file.clone().into()),
             options,
             kept: Mutex::default(),
@@ -315,6 +325,7 @@ impl Session {
                 current_at: view.asked,
                 problem: String::new(),
             }),
+            takeover_failure: Mutex::default(),
             views: watch::Sender::new(view),
             running: Mutex::default(),
             tasks: CancellationToken::new(),

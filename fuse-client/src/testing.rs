@@ -9,11 +9,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use qsfs_disk::media::SimMedia;
-use qsfs_proto::api::VolumeTail;
 use qsfs_proto::api::{
     Applied, Backend, BackendAddress, BackendFacts, ClusterSettings, Head, Intent, Lease,
     MetadError, Mutation, PlacementAnswer, ShardReport, Verdict, Volume, VolumeSettings,
 };
+use qsfs_proto::api::{FollowerReport, VolumeTail};
 use qsfs_tail::protocol;
 use qsfs_tail::replica::{ReplicaLimits, ReplicaStore};
 use qsfs_zdb::client::ClientError;
@@ -62,6 +62,7 @@ pub(crate) struct World {
     pub(crate) commits: usize,
     pub(crate) began_anew: u64,
     pub(crate) tail: VolumeTail,
+    pub(crate) followers: Vec<FollowerReport>,
     pub(crate) replicas: BTreeMap<BackendId, ReplicaStore>,
 }
 
@@ -365,6 +366,18 @@ impl FakeCluster {
                 world.tail.log = log;
                 Applied::Done
             }),
+            Mutation::SetHandover { handover, .. } => {
+                world.tail.handover = handover;
+                Ok(Applied::Done)
+            }
+            Mutation::ReplaceRecord { epoch, mut record } => {
+                Self::check_epoch(world, epoch)?;
+                let old = &world.records[&record.datafile];
+                assert_eq!((old.version, old.epoch), (record.version, record.epoch));
+                record.version += 1;
+                world.records.insert(record.datafile, record);
+                Ok(Applied::Done)
+            }
             Mutation::ReportShards { reports } => {
                 world.reports.extend(reports);
                 Ok(Applied::Done)
@@ -387,6 +400,10 @@ impl FakeCluster {
 impl Cluster for FakeCluster {
     async fn tail(&self, _: VolumeId) -> Result<VolumeTail, MetadError> {
         Ok(self.reachable()?.tail.clone())
+    }
+
+    async fn followers(&self, _: VolumeId) -> Result<Vec<FollowerReport>, MetadError> {
+        Ok(self.reachable()?.followers.clone())
     }
 
     async fn volume(&self, _: &VolumeName) -> Result<Volume, MetadError> {

@@ -2,7 +2,7 @@
 //! running one.
 //!
 //! ```text
-//! metad refuses the epoch held, only because the cluster began anew -> acquire the lease again
+//! metad refuses the epoch held, only because the cluster began anew -> acquire the lease again, announce the key
 //!   no record, local copy      -> mark it `.sealed` and push it again, in the old order
 //!   no record, no local copy   -> give metad the saved record again; without one the contents are lost, which is reported
 //! -> write to `client.toml` that this is done -> commit under the new epoch
@@ -11,6 +11,7 @@
 //! metad refuses commits under an epoch from before its restore. So until all of this is done the head does not move, and no journal is
 //! committed whose predecessors have no record. An interrupted comparison is repeated from the beginning.
 
+use super::keys;
 use super::lost::LostContents;
 use super::mount::Mount;
 use crate::cluster::all_records;
@@ -30,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// Most records given to metad again in one commit.
 const BATCH: usize = 64;
@@ -40,7 +42,9 @@ const AGENTS_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Repeats the comparison for a running mount.
 pub(super) struct Comparison {
     pub(super) context: TransferContext,
-    pub(super) client: ClientId,
+    pub(super) holder_id: ClientId,
+    /// Ends with the session.
+    pub(super) tasks: CancellationToken,
     pub(super) client_file: Arc<Mutex<ClientFile>>,
     pub(super) mount: Arc<Mount>,
     pub(super) pusher: Pusher,
@@ -54,13 +58,16 @@ impl Comparison {
         let volume = cluster.volume_by_id(context.volume).await;
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
         let began_anew = cluster.began_anew();
-        if !is_free(&volume, began_anew, context.epoch.get(), self.client) {
+        if !is_free(&volume, began_anew, context.epoch.get(), self.holder_id) {
             return Ok(Refused::TakenOver);
         }
         tracing::warn!(
             "the metadata nodes were restored from an older state; comparing what was committed since with their records"
         );
-        let lease = lease::acquire(cluster, context.volume, self.client, true).await?;
+        let lease = lease::acquire(cluster, context.volume, self.holder_id, true).await?;
+        // The backup may be from before a rotation. A kit that metad accepts must open all that is committed.
+        let key = context.key.lock().clone();
+        keys::announce(cluster, &lease, context.store.dir(), &key).await?;
         let epoch = lease.epoch.get();
         let volume = cluster.volume_by_id(context.volume).await;
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
@@ -88,6 +95,7 @@ impl Comparison {
         file.save(context.store.dir())?;
         self.mount.compared(began_anew, &records, lost);
         context.epoch.set(epoch);
+        keys::send_label_secret(context, &self.tasks);
         tracing::warn!(
             %epoch, datafiles = again.len(),
             "this mount continues; datafiles that the restored metadata nodes have no record of are pushed again"

@@ -9,7 +9,8 @@ use crate::error::MountError;
 use crate::fuse::{FOLLOWER_TTL, own_caller};
 use crate::kit::RecoveryKit;
 use crate::lease;
-use qsfs_proto::api::{FollowerReport, Mutation};
+use qsfs_proto::api::Mutation;
+use qsfs_zstor::id::DatafileId;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +33,8 @@ impl Session {
         let mut unchanged = (None, Instant::now());
         // Views from before a change of the role are outdated.
         let mut not_before = Instant::now();
+        // The head at which this mount has stepped down, until its successor writes.
+        let mut handed_over = None;
         while cancelled
             .run_until_cancelled(views.changed())
             .await
@@ -41,20 +44,35 @@ impl Session {
             let view = views.borrow_and_update().clone();
             if view.volume.lease != unchanged.0 {
                 unchanged = (view.volume.lease.clone(), Instant::now());
+                if unchanged
+                    .0
+                    .as_ref()
+                    .is_some_and(|lease| lease.client != self.holder_id)
+                {
+                    *self.takeover_failure.lock() = None;
+                }
             }
             let is_free = view.volume.lease.is_none()
-                && view.successor().is_none_or(|client| client == self.client);
+                && view
+                    .successor()
+                    .is_none_or(|client| client == self.holder_id);
             let is_due = is_free || unchanged.1.elapsed() > ASK_AFTER;
             if view.asked < not_before {
                 continue;
             }
+            handed_over = handed_over.filter(|head| self.awaits_successor(&view, *head));
             if self.lease().is_some()
                 && view.successor().is_some()
                 && view.volume.epoch == self.epoch()
             {
-                if let Err(error) = self.hand_over(&write_back, cancelled).await {
-                    tracing::warn!(%error, "the handover failed; this mount stays the writer");
-                    self.end_request().await;
+                match self.hand_over(&write_back, cancelled).await {
+                    Ok(head) => handed_over = Some(head),
+                    Err(error) => {
+                        tracing::warn!(%error, "the handover failed; this mount stays the writer");
+                        if self.views.borrow().successor() == view.successor() {
+                            self.end_request().await;
+                        }
+                    }
                 }
                 (not_before, unchanged.1) = (Instant::now(), Instant::now());
             } else if self.lease().is_some()
@@ -64,15 +82,35 @@ impl Session {
                     .is_some_and(|request| request.epoch < self.epoch())
             {
                 self.end_request().await;
-            } else if self.lease().is_none() && self.options.standby && is_due {
+            } else if self.lease().is_none()
+                && (self.options.standby || handed_over.is_some())
+                && is_due
+            {
                 let outcome = cancelled.run_until_cancelled(self.take_over(&view)).await;
                 not_before = Instant::now();
-                let Some(Err(error)) = outcome else { continue };
-                tracing::warn!(%error, "this standby cannot take over; it tries again");
-                self.age.send_modify(|age| age.problem = error.to_string());
-                not_before += RETRY_PAUSE;
+                let failure = outcome.and_then(Result::err);
+                if let Some(error) = &failure {
+                    tracing::warn!(%error, "this mount cannot take over; it tries again");
+                    not_before += RETRY_PAUSE;
+                }
+                *self.takeover_failure.lock() = failure.map(|error| error.to_string());
             }
         }
+    }
+
+    /// Whether nobody has become the writer since this mount stepped down at `head`. Then it may take the volume back
+    /// even if it is no standby, because all that the kernel has cached is still true.
+    fn awaits_successor(&self, view: &VolumeView, head: DatafileId) -> bool {
+        let (epoch, tail) = (self.epoch(), &view.tail);
+        let is_open = tail.handover.is_some_and(|request| request.epoch == epoch);
+        self.lease().is_none()
+            && (is_open || view.volume.epoch == epoch)
+            && view.volume.head.datafile == head
+            && tail
+                .log
+                .segments
+                .iter()
+                .all(|segment| segment.id.epoch <= epoch)
     }
 
     /// Tells `qsfs volume handover` that its request is settled. If that fails, the next view shows the request again.
@@ -92,9 +130,9 @@ impl Session {
     async fn take_over(&self, view: &VolumeView) -> Result<(), MountError> {
         self.check_standby(view)?;
         let cluster = &self.context.cluster;
-        let Some(mut lease) =
-            lease::acquire_if_free(cluster.as_ref(), self.volume.id, self.client).await?
-        else {
+        let acquired =
+            lease::acquire(cluster.as_ref(), self.volume.id, self.holder_id, false).await;
+        let Some(mut lease) = lease::if_free(acquired)? else {
             return Ok(());
         };
         self.context.epoch.set(lease.epoch.get());
@@ -102,7 +140,9 @@ impl Session {
         let kept = KeptLease::start(cluster, lease);
         self.stop_following().await;
         if let Err(error) = self.prepare_to_write(&kept).await {
-            self.start_following();
+            if self.options.standby {
+                self.start_following();
+            }
             return Err(error);
         }
         *self.kept.lock() = Some(kept.confirmed());
@@ -110,7 +150,7 @@ impl Session {
         let changed_at = self.follower.lock().await.changed_at;
         tokio::time::sleep_until((changed_at + FOLLOWER_TTL + FOLLOWER_TTL / 10).into()).await;
         block_in_place(|| self.filesystem.start_writing(own_caller()))?;
-        tracing::info!(epoch = %self.epoch(), "this standby is the writer now");
+        tracing::info!(epoch = %self.epoch(), "this mount is the writer now");
         if view.successor().is_some() {
             self.end_request().await;
         }
@@ -144,7 +184,7 @@ impl Session {
     }
 
     /// Fails if only a new mount can write correctly.
-    fn check_standby(&self, view: &VolumeView) -> Result<(), MountError> {
+    pub(super) fn check_standby(&self, view: &VolumeView) -> Result<(), MountError> {
         let has_key = || {
             RecoveryKit::load(&self.local().dir().kit())
                 .is_ok_and(|kit| kit.verify(&view.volume).is_ok())
@@ -167,12 +207,19 @@ impl Session {
         Err(MountError::StandbyOutdated(why))
     }
 
-    /// Pushes everything and releases the lease.
+    /// Pushes everything and releases the lease, if the standby can take over. Returns the head.
     async fn hand_over(
         &self,
         write_back: &(impl Fn() + Sync),
         cancelled: &CancellationToken,
-    ) -> Result<(), String> {
+    ) -> Result<DatafileId, String> {
+        let accepted = async || {
+            let accepted = cancelled
+                .run_until_cancelled(self.until_successor_accepts())
+                .await;
+            accepted.unwrap_or_else(|| Err("the mount ends".to_owned()))
+        };
+        accepted().await?;
         let push = async |time: Duration| {
             let mut views = self.views.subscribe();
             tokio::select! {
@@ -192,24 +239,26 @@ impl Session {
                 break;
             }
         }
-        if self.views.borrow().successor().is_none() {
-            return Ok(());
-        }
+        // On a slow link, the pushes may have taken hours.
+        accepted().await?;
         block_in_place(write_back);
         // Compaction and checkpoints would add datafiles after the last push.
         let events = self.stop_event_loop().await.ok_or("the mount ends")?;
         block_in_place(|| self.filesystem.stop_writing());
-        let pushed = push(LAST_STALL_MAX).await;
-        match &pushed {
-            Ok(_) => self.step_down().await,
-            Err(_) => self.filesystem.resume_writing(),
-        }
+        let outcome = match push(LAST_STALL_MAX).await {
+            Ok(_) => Ok(self.step_down().await),
+            Err(error) => {
+                self.filesystem.resume_writing();
+                Err(error)
+            }
+        };
         self.start_event_loop(events);
-        pushed.map(drop)
+        outcome
     }
 
-    /// Ends the writing when everything is committed. Only a standby goes on to follow: otherwise the kernel caches too much.
-    async fn step_down(&self) {
+    /// Ends the writing when everything is committed, and returns the head. Only a standby goes on to follow: otherwise
+    /// the kernel caches too much.
+    async fn step_down(&self) -> DatafileId {
         let store = self.local();
         store.set_read_only();
         self.stop_pushing(true).await;
@@ -228,37 +277,24 @@ impl Session {
         self.age.send_modify(|age| {
             (age.current_at, age.problem) = (Instant::now(), problem.to_owned())
         });
+        // The next writer may use these ids again if they were released.
+        for file in store
+            .catalog()
+            .all()
+            .iter()
+            .filter(|file| file.name.id > head)
+        {
+            store.evict(file.name.id);
+        }
+        *self.follower.lock().await = Follower::new(
+            &self.context,
+            &self.fetcher,
+            self.filesystem.namespace(),
+            head,
+        );
         if self.options.standby {
-            // The next writer may use these ids again if they were released.
-            for file in store
-                .catalog()
-                .all()
-                .iter()
-                .filter(|file| file.name.id > head)
-            {
-                store.evict(file.name.id);
-            }
-            *self.follower.lock().await = Follower::new(
-                &self.context,
-                &self.fetcher,
-                self.filesystem.namespace(),
-                head,
-            );
             self.start_following();
         }
-    }
-
-    /// `None` if this is the writer.
-    pub(super) fn follower_report(&self) -> Option<FollowerReport> {
-        let age = self.age.borrow().clone();
-        self.lease().is_none().then(|| FollowerReport {
-            volume_id: self.volume.id.to_string(),
-            client: self.client.to_string(),
-            holder: lease::holder(),
-            standby: self.options.standby,
-            age_ms: u64::try_from(age.current_at.elapsed().as_millis()).unwrap_or(u64::MAX),
-            problem: self.mount.gap.clone().unwrap_or(age.problem),
-            accepts_handover: None,
-        })
+        head
     }
 }

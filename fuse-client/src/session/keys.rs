@@ -12,6 +12,7 @@ use crate::error::MountError;
 use crate::fetch::FetchError;
 use crate::kit::RecoveryKit;
 use crate::lease::{ACQUIRE_DEADLINE, HeldLease};
+use crate::push::transfer::TransferContext;
 use crate::store::layout::StateDir;
 use qsfs_proto::api::{MetadError, Mutation, Secret, Volume};
 use qsfs_zstor::id::{DatafileId, Stream};
@@ -22,6 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
 
 /// Time between two looks at what is left to re-encrypt.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
@@ -68,38 +70,28 @@ pub(super) async fn announce(
     Ok(())
 }
 
-impl Session {
-    /// Lets the recovery kit open the label of the cluster. It is repeated until metad takes it, which an older version does not.
-    pub(super) fn send_label_secret(&self) {
-        let context = &self.context;
-        let (cluster, volume, epoch, key) = (
-            Arc::clone(&context.cluster),
-            context.volume,
-            context.epoch.get(),
-            Arc::clone(&context.key),
-        );
-        let sending = async move {
-            loop {
-                let secret = Secret(key.lock().label_secret());
-                match cluster
-                    .mutate(
-                        Mutation::SetLabelSecret {
-                            volume,
-                            epoch,
-                            secret,
-                        },
-                        ACQUIRE_DEADLINE,
-                    )
-                    .await
-                {
-                    Ok(_) | Err(MetadError::Fenced { .. }) => return,
-                    Err(_) => tokio::time::sleep(SEND_AGAIN_AFTER).await,
-                }
+/// Lets the recovery kit open the label of the cluster. It is repeated until metad takes it, which an older version does
+/// not, or until `cancelled`.
+pub(super) fn send_label_secret(context: &TransferContext, cancelled: &CancellationToken) {
+    let (context, epoch) = (context.clone(), context.epoch.get());
+    let sending = async move {
+        loop {
+            let secret = Secret(context.key.lock().label_secret());
+            let set = Mutation::SetLabelSecret {
+                volume: context.volume,
+                epoch,
+                secret,
+            };
+            match context.cluster.mutate(set, ACQUIRE_DEADLINE).await {
+                Ok(_) | Err(MetadError::Fenced { .. }) => return,
+                Err(_) => tokio::time::sleep(SEND_AGAIN_AFTER).await,
             }
-        };
-        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(sending));
-    }
+        }
+    };
+    tokio::spawn(cancelled.clone().run_until_cancelled_owned(sending));
+}
 
+impl Session {
     /// Encrypts with the key of this kit from now on. It must be a rotation of the present key.
     pub async fn use_kit(&self, path: &Path) -> Result<(), MountError> {
         let _one_at_a_time = self.rotating.lock().await;
@@ -118,7 +110,7 @@ impl Session {
         self.fetcher.set_key(kit.key.clone());
         *self.context.key.lock() = kit.key;
         if self.lease().is_some() {
-            self.send_label_secret();
+            send_label_secret(&self.context, &self.tasks);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use super::inventory::Inventory;
 use super::renewal::KeptLease;
 use super::task::SessionTask;
 use super::view::VolumeView;
-use super::{Session, follower};
+use super::{Session, follower, keys};
 use crate::error::MountError;
 use crate::push::Pusher;
 use crate::store::StoreEvents;
@@ -116,13 +116,14 @@ impl Session {
         ));
         let comparison = Comparison {
             context: context.clone(),
-            client: self.client,
+            holder_id: self.holder_id,
+            tasks: self.tasks.clone(),
             client_file: Arc::clone(&self.client_file),
             mount: Arc::clone(mount),
             pusher,
         };
         kept.renewal.attach(Arc::clone(mount), Some(comparison));
-        self.send_label_secret();
+        keys::send_label_secret(context, &self.tasks);
         Ok(())
     }
 

@@ -50,6 +50,12 @@ pub(super) async fn run(
             "{name} was not handed over in time, and the request is withdrawn; see `qsfs status`, or give a longer --timeout"
         );
     };
+    let is_new =
+        |writer: &String| *writer == standby.holder || Some(writer) != status.writer.as_ref();
+    let Some(writer) = writer.filter(is_new) else {
+        let why = refusal(connection, name, &standby).await;
+        bail!("{name} was not handed over, and its writer keeps it: {why}");
+    };
     if writer != standby.holder {
         bail!(
             "{writer} has become the writer of {name} instead of {0}; see the log of {0}",
@@ -57,6 +63,27 @@ pub(super) async fn run(
         );
     }
     print(&format!("{writer} is the writer of {name} now\n"))
+}
+
+/// Why the writer has kept the volume, or taken it back.
+async fn refusal(
+    connection: &ClusterConnection,
+    name: &VolumeName,
+    standby: &FollowerReport,
+) -> String {
+    let holder = &standby.holder;
+    let followers = volume_status(connection, name)
+        .await
+        .map(|status| status.followers);
+    match followers.map(|all| all.into_iter().find(|one| one.client == standby.client)) {
+        Ok(None) => format!("the standby {holder} does not report any more"),
+        Ok(Some(now)) if !now.problem.is_empty() => {
+            format!("the standby {holder} is not ready: {}", now.problem)
+        }
+        _ => format!(
+            "the last push or the takeover failed; see `qsfs status`, and the logs of the writer and of {holder}"
+        ),
+    }
 }
 
 async fn volume_status(
@@ -104,8 +131,11 @@ fn choose(
     Ok(best)
 }
 
-/// Waits until a new writer accepts changes, and returns its `host:pid`.
-async fn next_writer(connection: &ClusterConnection, before: &Volume) -> anyhow::Result<String> {
+/// Waits until a new writer accepts changes, and returns its `host:pid`; `None` if the writer keeps the volume.
+async fn next_writer(
+    connection: &ClusterConnection,
+    before: &Volume,
+) -> anyhow::Result<Option<String>> {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let tail = connection
@@ -117,7 +147,7 @@ async fn next_writer(connection: &ClusterConnection, before: &Volume) -> anyhow:
         if tail.handover.is_none() {
             let volume = connection.client().volume_by_id(before.id).await?;
             let lease = volume.lease.filter(|_| volume.epoch > before.epoch);
-            return Ok(lease.context("the writer could not push everything and keeps the volume; see its log and `qsfs status`")?.holder);
+            return Ok(lease.map(|lease| lease.holder));
         }
     }
 }

@@ -2,6 +2,8 @@
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod writer_changes;
+
 use clap::ValueEnum;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};

@@ -171,3 +171,37 @@ async fn members_that_are_full_gone_or_slow_are_replaced() {
     session.end(soon(), &|_| {}).await.unwrap();
     assert_eq!(cluster.0.lock().tail.log.segments, []);
 }
+
+/// A standby accepted the volume and died. The former writer was no standby, so nobody could write any more.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_writer_takes_the_volume_back_if_its_successor_does_not_come() {
+    let (cluster, base) = cluster();
+    let session = Session::begin(taker(&cluster, &base, 1)).await.unwrap();
+    write_durably(&session, "before", b"1");
+    let (epoch, to) = (session.epoch(), ClientId::from_bytes([2; 16]));
+    {
+        let mut world = cluster.0.lock();
+        world.tail.handover = Some(qsfs_proto::api::Handover { epoch, to });
+        world.followers.push(qsfs_proto::api::FollowerReport {
+            client: to.to_string(),
+            accepts_handover: Some(true),
+            ..Default::default()
+        });
+    }
+    let cancelled = CancellationToken::new();
+    let watching = async {
+        until("it steps down", async || {
+            cluster.volume_now().lease.is_none()
+        })
+        .await;
+        assert!(session.report().read_only);
+        until("it writes again", async || !session.report().read_only).await;
+        cancelled.cancel();
+    };
+    tokio::join!(session.change_roles(|| {}, &cancelled), watching);
+    write_durably(&session, "after", b"2");
+    session.end(soon(), &|_| {}).await.unwrap();
+    let next = Session::begin(taker(&cluster, &base, 3)).await.unwrap();
+    assert_eq!(read(&next, "before").await.unwrap(), b"1");
+    assert_eq!(read(&next, "after").await.unwrap(), b"2");
+}

@@ -1,0 +1,88 @@
+//! The id under which a mount holds the lease. It tells a restarted mount from one with a copy of the state directory.
+//!
+//! metad gives a lease to the id that holds it without waiting. That is safe only if the former holder has ended. A
+//! mount knows this if it has locked the very directory that the holder had locked, under the same running kernel. So
+//! the id consists of the first half of the client id, and of a hash of the boot id and of the directory's device and
+//! inode. A clone of a machine, a copy of a directory and a machine that was rebooted all get another id, and for metad
+//! they are other clients. Host names and machine ids prove nothing, because clones share them.
+
+use super::{HeldLease, acquire};
+use crate::cluster::Cluster;
+use crate::error::MountError;
+use crate::store::layout::StateDir;
+use qsfs_proto::api::MetadError;
+use qsfs_zstor::id::{ClientId, VolumeId};
+use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
+
+/// A random number that the kernel chooses when it starts.
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+/// Bytes that the id shares with the client id.
+const SHARED_BYTES: usize = 8;
+/// Time between two requests for a lease that may be about to end.
+const ASK_EVERY: Duration = Duration::from_millis(250);
+/// Longest wait for the end of a lease, in lifetimes. metad waits a little more than two on the slowest link.
+const LIFETIMES_MAX: u32 = 3;
+
+/// The id for a mount that has locked this state directory.
+pub(crate) fn holder_id(client: ClientId, dir: &StateDir) -> ClientId {
+    let mut hasher = blake3::Hasher::new();
+    match (std::fs::read(BOOT_ID), std::fs::metadata(dir.root())) {
+        (Ok(boot), Ok(directory)) => hasher
+            .update(&boot)
+            .update(&directory.dev().to_le_bytes())
+            .update(&directory.ino().to_le_bytes()),
+        // Without a proof, every start waits for the lease.
+        _ => hasher.update(&rand::random::<[u8; 16]>()),
+    };
+    let mut id = *client.as_bytes();
+    hasher.finalize_xof().fill(&mut id[SHARED_BYTES..]);
+    ClientId::from_bytes(id)
+}
+
+/// Whether both ids belong to one state directory or to copies of it. Older versions hold the lease as the client.
+fn are_related(one: ClientId, other: ClientId) -> bool {
+    one.as_bytes()[..SHARED_BYTES] == other.as_bytes()[..SHARED_BYTES]
+}
+
+/// Acquires the lease for a mount that starts. If the holder may be this mount before a reboot, waits until the lease
+/// ends. A holder that renews the lease in that time runs on a copy of the state directory, and keeps the volume.
+pub(crate) async fn acquire_at_start(
+    cluster: &dyn Cluster,
+    volume: VolumeId,
+    id: ClientId,
+) -> Result<HeldLease, MountError> {
+    let (begun, mut first_seen) = (Instant::now(), None);
+    loop {
+        let reason = match acquire(cluster, volume, id, false).await {
+            Err(MountError::Metad {
+                reason: reason @ MetadError::Held { .. },
+                ..
+            }) => reason,
+            outcome => return outcome,
+        };
+        let (found, settings) = tokio::try_join!(cluster.volume_by_id(volume), cluster.settings())
+            .map_err(MountError::metad("look up the volume's lease"))?;
+        let is_late =
+            begun.elapsed() > Duration::from_millis(settings.lease_ttl_ms) * LIFETIMES_MAX;
+        let step = match found.lease {
+            Some(lease) if !are_related(lease.client, id) => Some("acquire the volume's lease"),
+            Some(lease) if first_seen.is_none() => {
+                tracing::info!(
+                    holder = lease.holder,
+                    "the lease is of this state directory before a reboot, or of a copy of it; waiting for its end"
+                );
+                first_seen = Some(lease);
+                None
+            }
+            Some(lease) if first_seen.as_ref() != Some(&lease) => Some(
+                "acquire the lease from a running mount whose state directory is a copy of this one",
+            ),
+            _ => is_late.then_some("wait for the end of the volume's lease"),
+        };
+        if let Some(step) = step {
+            return Err(MountError::Metad { step, reason });
+        }
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+}
