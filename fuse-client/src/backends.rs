@@ -53,6 +53,10 @@ pub trait PieceStore: Send + Sync + 'static {
     async fn set(&self, key: &[u8], value: Bytes) -> Result<(), ClientError>;
     /// Deletes a key; returns false if it did not exist.
     async fn delete(&self, key: &[u8]) -> Result<bool, ClientError>;
+    /// Whether a key has a value.
+    async fn exists(&self, key: &[u8]) -> Result<bool, ClientError> {
+        Ok(self.get(key).await?.is_some())
+    }
     /// Sends a request about a tail. Only backends that an agent hosts know them.
     async fn tail(&self, _key: &[u8], _request: &[u8]) -> Result<Bytes, ClientError> {
         Err(ClientError::Refused {
@@ -101,6 +105,10 @@ impl PieceStore for ZdbClient {
 
     async fn delete(&self, key: &[u8]) -> Result<bool, ClientError> {
         Self::delete(self, key).await
+    }
+
+    async fn exists(&self, key: &[u8]) -> Result<bool, ClientError> {
+        Self::exists(self, key).await
     }
 
     async fn tail(&self, key: &[u8], request: &[u8]) -> Result<Bytes, ClientError> {

@@ -20,6 +20,7 @@ mod keys;
 mod lost;
 mod mount;
 mod quotas;
+mod reencoded;
 mod renewal;
 mod roles;
 mod snapshot_requests;
@@ -30,6 +31,7 @@ mod sync;
 mod task;
 #[cfg(test)]
 mod tests;
+mod verification;
 mod view;
 
 use crate::backends::{Backends, Connector};
@@ -258,6 +260,10 @@ impl Session {
             Arc::clone(&context.cluster),
             parts.cache_limit_bytes,
         ));
+        local
+            .catalog()
+            .unverified()
+            .keep_all(&local, inputs.began_anew);
         cache.compared(inputs.began_anew);
         let store = Arc::new(VolumeStore::new(
             Arc::clone(&local),

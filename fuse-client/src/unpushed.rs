@@ -10,11 +10,12 @@
 
 mod changes;
 mod export;
+mod former_records;
 mod remote;
 mod source;
 
 pub use export::{Exported, Problem};
-pub use remote::{Remote, connect};
+pub use remote::{ExportConnection, Remote, connect};
 
 use crate::error::MountError;
 use crate::filesystem::{FileSystem, FileSystemOptions};

@@ -62,7 +62,8 @@ pub(crate) const FINDINGS: &[(&str, &str, &str)] = &[
     (
         "DATA_UNREADABLE",
         "Fewer than k shards of some datafiles can be reached, so these datafiles cannot be read now.",
-        "Bring backends back. Nothing can be rebuilt from fewer than k shards.",
+        "Bring backends back. Nothing can be rebuilt from fewer than k shards. If the metadata was restored from a backup \
+         that is older than a change of the policy, `qsfs recover --from-backends` finds the newer shards.",
     ),
     (
         "AT_RISK_AGE",

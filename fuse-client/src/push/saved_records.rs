@@ -2,7 +2,7 @@
 //!
 //! After metad was restored from a backup it may lack the records of newer commits. Datafiles with a local copy are then pushed again. Of
 //! evicted ones only the shards are left, and metad gets the records saved here, which say where they are. A record is saved before its
-//! datafile can be evicted. Every mount writes the file anew from the records of metad.
+//! datafile can be evicted. Every mount writes the file anew from the records of metad, and adds those of re-encoded datafiles.
 
 use crate::store::layout::StateDir;
 use parking_lot::Mutex;
@@ -10,9 +10,10 @@ use qsfs_disk::atomic_file;
 use qsfs_disk::datafile::{Datafile, DatafileError, DatafileHeader};
 use qsfs_disk::media::Media;
 use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::policy::Geometry;
 use qsfs_zstor::record::EncodingRecord;
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Name of the file in the state directory.
@@ -33,29 +34,53 @@ fn path(dir: &StateDir) -> PathBuf {
     dir.root().join(FILE)
 }
 
+/// Keeps the saved records of a state directory in `target` too, for an export of what is set aside there. Blocking.
+pub(crate) fn keep_in(dir: &StateDir, target: &Path) {
+    let (from, to) = (path(dir), target.join(FILE));
+    if !from.exists() || to.exists() {
+        return;
+    }
+    // A link needs no space. It keeps its contents, because the next writer replaces the file.
+    let kept = std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(drop));
+    if let Err(error) = kept {
+        tracing::warn!(path = %to.display(), %error, "cannot keep the saved records; an export may lack evicted files");
+    }
+}
+
+/// An open file of records.
+#[derive(Debug)]
+struct RecordsFile {
+    file: Datafile,
+    /// The datafiles by the geometry of their newest record in the file.
+    by_geometry: HashMap<Geometry, BTreeSet<DatafileId>>,
+}
+
 /// Records that are to replace the saved ones. All calls block.
-pub(crate) struct RecordsDraft(Datafile);
+pub(crate) struct RecordsDraft(RecordsFile);
 
 impl RecordsDraft {
     pub(crate) fn create(media: &Arc<dyn Media>, dir: &StateDir) -> Result<Self, DatafileError> {
         let path = path(dir).with_extension("new");
         // If one that was left behind cannot be removed, creating fails.
         let _ = media.remove(&path);
-        Ok(Self(Datafile::create(media, &path, HEADER)?))
+        Ok(Self(RecordsFile {
+            file: Datafile::create(media, &path, HEADER)?,
+            by_geometry: HashMap::new(),
+        }))
     }
 
     pub(crate) fn with<'a>(
         mut self,
         records: impl Iterator<Item = &'a EncodingRecord>,
     ) -> Result<Self, DatafileError> {
-        append(&mut self.0, records)?;
+        self.0.append(records)?;
         Ok(self)
     }
 }
 
 /// See the module. Saves nothing until [`Self::replace`] was called, which a follower does not do.
 #[derive(Debug, Default)]
-pub struct SavedRecords(Mutex<Option<Datafile>>);
+pub struct SavedRecords(Mutex<Option<RecordsFile>>);
 
 impl SavedRecords {
     /// Whether a state directory has saved records. If not, no writer used it, or only one of an older version.
@@ -105,36 +130,86 @@ impl SavedRecords {
         &self,
         media: &Arc<dyn Media>,
         dir: &StateDir,
-        RecordsDraft(file): RecordsDraft,
+        RecordsDraft(saved): RecordsDraft,
     ) -> Result<(), DatafileError> {
-        file.sync()?;
-        atomic_file::rename(&**media, file.path(), &path(dir))?;
-        *self.0.lock() = Some(file);
+        saved.file.sync()?;
+        atomic_file::rename(&**media, saved.file.path(), &path(dir))?;
+        *self.0.lock() = Some(saved);
         Ok(())
     }
 
     /// Adds records, durably. Blocking.
     pub fn add(&self, records: &[EncodingRecord]) -> Result<(), DatafileError> {
         match &mut *self.0.lock() {
-            Some(file) => append(file, records.iter()).and_then(|()| file.sync()),
+            Some(saved) => saved
+                .append(records.iter())
+                .and_then(|()| saved.file.sync()),
             None => Ok(()),
         }
     }
+
+    /// The oldest datafiles whose saved record has another geometry, at most `max`. Blocking.
+    pub(crate) fn with_other_geometry(&self, geometry: Geometry, max: usize) -> Vec<DatafileId> {
+        let saved = self.0.lock();
+        let groups = saved.iter().flat_map(|saved| &saved.by_geometry);
+        let others = groups.filter(|(other, _)| **other != geometry);
+        let oldest: BTreeSet<_> = others.flat_map(|(_, ids)| ids.iter().take(max)).collect();
+        oldest.into_iter().take(max).copied().collect()
+    }
+
+    /// Takes the records that metad has of the datafiles `asked`, and saves those that have a new geometry. Returns how
+    /// many of the datafiles were re-encoded or released. Blocking.
+    pub(crate) fn update(
+        &self,
+        asked: &[DatafileId],
+        mut records: Vec<EncodingRecord>,
+    ) -> Result<usize, DatafileError> {
+        let released: Vec<_> = asked
+            .iter()
+            .filter(|id| records.iter().all(|record| record.datafile != **id))
+            .collect();
+        if let Some(saved) = &mut *self.0.lock() {
+            released.iter().for_each(|id| saved.forget(**id));
+            records.retain(|record| {
+                let same = saved.by_geometry.get(&record.geometry);
+                !same.is_some_and(|ids| ids.contains(&record.datafile))
+            });
+        }
+        if !records.is_empty() {
+            self.add(&records)?;
+        }
+        Ok(released.len() + records.len())
+    }
 }
 
-fn append<'a>(
-    file: &mut Datafile,
-    records: impl Iterator<Item = &'a EncodingRecord>,
-) -> Result<(), DatafileError> {
-    // Meta datafiles are never evicted.
-    let data: Vec<&EncodingRecord> = records
-        .filter(|record| record.stream == Stream::Data)
-        .collect();
-    for some in data.chunks(FRAME_RECORDS) {
-        let encoded = postcard::to_stdvec(some).expect("plain data types always encode");
-        file.append(KIND_RECORDS, &[&[VERSION], &encoded])?;
+impl RecordsFile {
+    fn append<'a>(
+        &mut self,
+        records: impl Iterator<Item = &'a EncodingRecord>,
+    ) -> Result<(), DatafileError> {
+        // Meta datafiles are never evicted.
+        let data: Vec<&EncodingRecord> = records
+            .filter(|record| record.stream == Stream::Data)
+            .collect();
+        for some in data.chunks(FRAME_RECORDS) {
+            let encoded = postcard::to_stdvec(some).expect("plain data types always encode");
+            self.file.append(KIND_RECORDS, &[&[VERSION], &encoded])?;
+        }
+        for record in data {
+            self.forget(record.datafile);
+            self.by_geometry
+                .entry(record.geometry)
+                .or_default()
+                .insert(record.datafile);
+        }
+        Ok(())
     }
-    Ok(())
+
+    fn forget(&mut self, datafile: DatafileId) {
+        for ids in self.by_geometry.values_mut() {
+            ids.remove(&datafile);
+        }
+    }
 }
 
 #[cfg(test)]

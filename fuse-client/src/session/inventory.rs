@@ -8,7 +8,7 @@ use super::mount::Mount;
 use crate::cluster::{RECORDS_PAGE, may_lack_records};
 use crate::error::MountError;
 use crate::push::policy::meets_policy;
-use crate::push::saved_records::RecordsDraft;
+use crate::push::saved_records::{RecordsDraft, SavedRecords};
 use crate::push::transfer::TransferContext;
 use crate::push::unfinished;
 use futures::future::{BoxFuture, FutureExt};
@@ -93,6 +93,18 @@ impl Inventory {
         *self.mount.lost.lock() = lost;
         draft = self.add(&given, draft, &mut below_policy);
         block_in_place(|| {
+            // Until the records of a restored metad are verified, the saved ones may be the only ones with shards.
+            if self
+                .mount
+                .store
+                .catalog()
+                .unverified()
+                .get()
+                .began_anew
+                .is_some()
+            {
+                draft = draft.and_then(|draft| draft.with(SavedRecords::load(media, dir).values()));
+            }
             unfinished::forget_others(&context.store);
             if let Err(error) =
                 draft.and_then(|draft| context.saved_records.install(media, dir, draft))

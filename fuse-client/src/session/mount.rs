@@ -203,6 +203,10 @@ impl Mount {
     pub(super) fn compared(&self, began_anew: u64, records: &[EncodingRecord], lost: LostContents) {
         self.committed.replace(records);
         *self.lost.lock() = lost;
+        self.store
+            .catalog()
+            .unverified()
+            .keep_all(&self.store, began_anew);
         self.cache.compared(began_anew);
     }
 
@@ -226,6 +230,7 @@ impl Mount {
                 .failure()
                 .or_else(blocked)
                 .or_else(|| store.unreadable())
+                .or_else(|| store.catalog().unverified().get().problem.clone())
                 .or_else(|| self.missing())
                 .unwrap_or_default(),
             tail: self.tail.report(self.namespace().applied_sequence()),

@@ -6,7 +6,7 @@ use super::inventory::Inventory;
 use super::renewal::KeptLease;
 use super::task::SessionTask;
 use super::view::VolumeView;
-use super::{Session, follower, keys};
+use super::{Session, follower, keys, reencoded, verification};
 use crate::error::MountError;
 use crate::push::Pusher;
 use crate::store::StoreEvents;
@@ -24,6 +24,8 @@ const FINISH_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(super) struct RoleTasks {
     following: Option<SessionTask<Option<()>>>,
     writing: Option<(SessionTask<()>, SessionTask<Replicator>)>,
+    /// Keeps the records of metad and the saved ones true.
+    records: Option<SessionTask<Option<((), ())>>>,
     event_loop: Option<SessionTask<StoreEvents>>,
 }
 
@@ -114,6 +116,13 @@ impl Session {
             SessionTask::new(push, cancelled),
             SessionTask::spawn(|cancelled| replicator.run(cancelled)),
         ));
+        let records = futures::future::join(
+            verification::run(context.clone(), Arc::clone(mount)),
+            reencoded::run(context.clone(), Arc::clone(mount)),
+        );
+        self.running.lock().records = Some(SessionTask::spawn(|cancelled| {
+            cancelled.run_until_cancelled_owned(records)
+        }));
         let comparison = Comparison {
             context: context.clone(),
             holder_id: self.holder_id,
@@ -133,6 +142,10 @@ impl Session {
             return;
         };
         push.stop().await;
+        let records = self.running.lock().records.take();
+        if let Some(records) = records {
+            records.stop().await;
+        }
         if let Some(replicator) = tail.stop().await
             && finish
         {

@@ -11,6 +11,7 @@ use crate::store::layout::Stage;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::id::DatafileId;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Time between progress reports.
@@ -95,6 +96,7 @@ impl Session {
         let total_bytes = self
             .until_committed(pusher, target, limit, progress)
             .await?;
+        self.until_verified(limit).await?;
         if let Some(lease) = &self.lease() {
             let report = self.mount.client_report();
             lease::tell(self.context.cluster.as_ref(), lease, report).await;
@@ -149,6 +151,33 @@ impl Session {
                 Err(SettleError::Deadline { .. }) if Instant::now() < deadline() => {}
                 settled => return settled.map(|()| total_bytes),
             }
+        }
+    }
+
+    /// After a restore of metad, waits until no local copy is the only one any more.
+    async fn until_verified(&self, limit: WaitLimit) -> Result<(), SettleError> {
+        let unverified = self.mount.store.catalog().unverified();
+        let (mut last, mut progressed) = ((0, 0), Instant::now());
+        loop {
+            let waiting = unverified.get().datafiles.len();
+            if waiting == 0 {
+                return Ok(());
+            }
+            if let Some(epoch) = self.local().fenced() {
+                return Err(SettleError::Fenced(epoch));
+            }
+            let now = (waiting, unverified.stored_bytes.load(Ordering::Relaxed));
+            if std::mem::replace(&mut last, now) != now {
+                progressed = Instant::now();
+            }
+            if Instant::now() > limit.deadline(progressed) {
+                let why = unverified.get().problem.clone();
+                let why = why.unwrap_or_else(|| {
+                    "metad was restored, and their shards are being looked for".to_owned()
+                });
+                return Err(SettleError::Deadline { waiting, why });
+            }
+            tokio::time::sleep(PROGRESS_EVERY).await;
         }
     }
 

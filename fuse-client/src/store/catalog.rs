@@ -1,11 +1,14 @@
 //! The sealed and pushed local datafiles, and how many of their bytes are at risk.
 
+mod unverified;
+
 use super::layout::{DatafileName, Stage};
 use parking_lot::RwLock;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use unverified::UnverifiedCopies;
 
 /// One sealed or pushed local datafile.
 #[derive(Debug)]
@@ -72,9 +75,15 @@ impl AtRisk {
 pub struct Catalog {
     files: RwLock<BTreeMap<DatafileId, Arc<LocalFile>>>,
     clock: AtomicU64,
+    unverified: UnverifiedCopies,
 }
 
 impl Catalog {
+    /// The committed datafiles whose records may have no shards.
+    pub(crate) const fn unverified(&self) -> &UnverifiedCopies {
+        &self.unverified
+    }
+
     /// Adds a datafile.
     pub fn insert(&self, file: LocalFile) -> Arc<LocalFile> {
         let file = Arc::new(file);
@@ -132,8 +141,12 @@ impl Catalog {
         Ok(Some(Arc::clone(file)))
     }
 
-    /// Removes a datafile if it is committed, for eviction. One that entered the push queue again meanwhile stays.
+    /// Removes a datafile if it is committed, for eviction. One that entered the push queue again meanwhile stays, and so
+    /// does one whose record is not verified.
     pub(super) fn remove_pushed(&self, id: DatafileId) -> Option<Arc<LocalFile>> {
+        if self.unverified.get().datafiles.contains(&id) {
+            return None;
+        }
         let mut files = self.files.write();
         let pushed = files.get(&id)?.name.stage == Stage::Pushed;
         pushed.then(|| files.remove(&id)).flatten()

@@ -4,6 +4,7 @@ use super::io_error;
 use super::layout::{DatafileName, Stage, StateDir};
 use super::open::{local_names, names_in};
 use super::synced_point;
+use crate::push::saved_records;
 use crate::store_api::StoreError;
 use qsfs_disk::media::Media;
 use qsfs_zstor::id::Stream;
@@ -44,6 +45,7 @@ pub fn set_aside(
     media
         .create_dir_all(&target)
         .map_err(|source| io_error("create", &target, source))?;
+    saved_records::keep_in(dir, &target);
     let mut moved = Vec::new();
     for name in names.iter().filter(goes) {
         let (from, to) = (dir.datafile(*name), target.join(name.file_name()));

@@ -11,12 +11,11 @@ use clap::Args;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fuse_client::control::{Answer, Client, Report, Request};
 use qsfs_fuse_client::error::MountError;
-use qsfs_fuse_client::fetch::Fetcher;
 use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_fuse_client::state::{ClientFile, StateLock, lock};
 use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_fuse_client::unpushed::{
-    Changed, Exported, Kept, Remote, Unpushed, connect, kept_aside, kept_in_place,
+    Changed, ExportConnection, Exported, Kept, Remote, Unpushed, kept_aside, kept_in_place,
 };
 use serde_json::{Value, json};
 use std::io::Write;
@@ -77,7 +76,7 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
         unpushed.kept.aside || !(unpushed.changed.is_empty() && unpushed.damage.is_empty())
     });
     if let Some(target) = &arguments.to {
-        export(&mut found, &state, target, cluster).await?;
+        export(&mut found, &media, &state, target, cluster).await?;
     }
     if arguments.json {
         print_json("unpushed", &found.iter().map(as_json).collect::<Vec<_>>())?;
@@ -126,6 +125,7 @@ async fn kept(
 
 async fn export(
     found: &mut [EpochExport],
+    media: &Arc<dyn Media>,
     state: &StateDir,
     target: &Path,
     cluster: Option<&Path>,
@@ -134,18 +134,20 @@ async fn export(
     std::fs::create_dir_all(target).with_context(made)?;
     let target = target.canonicalize().with_context(made)?;
     let remote = |changed: &Changed| changed.remote_bytes > 0;
-    let fetcher = match found
+    let connection = match found
         .iter()
         .any(|found| found.unpushed.changed.iter().any(remote))
     {
-        true => fetcher(state, cluster).await,
+        true => connect(state, cluster).await,
         false => Err(anyhow::anyhow!("there was nothing to fetch")),
     };
     for found in found {
         let unpushed = &found.unpushed;
         let epoch = unpushed.kept.epoch;
-        unpushed.set_remote(match &fetcher {
-            Ok(fetcher) => Remote::new(Arc::clone(fetcher), epoch),
+        unpushed.set_remote(match &connection {
+            Ok(connection) => {
+                tokio::task::block_in_place(|| connection.remote(media, state, &unpushed.kept))
+            }
             Err(error) => Remote::none(exit::message(error)),
         });
         let target = target.join(format!("epoch-{epoch}"));
@@ -158,10 +160,10 @@ async fn export(
 
 /// Connects to the backends to fetch data that is not stored locally. The key comes from the state directory,
 /// and so does the identity if there is no cluster file.
-async fn fetcher(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<Arc<Fetcher>> {
+async fn connect(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<ExportConnection> {
     let kit = RecoveryKit::load(&state.kit())?;
     let (context, _) = mount::resolve_identity(cluster, Some(&kit))?;
-    Ok(connect(&endpoints::with_known(context, Some(&kit)), &kit).await?)
+    Ok(ExportConnection::open(&endpoints::with_known(context, Some(&kit)), &kit).await?)
 }
 
 fn as_json(found: &EpochExport) -> Value {

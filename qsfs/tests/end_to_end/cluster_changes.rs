@@ -1,5 +1,7 @@
 //! Disks, addresses, policies and names change while the cluster runs.
 
+mod older_backup;
+
 use crate::filled_cluster::{FilledCluster, assert_has};
 use qsfs_jepsen_tests::daemons::free_address;
 use qsfs_jepsen_tests::wait::holds;

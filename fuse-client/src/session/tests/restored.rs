@@ -308,3 +308,81 @@ async fn shards_that_moved_since_the_backup_are_found() {
     session.end(soon(), &|_| {}).await.unwrap();
     check_elsewhere(&cluster, &temp.path().join("b"), &[("old", 1), ("new", 2)]).await;
 }
+
+/// The backup named shards that re-encoding had deleted since. The writer evicted the only good copies, and the journals
+/// could not be read on any other machine.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn datafiles_whose_restored_records_have_no_shards_are_stored_again() {
+    for killed in [false, true] {
+        let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+        let dir = temp.path().join("a");
+        let (mut session, backup) = with_backup(&cluster, &dir).await;
+        let held = session.epoch();
+        cluster.lose_shards(&[0, 1, 2]);
+        cluster.set_trouble(&[1, 2, 3, 4], Some(Trouble::Full));
+        cluster.restore(&backup);
+        resumed(&session, held).await;
+        if killed {
+            kill(session).await;
+            session = begin(&cluster, &dir).await;
+        }
+        until("the problem is known", async || {
+            session
+                .local()
+                .catalog()
+                .unverified()
+                .get()
+                .problem
+                .is_some()
+        })
+        .await;
+        assert_eq!(session.evict_all().datafiles, 0);
+        cluster.set_trouble(&[1, 2, 3, 4], None);
+        sync(&session).await.unwrap();
+        cluster.check_stored();
+        assert!(session.evict_all().datafiles > 0);
+        assert_eq!(session.cache().status().evictable_bytes, 0);
+        session.end(soon(), &|_| {}).await.unwrap();
+        check_elsewhere(&cluster, &temp.path().join("b"), &[("old", 1), ("new", 2)]).await;
+    }
+}
+
+/// The files were evicted, and only the saved records knew their shards.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn evicted_files_that_a_restore_has_undone_are_exported() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let (dir, target) = (temp.path().join("a"), temp.path().join("exported"));
+    let (session, backup) = with_backup(&cluster, &dir).await;
+    session.evict_all();
+    kill(session).await;
+    cluster.restore(&backup);
+    let taker = SessionParts {
+        takeover: true,
+        ..parts(&cluster, &temp.path().join("b"), 2)
+    };
+    let taker = Session::begin(taker).await.unwrap();
+    write(&taker, "theirs", &contents(5, 4_000_000));
+    taker.end(soon(), &|_| {}).await.unwrap();
+    // This mount saves the records anew.
+    let back = begin(&cluster, &dir).await;
+    back.end(soon(), &|_| {}).await.unwrap();
+
+    let connection = crate::unpushed::ExportConnection {
+        cluster: Arc::new(cluster.clone()),
+        backends: Arc::clone(&back.context.backends),
+        volume: back.volume().id,
+        key: FakeCluster::key(),
+    };
+    let (media, state): (Arc<dyn Media>, _) = (Arc::new(DiskMedia), StateDir::new(&dir));
+    let kept = crate::unpushed::kept_aside(&media, &state)
+        .unwrap()
+        .remove(0);
+    let scratch = tempfile::tempdir().unwrap();
+    let exported = tokio::task::block_in_place(|| {
+        let found = crate::unpushed::Unpushed::load(&media, &state, kept, scratch.path()).unwrap();
+        found.set_remote(connection.remote(&media, &state, &found.kept));
+        found.export(&target, &tokio::runtime::Handle::current())
+    });
+    assert!(exported.problems.is_empty(), "{exported:?}");
+    assert!(std::fs::read(target.join("new")).unwrap() == contents(2, 4_000_000));
+}

@@ -1,0 +1,54 @@
+//! Keeps the saved records current while metad re-encodes the volume to a new policy.
+//!
+//! A backup of metad from before that names shards that are deleted. For evicted datafiles, only the saved records then
+//! say where the new shards are. Nothing is asked of metad while all saved records have the geometry of the policy.
+
+use super::mount::Mount;
+use crate::push::transfer::TransferContext;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::block_in_place;
+
+/// Records that are requested at once. metad re-encodes the oldest datafiles first.
+const BATCH: usize = 32;
+/// Shortest and longest pause. The longest is far less than the default time for which former shards are kept.
+const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// Runs until it is dropped.
+pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
+    // Until they are verified, the records of a restored metad are older than the saved ones.
+    let is_in_doubt = || {
+        !mount.cache.may_evict()
+            || mount
+                .store
+                .catalog()
+                .unverified()
+                .get()
+                .began_anew
+                .is_some()
+    };
+    let mut pause = PAUSES.0;
+    loop {
+        tokio::time::sleep(pause).await;
+        let geometry = context.policy().geometry;
+        let outdated =
+            block_in_place(|| context.saved_records.with_other_geometry(geometry, BATCH));
+        if outdated.is_empty() || is_in_doubt() {
+            pause = PAUSES.0;
+            continue;
+        }
+        pause = (pause * 5 / 4).clamp(PAUSES.0, PAUSES.1);
+        let Ok(records) = context.cluster.records(context.volume, &outdated).await else {
+            continue;
+        };
+        if is_in_doubt() {
+            continue;
+        }
+        match block_in_place(|| context.saved_records.update(&outdated, records)) {
+            Ok(0) => {}
+            Ok(BATCH) => pause = Duration::ZERO,
+            Ok(_) => pause = PAUSES.0,
+            Err(error) => tracing::warn!(%error, "cannot save the records of re-encoded datafiles"),
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The local copies that must stay after metad was restored from a backup, because their records may name shards that
+//! were deleted after that backup. The writer verifies the records and then lets the copies go.
+//!
+//! The file `verified` in the state directory names the last restore after which all records were verified.
+
+use crate::store::LocalStore;
+use crate::store::layout::Stage;
+use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_zstor::id::DatafileId;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use tokio::sync::watch;
+
+fn path(store: &LocalStore) -> PathBuf {
+    store.dir().root().join("verified")
+}
+
+/// What is left to verify.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Unverified {
+    /// When the cluster began anew whose records are not all verified; `None` if there is nothing to do.
+    pub(crate) began_anew: Option<u64>,
+    /// The datafiles that may not be evicted.
+    pub(crate) datafiles: BTreeSet<DatafileId>,
+    /// Why one of them cannot be verified or stored again now.
+    pub(crate) problem: Option<String>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct UnverifiedCopies {
+    state: watch::Sender<Unverified>,
+    /// Plaintext bytes that were stored again, so that a wait can tell progress from a stall.
+    pub(crate) stored_bytes: Arc<AtomicU64>,
+}
+
+impl UnverifiedCopies {
+    /// Keeps all committed local datafiles, unless the records of this restore were verified before.
+    pub(crate) fn keep_all(&self, store: &LocalStore, began_anew: u64) {
+        // If the file cannot be read, the records are verified once more.
+        let text = std::fs::read_to_string(path(store)).unwrap_or_default();
+        if began_anew <= text.trim().parse().unwrap_or(0) {
+            return;
+        }
+        let files = store.catalog().all();
+        let pushed = files.iter().filter(|file| file.name.stage == Stage::Pushed);
+        self.state.send_replace(Unverified {
+            began_anew: Some(began_anew),
+            datafiles: pushed.map(|file| file.name.id).collect(),
+            problem: None,
+        });
+    }
+
+    /// The present state. It must not be held for long.
+    pub(crate) fn get(&self) -> watch::Ref<'_, Unverified> {
+        self.state.borrow()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Unverified> {
+        self.state.subscribe()
+    }
+
+    /// Changes the state, unless the cluster was restored again since `began_anew`.
+    pub(crate) fn update(&self, began_anew: u64, change: impl FnOnce(&mut Unverified)) {
+        self.state.send_modify(|state| {
+            if state.began_anew == Some(began_anew) {
+                change(state);
+            }
+        });
+    }
+
+    /// Notes that all records of this restore are verified. Blocking.
+    pub(crate) fn finish(&self, store: &LocalStore, began_anew: u64) {
+        let text = format!("{began_anew}\n");
+        if let Err(error) = atomic_file::replace(&path(store), text.as_bytes(), FileMode::Umask) {
+            tracing::warn!(%error, "cannot note that the restored records are verified; the next mount verifies them again");
+        }
+        self.update(began_anew, |state| *state = Unverified::default());
+    }
+}
