@@ -21,6 +21,9 @@ use std::time::{Duration, Instant};
 pub const DEFAULT_LIMIT_BYTES: u64 = 10 << 30;
 /// ... but at most this share of the disk.
 pub const DISK_SHARE_PERCENT: u64 = 80;
+/// The copies of compaction count as at most this part of the limit until they are committed. They are larger only for a
+/// single large extent, and writers must not wait for that.
+const COPIES_PART: u64 = 8;
 /// Shortest time between two looks of [`Cache::make_room_at_once`], however many changes are refused.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -124,7 +127,12 @@ impl Cache {
         let evictable = |file: &crate::store::catalog::LocalFile| {
             file.name.stream == Stream::Data && file.name.stage == Stage::Pushed
         };
-        let closed = self.store.catalog().all();
+        let mut closed = self.store.catalog().all();
+        let sealed_copies = closed.extract_if(.., |file| file.copies && !evictable(file));
+        let sealed_copy_bytes: u64 = sealed_copies.map(|file| file.bytes).sum();
+        let open_copy_bytes = self.store.open_copy_bytes();
+        let copy_bytes =
+            (sealed_copy_bytes + open_copy_bytes).min(self.eviction.limit_bytes() / COPIES_PART);
         let mut files: Vec<EvictionCandidate> = closed
             .iter()
             .map(|file| EvictionCandidate {
@@ -135,10 +143,9 @@ impl Cache {
             })
             .collect();
         // Open datafiles count, and cannot be evicted.
-        let (id, bytes) = (DatafileId(u64::MAX), self.store.open_bytes());
         files.push(EvictionCandidate {
-            id,
-            bytes,
+            id: DatafileId(u64::MAX),
+            bytes: self.store.open_bytes().saturating_sub(open_copy_bytes) + copy_bytes,
             evictable: false,
             last_used: u64::MAX,
         });

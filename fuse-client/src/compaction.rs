@@ -58,8 +58,8 @@ const URGENT_SHARE: u32 = 2;
 const MANY_DATAFILES: usize = 10_000;
 /// After this time a rewrite ends, so that what it has freed is released. It goes on for longer if scans are slow.
 const REWRITE_TIME: Duration = Duration::from_secs(15);
-/// Time for which a datafile is left alone that could not be read.
-const UNREADABLE_FOR: Duration = Duration::from_secs(600);
+/// Time for which a datafile is left alone that could not be read or copied.
+const LEFT_ALONE_FOR: Duration = Duration::from_secs(600);
 /// A scan that is expected to take longer does not run while a caller waits.
 const QUICK: Duration = Duration::from_millis(100);
 /// Expected duration of the first scan, per inode.
@@ -116,8 +116,8 @@ pub struct Compaction {
     pace: Mutex<Pace>,
     /// Copies above this id may not be named by the journal yet.
     copying_after: Mutex<Option<DatafileId>>,
-    /// Datafiles that could not be read, and when.
-    unreadable: Mutex<BTreeMap<DatafileId, Instant>>,
+    /// Datafiles that could not be read or copied, and when.
+    left_alone: Mutex<BTreeMap<DatafileId, Instant>>,
     /// Datafiles that are rewritten however little of them is dead.
     required: Mutex<BTreeSet<DatafileId>>,
     copied_bytes: AtomicU64,
@@ -147,7 +147,7 @@ impl Compaction {
             running: Mutex::default(),
             pace: Mutex::default(),
             copying_after: Mutex::default(),
-            unreadable: Mutex::default(),
+            left_alone: Mutex::default(),
             required: Mutex::default(),
             copied_bytes: AtomicU64::default(),
         }
@@ -247,11 +247,11 @@ impl Compaction {
         copy_bytes_max: u64,
     ) -> Result<Vec<DatafileId>, CompactionError> {
         let (committed, live) = (self.committed.all(), self.counted()?);
-        let mut unreadable = self.unreadable.lock();
-        unreadable.retain(|_, failed| failed.elapsed() < UNREADABLE_FOR);
+        let mut left_alone = self.left_alone.lock();
+        left_alone.retain(|_, failed| failed.elapsed() < LEFT_ALONE_FOR);
         let uses: Vec<DatafileUse> = committed
             .iter()
-            .filter(|(id, _)| !unreadable.contains_key(id))
+            .filter(|(id, _)| !left_alone.contains_key(id))
             .map(|(id, size)| DatafileUse {
                 id: *id,
                 bytes: size.plain,

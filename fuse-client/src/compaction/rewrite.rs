@@ -13,6 +13,7 @@ use crate::store_api::{DataExtent, StoreError};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use qsfs_zstor::id::DatafileId;
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -47,12 +48,13 @@ impl Compaction {
     /// Makes these copies, or as many as it can begin before the deadline.
     pub(super) fn rewrite(
         &self,
-        copies: Vec<PlannedCopy>,
+        mut copies: Vec<PlannedCopy>,
         claim: SpaceClaim<'_>,
         deadline: Instant,
         cancelled: &CancellationToken,
     ) -> Result<(), CompactionError> {
         let datafile_bytes = self.local.datafile_bytes();
+        self.leave_out_oversized(&mut copies, datafile_bytes);
         let mut rewrite = Rewrite {
             cancelled,
             claim,
@@ -89,6 +91,25 @@ impl Compaction {
             }
         }
         Ok(())
+    }
+
+    /// Leaves out the datafiles with an extent that is larger than a new datafile, and would leave programs too little of
+    /// the local disk.
+    fn leave_out_oversized(&self, copies: &mut Vec<PlannedCopy>, datafile_bytes: u64) {
+        let room = self.local.disk_room().unwrap_or(u64::MAX);
+        let bytes_max = datafile_bytes.max(room / 2);
+        let oversized = copies.iter().filter(|copy| copy.bytes > bytes_max);
+        let datafiles: BTreeSet<DatafileId> = oversized.map(|copy| copy.datafile).collect();
+        if datafiles.is_empty() {
+            return;
+        }
+        tracing::warn!(
+            ?datafiles,
+            "datafiles are not compacted, because the disk of the state directory has too little room for their copies"
+        );
+        copies.retain(|copy| !datafiles.contains(&copy.datafile));
+        let since = datafiles.into_iter().map(|id| (id, Instant::now()));
+        self.left_alone.lock().extend(since);
     }
 
     /// Waits until more may be copied. Returns false if the push is stalled.
@@ -135,7 +156,7 @@ impl Compaction {
                 Ok(data) => data,
                 Err(error) => {
                     tracing::warn!(datafile = %copy.datafile, %error, "a datafile cannot be compacted now, because it cannot be read");
-                    self.unreadable.lock().insert(copy.datafile, Instant::now());
+                    self.left_alone.lock().insert(copy.datafile, Instant::now());
                     return Ok(None);
                 }
             };

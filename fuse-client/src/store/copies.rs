@@ -2,9 +2,12 @@
 //! data changes less often.
 
 use super::append::OpenData;
+use super::layout::Stage;
 use super::sealer::Close;
 use super::{LocalStore, io_error, now_ms};
+use crate::space_check::reserve_bytes;
 use crate::store_api::{DataExtent, StoreError};
+use qsfs_zstor::id::Stream;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -42,6 +45,21 @@ impl LocalStore {
         self.catalog.unpushed(true).bytes > 2 * self.queued_bytes()
     }
 
+    /// Bytes of the copies that are open or closing.
+    pub(crate) fn open_copy_bytes(&self) -> u64 {
+        let open = self.open_data.read();
+        let copies = open.values().filter(|open| open.copies);
+        copies.map(|open| open.bytes()).sum()
+    }
+
+    /// Bytes of the disk that data could take if all committed data were evicted. `None` if that is unknown.
+    pub(crate) fn disk_room(&self) -> Option<u64> {
+        let space = self.media.space(self.dir.root()).ok()?;
+        let committed = self.catalog.at(Stream::Data, Stage::Pushed);
+        let evictable_bytes: u64 = committed.iter().map(|file| file.bytes).sum();
+        Some((space.free_bytes + evictable_bytes).saturating_sub(reserve_bytes(space.total_bytes)))
+    }
+
     /// Creates a datafile for copies of committed data, which does not count as at risk.
     pub fn write_copies(self: &Arc<Self>) -> Result<CopyWriter, StoreError> {
         self.check_writable()?;
@@ -62,11 +80,11 @@ impl CopyWriter {
         self.open().bytes()
     }
 
-    /// Appends data that is not empty.
+    /// Appends data that is not empty. The cache limit does not apply: an extent is copied whole, however large it is.
     pub fn append(&mut self, data: &[u8]) -> Result<DataExtent, StoreError> {
         self.store.check_writable()?;
         self.store
-            .asking_for_room(self.store.check_room(data.len() as u64))?;
+            .asking_for_room(self.store.check_disk(data.len() as u64))?;
         let open = self.open();
         let offset = open.bytes();
         open.append(data)?;

@@ -50,12 +50,17 @@ impl LocalStore {
         self.space.held.lock().clone()
     }
 
-    /// Checks that the disk has space for so many bytes of data. A part of it is reserved for the journal and the namespace, so that files
-    /// can be removed when it is full.
+    /// Checks that the cache and the disk have space for so many bytes of data.
     pub(super) fn check_room(&self, bytes: u64) -> Result<(), StoreError> {
         if let Some(reason) = self.held() {
             return Err(StoreError::NoSpace(reason));
         }
+        self.check_disk(bytes)
+    }
+
+    /// Checks that the disk has space for so many bytes of data. A part of it is reserved for the journal and the
+    /// namespace, so that files can be removed when it is full.
+    pub(super) fn check_disk(&self, bytes: u64) -> Result<(), StoreError> {
         // If the free space is unknown, data is written until the disk refuses it.
         let left = || {
             let space = self.media.space(self.dir.root()).ok()?;

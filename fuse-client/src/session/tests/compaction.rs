@@ -390,3 +390,40 @@ async fn a_power_failure_at_any_step_of_compaction_loses_nothing() {
         }
     }
 }
+
+/// The unfinished copy filled the cache. Writes failed, and compaction gave up and began again for ever.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_extent_that_is_larger_than_the_cache_is_copied_while_writes_go_on() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let session = begin(&cluster, &temp.path().join("large")).await;
+    let rule = KeepRule::default();
+    session
+        .snapshots(SnapshotAction::Keep { rule })
+        .await
+        .unwrap();
+    let kept = contents(1, 2_000_000);
+    write(&session, "kept", &kept);
+    write(&session, "removed", &contents(2, 2_000_000));
+    session.end(soon(), &|_| {}).await.unwrap();
+    let parts = SessionParts {
+        cache_limit_bytes: Some(1 << 20),
+        ..parts(&cluster, &temp.path().join("small"), 2)
+    };
+    let session = Session::begin(parts).await.unwrap();
+    let mut copy = session.local().write_copies().unwrap();
+    for _ in 0..2 {
+        copy.append(&kept).unwrap();
+        session.cache().enforce_limit();
+    }
+    write(&session, "new", b"is accepted");
+    drop(copy);
+
+    remove(&session, "removed");
+    until("the space does not come back", async || {
+        sync(&session).await.unwrap();
+        stored(&cluster) < 2_100_000
+    })
+    .await;
+    assert!(read(&session, "kept").await.unwrap() == kept);
+    session.stop().await;
+}
