@@ -18,6 +18,7 @@ mod copy;
 mod flags;
 mod names;
 mod open_files;
+mod quota_moves;
 mod quotas;
 mod removed_inodes;
 mod role;
@@ -41,6 +42,7 @@ use crate::store_api::{Capacity, DataExtent, Store, StoreError};
 use open_files::OpenFiles;
 use parking_lot::RwLock;
 use qsfs_zstor::id::DatafileId;
+use quota_moves::QuotaMoves;
 use removed_inodes::RemovedInodes;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -169,6 +171,7 @@ pub struct FileSystem {
     options: FileSystemOptions,
     open_files: OpenFiles,
     removed: RemovedInodes,
+    quota_moves: QuotaMoves,
     fenced: AtomicBool,
     role: role::WriteRole,
     /// Locked for reading from storing data until the journal names it.
@@ -199,6 +202,7 @@ impl FileSystem {
             store,
             options,
             open_files: OpenFiles::default(),
+            quota_moves: QuotaMoves::default(),
             removed: RemovedInodes::default(),
             fenced: AtomicBool::new(false),
             writes: RwLock::default(),

@@ -362,6 +362,10 @@ impl FileSystem {
         check_name(new_name)?;
         let mut rest = None;
         self.execute(caller.now, |plan| {
+            if self.namespace.has_quotas() {
+                self.quota_moves
+                    .check(plan, (parent, name), (new_parent, new_name), mode)?;
+            }
             let from = plan.entry(parent, name)?.map(|(ino, _)| ino);
             let same = from == plan.entry(new_parent, new_name)?.map(|(ino, _)| ino);
             let (reap, more) = if mode == RenameMode::Replace && !same {

@@ -1,10 +1,14 @@
 //! The state of the namespace in which an operation is planned.
 
 use super::operation::{Ino, Time};
-use super::rows::{Dirent, Inode, dirent_key, inode_key, xattr_key};
+use super::quotas::quota_in;
+use super::rows::{
+    self, Dirent, Inode, QuotaRow, dirent_key, inode_key, number_in, quota_key, xattr_key,
+};
 use super::snapshots::rows_at;
 use super::table::{Draft, ReadRows};
 use super::{ApplyError, Attributes, extents};
+use std::ops::ControlFlow;
 
 /// Reads the namespace while an operation is planned. No other operation runs in the meantime.
 pub(crate) struct PlanContext<'a, 'd> {
@@ -40,6 +44,40 @@ impl<'a, 'd> PlanContext<'a, 'd> {
     /// Attributes of an inode.
     pub(crate) fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, ApplyError> {
         Ok(self.inode(ino)?.map(|inode| Attributes::new(ino, &inode)))
+    }
+
+    /// Parent of a directory; `None` for the root.
+    pub(crate) fn parent(&self, directory: Ino) -> Result<Option<Ino>, ApplyError> {
+        let inode = self.inode(directory)?.filter(|_| directory != Ino::ROOT);
+        Ok(inode.map(|inode| Ino(inode.parent)))
+    }
+
+    /// Whether this is a directory that is not empty.
+    pub(crate) fn has_entries(&self, ino: Ino) -> Result<bool, ApplyError> {
+        Ok(self.inode(ino)?.is_some_and(|inode| inode.entries > 0))
+    }
+
+    /// The directory whose quota a new entry of this directory counts towards.
+    pub(crate) fn quota_in(&self, directory: Ino) -> Result<Option<Ino>, ApplyError> {
+        Ok(quota_in(self.draft, directory)?)
+    }
+
+    /// Whether this is a directory with a quota of its own.
+    pub(crate) fn has_quota(&self, ino: Ino) -> Result<bool, ApplyError> {
+        let quota: Option<QuotaRow> = self.draft.get_as(&quota_key(ino))?;
+        Ok(quota.is_some_and(|quota| !quota.removed))
+    }
+
+    /// All directories with a quota of their own.
+    pub(crate) fn quota_directories(&self) -> Result<Vec<Ino>, ApplyError> {
+        let mut found = Vec::new();
+        self.draft.scan(b"q", b"r", &mut |key, value| {
+            if !rows::decode::<QuotaRow>(key, value)?.removed {
+                found.push(Ino(number_in(key, 1)?));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
     }
 
     /// Value of an extended attribute.

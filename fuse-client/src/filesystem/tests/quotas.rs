@@ -186,3 +186,87 @@ proptest! {
         check_usage(&restarted, &linked);
     }
 }
+
+/// A filesystem with these directories. Those whose names begin with `q` have a quota.
+fn with_directories(dir: &Path, paths: &[&str]) -> FileSystem {
+    let store = Arc::new(MemoryStore::new(8000));
+    let fs = filesystem(Namespace::open(dir).unwrap(), &store, false);
+    for path in paths {
+        make_directory(&fs, path);
+    }
+    fs
+}
+
+fn place_of<'a>(fs: &FileSystem, path: &'a str) -> (Ino, &'a [u8]) {
+    let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
+    let parent = fs.namespace().lookup_path(Path::new(parent)).unwrap();
+    (parent.unwrap().ino, name.as_bytes())
+}
+
+fn make_directory(fs: &FileSystem, path: &str) {
+    let (parent, name) = place_of(fs, path);
+    let made = fs.mkdir(parent, name, 0o700, at(1)).unwrap();
+    if name.starts_with(b"q") {
+        let limits = QuotaLimits { bytes: 9, files: 0 };
+        fs.set_quota(made.ino, Some(limits), at(1).now).unwrap();
+    }
+}
+
+fn rename(fs: &FileSystem, from: &str, to: &str, mode: RenameMode) -> Result<(), Errno> {
+    let renamed = fs.rename(place_of(fs, from), place_of(fs, to), mode, at(2));
+    renamed.map_err(|error| errno(&error))
+}
+
+/// `mv` renamed the files one by one after the directory had got EXDEV. When the quota was full, it failed and left
+/// them in its partial copy.
+#[test]
+fn entries_of_a_refused_directory_cannot_be_renamed_into_its_copy() {
+    for (from, to) in [("plain", "q1"), ("q1", "plain"), ("q1", "q2")] {
+        let dir = scratch();
+        let fs = with_directories(dir.path(), &["plain", "q1", "q2"]);
+        for path in ["tree", "tree/sub", "tree/sub/empty"] {
+            make_directory(&fs, &format!("{from}/{path}"));
+        }
+        let file = format!("{from}/tree/sub/file");
+        let (parent, name) = place_of(&fs, &file);
+        fs.mknod(parent, name, libc::S_IFREG, 0, at(1)).unwrap();
+        for path in ["tree", "tree/sub", "tree/sub/file", "tree/sub/empty"] {
+            let (from, to) = (format!("{from}/{path}"), format!("{to}/{path}"));
+            assert_eq!(
+                rename(&fs, &from, &to, RenameMode::NoReplace),
+                Err(Errno::EXDEV),
+                "{from}"
+            );
+            make_directory(&fs, &to);
+        }
+        assert_eq!(
+            rename(&fs, &file, &format!("{to}/file"), RenameMode::Replace),
+            Ok(())
+        );
+    }
+}
+
+/// The quota was gone with the replaced directory, or with the source that `mv` removed after it had copied it.
+#[test]
+fn no_rename_drops_a_quota() {
+    use RenameMode::{Exchange, Replace};
+    let dir = scratch();
+    let paths = ["q1", "q2", "q2/inner", "above", "above/q3", "new"];
+    let fs = with_directories(dir.path(), &paths);
+    for (from, to, mode) in [
+        ("new", "q1", Replace),
+        ("q2/inner", "q1", Replace),
+        ("q1", "q2/q1", Replace),
+        ("above", "q2/inner/above", Replace),
+        ("q2/inner", "above", Exchange),
+    ] {
+        assert_eq!(
+            rename(&fs, from, to, mode),
+            Err(Errno::EPERM),
+            "{from} to {to}"
+        );
+    }
+    assert_eq!(rename(&fs, "q1", "new", Replace), Ok(()));
+    assert_eq!(rename(&fs, "above", "other", Replace), Ok(()));
+    assert_eq!(fs.namespace().quotas().unwrap().len(), 3);
+}
