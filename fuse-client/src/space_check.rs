@@ -99,7 +99,7 @@ pub(crate) fn scale(bytes: u64, part: u64, whole: u64) -> u64 {
 }
 
 /// Bytes of a disk or volume of this size that data may not fill.
-pub(crate) fn reserve_bytes(total_bytes: u64) -> u64 {
+pub fn reserve_bytes(total_bytes: u64) -> u64 {
     (total_bytes / RESERVE_PART).clamp(*RESERVE_BYTES.start(), *RESERVE_BYTES.end())
 }
 

@@ -1,6 +1,7 @@
 //! `qsfs volume`: create, list, change and delete volumes.
 
 mod handover;
+mod policy_space;
 mod removed;
 pub(crate) mod rename;
 
@@ -22,10 +23,14 @@ use qsfs_zstor::placement::{Candidate, Survive, best_survival, smallest_geometry
 use qsfs_zstor::policy::{Geometry, Policy};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use removed::Removal;
+
+/// A longer push interval is probably a mistake.
+const USUAL_PUSH_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Subcommands of `qsfs volume`.
 #[derive(Debug, Subcommand)]
@@ -182,6 +187,19 @@ impl VolumeSettingArguments {
     }
 }
 
+/// Warns if the push interval is so long that data is hardly ever pushed.
+fn warn_of_push_interval(name: &VolumeName, settings: &VolumeSettings) {
+    if settings.push_interval_ms > units::millis(USUAL_PUSH_INTERVAL_MAX) {
+        // Standard error may be closed; the setting applies anyway.
+        let _ = writeln!(
+            std::io::stderr(),
+            "qsfs: warning: the push interval is {}. For so long, changes may be only on the client and in the tail, where \
+             the policy does not protect them. To shorten it: qsfs volume set {name} --push-interval 15m",
+            units::seconds(settings.push_interval_ms / 1_000)
+        );
+    }
+}
+
 pub(crate) fn parse_survive(text: &str) -> Result<Survive, String> {
     let bad = || format!("{text:?} is not of the form location=1,node=1");
     let mut survive = Survive::default();
@@ -285,6 +303,7 @@ pub(crate) async fn create(
             Err(also) => format!("deleting the new volume, which has no recovery kit, failed ({also:#}); run `qsfs volume rm`"),
         }));
     }
+    warn_of_push_interval(&volume.name, &volume.settings);
     Ok(*volume)
 }
 
@@ -493,6 +512,9 @@ async fn set(
             return Ok(());
         }
     }
+    if arguments.push_interval.is_some() {
+        warn_of_push_interval(name, &settings);
+    }
     if unchanged {
         return print("nothing to change\n");
     }
@@ -513,6 +535,7 @@ async fn set_policy(
         volume.policy,
         choose_policy(connection, change.policy, change.survive).await?,
     );
+    policy_space::check(connection, volume, policy).await?;
     let mut plan = format!(
         "change volume {}\nfrom {}\nto   {}",
         volume.name,
