@@ -70,16 +70,24 @@ fn check_new(path: &Path, option: &str) -> anyhow::Result<()> {
 async fn export(volume: &VolumeName, path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     check_new(path, "--kit")?;
     let connection = ClusterConnection::open(cluster)?;
-    let kept = saved_kit(&connection.state_dir()?, volume)?;
+    let base = connection.state_dir()?;
+    // The kit of a volume that metad does not know can be exported too.
+    let state_dir = crate::volume::rename::follow(connection.context(), volume).await;
+    let state_dir = state_dir.unwrap_or_else(|_| connection::mount_state_dir(&base, volume));
+    let kept = saved_kit(&base, &StateDir::new(state_dir), volume)?;
     let endpoints = endpoints::for_kit(&connection, Some(&kept)).await;
     RecoveryKit { endpoints, ..kept }.save(path)?;
     print(&format!("recovery kit: {}\n", path.display()))
 }
 
 /// Loads the copy of the kit that `volume create` saved on this machine, or the one of a mount if its key is newer.
-fn saved_kit(state_dir: &Path, volume: &VolumeName) -> anyhow::Result<RecoveryKit> {
-    let created = connection::kit_path(state_dir, volume);
-    let mounted = StateDir::new(connection::mount_state_dir(state_dir, volume)).kit();
+fn saved_kit(
+    base: &Path,
+    state_dir: &StateDir,
+    volume: &VolumeName,
+) -> anyhow::Result<RecoveryKit> {
+    let created = connection::kit_path(base, volume);
+    let mounted = state_dir.kit();
     let (mut newest, mut refused): (Option<RecoveryKit>, _) = (None, None);
     for path in [&created, &mounted]
         .into_iter()

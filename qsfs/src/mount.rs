@@ -14,6 +14,7 @@ use crate::key::endpoints;
 use crate::limit::LimitOptions;
 use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::units::parse_size;
+use crate::volume::rename;
 use crate::{connection, shutdown_signals};
 use anyhow::{Context as _, bail};
 use clap::Args;
@@ -99,15 +100,16 @@ pub(crate) async fn run(
 }
 
 async fn start(
-    arguments: MountArguments,
+    mut arguments: MountArguments,
     cluster: Option<&Path>,
     log_level: Option<&str>,
 ) -> anyhow::Result<()> {
     if arguments.state_dir.is_none()
-        && arguments.source.snapshot.is_none()
         && let Some(context) = options(&arguments, cluster)?.context
     {
-        crate::volume::rename::follow(&context, &arguments.source.volume).await?;
+        let MountSource { volume, snapshot } = &arguments.source;
+        let found = rename::follow_source(&context, volume, snapshot.as_deref()).await?;
+        arguments.state_dir = Some(found);
     }
     if arguments.foreground {
         let report = arguments.report_start;

@@ -53,6 +53,13 @@ impl ScratchVolume {
         let mut options = mount::unmounted_options(name, kit.as_deref(), None, cluster, true)?;
         mount::check_volume(&options).await?;
         let context = options.context.clone().context("no cluster is known")?;
+        if kit.is_none() {
+            options.state_dir = crate::volume::rename::follow(&context, &arguments.volume).await?;
+            options.kit = Some(connection::kit_path(
+                &connection::state_dir(&context)?,
+                &arguments.volume,
+            ));
+        }
         let kit = kit
             .into_iter()
             .chain([StateDir::new(&options.state_dir).kit()])

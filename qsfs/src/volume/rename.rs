@@ -6,10 +6,14 @@ use anyhow::{Context as _, bail};
 use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_fuse_client::state::{self, ClientFile};
 use qsfs_fuse_client::store::layout::StateDir;
-use qsfs_proto::api::{Mutation, Volume};
+use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_proto::context::Context;
-use qsfs_zstor::id::{ClientId, VolumeName};
+use qsfs_zstor::id::{ClientId, VolumeId, VolumeName};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Longest wait for metad if a state directory has the name of the volume. It is nearly always the right one.
+const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(
     connection: &ClusterConnection,
@@ -38,58 +42,101 @@ pub(super) async fn run(
     )
 }
 
-/// The entries beside a path that does not exist, without those of snapshots.
-fn instead_of(wanted: &Path) -> Vec<PathBuf> {
-    let dir = wanted.parent().filter(|_| !wanted.exists());
-    let entries = dir
-        .and_then(|dir| dir.read_dir().ok())
-        .into_iter()
-        .flatten()
-        .flatten();
-    entries
-        .filter(|entry| !entry.file_name().to_string_lossy().contains('@'))
-        .map(|entry| entry.path())
-        .collect()
+/// The entries of the directory that has this path in it.
+fn beside(path: &Path) -> Vec<PathBuf> {
+    let entries = path.parent().and_then(|dir| dir.read_dir().ok());
+    let entries = entries.into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).collect()
 }
 
-/// Gives the default state directory and the saved kit of a volume its present name. They hold its key, and perhaps data that is not
-/// pushed yet.
-pub(crate) async fn follow(context: &Context, name: &VolumeName) -> anyhow::Result<()> {
+fn client_file(dir: &Path) -> Option<ClientFile> {
+    ClientFile::load(&StateDir::new(dir)).ok().flatten()
+}
+
+/// Returns the default state directory of a volume; see [`follow_source`].
+pub(crate) async fn follow(context: &Context, name: &VolumeName) -> anyhow::Result<PathBuf> {
+    follow_source(context, name, None).await
+}
+
+/// Returns the default state directory of a volume or of one of its snapshots, and gives it and the saved kit the
+/// present name of the volume. They hold its key, and perhaps data that is not pushed yet.
+///
+/// The state directory of another volume is never moved, because it may be mounted. While it has the wanted name, the
+/// volume keeps the directory that it has, or gets one that is named after its id.
+pub(crate) async fn follow_source(
+    context: &Context,
+    name: &VolumeName,
+    snapshot: Option<&str>,
+) -> anyhow::Result<PathBuf> {
     let base = connection::state_dir(context)?;
-    let state_dir = connection::mount_state_dir(&base, name);
-    let (dirs, kits) = (
-        instead_of(&state_dir),
-        instead_of(&connection::kit_path(&base, name)),
-    );
+    let suffix = snapshot.map_or(String::new(), |snapshot| format!("@{snapshot}"));
+    let named = connection::mount_state_dir(&base, &format!("{name}{suffix}"));
+    let saved_kit = connection::kit_path(&base, name);
+    let mut dirs = beside(&named);
     // The mount explains an expired certificate.
     let has_expired = context.identity().expires_ms()? <= crate::units::now_ms();
-    if has_expired || state_dir.exists() || (dirs.is_empty() && kits.is_empty()) {
-        return Ok(());
+    if has_expired || (dirs.is_empty() && beside(&saved_kit).is_empty()) {
+        return Ok(named);
     }
-    // Without an answer, a new state directory would hide the old one for good.
-    let volume = context
-        .client(ClientId::random(&mut rand::rng()))?
-        .volume(name)
-        .await?;
-    let is_its =
-        |dir: &StateDir| matches!(ClientFile::load(dir), Ok(Some(file)) if file.is_of(volume.id));
-    if let Some(former) = dirs.into_iter().map(StateDir::new).find(is_its) {
-        let _unused = state::lock(&former)?;
-        std::fs::rename(former.root(), &state_dir)
-            .with_context(|| format!("renaming {}", former.root().display()))?;
+    let client = context.client(ClientId::random(&mut rand::rng()))?;
+    let volume = if named.exists() {
+        // The mount checks whose directory it is, and explains other errors better.
+        match tokio::time::timeout(LOOKUP_WAIT_MAX, client.volume(name)).await {
+            Ok(Ok(volume)) => volume,
+            _ => return Ok(named),
+        }
+    } else {
+        // Without an answer, a new state directory would hide the old one.
+        client.volume(name).await?
+    };
+    follow_kit(&saved_kit, volume.id)?;
+    let is_own = |dir: &PathBuf| client_file(dir).is_some_and(|file| file.is_of(volume.id));
+    if is_own(&named) {
+        return Ok(named);
     }
-    let kit = kits
-        .iter()
-        .find(|path| RecoveryKit::load(path).is_ok_and(|kit| kit.volume_id == volume.id));
-    if let Some(former) = kit.and_then(|path| path.file_stem()?.to_str()?.parse().ok()) {
-        super::removed::restore_saved_kit(
-            &base,
-            &Volume {
-                name: former,
-                ..volume
-            },
-            name,
-        )?;
+    dirs.retain(|dir| {
+        let name = dir.file_name().unwrap_or_default().to_string_lossy();
+        name.split_once('@').map(|(_, snapshot)| snapshot) == snapshot
+    });
+    match (dirs.into_iter().find(is_own), client_file(&named)) {
+        (Some(own), _) if named.exists() => Ok(own),
+        (Some(own), _) => {
+            let _unused = state::lock(&StateDir::new(&own))?;
+            std::fs::rename(&own, &named).with_context(|| format!("renaming {}", own.display()))?;
+            Ok(named)
+        }
+        (None, None) => Ok(named),
+        (None, Some(other)) => match other.namesake(&volume) {
+            // The mount sets the state of a deleted volume aside.
+            Some(id)
+                if matches!(
+                    client.volume_by_id(id).await,
+                    Err(MetadError::NoSuchVolume(_))
+                ) =>
+            {
+                Ok(named)
+            }
+            _ => Ok(connection::mount_state_dir(
+                &base,
+                &format!("{}{suffix}", volume.id),
+            )),
+        },
     }
-    Ok(())
+}
+
+/// Makes the kit at this path that of the volume, if this machine has saved one.
+fn follow_kit(saved: &Path, volume: VolumeId) -> anyhow::Result<()> {
+    let volume_of = |path: &Path| RecoveryKit::load(path).ok().map(|kit| kit.volume_id);
+    match volume_of(saved) {
+        Some(other) if other != volume => super::removed::set_aside_saved_kit(saved)?,
+        _ if saved.exists() => return Ok(()),
+        _ => {}
+    }
+    let mut kits = beside(saved).into_iter();
+    match kits.find(|path| volume_of(path) == Some(volume)) {
+        Some(own) => {
+            std::fs::rename(&own, saved).with_context(|| format!("renaming {}", own.display()))
+        }
+        None => Ok(()),
+    }
 }
