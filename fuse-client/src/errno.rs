@@ -9,6 +9,7 @@ use nix::errno::Errno;
 pub fn errno(error: &FsError) -> Errno {
     match error {
         FsError::NotFound => Errno::ENOENT,
+        FsError::Stale => Errno::ESTALE,
         FsError::NotDirectory => Errno::ENOTDIR,
         FsError::IsDirectory => Errno::EISDIR,
         FsError::NameTooLong => Errno::ENAMETOOLONG,

@@ -16,6 +16,7 @@ mod attributes;
 mod contents;
 mod copy;
 mod flags;
+mod following;
 mod names;
 mod open_files;
 mod quota_moves;
@@ -32,6 +33,7 @@ mod unnamed;
 pub(crate) use acl::is_acl;
 pub use attributes::{AttributeChange, TimeChange, XATTR_VALUE_BYTES_MAX};
 pub use contents::{ContentsRead, Missing, Seek};
+pub(crate) use following::{Following, OutdatedFile};
 pub use names::{DirectoryEntry, NewMode};
 
 use crate::namespace::{
@@ -45,8 +47,8 @@ use qsfs_zstor::id::DatafileId;
 use quota_moves::QuotaMoves;
 use removed_inodes::RemovedInodes;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Longest name of a directory entry.
@@ -63,6 +65,9 @@ pub enum FsError {
     /// The inode or name does not exist.
     #[error("no such file or directory")]
     NotFound,
+    /// The writer has removed the inode, and this follower has not retained it. The kernel looks its path up again.
+    #[error("the writer has removed the file")]
+    Stale,
     /// The operation needs a directory.
     #[error("not a directory")]
     NotDirectory,
@@ -169,8 +174,10 @@ pub struct FileSystem {
     namespace: Arc<Namespace>,
     store: Arc<dyn Store>,
     options: FileSystemOptions,
-    open_files: OpenFiles,
+    open_files: Arc<OpenFiles>,
     removed: RemovedInodes,
+    /// Set when a follower or standby is mounted.
+    following: OnceLock<Arc<Following>>,
     quota_moves: QuotaMoves,
     fenced: AtomicBool,
     role: role::WriteRole,
@@ -201,7 +208,8 @@ impl FileSystem {
             namespace,
             store,
             options,
-            open_files: OpenFiles::default(),
+            open_files: Arc::default(),
+            following: OnceLock::new(),
             quota_moves: QuotaMoves::default(),
             removed: RemovedInodes::default(),
             fenced: AtomicBool::new(false),
@@ -261,10 +269,15 @@ impl FileSystem {
         if ino.is_snapshot_list() {
             return self.snapshot_list(ino)?.ok_or(FsError::NotFound);
         }
-        let found = self.namespace.attributes(ino)?;
-        found
+        self.attributes(ino)?
             .or_else(|| self.removed.get(ino))
-            .ok_or(FsError::NotFound)
+            .ok_or_else(|| self.stale_or(ino, FsError::NotFound))
+    }
+
+    /// Attributes of an inode that exists or is retained.
+    fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, FsError> {
+        let found = self.namespace.attributes(ino)?;
+        Ok(self.retained(ino).map(|file| file.attributes()).or(found))
     }
 
     /// The kernel has forgotten this inode.

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Only the worker that syncs waits for the network or for a disk to sync. A writer has the volume for itself, so the kernel may
-//! cache names, attributes and pages without limit. On a follower or standby, it may do so for half a second.
+//! cache names, attributes and pages without limit. On a follower or standby, it may do so for half a second,
+//! and the `invalidator` tells it which pages the writer has changed.
 //!
 //! A request that waits is listed in `waits`, which ends the wait if the program is interrupted.
 //!
@@ -18,6 +19,7 @@ mod adapter;
 mod caller_identity;
 mod convert;
 mod holes;
+mod invalidator;
 mod mount_table;
 mod mounted;
 mod mountpoint;
@@ -39,6 +41,8 @@ use crate::filesystem::{Caller, FileSystem};
 use crate::namespace::Time;
 use adapter::Adapter;
 use fuser::{Config, INodeNo, MountOption, Notifier, Session, SessionACL};
+use futures::FutureExt;
+use invalidator::{Invalidator, RemoteReads};
 use opened::OpenedInodes;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
@@ -207,7 +211,7 @@ pub fn mount(
     let config = config(options, read_only);
     let adapter = Adapter::new(
         Arc::clone(&filesystem),
-        runtime,
+        runtime.clone(),
         ttl,
         config.acl == SessionACL::All,
         options.flags,
@@ -216,11 +220,19 @@ pub fn mount(
     )
     .map_err(io("start the threads for"))?;
     let (notify_slot, workers) = (adapter.notifier_slot(), adapter.workers());
+    let remote_reads = adapter.remote_reads();
     let session = Session::new(adapter, &mount_point, &config)
         .map_err(|source| explain(&mount_point, source))?;
     let notifier = session.notifier();
     // Set before the first request is handled.
     let _ = notify_slot.set(notifier.clone());
+    follow_writer(
+        &filesystem,
+        &notifier,
+        remote_reads,
+        &runtime,
+        ended.clone(),
+    );
     let device = session.as_fd().try_clone_to_owned();
     workers.set_device(device.map_err(io("duplicate the FUSE descriptor of"))?);
     let session = session.spawn().map_err(io("start the workers for"))?;
@@ -237,6 +249,36 @@ pub fn mount(
         filesystem,
         ended,
     })
+}
+
+/// Starts what a follower or standby does for its programs, until the mount has ended.
+fn follow_writer(
+    filesystem: &Arc<FileSystem>,
+    kernel: &Notifier,
+    remote_reads: Arc<RemoteReads>,
+    runtime: &Handle,
+    ended: watch::Receiver<bool>,
+) {
+    let Some(following) = filesystem.watch_replay(FOLLOWER_TTL) else {
+        return;
+    };
+    let invalidator = Invalidator {
+        filesystem: Arc::clone(filesystem),
+        following: Arc::clone(&following),
+        remote_reads,
+        kernel: kernel.clone(),
+    };
+    let filesystem = Arc::clone(filesystem);
+    let keeping = async move { filesystem.keep_retained_files(&following).await };
+    for task in [invalidator.run().boxed(), keeping.boxed()] {
+        let mut ended = ended.clone();
+        runtime.spawn(async move {
+            tokio::select! {
+                () = task => {}
+                _ = ended.wait_for(|&ended| ended) => {}
+            }
+        });
+    }
 }
 
 fn config(options: &FuseOptions, read_only: bool) -> Config {

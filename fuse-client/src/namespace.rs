@@ -18,6 +18,7 @@ mod consistency;
 mod extent_hints;
 pub(crate) mod extents;
 mod history;
+mod observer;
 pub(crate) mod operation;
 mod plan_context;
 mod quotas;
@@ -34,6 +35,7 @@ pub use changes::{CHANGES_MAX, Change};
 pub use checkpoint::RowDump as Snapshot;
 pub use checkpoint::{BATCH_BYTES_MAX, Loader, RowDump};
 pub use extents::{EXTENT_BYTES_MAX, FileExtent};
+pub(crate) use observer::{ReplayObserver, ReplayStep};
 pub(crate) use operation::ActionGroup;
 pub use operation::{
     Action, FileRange, FormerExtent, Ino, KeepRule, Operation, QuotaLimits, RECORD_BYTES_MAX,
@@ -53,6 +55,7 @@ use rows::{Inode, META_KEY, MetaRow, SnapshotLimit, inode_key};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use table::{Draft, Layer, NamespaceTable, ReadRows};
 
 /// Error of the namespace.
@@ -200,6 +203,7 @@ pub struct Namespace {
     quotas: AtomicBool,
     /// The snapshot that is shown instead of the present state; 0 for none.
     shown: AtomicU64,
+    observer: OnceLock<Arc<dyn ReplayObserver>>,
 }
 
 impl std::fmt::Debug for Namespace {
@@ -242,6 +246,7 @@ impl Namespace {
             clock: Mutex::default(),
             quotas: AtomicBool::default(),
             shown: AtomicU64::default(),
+            observer: OnceLock::new(),
         };
         match meta {
             Some(meta) => namespace.set_meta(meta)?,
@@ -356,7 +361,10 @@ impl Namespace {
             }
         })?;
         let changes = draft.finish();
-        self.table.commit(changes);
+        self.observed(ReplayStep::Operation(&operation), || {
+            self.table.commit(changes);
+            Ok(())
+        })?;
         *meta = next;
         self.publish(&meta);
         Ok(Replayed::Applied)

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use serde::{Deserialize, Serialize};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -177,6 +178,11 @@ pub trait Store: Send + Sync + 'static {
     /// some.
     fn room_made(&self) -> BoxFuture<'static, ()> {
         Box::pin(tokio::time::sleep(ROOM_LOOK_EVERY))
+    }
+
+    /// A directory on the local disk for files that need not outlive the mount.
+    fn scratch_dir(&self) -> Option<&Path> {
+        None
     }
 
     /// Notes that a program uses the mount, so that work in the background slows down. Must be cheap.

@@ -16,6 +16,7 @@ use qsfs_link::Class;
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::policy::Geometry;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -302,6 +303,10 @@ impl Store for VolumeStore {
 
     fn room_made(&self) -> BoxFuture<'static, ()> {
         Box::pin(self.local.room_made())
+    }
+
+    fn scratch_dir(&self) -> Option<&Path> {
+        Some(self.local.dir().root())
     }
 
     fn note_request(&self) {

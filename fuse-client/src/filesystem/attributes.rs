@@ -126,13 +126,20 @@ impl FileSystem {
                 .ok_or(FsError::NoXattr);
         }
         Self::check_xattr(name)?;
-        self.namespace.xattr(ino, name)?.ok_or(FsError::NoXattr)
+        self.namespace
+            .xattr(ino, name)?
+            .or_else(|| self.retained(ino)?.xattrs.get(name).cloned())
+            .ok_or_else(|| self.stale_or(ino, FsError::NoXattr))
     }
 
     /// Returns the names of all extended attributes, each followed by NUL.
     pub fn listxattr(&self, ino: Ino) -> Result<Vec<u8>, FsError> {
+        let mut names = self.namespace.xattrs(ino)?;
+        if let Some(file) = self.retained(ino) {
+            names = file.xattrs.keys().cloned().collect();
+        }
         let mut list = Vec::new();
-        for name in self.namespace.xattrs(ino)? {
+        for name in names {
             list.extend_from_slice(&name);
             list.push(0);
         }

@@ -127,13 +127,32 @@ impl FileSystem {
         Ok(())
     }
 
+    /// Size of a regular file that exists or is retained, and its extents in `start..end`.
+    fn contents(&self, ino: Ino, start: u64, end: u64) -> Result<(u64, Vec<FileExtent>), FsError> {
+        let found = self.namespace.contents(ino, start, end)?;
+        match self.retained(ino) {
+            Some(file) => Ok((file.attributes().size, file.extents(start, end, usize::MAX))),
+            None => found.ok_or_else(|| self.stale_or(ino, FsError::NotRegular)),
+        }
+    }
+
+    /// At most `limit` extents in `start..end` of a file that exists or is retained.
+    fn extents(
+        &self,
+        ino: Ino,
+        start: u64,
+        end: u64,
+        limit: usize,
+    ) -> Result<Vec<FileExtent>, FsError> {
+        let found = self.namespace.extents(ino, start, end, limit)?;
+        let retained = self.retained(ino);
+        Ok(retained.map_or(found, |file| file.extents(start, end, limit)))
+    }
+
     /// Bytes of a range that are not in holes.
     fn data_bytes(&self, ino: Ino, offset: u64, bytes: u64) -> Result<u64, FsError> {
         let end = offset.saturating_add(bytes);
-        let (_, extents) = self
-            .namespace
-            .contents(ino, offset, end)?
-            .ok_or(FsError::NotRegular)?;
+        let (_, extents) = self.contents(ino, offset, end)?;
         let runs = runs(&extents, offset, end);
         Ok(runs.iter().map(|run| run.bytes).sum())
     }
@@ -141,13 +160,14 @@ impl FileSystem {
     /// Reads local data into `buffer`, fills holes with zeroes, and returns the parts that are not local.
     pub fn read(&self, ino: Ino, offset: u64, buffer: &mut [u8]) -> Result<ContentsRead, FsError> {
         let end = offset.saturating_add(buffer.len() as u64);
-        let (size, extents) = self
-            .namespace
-            .contents(ino, offset, end)?
-            .ok_or(FsError::NotRegular)?;
+        let (size, extents) = self.contents(ino, offset, end)?;
         let end = end.min(size);
         let bytes = to_usize(end.saturating_sub(offset));
         let mut missing = Vec::new();
+        let retained = self.retained(ino);
+        if retained.is_some_and(|file| file.read_copy(offset, &mut buffer[..bytes])) {
+            return Ok(ContentsRead { bytes, missing });
+        }
         let mut filled = offset;
         for run in runs(&extents, offset, end) {
             buffer[to_usize(filled - offset)..to_usize(run.start - offset)].fill(0);
@@ -172,6 +192,24 @@ impl FileSystem {
         Ok(ContentsRead { bytes, missing })
     }
 
+    /// Reads one byte, which does not count as a read of a program. Returns `None` if the byte has changed meanwhile, or
+    /// the file ends before it.
+    pub(crate) async fn read_byte(&self, ino: Ino, offset: u64) -> Result<Option<u8>, FsError> {
+        let find = || -> Result<_, FsError> {
+            let (size, extents) = self.contents(ino, offset, offset + 1)?;
+            Ok((offset < size, runs(&extents, offset, offset + 1).pop()))
+        };
+        let (exists, run) = find()?;
+        let mut byte = [0];
+        if let Some(run) = run
+            && !self.store.read_local(run.datafile, run.offset, &mut byte)?
+        {
+            let fetched = self.store.fetch(run.datafile, run.offset, 1).await?;
+            byte.copy_from_slice(&fetched);
+        }
+        Ok((exists && find()? == (true, run)).then_some(byte[0]))
+    }
+
     /// Lets the store prefetch data for a sequential reader.
     fn read_ahead(&self, ino: Ino, start: u64, end: u64, size: u64) -> Result<(), FsError> {
         let Some((reader, ahead)) = self.open_files.read_ahead(ino, start..end) else {
@@ -179,9 +217,7 @@ impl FileSystem {
         };
         let (from, to) = (ahead.start, ahead.end.min(size));
         if from < to {
-            let extents = self
-                .namespace
-                .extents(ino, from, to, READ_AHEAD_EXTENTS_MAX)?;
+            let extents = self.extents(ino, from, to, READ_AHEAD_EXTENTS_MAX)?;
             self.store.prefetch_for(&reader, &runs(&extents, from, to));
         }
         Ok(())
@@ -280,16 +316,13 @@ impl FileSystem {
 
     /// Implements `SEEK_DATA` and `SEEK_HOLE`.
     pub fn seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
-        let (size, _) = self
-            .namespace
-            .contents(ino, offset, offset)?
-            .ok_or(FsError::NotRegular)?;
+        let (size, _) = self.contents(ino, offset, offset)?;
         if offset >= size {
             return Err(FsError::NoDataThere);
         }
         let mut at = offset;
         loop {
-            let extents = self.namespace.extents(ino, at, size, SEEK_EXTENTS)?;
+            let extents = self.extents(ino, at, size, SEEK_EXTENTS)?;
             if what == Seek::Data {
                 return match extents.first() {
                     Some(extent) => Ok(extent.start.max(offset)),

@@ -17,6 +17,12 @@ impl FileSystem {
         clear_privileges: bool,
         caller: Caller,
     ) -> Result<u64, FsError> {
+        if self.retained(from).is_some() {
+            // The kernel then reads and writes the bytes.
+            return Err(FsError::NotSupported(
+                "sharing the bytes of a file that another writer has removed",
+            ));
+        }
         self.check_quota((to, to_offset), bytes, Some((from, from_offset)))?;
         let mut copied = 0;
         let shared = self.execute(caller.now, |plan| {

@@ -128,6 +128,7 @@ impl FileSystem {
                 None if name == SNAPSHOTS_NAME && self.shows_snapshots(parent) => {
                     self.snapshot_list(parent)
                 }
+                None => self.check_not_stale(parent).map(|()| None),
                 found => Ok(found),
             },
         }
@@ -241,7 +242,8 @@ impl FileSystem {
     pub fn readlink(&self, ino: Ino) -> Result<Vec<u8>, FsError> {
         self.namespace
             .target(ino)?
-            .ok_or(FsError::Invalid("not a symlink"))
+            .or_else(|| self.retained(ino)?.target.clone())
+            .ok_or_else(|| self.stale_or(ino, FsError::Invalid("not a symlink")))
     }
 
     /// Adds a name to a file. A file that has lost its last name gets no new one.
@@ -399,13 +401,13 @@ impl FileSystem {
     pub fn open(&self, ino: Ino) -> Result<Attributes, FsError> {
         // The lock prevents an unlink between the lookup and the open.
         let found = self.namespace.while_locked(|| {
-            let found = self.namespace.attributes(ino);
+            let found = self.attributes(ino);
             if matches!(found, Ok(Some(_))) {
                 self.open_files.open(ino);
             }
             found
         })?;
-        found.ok_or(FsError::NotFound)
+        found.ok_or_else(|| self.stale_or(ino, FsError::NotFound))
     }
 
     /// Closes a file. If it has no names, the last close removes it.
@@ -423,7 +425,7 @@ impl FileSystem {
         }
         Ok(self
             .open_files
-            .open_directory(self.namespace.newest_cookie()))
+            .open_directory(ino, self.namespace.newest_cookie()))
     }
 
     /// Closes a directory handle.
@@ -441,7 +443,9 @@ impl FileSystem {
         with_attributes: bool,
         visit: &mut dyn FnMut(DirectoryEntry) -> ControlFlow<()>,
     ) -> Result<(), FsError> {
-        if self.namespace.attributes(ino)?.is_none() && self.removed.get(ino).is_some() {
+        let is_removed = self.namespace.attributes(ino)?.is_none()
+            && (self.removed.get(ino).is_some() || self.retained(ino).is_some());
+        if is_removed {
             return Ok(());
         }
         let newest = self.namespace.newest_cookie();

@@ -8,7 +8,7 @@ use crate::fetch::ReaderPosition;
 use crate::fetch::sequential::SequentialReads;
 use crate::namespace::Ino;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,14 +28,26 @@ struct OpenFile {
 #[derive(Debug, Default)]
 pub(super) struct OpenFiles {
     files: Mutex<HashMap<Ino, OpenFile>>,
-    /// Greatest cookie that each directory handle lists.
-    directories: Mutex<HashMap<u64, u64>>,
+    /// The directory of each handle, and the greatest cookie that the handle lists.
+    directories: Mutex<HashMap<u64, (Ino, u64)>>,
     next_directory: AtomicU64,
 }
 
 impl OpenFiles {
     pub(super) fn open(&self, ino: Ino) {
         self.files.lock().entry(ino).or_default().count += 1;
+    }
+
+    /// Whether this is an open file. Directories do not count.
+    pub(super) fn is_open(&self, ino: Ino) -> bool {
+        self.files.lock().contains_key(&ino)
+    }
+
+    /// All open files and directories.
+    pub(super) fn inodes(&self) -> HashSet<Ino> {
+        let mut inodes: HashSet<Ino> = self.files.lock().keys().copied().collect();
+        inodes.extend(self.directories.lock().values().map(|(ino, _)| *ino));
+        inodes
     }
 
     /// Marks an open file that was created without a name.
@@ -84,9 +96,9 @@ impl OpenFiles {
         files.get_mut(&ino)?.reads.note(read, Instant::now())
     }
 
-    pub(super) fn open_directory(&self, limit: u64) -> u64 {
+    pub(super) fn open_directory(&self, ino: Ino, limit: u64) -> u64 {
         let handle = self.next_directory.fetch_add(1, Ordering::Relaxed);
-        self.directories.lock().insert(handle, limit);
+        self.directories.lock().insert(handle, (ino, limit));
         handle
     }
 
@@ -97,7 +109,7 @@ impl OpenFiles {
     /// Returns the greatest cookie that the handle lists. Rewinding the directory updates it.
     pub(super) fn directory_limit(&self, handle: u64, offset: u64, newest: u64) -> u64 {
         match self.directories.lock().get_mut(&handle) {
-            Some(limit) => {
+            Some((_, limit)) => {
                 if offset == 0 {
                     *limit = newest;
                 }

@@ -54,7 +54,8 @@ impl FileSystem {
         if self.namespace.applied_sequence() == 0 {
             self.init_root(founder)?;
         }
-        self.finish_restore(founder.now)
+        self.finish_restore(founder.now)?;
+        self.settle_retained_files()
     }
 
     /// Refuses further changes, and blocks until those that have begun are done.

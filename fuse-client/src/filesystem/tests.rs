@@ -2,6 +2,7 @@
 //! same state.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod following;
 mod model;
 mod quotas;
 mod scenarios;

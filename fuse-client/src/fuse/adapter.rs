@@ -12,6 +12,7 @@ use super::convert::{
     answer, birth_time, caller, creator, file_type, ino, nothing, now, time_change,
 };
 use super::holes::{HoleSeeker, MappableFiles, SeekRequest, reply_offset};
+use super::invalidator::RemoteReads;
 use super::opened::OpenedInodes;
 use super::signals::WaitKind;
 use super::syncer::Syncer;
@@ -77,6 +78,7 @@ pub(super) struct Adapter {
     checks_flags: bool,
     opened: Arc<OpenedInodes>,
     mappable: MappableFiles,
+    remote_reads: Arc<RemoteReads>,
     workers: Arc<Workers>,
     waits: Arc<Waits>,
     syncer: Syncer,
@@ -111,6 +113,7 @@ impl Adapter {
             checks_flags: false,
             opened,
             mappable: MappableFiles::default(),
+            remote_reads: Arc::default(),
             workers: Arc::default(),
             notifier,
             ended,
@@ -119,6 +122,10 @@ impl Adapter {
 
     pub(super) fn notifier_slot(&self) -> Arc<OnceLock<Notifier>> {
         Arc::clone(&self.notifier)
+    }
+
+    pub(super) fn remote_reads(&self) -> Arc<RemoteReads> {
+        Arc::clone(&self.remote_reads)
     }
 
     pub(super) fn workers(&self) -> Arc<Workers> {
@@ -246,7 +253,7 @@ impl Filesystem for Adapter {
             Ok(None) if self.exclusive && !ino(parent).is_snapshot_list() => {
                 reply.entry(&self.ttl, &nothing(), GENERATION)
             }
-            Ok(None) => reply.error(Errno::ENOENT),
+            Ok(None) => self.reply_removed(parent, name, reply),
             Err(error) => reply.error(answer("lookup", &error)),
         }
     }

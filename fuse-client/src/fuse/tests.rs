@@ -1,6 +1,7 @@
 //! Tests with a real mount over a store in memory. Without `/dev/fuse` they print that they were skipped.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod following;
 mod interrupts;
 mod unnamed;
 
@@ -32,6 +33,10 @@ struct Mounted {
 impl Mounted {
     /// Mounts; prints a message and returns `None` if FUSE does not work here.
     fn new() -> Option<Self> {
+        Self::on(Arc::new(MemoryStore::new(64 << 20)), false)
+    }
+
+    fn on(store: Arc<MemoryStore>, read_only: bool) -> Option<Self> {
         if !std::path::Path::new("/dev/fuse").exists() {
             eprintln!("skipped: /dev/fuse is missing on this machine");
             return None;
@@ -39,10 +44,9 @@ impl Mounted {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("mnt");
         fs::create_dir(&path).unwrap();
-        let store = Arc::new(MemoryStore::new(64 << 20));
         let namespace = Arc::new(Namespace::open(&dir.path().join("names")).unwrap());
         let options = FileSystemOptions {
-            read_only: false,
+            read_only,
             control_socket: Some("/run/control.sock".into()),
             hide_snapshots: false,
         };

@@ -7,7 +7,7 @@
 use super::operation::{FORMAT_FIRST, RECORD_VERSION};
 use super::rows::{META_KEY, MetaRow};
 use super::table::{NamespaceTable, Replacement, TableError};
-use super::{Namespace, NamespaceError};
+use super::{Namespace, NamespaceError, ReplayStep};
 use fjall::Slice;
 
 /// Size at which a batch is complete.
@@ -142,8 +142,10 @@ impl<'a> Loader<'a> {
             .meta
             .ok_or(NamespaceError::Checkpoint("it has no meta row"))?;
         let decoded = MetaRow::decode(&meta).map_err(TableError::from)?;
-        self.namespace.table.replace(self.rows, meta)?;
-        self.namespace.set_meta(decoded)?;
+        let namespace = self.namespace;
+        let replace = || Ok(namespace.table.replace(self.rows, meta)?);
+        namespace.while_locked(|| namespace.observed(ReplayStep::Checkpoint, replace))?;
+        namespace.set_meta(decoded)?;
         Ok(decoded.applied_sequence)
     }
 }

@@ -12,8 +12,10 @@ use fuser::{
     ReplyEntry, ReplyXattr, Request,
 };
 use qsfs_metrics::HistogramTimer;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tracing::Instrument;
 
 impl Adapter {
@@ -21,6 +23,7 @@ impl Adapter {
     /// may be written through a mapping can have data that only the kernel knows, so it is shown with at least one
     /// block, as other filesystems do.
     pub(super) fn attr(&self, attributes: &Attributes) -> FileAttr {
+        self.filesystem.note_shown(attributes);
         let mut attr = file_attr(attributes);
         if attr.blocks == 0 && attr.size > 0 && self.mappable.contains(attributes.ino.0) {
             attr.blocks = 1;
@@ -59,6 +62,14 @@ impl Adapter {
         match made {
             Ok(attributes) => reply.entry(&self.ttl, &self.attr(&attributes), GENERATION),
             Err(error) => reply.error(answer(op, &error)),
+        }
+    }
+
+    /// Answers the lookup of a name that does not exist, without letting the kernel cache the answer.
+    pub(super) fn reply_removed(&self, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        match self.filesystem.lookup_removed(ino(parent), name.as_bytes()) {
+            Some(found) => reply.entry(&Duration::ZERO, &file_attr(&found), GENERATION),
+            None => reply.error(Errno::ENOENT),
         }
     }
 
@@ -121,10 +132,12 @@ impl Adapter {
         (reply, timer): (ReplyData, HistogramTimer),
     ) {
         let filesystem = Arc::clone(&self.filesystem);
+        let listed =
+            (!self.exclusive).then(|| self.remote_reads.begin(ino(file), offset, read.bytes));
         let completion = filesystem.complete_read(ino(file), offset, buffer, read);
         let begun = Instant::now();
         let answering = async move {
-            let _timer = timer;
+            let _until_answered = (timer, listed);
             match wait.unless_interrupted(completion).await {
                 Some(Ok(buffer)) => {
                     reply.data(&buffer);

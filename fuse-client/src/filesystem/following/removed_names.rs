@@ -1,0 +1,102 @@
+//! Names that the writer has removed just after it pointed a path elsewhere. Pure: no I/O, no clock.
+//!
+//! A new version of a site is often published by replacing a symlink or exchanging a directory, and the old version is
+//! deleted right away. The kernel of a follower still takes the old path for a moment, and would find the old directory
+//! empty, although the file existed under its path all the time. So while the kernel may have the old path, lookups
+//! also find the names that are removed. Telling the kernel about the new path would not help a lookup that has begun.
+
+use crate::namespace::Ino;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+/// Time for a lookup that has begun with a cached name to reach the end of its path.
+const WALK_TIME: Duration = Duration::from_millis(300);
+/// Most entries of each map.
+const ENTRIES_MAX: usize = 1 << 17;
+
+#[derive(Debug, Default)]
+struct Names {
+    /// Directories and symlinks, with the time until which the kernel may pass through them without asking.
+    shown: HashMap<Ino, Instant>,
+    /// Until when the kernel may take a path that leads elsewhere by now.
+    redirected_until: Option<Instant>,
+    /// The files of removed names, and until when lookups find them.
+    removed: HashMap<(Ino, Vec<u8>), (Ino, Instant)>,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct RemovedNames {
+    name_ttl: Duration,
+    names: Mutex<Names>,
+}
+
+impl RemovedNames {
+    pub(super) fn new(name_ttl: Duration) -> Self {
+        Self {
+            name_ttl,
+            names: Mutex::default(),
+        }
+    }
+
+    /// Notes that the kernel may cache the name of this directory or symlink.
+    pub(super) fn note_shown(&self, ino: Ino, now: Instant) {
+        let shown = &mut self.names.lock().shown;
+        if shown.len() < ENTRIES_MAX {
+            shown.insert(ino, now + self.name_ttl + WALK_TIME);
+        }
+    }
+
+    /// Notes that this inode loses its name.
+    pub(super) fn redirect(&self, ino: Ino, now: Instant) {
+        let mut names = self.names.lock();
+        if names.shown.get(&ino).is_some_and(|until| *until > now) {
+            names.redirected_until = Some(now + self.name_ttl + WALK_TIME);
+        }
+    }
+
+    /// Notes that a name is removed.
+    pub(super) fn add(&self, parent: Ino, name: &[u8], ino: Ino, now: Instant) {
+        let mut names = self.names.lock();
+        if let Some(until) = names.redirected_until.filter(|until| *until > now)
+            && names.removed.len() < ENTRIES_MAX
+        {
+            names.removed.insert((parent, name.to_vec()), (ino, until));
+        }
+    }
+
+    pub(super) fn find(&self, parent: Ino, name: &[u8], now: Instant) -> Option<Ino> {
+        let names = self.names.lock();
+        let (ino, until) = names.removed.get(&(parent, name.to_vec()))?;
+        (*until > now).then_some(*ino)
+    }
+
+    /// Frees the memory of entries whose time is over.
+    pub(super) fn expire(&self, now: Instant) {
+        let mut names = self.names.lock();
+        names.shown.retain(|_, until| *until > now);
+        names.removed.retain(|_, (_, until)| *until > now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_name_is_found_only_while_the_kernel_may_have_an_outdated_path() {
+        let (ttl, now) = (Duration::from_secs(1), Instant::now());
+        let names = RemovedNames::new(ttl);
+        let (link, directory, file) = (Ino(2), Ino(3), Ino(4));
+        names.redirect(link, now);
+        names.add(directory, b"a", file, now);
+        assert_eq!(names.find(directory, b"a", now), None);
+
+        names.note_shown(link, now);
+        names.redirect(link, now);
+        names.add(directory, b"b", file, now);
+        assert_eq!(names.find(directory, b"b", now + ttl), Some(file));
+        assert_eq!(names.find(directory, b"b", now + 2 * ttl), None);
+    }
+}

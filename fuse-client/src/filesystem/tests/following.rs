@@ -1,0 +1,105 @@
+//! Files that are open on a follower while the writer removes them.
+
+use super::*;
+use crate::namespace::apply::REAP_EXTENTS;
+use std::time::Duration;
+
+struct Pair {
+    store: Arc<MemoryStore>,
+    writer: FileSystem,
+    follower: FileSystem,
+    _dir: tempfile::TempDir,
+}
+
+impl Pair {
+    fn new() -> Self {
+        let (dir, store) = (scratch(), Arc::new(MemoryStore::new(1 << 20)));
+        let open = |name, read_only| {
+            let namespace = Namespace::open(&dir.path().join(name)).unwrap();
+            filesystem(namespace, &store, read_only)
+        };
+        let (writer, follower) = (open("writer", false), open("follower", true));
+        follower.watch_replay(Duration::ZERO).unwrap();
+        Self {
+            store,
+            writer,
+            follower,
+            _dir: dir,
+        }
+    }
+
+    /// Replays the new records, and calls `check` after each.
+    fn follow(&self, check: impl Fn()) {
+        let namespace = self.follower.namespace();
+        let applied = usize::try_from(namespace.applied_sequence()).unwrap();
+        for record in &self.store.journal()[applied..] {
+            namespace.replay(record).unwrap();
+            check();
+        }
+    }
+
+    /// Makes a file with so many extents of one byte, and opens it on the follower.
+    fn open_new(&self, name: &[u8], extents: usize) -> Ino {
+        let file = self.writer.mknod(Ino::ROOT, name, libc::S_IFREG, 0, at(1));
+        let ino = file.unwrap().ino;
+        for offset in (0..2 * extents as u64).step_by(2) {
+            self.writer.write(ino, offset, b"x", false, at(1)).unwrap();
+        }
+        self.follow(|| {});
+        self.follower.open(ino).unwrap();
+        ino
+    }
+
+    /// The bytes of a file on the follower, without its holes.
+    fn data(&self, ino: Ino) -> Vec<u8> {
+        let mut buffer = vec![0; 1 << 16];
+        self.follower.read(ino, 0, &mut buffer).unwrap();
+        buffer.retain(|byte| *byte != 0);
+        buffer
+    }
+}
+
+#[test]
+fn a_large_file_stays_whole_while_it_is_removed_in_steps() {
+    let (pair, extents) = (Pair::new(), REAP_EXTENTS + 10);
+    let ino = pair.open_new(b"large", extents);
+    pair.writer.unlink(Ino::ROOT, b"large", at(2)).unwrap();
+    pair.follow(|| assert_eq!(pair.data(ino).len(), extents));
+    assert_eq!(pair.follower.namespace().attributes(ino).unwrap(), None);
+}
+
+#[test]
+fn open_files_outlast_a_checkpoint_and_others_become_stale() {
+    let pair = Pair::new();
+    let [removed, changed, closed] = [b"a", b"b", b"c"].map(|name| pair.open_new(name, 2));
+    pair.follower.release(closed, at(2).now).unwrap();
+    for name in [b"a", b"c"] {
+        pair.writer.unlink(Ino::ROOT, name, at(2)).unwrap();
+    }
+    pair.writer.write(changed, 0, b"y", false, at(2)).unwrap();
+    let mut loader = pair.follower.namespace().load().unwrap();
+    for batch in pair.writer.namespace().dump().unwrap() {
+        loader.rows(&batch.unwrap()).unwrap();
+    }
+    loader.finish().unwrap();
+    assert_eq!([pair.data(removed), pair.data(changed)], [b"xx", b"yx"]);
+    assert_eq!(pair.follower.getattr(removed).unwrap().nlink, 0);
+    assert_eq!(
+        errno(&pair.follower.open(closed).unwrap_err()),
+        Errno::ESTALE
+    );
+}
+
+#[test]
+fn open_files_outlast_the_return_to_a_snapshot() {
+    let (pair, now) = (Pair::new(), at(2).now);
+    let returning = pair.open_new(b"returning", 2);
+    pair.writer.create_snapshot(b"old", false, now).unwrap();
+    pair.writer.unlink(Ino::ROOT, b"returning", at(2)).unwrap();
+    let newer = pair.open_new(b"newer", 3000);
+    pair.writer.create_snapshot(b"new", false, now).unwrap();
+    pair.writer.restore_snapshot(b"old", now).unwrap();
+    pair.follow(|| assert_eq!(pair.data(newer).len(), 3000));
+    pair.writer.write(returning, 0, b"y", false, at(3)).unwrap();
+    pair.follow(|| assert_eq!(pair.data(returning), b"yx"));
+}

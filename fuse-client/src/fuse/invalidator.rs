@@ -1,0 +1,170 @@
+//! Makes the kernel of a follower drop the pages that the writer has changed.
+//!
+//! By itself, the kernel drops pages only when a `read` finds another size or mtime. That misses mappings, `sendfile`,
+//! `splice`, and changes that keep the mtime.
+//!
+//! Dropping a page waits for a read of that page, and no signal ends this wait. So pages that are being fetched from the
+//! backends are dropped when they have arrived, and a slow fetch holds up nothing else.
+
+use crate::filesystem::{FileSystem, Following, OutdatedFile};
+use crate::namespace::Ino;
+use fuser::{INodeNo, Notifier};
+use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::block_in_place;
+
+/// Pause after the kernel was told, in which further changes of the same files are collected.
+const PAUSE: Duration = Duration::from_millis(10);
+/// Most files whose last byte is read at the same time.
+const LAST_BYTES_MAX: usize = 256;
+/// The largest size of a page.
+const PAGE_BYTES_MAX: u64 = 64 << 10;
+
+/// The reads that wait for the backends. The kernel limits their number.
+#[derive(Debug, Default)]
+pub(super) struct RemoteReads(Mutex<Vec<(Ino, Range<u64>)>>);
+
+/// Lists a read in [`RemoteReads`] until it is dropped.
+pub(super) struct RemoteRead {
+    all: Arc<RemoteReads>,
+    pages: (Ino, Range<u64>),
+}
+
+impl RemoteReads {
+    /// The ranges of a file that are being fetched.
+    fn of(&self, ino: Ino) -> Vec<Range<u64>> {
+        let all = self.0.lock();
+        let reads = all.iter().filter(|(file, _)| *file == ino);
+        reads.map(|(_, pages)| pages.clone()).collect()
+    }
+
+    pub(super) fn begin(self: &Arc<Self>, ino: Ino, offset: u64, bytes: usize) -> RemoteRead {
+        let end = (offset + bytes as u64).next_multiple_of(PAGE_BYTES_MAX);
+        let pages = (ino, offset..end);
+        self.0.lock().push(pages.clone());
+        RemoteRead {
+            all: Arc::clone(self),
+            pages,
+        }
+    }
+}
+
+impl Drop for RemoteRead {
+    fn drop(&mut self) {
+        let mut all = self.all.0.lock();
+        if let Some(index) = all.iter().position(|pages| *pages == self.pages) {
+            all.swap_remove(index);
+        }
+    }
+}
+
+/// See the module.
+pub(super) struct Invalidator {
+    pub(super) filesystem: Arc<FileSystem>,
+    pub(super) following: Arc<Following>,
+    pub(super) remote_reads: Arc<RemoteReads>,
+    pub(super) kernel: Notifier,
+}
+
+impl Invalidator {
+    /// Runs until it is dropped.
+    pub(super) async fn run(self) {
+        let (filesystem, outdated) = (&self.filesystem, &self.following.outdated);
+        let mut last_bytes = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                files = outdated.take() => {
+                    for (ino, size) in block_in_place(|| self.invalidate_all(files)) {
+                        if last_bytes.len() < LAST_BYTES_MAX {
+                            last_bytes.push(async move { (ino, size, filesystem.read_byte(ino, size - 1).await) });
+                        } else {
+                            outdated.put_back(ino, OutdatedFile::with_size(size));
+                        }
+                    }
+                    tokio::time::sleep(PAUSE).await;
+                }
+                Some((ino, size, byte)) = last_bytes.next() => {
+                    if let Ok(Some(byte)) = byte {
+                        log_failure(ino, block_in_place(|| self.raise_size(ino, size, byte)));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the files that may have grown and have no outdated page any more, with their sizes.
+    fn invalidate_all(&self, files: HashMap<Ino, OutdatedFile>) -> Vec<(Ino, u64)> {
+        let mut grown = Vec::new();
+        for (ino, mut file) in files {
+            self.defer_remote_reads(ino, &mut file);
+            for range in &file.ranges {
+                log_failure(ino, self.drop_pages(ino, range));
+            }
+            if file.ranges.is_empty() {
+                // A negative offset invalidates only attributes and ACLs.
+                log_failure(ino, self.kernel.inval_inode(INodeNo(ino.0), -1, 0));
+            }
+            grown.extend(file.size.filter(|size| *size > 0).map(|size| (ino, size)));
+        }
+        grown
+    }
+
+    /// Leaves the pages that are being fetched for a later round. The size waits too: readers would see the zeroes at
+    /// the end of the former last page.
+    fn defer_remote_reads(&self, ino: Ino, file: &mut OutdatedFile) {
+        let busy = self.remote_reads.of(ino);
+        let ranges: Vec<_> = busy
+            .iter()
+            .flat_map(|pages| file.split_off(pages))
+            .collect();
+        if !ranges.is_empty() {
+            let size = file.size.take();
+            self.following
+                .outdated
+                .put_back(ino, OutdatedFile { ranges, size });
+        }
+    }
+
+    /// Also invalidates the attributes.
+    fn drop_pages(&self, ino: Ino, range: &Range<u64>) -> io::Result<()> {
+        let start = range.start.cast_signed();
+        // The length 0 stands for the rest of the file.
+        let bytes = i64::try_from(range.end).map_or(0, |end| end - start);
+        self.kernel.inval_inode(INodeNo(ino.0), start, bytes)
+    }
+
+    /// `sendfile` and `splice` never ask for a new size. The only way to tell it to the kernel is to store data there.
+    fn raise_size(&self, ino: Ino, size: u64, last_byte: u8) -> io::Result<()> {
+        let last = size - 1..size;
+        if self
+            .remote_reads
+            .of(ino)
+            .iter()
+            .any(|pages| pages.contains(&last.start))
+        {
+            self.following
+                .outdated
+                .put_back(ino, OutdatedFile::with_size(size));
+            return Ok(());
+        }
+        // The kernel of a standby that has taken over has newer sizes.
+        if self.filesystem.write_period().is_some() {
+            return Ok(());
+        }
+        self.kernel
+            .store(INodeNo(ino.0), last.start, &[last_byte])?;
+        // The kernel may have filled the rest of the page with zeroes, although the file has grown again.
+        self.drop_pages(ino, &last)
+    }
+}
+
+fn log_failure(ino: Ino, outcome: io::Result<()>) {
+    if let Err(error) = outcome {
+        tracing::debug!(ino = ino.0, %error, "cannot update the kernel's cache");
+    }
+}
