@@ -1,0 +1,61 @@
+//! Changes of a volume that would leave it, or another volume, in trouble.
+
+use crate::filled_cluster::assert_has;
+use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::{DevCluster, DevOptions};
+use std::path::Path;
+
+fn start() -> Option<DevCluster> {
+    let options = "--backends 2 --policy 2+2 --capacity 16MiB --datafile-size 1MiB --lost-after 1h";
+    let options = DevOptions::with(&options.split(' ').collect::<Vec<_>>());
+    skip_reason()
+        .is_none()
+        .then(|| DevCluster::start(Path::new(env!("CARGO_BIN_EXE_qsfs")), options))
+}
+
+/// The policy was accepted, and re-encoding filled every backend.
+#[test]
+fn a_policy_that_cannot_fit_is_refused_and_a_long_push_interval_gets_a_warning() {
+    let Some(cluster) = start() else { return };
+    shell(cluster.mount(), "head -c 20M /dev/urandom > file");
+    cluster.sync();
+    let set = |options: &[&str]| cluster.qsfs(&[&["volume", "set", "dev"], options].concat());
+    set(&["--policy", "1+3", "--apply"])
+        .code_is(15)
+        .fails_naming(&["does not fit", "Add backends"]);
+    assert_eq!(cluster.volume().unwrap().policy, "2+2");
+    set(&["--policy", "3+1"]).ok();
+    assert_has(&set(&["--push-interval", "1000000d"]).ok().stderr, &["warning", "push interval"]);
+    assert_eq!(set(&["--push-interval", "1h"]).ok().stderr, "");
+}
+
+/// The new volume found the default state directory of the renamed one, and did not mount.
+#[test]
+fn volumes_mount_after_they_have_swapped_names() {
+    let Some(cluster) = start() else { return };
+    let base = cluster.base().to_str().unwrap();
+    let run = |line: &str| {
+        let words = line.split(' ').map(|word| word.replace('~', base));
+        cluster.binary().run(words).ok();
+    };
+    shell(cluster.base(), "mkdir old new");
+    run("volume create photos --policy 2+2 --kit ~/old.kit");
+    run("mount photos ~/old");
+    run("volume rename photos archive --apply");
+    run("volume create photos --policy 2+2 --kit ~/new.kit");
+    // The former state directory is in use.
+    run("mount photos ~/new");
+    shell(cluster.base(), "echo old > old/file; echo new > new/file");
+    run("umount ~/old");
+    run("umount ~/new");
+    for (old, new) in [("archive", "photos"), ("photos", "archive")] {
+        run(&format!("mount {new} ~/new"));
+        run(&format!("mount {old} ~/old"));
+        assert_eq!(shell(cluster.base(), "cat old/file new/file"), "old\nnew\n");
+        run("umount ~/old");
+        run("umount ~/new");
+        for names in ["photos other", "archive photos", "other archive"] {
+            run(&format!("volume rename {names} --apply"));
+        }
+    }
+}
