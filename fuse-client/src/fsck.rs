@@ -11,6 +11,7 @@ use crate::cluster::all_records;
 use crate::compaction::audit::audit;
 use crate::error::MountError;
 use crate::namespace::{Ino, Owner};
+use crate::salvage::checksum;
 use crate::session::Session;
 use crate::store_api::DataExtent;
 use qsfs_proto::identity::Identity;
@@ -22,6 +23,8 @@ use stripes::{BadStripe, StripeChecker};
 
 /// Most looks at the newest namespace. The writer may release a datafile between reading the namespace and listing the records.
 const LOOKS_MAX: usize = 4;
+/// Older versions counted ids from 1, and could use one twice. Higher ids are unique, and not worth the traffic of a comparison.
+const COUNTED_ID_MAX: DatafileId = DatafileId(1 << 28);
 
 /// What to check.
 pub struct FsckOptions<'a> {
@@ -67,13 +70,34 @@ struct Affected {
 pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckReport, MountError> {
     let (mut report, namespace) = (FsckReport::default(), session.filesystem.namespace());
     session.stop_following().await;
-    let bad = StripeChecker {
-        context: &session.context,
-        options,
-    }
-    .run(&mut report)
+    let context = &session.context;
+    let checker = StripeChecker { context, options };
+    let bad = checker.run(&mut report).await?;
+    // Not through the fetcher of the session, which would have bad shards rebuilt.
+    let (clients, key) = (checker.clients().await?, context.key.lock().clone());
+    let stored_crc = async |extent: DataExtent| {
+        if extent.datafile > COUNTED_ID_MAX {
+            return None;
+        }
+        let ids = [extent.datafile];
+        let record = context
+            .cluster
+            .records(context.volume, &ids)
+            .await
+            .ok()?
+            .pop()?;
+        if extent.offset + u64::from(extent.bytes) > record.plain_bytes {
+            return None;
+        }
+        checksum(&clients, &key, &record, extent).await.ok()
+    };
+    let foreign = history::check(
+        session,
+        options.read_percent,
+        stored_crc,
+        &mut report.problems,
+    )
     .await?;
-    let foreign = history::check(session, options.read_percent, &mut report.problems).await?;
     let (mut affected, mut followed) = (Affected::default(), Ok(()));
     for _ in 0..LOOKS_MAX {
         followed = session.follow_now().await;

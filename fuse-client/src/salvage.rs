@@ -283,8 +283,7 @@ impl Salvage<'_> {
         };
         for one in usual.iter().chain(versions) {
             if let Some(record) = &one.record
-                && self
-                    .checksum(record, extent)
+                && checksum(self.clients, self.key, record, extent)
                     .await
                     .is_ok_and(|crc| crc == extent.crc)
             {
@@ -293,28 +292,30 @@ impl Salvage<'_> {
         }
         None
     }
+}
 
-    async fn checksum(
-        &self,
-        record: &EncodingRecord,
-        extent: DataExtent,
-    ) -> Result<u32, ShardsError> {
-        let object = StoredObject::open(self.clients, record, self.key).await?;
-        let (range, mut crc) = (
-            extent.offset..extent.offset + u64::from(extent.bytes),
-            crc32fast::Hasher::new(),
+/// Reads an extent from its shards and returns its CRC-32. Bad shards are not reported to metad.
+pub(crate) async fn checksum(
+    clients: &ShardClients,
+    key: &VolumeKey,
+    record: &EncodingRecord,
+    extent: DataExtent,
+) -> Result<u32, ShardsError> {
+    let object = StoredObject::open(clients, record, key).await?;
+    let (range, mut crc) = (
+        extent.offset..extent.offset + u64::from(extent.bytes),
+        crc32fast::Hasher::new(),
+    );
+    for chunk in object.header.chunks_covering(range.clone()) {
+        let (plain, start) = (
+            object.chunk(chunk).await?,
+            u64::from(chunk) * u64::from(record.chunk_bytes),
         );
-        for chunk in object.header.chunks_covering(range.clone()) {
-            let (plain, start) = (
-                object.chunk(chunk).await?,
-                u64::from(chunk) * u64::from(record.chunk_bytes),
-            );
-            let index = |offset: u64| {
-                usize::try_from(offset.saturating_sub(start))
-                    .map_or(plain.len(), |at| at.min(plain.len()))
-            };
-            crc.update(&plain[index(range.start)..index(range.end)]);
-        }
-        Ok(crc.finalize())
+        let index = |offset: u64| {
+            usize::try_from(offset.saturating_sub(start))
+                .map_or(plain.len(), |at| at.min(plain.len()))
+        };
+        crc.update(&plain[index(range.start)..index(range.end)]);
     }
+    Ok(crc.finalize())
 }

@@ -10,7 +10,6 @@ use crate::session::Session;
 use crate::store::append::KIND_RECORD;
 use crate::store::layout::Stage;
 use crate::store_api::DataExtent;
-use qsfs_link::Class;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,10 +18,12 @@ use std::collections::{BTreeMap, BTreeSet};
 type ExtentSamples = BTreeMap<DatafileId, [DataExtent; 2]>;
 
 /// Adds what contradicts itself in the journals since the checkpoint to `problems`, and returns the datafiles that have other bytes than
-/// the journal says. Of `read_percent` percent of the datafiles, two extents are read.
+/// the journal says. Of `read_percent` percent of the datafiles, two extents are read with `stored_crc`, which returns `None` for bytes
+/// that it does not read.
 pub(crate) async fn check(
     session: &Session,
     read_percent: f64,
+    stored_crc: impl AsyncFn(DataExtent) -> Option<u32>,
     problems: &mut Vec<String>,
 ) -> Result<BTreeSet<DatafileId>, MountError> {
     let mut foreign = BTreeSet::new();
@@ -31,11 +32,12 @@ pub(crate) async fn check(
         if !is_live || rand::random_range(0.0..100.0) >= read_percent {
             continue;
         }
-        for extent in extents {
-            let fetcher = session.fetcher();
-            let read = fetcher.read_as(Class::Background, id, extent.offset, extent.bytes);
-            // The check of the stripes reports what cannot be read.
-            if (read.await).is_ok_and(|bytes| crc32fast::hash(&bytes) != extent.crc) {
+        let [first, last] = extents;
+        for extent in [first].into_iter().chain((last != first).then_some(last)) {
+            if stored_crc(extent)
+                .await
+                .is_some_and(|crc| crc != extent.crc)
+            {
                 foreign.insert(id);
             }
         }

@@ -94,19 +94,21 @@ pub(super) struct StripeChecker<'a> {
 }
 
 impl StripeChecker<'_> {
+    pub(super) async fn clients(&self) -> Result<ShardClients, MountError> {
+        let backends = self.context.cluster.backends().await;
+        let backends = backends.map_err(MountError::metad("list the backends"))?;
+        Ok(ShardClients::new(&backends, self.options.identity)
+            .map_err(|error| MountError::Identity(error.to_string()))?
+            .in_class(Class::Background))
+    }
+
     /// Adds to the report, and returns the stripes that stay bad.
     pub(super) async fn run(
         &self,
         report: &mut FsckReport,
     ) -> Result<BTreeMap<DatafileId, BadStripe>, MountError> {
         let cluster = &self.context.cluster;
-        let backends = cluster
-            .backends()
-            .await
-            .map_err(MountError::metad("list the backends"))?;
-        let clients = ShardClients::new(&backends, self.options.identity)
-            .map_err(|error| MountError::Identity(error.to_string()))?
-            .in_class(Class::Background);
+        let clients = self.clients().await?;
         let records = self.records().await?;
         let count = (0..records.len())
             .take_while(|taken| {

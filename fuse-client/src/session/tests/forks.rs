@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::namespace::{Action, Operation};
+use crate::store_api::DataExtent;
 use crate::tail::link::TailLink;
 use crate::testing::Backup;
 use qsfs_proto::api::{FsyncMode, TailLog};
@@ -428,7 +429,13 @@ async fn fsck_finds_journals_and_data_of_two_histories() {
     sync(&writer).await.unwrap();
     let problems = async |client| {
         let (session, mut problems) = (machines.follower(client).await, Vec::new());
-        let checked = crate::fsck::history::check(&session, 100.0, &mut problems);
+        let stored_crc = async |extent: DataExtent| {
+            let read = session
+                .fetcher()
+                .read(extent.datafile, extent.offset, extent.bytes);
+            Some(crc32fast::hash(&read.await.unwrap()))
+        };
+        let checked = crate::fsck::history::check(&session, 100.0, stored_crc, &mut problems);
         checked.await.unwrap();
         problems
     };
