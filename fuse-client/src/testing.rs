@@ -55,6 +55,8 @@ pub(crate) struct World {
     pub(crate) lose_commit_answers: usize,
     pub(crate) unreachable: bool,
     pub(crate) refuse_commits: bool,
+    /// A datafile that a copy of the writer has committed. Any other second commit of a datafile is a bug.
+    pub(crate) committed_by_twin: Option<DatafileId>,
     /// Refuses to list the records of both streams from the beginning.
     pub(crate) refuse_full_lists: bool,
     /// Where the last listing of meta datafiles began.
@@ -317,6 +319,12 @@ impl FakeCluster {
                 ..
             } => {
                 Self::check_epoch(world, epoch)?;
+                if records
+                    .iter()
+                    .any(|one| Some(one.datafile) == world.committed_by_twin)
+                {
+                    return Err(MetadError::Exists("the datafile".to_owned()));
+                }
                 if let Some(head) = head {
                     let old = world.volume.as_ref().unwrap().head;
                     if head.datafile <= old.datafile || head.recover_from < old.recover_from {

@@ -280,6 +280,31 @@ async fn a_writer_stops_when_its_twin_has_moved_the_head() {
     session.stop().await;
 }
 
+/// Such a process also took the record of its twin for that of its own commit.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_writer_stops_when_its_twin_has_committed_the_same_datafile() {
+    let machines = Machines::new();
+    let session = machines.writer(1).await;
+    commit(&session, "base").await;
+    put(&session, "file");
+    let head = machines.cluster.volume_now().head;
+    {
+        let world = &mut *machines.cluster.0.lock();
+        let is_data = |record: &&EncodingRecord| record.stream == Stream::Data;
+        let model = world.records.values().find(is_data).unwrap().clone();
+        let mut ids = (head.datafile.0..=session.local().last_id().0).map(DatafileId);
+        let datafile = ids.find(|id| session.local().is_open(*id)).unwrap();
+        world.committed_by_twin = Some(datafile);
+        world
+            .records
+            .insert(datafile, EncodingRecord { datafile, ..model });
+    }
+    sync(&session).await.unwrap_err();
+    assert!(session.local().fenced().is_some());
+    assert_eq!(machines.cluster.volume_now().head, head);
+    session.stop().await;
+}
+
 /// The follower had fetched journals that the backup lacks. It pushed them again, without the records of their data.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_former_follower_that_comes_first_after_a_restore_continues_from_the_backup() {
