@@ -230,6 +230,29 @@ fn a_push_to_three_peers_fills_the_link_and_keeps_its_queue_short() {
     }
 }
 
+/// Delayed acknowledgements once ended the doubling of a new window, which then needed 20 round trips for 10 Mbit/s.
+#[test]
+fn a_new_window_keeps_doubling_although_its_first_round_trips_vary() {
+    let mut world = World::new(1);
+    world.segment_bytes = 1448;
+    world.link = Link {
+        bytes_per_s: 10e6 / 8.0,
+        round_trip_s: 0.2,
+        buffer_s: 0.2,
+        loss: 0.0,
+    };
+    // After the drain of a period.
+    world.processes[0].1 = 1003.0;
+    world.connect(0, 0, Class::Push);
+    world.run(0.3);
+    world.connections[0].extra_round_trip_s = 0.02;
+    world.run(0.6);
+    world.connections[0].extra_round_trip_s = 0.0;
+    world.run(0.7);
+    let outcome = world.run(1.0);
+    assert!(outcome.used() >= 0.9, "{outcome:?}");
+}
+
 #[test]
 fn the_queue_does_not_creep_up_even_if_the_clocks_of_two_processes_differ() {
     for seed in 0..SEEDS / 4 {

@@ -18,6 +18,9 @@ const BOOST_STEP: f64 = 0.05;
 const BOOST_MAX: f64 = 0.5;
 /// A new window doubles with every round trip until a queue shows.
 const BOOST_FIRST: f64 = 1.0;
+/// For a new window, a queue shows when the round trip has grown by this part. With few packets in flight, handshakes
+/// and delayed acknowledgements cause shorter delays on an empty link.
+const FIRST_QUEUE_PART: f64 = 0.25;
 /// A shorter queue counts as none.
 const QUEUE_NOISE: Duration = QUEUE_TARGET
     .checked_div(3)
@@ -129,8 +132,14 @@ impl Window {
             // A window that is not used has not shown that the link carries more.
             return;
         }
-        if round_trip > baseline.without_us() + allowed_queue / 2 {
+        let mut tolerated = allowed_queue / 2;
+        if self.boost == BOOST_FIRST {
+            tolerated = tolerated.max(baseline.without_us().mul_f64(FIRST_QUEUE_PART));
+        }
+        if round_trip > baseline.without_us() + tolerated {
             self.boost = 0.0;
+        } else if !was_full {
+            return;
         } else if self.boost < BOOST_MAX {
             self.boost += BOOST_STEP * rounds;
         }
