@@ -72,7 +72,8 @@ pub struct ClientConfig {
     pub connect_timeout: Duration,
     /// How long a connection may move no byte while an operation waits. Some round trips are added.
     pub request_timeout: Duration,
-    /// Most connections for each class of traffic. [`Class::Urgent`] has only one.
+    /// Most connections for each class of traffic. [`Class::Urgent`] has only one, and so have all classes while the
+    /// client moves less than 8 MB/s.
     pub connections: usize,
     /// Limit for the total size of values in transit, for each class of traffic.
     pub inflight_bytes: usize,

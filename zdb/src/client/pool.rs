@@ -147,7 +147,10 @@ impl Pool {
         request: Request,
         delivery: Delivery,
     ) -> Result<Value, ClientError> {
-        let slot = lane.least_busy();
+        let slot = match self.meter.is_fast(Instant::now()) {
+            true => lane.least_busy(),
+            false => &lane.slots[0],
+        };
         slot.busy.fetch_add(1, Ordering::Relaxed);
         let _busy = BusyGuard(&slot.busy);
         let patience = delivery.patience.unwrap_or(self.config.request_timeout);
