@@ -10,11 +10,15 @@ use std::time::{Duration, Instant};
 
 /// Connections between each pair of hosts.
 const STREAMS: usize = 4;
-/// Least time for the connections to reach their rate, and least time for which it is measured.
-const SETTLING_TIME: Duration = Duration::from_secs(2);
-const MEASURING_TIME: Duration = Duration::from_secs(3);
+/// Least time for the connections to reach their rate.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// Least time for which the rate is measured. Bytes behind a lost packet are counted late, so a short measurement can
+/// exceed what the link carries.
+const MEASURING_TIME: Duration = Duration::from_secs(10);
 /// On a long link, each of these times is at least this many round trips.
 const ROUND_TRIPS_MIN: u32 = 15;
+/// Time in which the buffers of the links empty.
+const EMPTYING_TIME: Duration = Duration::from_secs(2);
 const BUFFER_BYTES: usize = 64 << 10;
 const PING_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -75,8 +79,7 @@ pub fn tcp_rate(network: &LabNetwork, senders: &[LabHost], receivers: &[LabHost]
         sleep(MEASURING_TIME.max(round_trip * ROUND_TRIPS_MIN));
         (received.load(Ordering::Relaxed) - before) as f64 / start.elapsed().as_secs_f64()
     });
-    // The buffers of the links empty.
-    sleep(SETTLING_TIME);
+    sleep(EMPTYING_TIME);
     rate
 }
 
