@@ -19,7 +19,7 @@ pub(crate) const GAP_MAX: Duration = Duration::from_millis(350);
 const HEARTBEAT_AFTER: Duration = Duration::from_millis(150);
 /// Time without a reply after which a real heartbeat is sent. It shows that the follower runs, and measures the round
 /// trip.
-const REPLY_AFTER: Duration = Duration::from_millis(1_200);
+const REPLY_AFTER: Duration = Duration::from_millis(1_700);
 
 /// What a follower says about itself in the last byte of its reply to an append. Older programs ignore that byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,7 +99,7 @@ mod tests {
         let ms = Duration::from_millis;
         assert_eq!(
             idle_minute(Some(FollowerState::Current)),
-            (150, 50, ms(300))
+            (167, 33, ms(300))
         );
         assert_eq!(
             idle_minute(Some(FollowerState::Applying)),

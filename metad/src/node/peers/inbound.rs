@@ -6,6 +6,7 @@ use super::heartbeats::FollowerState;
 use super::install_snapshot::SnapshotReceiver;
 use super::network::{Network, PayloadError, body_of, decode, encode};
 use super::node_info::NodeInfo;
+use super::staleness::ReadIndexAnswer;
 use crate::environment::unknown_entry;
 use crate::log::storage::LogStore;
 use crate::node::consensus::Consensus;
@@ -166,13 +167,18 @@ impl RaftTransport for Inbound {
             }
             RaftRpc::ReadIndex => {
                 let info: String = decode(&payload).map_err(text)?;
-                let info: NodeInfo =
-                    serde_json::from_str(&info).map_err(|error| error.to_string())?;
                 self.check_member(from)?;
-                let now_ms = self.consensus.machine().environment().clock.now_ms();
-                self.network.record_info(from, info.heard_at(now_ms));
+                if !info.is_empty() {
+                    let info: NodeInfo =
+                        serde_json::from_str(&info).map_err(|error| error.to_string())?;
+                    let now_ms = self.consensus.machine().environment().clock.now_ms();
+                    self.network.record_info(from, info.heard_at(now_ms));
+                }
                 let index = self.consensus.barrier().await;
-                Ok(encode(&index.map_err(|error| error.to_string())?))
+                Ok(encode(&ReadIndexAnswer {
+                    index: index.map_err(|error| error.to_string())?,
+                    keeps_report: self.network.info_of(from).is_some(),
+                }))
             }
         }
     }

@@ -6,6 +6,7 @@
 use super::commit_notices::CommitNotices;
 use super::heartbeats::{self, FollowerState, HeartbeatAction};
 use super::node_info::NodeInfo;
+use super::staleness::ReadIndexAnswer;
 use crate::log::storage::LogStore;
 use crate::node::elections::prevote::{PreVoteReply, PreVoteRequest};
 use crate::node::membership::members::HEALTHY_WITHIN;
@@ -205,11 +206,25 @@ impl Network {
         address: &str,
         deadline: Duration,
     ) -> Result<u64, String> {
+        let info = Some(self.own_info());
+        let answer = self.read_index_with(info, leader, address, deadline);
+        Ok(answer.await?.index)
+    }
+
+    /// [`Self::read_index`] with this report. Only a leader whose last answer had `keeps_report` accepts `None`.
+    pub(super) async fn read_index_with(
+        &self,
+        info: Option<NodeInfo>,
+        leader: MetadId,
+        address: &str,
+        deadline: Duration,
+    ) -> Result<ReadIndexAnswer, String> {
         let peer = self.peer(leader, address).map_err(|e| e.to_string())?;
-        let info = self.own_info().to_json().map_err(|e| e.to_string())?;
+        let info = info.map(|info| info.to_json()).transpose();
+        let info = info.map_err(|e| e.to_string())?.unwrap_or_default();
         let reply = peer.call(RaftRpc::ReadIndex, encode(&info), deadline);
-        let reply = reply.await;
-        decode(&reply.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+        let reply = reply.await.map_err(|error| error.to_string())?;
+        ReadIndexAnswer::decode(&reply).map_err(|error| error.to_string())
     }
 
     /// Asks a voter to start an election.

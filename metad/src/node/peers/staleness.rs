@@ -5,13 +5,15 @@
 //! The bound depends on this node's clock alone: neither a deposed leader nor a delayed message can make it too small.
 //!
 //! The request carries the node's report about itself, and on the leader this task also computes the cluster's feature level.
-//! A request is sent early when the leader or the report has changed.
+//! A request is sent early when the leader or the report has changed. A report that the leader has is mostly left out.
 
-use super::network::Network;
+use super::network::{Network, PayloadError, decode};
 use super::node_info::{NodeInfo, cluster_level};
 use crate::node::consensus::Consensus;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use qsfs_zstor::id::MetadId;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,10 +21,33 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two requests while nothing changes. Each costs the leader a round of heartbeats.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Age at which a report is sent again, with the current clock and free space. The leader keeps it for 30 seconds.
+const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(12);
 /// Time between two checks whether a request is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest wait for an answer on a fast network, and for its index to be applied.
 const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The leader's answer to a request for the commit index. Older programs send and read only the index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ReadIndexAnswer {
+    pub(super) index: u64,
+    /// The leader has a report of the follower, and accepts requests without one.
+    pub(super) keeps_report: bool,
+}
+
+impl ReadIndexAnswer {
+    pub(super) fn decode(reply: &Bytes) -> Result<Self, PayloadError> {
+        decode(reply).or_else(|_| decode(reply).map(Self::of_index))
+    }
+
+    const fn of_index(index: u64) -> Self {
+        Self {
+            index,
+            keeps_report: false,
+        }
+    }
+}
 
 /// When this node was last known to be up to date. Clones share the state.
 #[derive(Debug, Clone, Default)]
@@ -49,27 +74,36 @@ pub(crate) async fn run(
     fresh: Staleness,
     stop: CancellationToken,
 ) {
-    // When the last successful request was sent, to which leader, and with which report.
-    let mut last: Option<(Instant, Option<u64>, NodeInfo)> = None;
+    // When the last successful request was sent, in which term and to which leader, and with which report.
+    let mut last: Option<(Instant, (u64, Option<u64>), NodeInfo)> = None;
+    // When the report that the leader keeps was sent.
+    let mut reported: Option<Instant> = None;
     loop {
         if consensus.leads() {
             update_cluster_level(&consensus, &network);
         }
-        let leader = consensus.raft().metrics().borrow().current_leader;
+        let (term, leader) = {
+            let metrics = consensus.raft().metrics();
+            let metrics = metrics.borrow();
+            (metrics.current_term, metrics.current_leader)
+        };
         let info = network.own_info().steady_part();
+        last.take_if(|(_, told, report)| *told != (term, leader) || *report != info);
         // The requests also measure the round trip, from which this node derives how long the leader may be silent.
         let in_doubt = leader.is_some_and(|id| network.round_trip(MetadId(id)).is_in_doubt());
-        let is_current = last.as_ref().is_some_and(|(asked, told, report)| {
-            asked.elapsed() < INTERVAL && *told == leader && *report == info
-        });
-        if (in_doubt || !is_current)
-            && let Some((asked, index)) = commit_index_of(leader, &consensus, &network).await
-        {
-            let mut applied = consensus.machine().applied_index();
-            let reached = timeout(TIMEOUT, applied.wait_for(|applied| *applied >= index));
-            if matches!(reached.await, Ok(Ok(_))) {
-                fresh.record_up_to_date(asked);
-                last = Some((asked, leader, info));
+        let is_current = (last.as_ref()).is_some_and(|(asked, ..)| asked.elapsed() < INTERVAL);
+        if in_doubt || !is_current {
+            let kept = reported.take();
+            let kept = kept.filter(|at| last.is_some() && at.elapsed() < REPORT_AGAIN_AFTER);
+            let answer = commit_index_of(leader, kept.is_none(), &consensus, &network).await;
+            if let Some((asked, answer)) = answer {
+                reported = answer.keeps_report.then(|| kept.unwrap_or(asked));
+                let mut applied = consensus.machine().applied_index();
+                let reached = applied.wait_for(|applied| *applied >= answer.index);
+                if matches!(timeout(TIMEOUT, reached).await, Ok(Ok(_))) {
+                    fresh.record_up_to_date(asked);
+                    last = Some((asked, (term, leader), info));
+                }
             }
         }
         tokio::select! {
@@ -93,21 +127,27 @@ fn update_cluster_level(consensus: &Consensus, network: &Network) {
 /// slow link, and a new leader refuses newer commands until it has updated the feature level.
 async fn commit_index_of(
     leader: Option<u64>,
+    with_report: bool,
     consensus: &Consensus,
     network: &Network,
-) -> Option<(Instant, u64)> {
+) -> Option<(Instant, ReadIndexAnswer)> {
     let mut server = consensus.raft().server_metrics();
     tokio::select! {
         biased;
-        index = commit_index(consensus, network) => index,
+        index = commit_index(with_report, consensus, network) => index,
         _ = server.wait_for(|now| now.current_leader != leader) => None,
     }
 }
 
 /// The commit index of the cluster, and a time before a majority confirmed it.
-async fn commit_index(consensus: &Consensus, network: &Network) -> Option<(Instant, u64)> {
+async fn commit_index(
+    with_report: bool,
+    consensus: &Consensus,
+    network: &Network,
+) -> Option<(Instant, ReadIndexAnswer)> {
     if consensus.leads() {
-        return consensus.recent_barrier().await.ok();
+        let (began, index) = consensus.recent_barrier().await.ok()?;
+        return Some((began, ReadIndexAnswer::of_index(index)));
     }
     let (leader, address) = {
         let metrics = consensus.raft().metrics();
@@ -119,6 +159,25 @@ async fn commit_index(consensus: &Consensus, network: &Network) -> Option<(Insta
     let clock_ms = consensus.machine().environment().clock.now_ms();
     network.update_own_info(|info| info.clock_ms = clock_ms);
     let asked = Instant::now();
-    let index = network.read_index(MetadId(leader), &address, TIMEOUT).await;
-    Some((asked, index.ok()?))
+    let info = with_report.then(|| network.own_info());
+    let answer = network.read_index_with(info, MetadId(leader), &address, TIMEOUT);
+    Some((asked, answer.await.ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::network::encode;
+    use super::*;
+
+    #[test]
+    fn older_and_newer_programs_read_each_others_answers() {
+        let newer = ReadIndexAnswer {
+            index: 300,
+            keeps_report: true,
+        };
+        assert_eq!(decode::<u64>(&encode(&newer)).ok(), Some(300));
+        assert_eq!(ReadIndexAnswer::decode(&encode(&newer)).ok(), Some(newer));
+        let older = ReadIndexAnswer::decode(&encode(&300_u64));
+        assert_eq!(older.ok(), Some(ReadIndexAnswer::of_index(300)));
+    }
 }
