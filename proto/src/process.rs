@@ -4,8 +4,10 @@ use crate::api::ProcessReport;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Time between two reports of an agent or a mount. An agent learns of fenced clients from the answer.
+/// Time between two reports of a mount that is in use.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Time between two reports of an agent. From the answer, the agent learns of fenced clients, and that the leader runs.
+pub const AGENT_REPORT_INTERVAL: Duration = Duration::from_secs(3);
 
 static OWN: LazyLock<Mutex<ProcessReport>> = LazyLock::new(Mutex::default);
 

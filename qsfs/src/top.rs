@@ -78,7 +78,7 @@ pub(crate) async fn run(arguments: &TopArguments, cluster: Option<&Path>) -> any
     };
     let mut before = mounts().await?;
     loop {
-        // Long enough for a new report of every mount.
+        // Long enough for a new report of every mount that is in use.
         tokio::time::sleep(REPORT_INTERVAL * 3 / 2).await;
         let now = mounts().await?;
         let mut rows: Vec<_> = now

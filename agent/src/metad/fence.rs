@@ -5,7 +5,7 @@ use crate::AgentError;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::api::ProcessReport;
 use qsfs_proto::client::MetadClient;
-use qsfs_proto::process::{self, REPORT_INTERVAL};
+use qsfs_proto::process::{self, AGENT_REPORT_INTERVAL};
 use qsfs_zdb::server::Revocation;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -68,7 +68,7 @@ impl FencedClients {
                     continue;
                 }
             }
-            tokio::time::sleep(REPORT_INTERVAL).await;
+            tokio::time::sleep(AGENT_REPORT_INTERVAL).await;
         }
     }
 }

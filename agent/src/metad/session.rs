@@ -7,7 +7,7 @@ use crate::backends::OwnBackend;
 use crate::backends::reachability::CheckResults;
 use crate::metad::{MetadApi, MetadSession};
 use futures::future::join_all;
-use qsfs_proto::api::{AddressCheck, AgentOrder, AgentReport, ClusterSettings};
+use qsfs_proto::api::{AddressCheck, AgentOrder, AgentReport, BackendFacts, ClusterSettings};
 use qsfs_zstor::id::AgentId;
 use rand::Rng;
 use std::sync::Arc;
@@ -91,14 +91,16 @@ impl SessionTask {
         let mut ticks = ticks(heartbeat_ms);
         // A deletion was reported after the last heartbeat.
         let mut freed = false;
+        let mut repetitions = Repetitions::default();
         loop {
             let report = tokio::select! {
                 _ = ticks.tick() => {
                     freed = false;
-                    AgentReport::Heartbeat {
-                        facts: self.facts().await,
-                        checks: self.checks(),
+                    let (facts, checks) = (self.facts().await, self.checks());
+                    if repetitions.is_spare(&facts, &checks) && self.may_skip_heartbeats() {
+                        continue;
                     }
+                    AgentReport::Heartbeat { facts, checks }
                 }
                 report = self.reports.recv() => match report {
                     Some(report) => report,
@@ -154,11 +156,19 @@ impl SessionTask {
         )
     }
 
+    /// Whether twice the time between heartbeats is still far from making the backends suspect.
+    fn may_skip_heartbeats(&self) -> bool {
+        let settings = self.settings.borrow();
+        let is_patient =
+            |settings: &ClusterSettings| settings.suspect_after_ms / 4 >= settings.heartbeat_ms;
+        settings.as_ref().is_some_and(is_patient)
+    }
+
     fn checks(&self) -> Vec<AddressCheck> {
         self.checks.lock().clone()
     }
 
-    async fn facts(&self) -> Vec<qsfs_proto::api::BackendFacts> {
+    async fn facts(&self) -> Vec<BackendFacts> {
         let began = Instant::now();
         let mut all = join_all(self.backends.iter().map(OwnBackend::facts)).await;
         // All facts are sent together, so each may be as old as the slowest probe.
@@ -170,10 +180,51 @@ impl SessionTask {
     }
 }
 
+/// Counts the heartbeats in a row that say the same, so that an idle agent can leave out every second one.
+#[derive(Debug, Default)]
+struct Repetitions {
+    said: (Vec<BackendFacts>, Vec<AddressCheck>),
+    count: u64,
+}
+
+impl Repetitions {
+    /// Notes the next heartbeat, and returns whether it may be left out. The first repetition is always sent: it shows
+    /// writers that the free space includes all that they have stored.
+    fn is_spare(&mut self, facts: &[BackendFacts], checks: &[AddressCheck]) -> bool {
+        let without_age = |facts: &BackendFacts| BackendFacts {
+            age_ms: None,
+            ..facts.clone()
+        };
+        let said = (facts.iter().map(without_age).collect(), checks.to_vec());
+        self.count = if said == self.said { self.count + 1 } else { 0 };
+        self.said = said;
+        self.count > 0 && self.count.is_multiple_of(2)
+    }
+}
+
 /// Heartbeat timer. The first tick is immediate, so that metad learns the state of the backends when the session starts.
 fn ticks(heartbeat_ms: u64) -> tokio::time::Interval {
     let period = Duration::from_millis(heartbeat_ms).max(HEARTBEAT_MIN);
     let mut ticks = interval_at(Instant::now(), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn news_are_always_sent_and_two_heartbeats_in_a_row_are_never_left_out() {
+        let mut repetitions = Repetitions::default();
+        let spare = [7, 7, 7, 7, 7, 7, 8, 9, 9, 9].map(|free_bytes| {
+            let facts = BackendFacts {
+                free_bytes,
+                age_ms: Some(rand::random()),
+                ..BackendFacts::default()
+            };
+            u8::from(repetitions.is_spare(&[facts], &[]))
+        });
+        assert_eq!(spare, [0, 0, 1, 0, 1, 0, 0, 0, 0, 1]);
+    }
 }

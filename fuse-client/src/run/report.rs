@@ -6,7 +6,10 @@ use qsfs_proto::api::{OperationTotal, ProcessReport};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::process::{self, REPORT_INTERVAL};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// Time after which a report is sent although nothing has changed. metad forgets a report after 10 seconds.
+const REPEAT_AFTER: Duration = Duration::from_secs(5);
 
 /// The task.
 pub(super) struct MountReporter {
@@ -18,6 +21,8 @@ pub(super) struct MountReporter {
 impl MountReporter {
     /// Runs until it is dropped.
     pub(super) async fn run(self, session: Arc<Session>) {
+        // The newest report that metad has got, and when it was sent.
+        let mut delivered: Option<(ProcessReport, Instant)> = None;
         loop {
             let session = Arc::clone(&session);
             // It takes locks that are held while the disk is used.
@@ -42,8 +47,16 @@ impl MountReporter {
                 operations: operations(),
                 ..process::report()
             };
+            let without_clock = ProcessReport {
+                clock_ms: 0,
+                ..report.clone()
+            };
+            delivered.take_if(|(old, at)| *old != without_clock || at.elapsed() >= REPEAT_AFTER);
+            let now = Instant::now();
             // The lease renewal logs it if metad cannot be reached.
-            let _ = self.metad.report(report).await;
+            if delivered.is_none() && self.metad.report(report).await.is_ok() {
+                delivered = Some((without_clock, now));
+            }
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
     }

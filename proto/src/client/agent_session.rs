@@ -4,6 +4,7 @@ use super::AgentSession;
 use super::connection::until_replaced;
 use super::retry::OpenNode;
 use crate::api::{AgentOrder, AgentReport, MetadError};
+use crate::process::AGENT_REPORT_INTERVAL;
 use crate::round_trip::until;
 use crate::server::{CallError, SESSION_QUEUE_MAX};
 use crate::wire::{Wire, error_of, pb};
@@ -18,7 +19,7 @@ use tonic::{Status, Streaming};
 
 /// Silence after which the session checks whether its connection still works. The reports of the agent are answered
 /// more often.
-const QUIET: Duration = Duration::from_secs(3);
+const QUIET: Duration = AGENT_REPORT_INTERVAL.saturating_add(Duration::from_millis(500));
 /// Silence after which the leader counts as gone on a fast network.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
