@@ -274,14 +274,18 @@ impl Backends {
         geometry: Geometry,
     ) -> Result<(), MetadError> {
         let deadline = Instant::now() + MEASUREMENTS_WAIT_MAX;
-        let is_short = self
-            .plain_room(geometry)
-            .is_some_and(|room| room.left_bytes < PLENTY_BYTES);
+        let is_short = self.is_short_of_room(geometry);
         while is_short && self.has_measurement_before(since) && Instant::now() < deadline {
             tokio::time::sleep(MEASUREMENTS_LOOK_EVERY).await;
             self.refresh(Duration::ZERO).await?;
         }
         Ok(())
+    }
+
+    /// Whether so little space is left that old measurements could hide its end.
+    pub(crate) fn is_short_of_room(&self, geometry: Geometry) -> bool {
+        let room = self.plain_room(geometry);
+        room.is_some_and(|room| room.left_bytes < PLENTY_BYTES)
     }
 
     fn has_measurement_before(&self, since: Instant) -> bool {

@@ -10,8 +10,6 @@
 //! The loop itself never blocks. Of each kind of job one runs at a time; one that is requested meanwhile runs afterwards.
 
 use super::mount::Mount;
-use crate::backends::Backends;
-use crate::lease::HeldEpoch;
 use crate::push::transfer::TransferContext;
 use crate::store::{StoreEvent, StoreEvents};
 use std::collections::BTreeSet;
@@ -24,6 +22,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between refreshes of what is known of the backends and looks at the cache.
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
+/// Age at which a mount without work asks for the backends again, if they have plenty of room.
+const IDLE_REFRESH_AFTER: Duration = Duration::from_secs(25);
 
 /// What the loop reacts to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,8 +125,7 @@ impl JobSchedule {
 /// See the module.
 pub(super) struct EventLoop {
     mount: Arc<Mount>,
-    backends: Arc<Backends>,
-    epoch: HeldEpoch,
+    context: TransferContext,
     events: StoreEvents,
 }
 
@@ -134,9 +133,20 @@ impl EventLoop {
     pub(super) fn new(mount: &Arc<Mount>, context: &TransferContext, events: StoreEvents) -> Self {
         Self {
             mount: Arc::clone(mount),
-            backends: Arc::clone(&context.backends),
-            epoch: context.epoch.clone(),
+            context: context.clone(),
             events,
+        }
+    }
+
+    /// The age up to which what is known of the backends is not refreshed.
+    fn backends_max_age(&self) -> Duration {
+        let TransferContext {
+            backends, store, ..
+        } = &self.context;
+        let is_idle = store.backlog().status().left_bytes == 0;
+        match is_idle && !backends.is_short_of_room(self.context.policy().geometry) {
+            true => IDLE_REFRESH_AFTER,
+            false => REFRESH_EVERY / 2,
         }
     }
 
@@ -152,15 +162,16 @@ impl EventLoop {
             for action in jobs.step(event) {
                 match action {
                     FollowUp::NotifyPusher => self.mount.notify_pusher(),
-                    FollowUp::Report => self.epoch.renew_now(),
+                    FollowUp::Report => self.context.epoch.renew_now(),
                     FollowUp::Run(job) => {
                         let (mount, backends) =
-                            (Arc::clone(&self.mount), Arc::clone(&self.backends));
+                            (Arc::clone(&self.mount), Arc::clone(&self.context.backends));
+                        let max_age = self.backends_max_age();
                         let cancelled = cancelled.clone();
                         running.spawn(async move {
                             if job == MountJob::Refresh {
                                 // A failure does no harm: callers that need fresh data refresh it themselves.
-                                let refresh = backends.refresh(REFRESH_EVERY / 2);
+                                let refresh = backends.refresh(max_age);
                                 let _ = cancelled.run_until_cancelled(refresh).await;
                             }
                             run(job, mount, cancelled).await;

@@ -40,7 +40,8 @@ while min(seen) < 20:
 ";
 
 fn start() -> Option<DevCluster> {
-    let options = "--backends 2 --policy 2+2 --push-interval 1s --tombstone-grace 3s --lost-after 1h";
+    let options =
+        "--backends 2 --policy 2+2 --push-interval 1s --tombstone-grace 3s --lost-after 1h";
     let options = DevOptions::with(&options.split(' ').collect::<Vec<_>>());
     skip_reason()
         .is_none()
@@ -74,11 +75,16 @@ fn an_open_file_outlasts_its_removal_the_deletion_of_its_shards_and_a_takeover()
             holds(fits(used), format!("{used} bytes"))
         });
     };
-    shell(cluster.mount(), "head -c 3M /dev/urandom > file; truncate -s 5M file; echo end >> file; touch ready");
+    shell(
+        cluster.mount(),
+        "head -c 3M /dev/urandom > file; truncate -s 5M file; echo end >> file; touch ready",
+    );
     let expected = fs::read(cluster.mount().join("file")).unwrap();
     cluster.sync();
     wait_for_shards("the shards", |used| used > 6 << 20);
-    wait_for("the file", || holds(standby.dir.join("ready").exists(), "missing"));
+    wait_for("the file", || {
+        holds(standby.dir.join("ready").exists(), "missing")
+    });
     let mut open = File::open(standby.dir.join("file")).unwrap();
 
     shell(cluster.mount(), "echo new > new; mv new file");
@@ -90,5 +96,8 @@ fn an_open_file_outlasts_its_removal_the_deletion_of_its_shards_and_a_takeover()
     let mut found = Vec::new();
     open.read_to_end(&mut found).unwrap();
     assert!(found == expected);
-    assert_eq!(shell(&standby.dir, "echo more >> file; cat file"), "new\nmore\n");
+    assert_eq!(
+        shell(&standby.dir, "echo more >> file; cat file"),
+        "new\nmore\n"
+    );
 }

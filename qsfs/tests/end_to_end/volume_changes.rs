@@ -25,7 +25,10 @@ fn a_policy_that_cannot_fit_is_refused_and_a_long_push_interval_gets_a_warning()
         .fails_naming(&["does not fit", "Add backends"]);
     assert_eq!(cluster.volume().unwrap().policy, "2+2");
     set(&["--policy", "3+1"]).ok();
-    assert_has(&set(&["--push-interval", "1000000d"]).ok().stderr, &["warning", "push interval"]);
+    assert_has(
+        &set(&["--push-interval", "1000000d"]).ok().stderr,
+        &["warning", "push interval"],
+    );
     assert_eq!(set(&["--push-interval", "1h"]).ok().stderr, "");
 }
 
