@@ -22,6 +22,7 @@ use crate::namespace::Namespace;
 use crate::push::saved_records::SavedRecords;
 use crate::push::transfer::TransferContext;
 use crate::push::{COMMIT_DEADLINE, KnownRecords, Pusher};
+use crate::recover::history::LocalHistory;
 use crate::state::ClientFile;
 use parking_lot::Mutex;
 use qsfs_proto::api::{MetadError, Mutation, ShardReport, Volume};
@@ -58,7 +59,9 @@ impl Comparison {
         let volume = cluster.volume_by_id(context.volume).await;
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
         let began_anew = cluster.began_anew();
-        if !is_free(&volume, began_anew, context.epoch.get(), self.holder_id) {
+        if !is_free(&volume, began_anew, context.epoch.get(), self.holder_id)
+            || self.has_forked(&volume, began_anew).await?
+        {
             return Ok(Refused::TakenOver);
         }
         tracing::warn!(
@@ -103,6 +106,23 @@ impl Comparison {
         // If this fails, the queue retries by itself.
         let _ = self.pusher.retry_now().await;
         Ok(Refused::Resumed)
+    }
+
+    /// Whether the restored volume has a head that this writer has never seen. Its journals do not fit after that head.
+    async fn has_forked(&self, volume: &Volume, began_anew: u64) -> Result<bool, MountError> {
+        let (cluster, store) = (&self.context.cluster, &self.context.store);
+        let head = cluster.records(volume.id, &[volume.head.datafile]).await;
+        let head = head.map_err(MountError::metad("list the volume's records"))?;
+        let has_forked = tokio::task::block_in_place(|| {
+            let local = LocalHistory::read(store.media(), store.dir());
+            local.map(|local| head.iter().any(|head| !local.continues(head, began_anew)))
+        })?;
+        if has_forked {
+            tracing::error!(
+                "the metadata nodes were restored from a backup with changes of another writer that this mount lacks"
+            );
+        }
+        Ok(has_forked)
     }
 }
 

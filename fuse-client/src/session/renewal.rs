@@ -5,15 +5,12 @@
 use super::comparison::Comparison;
 use super::mount::Mount;
 use crate::cluster::Cluster;
-use crate::error::MountError;
 use crate::lease::{self, HeldLease, Refused};
-use crate::recover::history::LocalHistory;
 use parking_lot::Mutex;
 use qsfs_proto::api::ClientReport;
 use qsfs_zstor::id::Epoch;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
-use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 
 /// A lease that is renewed until this is dropped. Until it is confirmed, dropping also releases it.
@@ -163,7 +160,7 @@ impl LeaseRenewal {
         let attached = self.attached.get();
         let comparison = attached.and_then(|attached| attached.comparison.as_ref());
         let refused = match comparison {
-            Some(comparison) => resume_unless_forked(comparison).await,
+            Some(comparison) => comparison.resume().await,
             None if !self.is_compared() => Ok(Refused::Later),
             None => Ok(Refused::TakenOver),
         };
@@ -179,25 +176,4 @@ impl LeaseRenewal {
             }
         }
     }
-}
-
-/// A restored backup may have a head that this writer has never seen. Its journals do not fit after that head, so it must stop.
-async fn resume_unless_forked(comparison: &Comparison) -> Result<Refused, MountError> {
-    let (context, store) = (&comparison.context, &comparison.context.store);
-    let cluster = context.cluster.as_ref();
-    if context.epoch.get() < Epoch(cluster.began_anew()) {
-        let volume = cluster.volume_by_id(context.volume).await;
-        let volume = volume.map_err(MountError::metad("look up the volume"))?;
-        let head = cluster.records(volume.id, &[volume.head.datafile]).await;
-        let head = head.map_err(MountError::metad("list the volume's records"))?;
-        let local = LocalHistory::read(store.media(), store.dir())?;
-        let has_forked = |head| block_in_place(|| !local.continues(head, cluster.began_anew()));
-        if head.first().is_some_and(has_forked) {
-            tracing::error!(
-                "the metadata nodes were restored, and the volume now has changes of another writer that this mount lacks"
-            );
-            return Ok(Refused::TakenOver);
-        }
-    }
-    comparison.resume().await
 }
