@@ -1,7 +1,8 @@
 //! The cache: committed datafiles that are still on the local disk, evicted when space is needed.
 //!
 //! [`eviction`] chooses the datafiles, and this module drops them. An evicted datafile is read from its shards, for which metad must have its
-//! record. So nothing is evicted after metad was restored from a backup, until its records were compared with the local state.
+//! record. So nothing is evicted after metad was restored from a backup, until its records were compared with the local state, and
+//! a datafile stays until its shards were found.
 
 pub mod eviction;
 
@@ -133,12 +134,13 @@ impl Cache {
         let open_copy_bytes = self.store.open_copy_bytes();
         let copy_bytes =
             (sealed_copy_bytes + open_copy_bytes).min(self.eviction.limit_bytes() / COPIES_PART);
+        let unverified = self.store.catalog().unverified().get().datafiles.clone();
         let mut files: Vec<EvictionCandidate> = closed
             .iter()
             .map(|file| EvictionCandidate {
                 id: file.name.id,
                 bytes: file.bytes,
-                evictable: evictable(file),
+                evictable: evictable(file) && !unverified.contains(&file.name.id),
                 last_used: file.last_used(),
             })
             .collect();
@@ -229,6 +231,13 @@ impl Cache {
             kept.push(format!(
                 "{} bytes of data are not committed yet: run `qsfs sync` first",
                 status.uncommitted_bytes
+            ));
+        }
+        let is_verifying = self.store.catalog().unverified().get().began_anew.is_some();
+        if is_verifying && status.evictable_bytes > 0 {
+            kept.push(format!(
+                "{} bytes stay until the writer has found their shards, because metad was restored from a backup",
+                status.evictable_bytes
             ));
         }
         if status.meta_bytes > 0 {

@@ -168,23 +168,20 @@ impl Verification<'_> {
         for batch in datafiles.chunks(RECORDS_AT_ONCE) {
             let records = context.cluster.records(context.volume, batch).await?;
             let found = join_all(records.iter().map(|record| find_shards(context, record))).await;
-            // A datafile without a record was released.
-            let mut settled: BTreeSet<_> = batch.iter().copied().collect();
-            for (record, found) in records.iter().zip(found) {
-                if let Err(why) = self.settle_one(record, &found).await {
-                    settled.remove(&record.datafile);
-                    unsettled = Some((record.datafile, why));
+            for id in batch {
+                // A datafile without a record was released.
+                if let Some(at) = records.iter().position(|record| record.datafile == *id)
+                    && let Err(why) = self.settle_one(&records[at], &found[at]).await
+                {
+                    unsettled = Some((*id, why));
+                    continue;
                 }
-            }
-            // If metad was restored once more, these answers say nothing about the local copies.
-            self.mount
-                .store
-                .catalog()
-                .unverified()
-                .update(self.began_anew, |state| {
-                    state.datafiles.retain(|id| !settled.contains(id));
+                self.left.remove(id);
+                let unverified = context.store.catalog().unverified();
+                unverified.update(self.began_anew, |state| {
+                    state.datafiles.remove(id);
                 });
-            self.left.retain(|id| !settled.contains(id));
+            }
             block_in_place(|| self.mount.cache.enforce_limit());
         }
         Ok(unsettled)
