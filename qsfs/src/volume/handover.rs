@@ -45,6 +45,13 @@ pub(super) async fn run(
             committed = (now.head, now.bytes);
             continue;
         }
+        // While the request is open, the former writer takes the volume back if the takeover fails.
+        if connection.client().volume_by_id(volume.id).await?.epoch > volume.epoch {
+            bail!(
+                "the takeover of {name} has begun, but has not ended in time; see `qsfs status`, and the log of {}",
+                standby.holder
+            );
+        }
         request(None).await?;
         bail!(
             "{name} was not handed over in time, and the request is withdrawn; see `qsfs status`, or give a longer --timeout"
