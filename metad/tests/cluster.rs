@@ -482,6 +482,45 @@ async fn a_failed_backend_is_down_at_once_lost_later_and_its_shards_are_rebuilt(
     assert_eq!(agents[0].id, all[0].agent);
 }
 
+/// An older program does not look at tails before it retires a backend, so metad must.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backend_that_holds_a_tail_is_not_retired() {
+    use qsfs_proto::api::{Intent, SegmentId, TailLog, TailSegment};
+
+    let cluster = start().await;
+    let (client, tokens) = (cluster.client.clone(), cluster.tokens.clone());
+    let agents = [
+        fake_agent(&cluster, &tokens[0], "loc1").await,
+        fake_agent(&cluster, &tokens[1], "loc2").await,
+    ];
+    client.mutate(create_volume()).await.unwrap();
+    let (volume, epoch, backend) = (VOLUME, acquire(&client).await, agents[0].backends[0]);
+    let log = TailLog {
+        epoch,
+        segments: vec![TailSegment {
+            id: SegmentId { epoch, number: 1 },
+            members: vec![backend],
+            required: true,
+            acknowledged: None,
+            last_sequence: None,
+        }],
+        ..TailLog::default()
+    };
+    client
+        .mutate(Mutation::SetTailLog { volume, log })
+        .await
+        .unwrap();
+    let intent = Intent::Retire;
+    let refused = client
+        .mutate(Mutation::SetBackendIntent { backend, intent })
+        .await
+        .unwrap_err();
+    assert!(
+        refused.to_string().contains("holds the tail of dev"),
+        "{refused}"
+    );
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_directories_and_names_are_refused_when_they_are_not_fit() {
     let cluster = start().await;

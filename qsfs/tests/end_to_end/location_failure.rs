@@ -145,6 +145,14 @@ fn backend_gone(cluster: &DevCluster, tree: &Path) {
         holds(lost, format!("{:?}", status.backends))
     });
     let status = cluster.wait_healed(Duration::from_secs(90));
+    // Its shards are rebuilt, but nobody has dealt with the disk yet.
+    let [dead] = &status.findings[..] else {
+        panic!("{:?}", status.findings);
+    };
+    assert!(
+        dead.text.contains(&agent) && dead.text.contains("qsfs backend retire"),
+        "{dead:?}"
+    );
     let shards =
         |of: &qsfs_proto::status::Status| of.backends.iter().map(|b| b.shards).sum::<u64>();
     assert!(shards(&status) >= shards(&before), "{:?}", status.backends);

@@ -196,8 +196,8 @@ impl Service {
             self.consensus.barrier().await?;
         }
         self.check_mutation(caller, &mutation)?;
-        self.check_drain(&mutation)?;
         self.check_retirement(&mutation).await?;
+        self.check_drain(&mutation)?;
         if let Mutation::SetMemberAddress { address, .. } = &mutation {
             super::join::check_address(address)?;
         }

@@ -235,7 +235,7 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
         found.push(finding("AT_RISK_AGE", name, StatusVerdict::Warning, text));
     }
     if !volume.push_blocked.is_empty() {
-        let text = format!("{name} cannot be pushed: {}", volume.push_blocked);
+        let text = format!("{name} is not stored completely: {}", volume.push_blocked);
         found.push(finding("PUSH_BLOCKED", name, StatusVerdict::Warning, text));
     }
     if !volume.disk_full.is_empty() {
