@@ -96,7 +96,7 @@ impl Session {
         let total_bytes = self
             .until_committed(pusher, target, limit, progress)
             .await?;
-        self.until_verified(limit).await?;
+        self.until_verified(limit, !allow_degraded).await?;
         if let Some(lease) = &self.lease() {
             let report = self.mount.client_report();
             lease::tell(self.context.cluster.as_ref(), lease, report).await;
@@ -154,19 +154,21 @@ impl Session {
         }
     }
 
-    /// After a restore of metad, waits until no local copy is the only one any more.
-    async fn until_verified(&self, limit: WaitLimit) -> Result<(), SettleError> {
+    /// After a restore of metad, waits until no local copy is the only one any more. With `evicted_too`, it also
+    /// waits for the records of evicted datafiles, which can take long on a large volume.
+    async fn until_verified(&self, limit: WaitLimit, evicted_too: bool) -> Result<(), SettleError> {
         let unverified = self.mount.store.catalog().unverified();
         let (mut last, mut progressed) = ((0, 0), Instant::now());
         loop {
             let waiting = unverified.get().datafiles.len();
-            if waiting == 0 {
+            let is_complete = unverified.get().began_anew.is_none();
+            if is_complete || (waiting == 0 && !evicted_too) {
                 return Ok(());
             }
             if let Some(epoch) = self.local().fenced() {
                 return Err(SettleError::Fenced(epoch));
             }
-            let now = (waiting, unverified.stored_bytes.load(Ordering::Relaxed));
+            let now = (waiting, unverified.progress.load(Ordering::Relaxed));
             if std::mem::replace(&mut last, now) != now {
                 progressed = Instant::now();
             }

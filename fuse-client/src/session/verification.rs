@@ -24,6 +24,7 @@ use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
@@ -135,6 +136,8 @@ impl Verification<'_> {
                 .list_records(volume, Some(Stream::Data), after, RECORDS_PAGE)
                 .await?;
             self.listed_to = page.last().map(|record| record.datafile);
+            let progress = &self.context.store.catalog().unverified().progress;
+            progress.fetch_add(page.len() as u64, Ordering::Relaxed);
             let doubtful = self.evicted_in_doubt(page).await;
             self.left.extend(&doubtful);
             unsettled = unsettled.or(self.settle(doubtful).await?);
@@ -241,7 +244,7 @@ impl Verification<'_> {
                 let context = TransferContext {
                     // It is the same datafile, so it keeps its epoch.
                     epoch: HeldEpoch::new(record.epoch),
-                    stored_bytes: Arc::clone(&self.mount.store.catalog().unverified().stored_bytes),
+                    stored_bytes: Arc::clone(&self.mount.store.catalog().unverified().progress),
                     ..self.context.clone()
                 };
                 transfer(&context, file, || {}).await?.record

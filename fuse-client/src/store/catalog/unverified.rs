@@ -32,8 +32,9 @@ pub(crate) struct Unverified {
 #[derive(Debug, Default)]
 pub(crate) struct UnverifiedCopies {
     state: watch::Sender<Unverified>,
-    /// Plaintext bytes that were stored again, so that a wait can tell progress from a stall.
-    pub(crate) stored_bytes: Arc<AtomicU64>,
+    /// Grows with each record that is listed and each byte that is stored again, so that a wait can tell progress from
+    /// a stall.
+    pub(crate) progress: Arc<AtomicU64>,
 }
 
 impl UnverifiedCopies {

@@ -46,7 +46,8 @@ fn the_writer_gives_a_restored_metad_its_key_and_records_that_have_shards() {
     restore(&test);
 
     test.shell("echo later > mnt/later");
-    test.cluster.sync();
+    // The backup has the former policy, which the evicted datafiles meet only when they are re-encoded once more.
+    test.cluster.sync_degraded();
     test.run("key verify-kit --kit ~/dev/volume.kit")
         .code_is(12);
     wait_for("the whole volume to be on the backends", || {
