@@ -4,10 +4,14 @@
 //! | bytes 0..100 of seed 7 | hole of 50 | bytes 30..60 of seed 9 |
 //! ```
 //!
-//! Every write has a seed of its own, so two ranges are equal only if one was copied from the other.
+//! Every write has a seed of its own, so two ranges are equal only if one was copied from the other. Each word of eight
+//! bytes holds the seed and its own position, so bytes that turn up in a wrong place tell where they belong.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+
+/// The size of a word.
+const WORD_BYTES: usize = 8;
 
 /// Where the bytes of a segment come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,28 +73,39 @@ pub fn distinct_bytes(ranges: SeedRanges) -> u64 {
 
 /// Writes the bytes of a seed from `offset` on to the buffer. They do not compress.
 pub fn fill(seed: u64, offset: u64, buffer: &mut [u8]) {
-    const WORD: u64 = 8;
-    let mut at = offset;
-    let mut rest = buffer;
-    while !rest.is_empty() {
-        let word = word(seed, at / WORD).to_le_bytes();
-        let part = &word[usize::try_from(at % WORD).expect("below 8")..];
-        let taken = part.len().min(rest.len());
-        let (now, later) = rest.split_at_mut(taken);
-        now.copy_from_slice(&part[..taken]);
-        at += taken as u64;
-        rest = later;
+    let skipped = usize::try_from(offset % WORD_BYTES as u64).expect("below 8");
+    let mut words = vec![[0; WORD_BYTES]; (skipped + buffer.len()).div_ceil(WORD_BYTES)];
+    let mut number = offset / WORD_BYTES as u64;
+    for word in &mut words {
+        *word = scramble(seed.rotate_left(32) ^ number).to_le_bytes();
+        number += 1;
     }
+    buffer.copy_from_slice(&words.as_flattened()[skipped..skipped + buffer.len()]);
 }
 
-/// The word with this number, by the SplitMix64 generator.
-fn word(seed: u64, number: u64) -> u64 {
-    let mut word = seed
-        .wrapping_mul(0xd134_2543_de82_ef95)
-        .wrapping_add(number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    word ^ (word >> 31)
+/// Reads from bytes that [`fill`] made which seed they have, and at which offset of it they begin. It needs 23 bytes.
+pub(super) fn origin(bytes: &[u8]) -> Option<(u64, u64)> {
+    (0..WORD_BYTES).find_map(|skipped| {
+        let (words, _) = bytes.get(skipped..)?.as_chunks::<WORD_BYTES>();
+        let [first, second] = words
+            .first_chunk()?
+            .map(|word| scramble(u64::from_le_bytes(word)));
+        let offset = (first & u64::from(u32::MAX)) * WORD_BYTES as u64;
+        (second == first.wrapping_add(1))
+            .then_some((first >> 32, offset.checked_sub(skipped as u64)?))
+    })
+}
+
+/// Makes a number look random. Scrambling the result gives the number again, because this is a Feistel network whose
+/// three rounds are the same.
+fn scramble(number: u64) -> u64 {
+    const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
+    const LOW: u64 = 0xffff_ffff;
+    let (mut high, mut low) = (number >> 32, number & LOW);
+    high ^= (low + 1).wrapping_mul(FACTOR) >> 32;
+    low ^= (high + 1).wrapping_mul(FACTOR) >> 32;
+    high ^= (low + 1).wrapping_mul(FACTOR) >> 32;
+    high << 32 | low
 }
 
 /// See the module.
@@ -272,6 +287,16 @@ mod tests {
                 prop_assert_eq!(&read, &bytes);
             }
         }
+    }
+
+    #[test]
+    fn bytes_name_their_seed_and_offset() {
+        for offset in 1_000..1_010 {
+            let mut bytes = [0; 23];
+            fill(77, offset, &mut bytes);
+            assert_eq!(origin(&bytes), Some((77, offset)));
+        }
+        assert_eq!(origin(&[0; 23]), None);
     }
 
     #[test]
