@@ -4,7 +4,9 @@
 //! seed -> steps -> mount of a real cluster -> compare tree, snapshots and space with the model
 //! ```
 //!
-//! Datafiles, push interval and backends are small, so that compaction works all the time and the volume is full now and then.
+//! [`run`] uses one mount and large files. Datafiles, push interval and backends are small, so that compaction works
+//! all the time and the volume is full now and then. [`mixed::run`] does the same steps with small files, and mixes
+//! them with administrative commands, failures and restores while several machines have the volume mounted.
 //!
 //! - [`plan`]: the steps
 //! - [`volume`]: carries them out on the volume and in the model
@@ -13,6 +15,7 @@
 
 pub mod compare;
 pub mod contents;
+pub mod mixed;
 pub mod model;
 pub mod plan;
 pub mod volume;

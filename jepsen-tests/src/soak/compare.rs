@@ -2,6 +2,7 @@
 
 use super::contents::ExpectedContents;
 use super::model::{ExpectedTree, FileNumber};
+use super::plan::FilePlace;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::fs::{self, File};
@@ -58,6 +59,11 @@ pub enum Difference {
 /// The name of a directory or file on the volume.
 pub fn name(number: u8) -> String {
     format!("{number:02}")
+}
+
+/// The path of a file below the root of the volume.
+pub(super) fn relative_path(place: FilePlace) -> PathBuf {
+    Path::new(&name(place.directory)).join(name(place.name))
 }
 
 fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> Difference {
@@ -152,7 +158,6 @@ pub fn compare_file(path: &Path, expected: &ExpectedContents) -> Result<u64, Dif
 mod tests {
     use super::*;
     use crate::soak::contents::fill;
-    use crate::soak::plan::FilePlace;
 
     #[test]
     fn a_tree_that_differs_in_anything_is_noticed() {

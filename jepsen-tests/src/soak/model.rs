@@ -40,6 +40,27 @@ impl ExpectedTree {
         &self.contents[&file]
     }
 
+    /// The contents of a file, if it has a name in this tree. Trees share contents that have not changed.
+    pub(super) fn shared_contents(&self, file: FileNumber) -> Option<&Arc<ExpectedContents>> {
+        self.contents.get(&file)
+    }
+
+    /// Every name with its file.
+    pub(super) fn files(&self) -> impl Iterator<Item = (FilePlace, FileNumber)> {
+        self.directories.iter().flat_map(|(&directory, files)| {
+            let place = move |name| FilePlace { directory, name };
+            files.iter().map(move |(name, file)| (place(*name), *file))
+        })
+    }
+
+    /// Becomes an earlier tree again. New files still get numbers that no file has had.
+    pub(super) fn return_to(&mut self, earlier: &Self) {
+        *self = Self {
+            last: self.last.max(earlier.last),
+            ..earlier.clone()
+        };
+    }
+
     /// The contents of a file, to be changed.
     pub fn contents_mut(&mut self, file: FileNumber) -> &mut ExpectedContents {
         let contents = self.contents.get_mut(&file);
@@ -117,7 +138,7 @@ impl ExpectedTree {
 }
 
 /// See the module.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct VolumeModel {
     /// The present tree.
     pub tree: ExpectedTree,

@@ -199,7 +199,7 @@ impl Steps {
         self.random.random_range(0..DIRECTORIES)
     }
 
-    fn place(&mut self) -> FilePlace {
+    pub(super) fn place(&mut self) -> FilePlace {
         FilePlace {
             directory: self.directory(),
             name: self.random.random_range(0..NAMES),

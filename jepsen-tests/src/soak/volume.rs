@@ -1,6 +1,6 @@
 //! Carries out steps on the mounted volume, and in the model what they have done.
 
-use super::compare::name;
+use super::compare::{name, relative_path};
 use super::contents::fill;
 use super::model::VolumeModel;
 use super::plan::{FILLER, FilePlace, SoakLimit, SoakStep};
@@ -84,11 +84,11 @@ impl SoakVolume {
     }
 
     fn path(&self, place: FilePlace) -> PathBuf {
-        self.directory(place.directory).join(name(place.name))
+        self.cluster.mount().join(relative_path(place))
     }
 
     /// Creates the directory of a file, unless it exists.
-    fn create_parent(&mut self, place: FilePlace) -> io::Result<()> {
+    pub(super) fn create_parent(&mut self, place: FilePlace) -> io::Result<()> {
         if !self.model.tree.has_directory(place.directory) {
             fs::create_dir(self.directory(place.directory))?;
             self.model.tree.create_directory(place.directory);

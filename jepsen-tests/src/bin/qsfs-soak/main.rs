@@ -1,13 +1,15 @@
 //! Does what programs and people do with a mounted volume, and compares everything with a model.
 //!
 //! ```text
-//! qsfs-soak [--seed N] [--seconds N] [--capacity SIZE] [--program FILE]
+//! qsfs-soak [--seed N] [--seconds N] [--program FILE] [--events KIND,…] [--without KIND,…]
+//! qsfs-soak [--seed N] [--seconds N] [--program FILE] --capacity [SIZE]
 //! ```
 //!
 //! See `qsfs_jepsen_tests::soak`.
 
 use anyhow::Context as _;
 use clap::Parser;
+use qsfs_jepsen_tests::soak::mixed::{self, MixedOptions, SoakEvent};
 use qsfs_jepsen_tests::soak::{SMALL_CAPACITY, SoakOptions, run};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,9 +22,22 @@ struct Arguments {
     /// How long steps are carried out
     #[arg(long, default_value_t = 600)]
     seconds: u64,
-    /// Capacity of each of the four backends. With the default, the volume is full now and then
-    #[arg(long, value_name = "SIZE", default_value = SMALL_CAPACITY)]
-    capacity: String,
+    /// The kinds of events [default: all]
+    #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
+    events: Vec<SoakEvent>,
+    /// Kinds of events that are left out
+    #[arg(
+        long,
+        value_name = "KIND,…",
+        value_delimiter = ',',
+        hide_possible_values = true
+    )]
+    without: Vec<SoakEvent>,
+    /// Instead of events, write large files on one mount, to four backends of this size. Without SIZE, the volume is
+    /// full now and then
+    #[arg(long, value_name = "SIZE", num_args = 0..=1, default_missing_value = SMALL_CAPACITY)]
+    #[arg(conflicts_with_all = ["events", "without"])]
+    capacity: Option<String>,
     /// The `qsfs` to test [default: the one beside this program]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
@@ -44,12 +59,28 @@ fn main() -> anyhow::Result<()> {
         .seed
         .unwrap_or_else(|| rand::random::<u32>().into());
     println!("seed {seed}");
-    let report = run(&SoakOptions {
+    let time = Duration::from_secs(arguments.seconds);
+    if let Some(capacity) = arguments.capacity {
+        let options = SoakOptions {
+            seed,
+            time,
+            capacity,
+            binary,
+        };
+        println!("{}", run(&options)?);
+        return Ok(());
+    }
+    let mut events = arguments.events;
+    if events.is_empty() {
+        events = SoakEvent::all();
+    }
+    events.retain(|event| !arguments.without.contains(event));
+    let options = MixedOptions {
         seed,
-        time: Duration::from_secs(arguments.seconds),
-        capacity: arguments.capacity,
+        time,
+        events,
         binary,
-    })?;
-    println!("{report}");
+    };
+    println!("{}", mixed::run(&options)?);
     Ok(())
 }

@@ -1,0 +1,189 @@
+//! Events in which an admin changes the volume or the cluster. None of them may lose anything.
+
+use super::MixedSoak;
+use super::clock::HOUR_SECONDS;
+use super::machine::MountMode;
+use crate::soak::compare::name;
+use qsfs_proto::status::BackendStatus;
+use rand::Rng as _;
+use std::fs;
+
+/// The policies that three backends can meet.
+const POLICIES: [&str; 3] = ["2+1", "1+1", "1+2"];
+
+impl MixedSoak {
+    /// Waits until the cluster knows a standby, and returns its `host:pid`.
+    fn holder_of(&self, at: usize, must_be_ready: bool) -> String {
+        let find = |status: &qsfs_proto::status::Status| {
+            let mut reports = status.volumes[0].followers.iter();
+            let report = reports.find(|report| self.machines[at].is(&report.holder))?;
+            (report.problem.is_empty() || !must_be_ready).then(|| report.holder.clone())
+        };
+        let status = self.wait_status("the report of a standby", |status| find(status).is_some());
+        find(&status).unwrap_or_default()
+    }
+
+    /// After a handover, a former writer follows only if it was mounted as a standby.
+    fn excuse_former_writer(&mut self, former: usize) {
+        if former != self.writer && self.machines[former].mode != MountMode::Standby {
+            self.machines[former].excuse = Some("a handover");
+        }
+    }
+
+    pub(super) fn hand_over(&mut self) -> anyhow::Result<()> {
+        let (former, next) = (self.writer, self.choose_other());
+        self.prepare_standby(next)?;
+        let holder = self.holder_of(next, true);
+        self.write_files()?;
+        self.qsfs(format_args!("volume handover {} {holder}", self.name))
+            .ok();
+        self.expect_writer(next)?;
+        self.excuse_former_writer(former);
+        self.expect_no_loss()
+    }
+
+    pub(super) fn rotate(&mut self) {
+        let kit = format!("~/{}.kit", self.begun.elapsed().as_millis());
+        self.say("  the key is rotated");
+        self.qsfs(format_args!("key rotate ~/mnt --new-kit {kit} --apply"))
+            .ok();
+        self.kit = kit;
+        self.excuse_all("a key rotation");
+    }
+
+    pub(super) fn reencrypt(&self) {
+        self.say("  all data is encrypted again");
+        self.qsfs("key reencrypt ~/mnt").ok();
+    }
+
+    /// A handover to a standby with the former key may be refused, but must leave a writer.
+    pub(super) fn rotate_and_hand_over(&mut self) -> anyhow::Result<()> {
+        let (former, next) = (self.writer, self.choose_other());
+        self.prepare_standby(next)?;
+        let holder = self.holder_of(next, false);
+        self.sync();
+        self.rotate();
+        if self.random.random_ratio(1, 3) {
+            self.reencrypt();
+            return Ok(());
+        }
+        self.say("  a standby with the former key is asked to take over");
+        self.qsfs(format_args!(
+            "volume handover {} {holder} --timeout 20s",
+            self.name
+        ));
+        self.find_writer()?;
+        self.excuse_former_writer(former);
+        self.expect_no_loss()
+    }
+
+    /// The data is re-encoded during the next events.
+    pub(super) fn change_policy(&mut self) -> anyhow::Result<()> {
+        let present = self.status().volumes.remove(0).policy;
+        let mut others = POLICIES.to_vec();
+        others.retain(|policy| !present.starts_with(policy));
+        let policy = self.choose(&others);
+        self.say(format_args!("  the policy becomes {policy}"));
+        self.qsfs("heal resume").ok();
+        self.qsfs(format_args!(
+            "volume set {} --policy {policy} --apply",
+            self.name
+        ))
+        .ok();
+        self.write_files()
+    }
+
+    pub(super) fn rename(&mut self) -> anyhow::Result<()> {
+        let name = format!("volume-{}", self.report.events);
+        self.qsfs(format_args!("volume rename {} {name} --apply", self.name))
+            .ok();
+        self.name = name;
+        self.write_files()
+    }
+
+    /// The limits are never reached. But names cannot cross the border of a quota, and what is refused must not change
+    /// anything.
+    pub(super) fn change_quota(&mut self) -> anyhow::Result<()> {
+        let chosen = self.random.random_range(0..1_000);
+        let directories = self.volume.model.tree.directories().keys();
+        for (at, directory) in directories.clone().enumerate() {
+            let directory = format!("~/mnt/{}", name(*directory));
+            let quota = self.qsfs(format_args!("quota get {directory} --json")).ok();
+            if !serde_json::from_str::<serde_json::Value>(&quota.stdout)?["quota"].is_null() {
+                self.qsfs(format_args!("quota rm {directory}")).ok();
+            } else if at == chosen % directories.len() {
+                self.qsfs(format_args!("quota set {directory} 1GiB --files 1000"))
+                    .ok();
+            }
+        }
+        self.has_had_quota = true;
+        let gibibytes = self.choose(&[0, 1]);
+        self.qsfs(format_args!(
+            "volume set {} --quota {gibibytes}GiB",
+            self.name
+        ))
+        .ok();
+        Ok(())
+    }
+
+    pub(super) fn inspect(&mut self) -> anyhow::Result<()> {
+        self.qsfs("scrub resume").ok();
+        self.qsfs("scrub start").ok();
+        self.write_files()?;
+        self.qsfs("gc ~/mnt").ok();
+        self.check_shards();
+        Ok(())
+    }
+
+    /// The clock stays wrong until it is moved again.
+    pub(super) fn move_clock(&mut self) -> anyhow::Result<()> {
+        self.clock.begin_next_hour();
+        let hours = self.choose(&[0, -5, 365 * 24]);
+        self.say(format_args!(
+            "  an hour begins, and the clock is wrong by {hours} hours"
+        ));
+        self.clock.set_wrong_by(hours * HOUR_SECONDS);
+        self.write_files()
+    }
+
+    pub(super) fn drain(&mut self) -> anyhow::Result<()> {
+        let location = format!("loc{}", self.choose(&[1, 2, 3]));
+        let mut backends = self.status().backends.into_iter();
+        let backend = backends.find(|one| one.location == location && one.state != "retired");
+        let backend = backend.expect("every location has a backend");
+        self.begin_drain(&backend)?;
+        self.write_files()?;
+        self.finish_drain(backend.id);
+        Ok(())
+    }
+
+    /// Gives the agent of a backend a new disk, and begins to empty the backend.
+    pub(super) fn begin_drain(&mut self, backend: &BackendStatus) -> anyhow::Result<()> {
+        let (id, agent) = (backend.id, &backend.node);
+        self.say(format_args!("  backend {id} of {agent} is drained"));
+        // All disks but the newest are those of retired backends.
+        let disks = self.path(&format!("~/dev/{agent}/disks"));
+        fs::create_dir_all(&disks)?;
+        let mut earlier: Vec<_> = fs::read_dir(&disks)?
+            .flatten()
+            .map(|disk| disk.path())
+            .collect();
+        earlier.sort();
+        earlier.pop();
+        earlier.iter().try_for_each(fs::remove_dir_all)?;
+        self.qsfs(format_args!(
+            "backend attach ~/dev/{agent}/disks/after-{id:020}=16GiB --data ~/dev/{agent}/data --apply"
+        ))
+        .ok();
+        self.qsfs("heal resume").ok();
+        // It is refused until the new backend is up.
+        self.qsfs_patiently(format_args!("backend drain {id} --apply"));
+        Ok(())
+    }
+
+    pub(super) fn finish_drain(&self, id: u64) {
+        self.qsfs(format_args!("backend drain {id} --apply --wait 100s"))
+            .ok();
+        self.qsfs_patiently(format_args!("backend retire {id} --apply"));
+    }
+}

@@ -1,0 +1,126 @@
+//! The kinds of events, and their order in a run.
+
+use super::MixedSoak;
+use super::clock::find_library;
+use clap::ValueEnum;
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use std::fmt;
+
+/// What happens between file operations. Most kinds have variants, among which the seed chooses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum SoakEvent {
+    /// The volume is handed over to a standby
+    Handover,
+    /// The key is rotated, and sometimes all data is encrypted again
+    Rotate,
+    /// The volume gets another policy
+    Policy,
+    /// A backend is drained and retired
+    Drain,
+    /// The volume gets another name
+    Rename,
+    /// A directory gets or loses a quota
+    Quota,
+    /// The mounted snapshot is removed and replaced
+    Snapshot,
+    /// A snapshot is held, so that it cannot be removed
+    Hold,
+    /// A scrub, gc and fsck run
+    Inspect,
+    /// The clock of the clients jumps by hours or by a year
+    Clock,
+    /// A metadata node, an agent or a mount that does not write is killed
+    Kill,
+    /// The writer is killed, and returns or is replaced by a standby
+    Crash,
+    /// Another machine takes the volume from a writer that runs or sleeps
+    Takeover,
+    /// The backends with the tail of a dead writer are drained and retired
+    DrainTail,
+    /// A machine is put back to an image that was taken while it was mounted
+    Revert,
+    /// A copy of a state directory is mounted beside the original
+    Clone,
+    /// The volume returns to a snapshot
+    SnapshotRestore,
+    /// The volume returns to a snapshot that the schedule is about to remove, and the restore is paused or killed
+    SlowRestore,
+    /// The metadata is restored from an older backup, and the writer continues
+    Restore,
+    /// The metadata is restored from an older backup, and another machine mounts first
+    RestoreTakeover,
+    /// The metadata is restored from a backup whose shards were deleted after a change of the policy
+    RestoreReencoded,
+    /// The metadata is rebuilt from the backends
+    Recover,
+}
+
+impl SoakEvent {
+    /// All kinds.
+    pub fn all() -> Vec<Self> {
+        Self::value_variants().to_vec()
+    }
+
+    pub(super) fn moves_clock(self) -> bool {
+        matches!(self, Self::Clock | Self::SlowRestore)
+    }
+
+    /// What this machine lacks for such an event.
+    pub fn missing_requirement(self) -> Option<&'static str> {
+        let restores_snapshot = matches!(self, Self::SnapshotRestore | Self::SlowRestore);
+        if self.moves_clock() && find_library().is_none() {
+            Some("libfaketime")
+        } else if restores_snapshot && !nix::unistd::geteuid().is_root() {
+            Some("root")
+        } else {
+            None
+        }
+    }
+
+    pub(super) fn carry_out(self, soak: &mut MixedSoak) -> anyhow::Result<()> {
+        match self {
+            Self::Handover => soak.hand_over(),
+            Self::Rotate => soak.rotate_and_hand_over(),
+            Self::Policy => soak.change_policy(),
+            Self::Drain => soak.drain(),
+            Self::Rename => soak.rename(),
+            Self::Quota => soak.change_quota(),
+            Self::Snapshot => soak.remove_mounted_snapshot(),
+            Self::Hold => soak.hold_snapshot(),
+            Self::Inspect => soak.inspect(),
+            Self::Clock => soak.move_clock(),
+            Self::Kill => soak.kill_other(),
+            Self::Crash => soak.crash_writer(),
+            Self::Takeover => soak.take_over(),
+            Self::DrainTail => soak.drain_tail(),
+            Self::Revert => soak.revert_machine(),
+            Self::Clone => soak.clone_machine(),
+            Self::SnapshotRestore => soak.restore_snapshot(),
+            Self::SlowRestore => soak.restore_snapshot_slowly(),
+            Self::Restore => soak.restore_under_writer(),
+            Self::RestoreTakeover => soak.restore_and_take_over(),
+            Self::RestoreReencoded => soak.restore_after_reencoding(),
+            Self::Recover => soak.recover_from_backends(),
+        }
+    }
+}
+
+impl fmt::Display for SoakEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let value = self.to_possible_value().expect("no kind is hidden");
+        f.write_str(value.get_name())
+    }
+}
+
+/// The endless sequence of events of a seed. Every kind has its turn before any comes again.
+pub(super) fn shuffled(seed: u64, kinds: &[SoakEvent]) -> impl Iterator<Item = SoakEvent> {
+    let mut random = StdRng::seed_from_u64(seed);
+    let rounds = std::iter::repeat_with(move || {
+        let mut round = kinds.to_vec();
+        round.shuffle(&mut random);
+        round
+    });
+    rounds.flatten()
+}
