@@ -90,6 +90,10 @@ pub trait Cluster: Send + Sync + 'static {
     async fn running_rebuilds(&self) -> Result<u64, MetadError> {
         Ok(0)
     }
+    /// The numbers of the snapshots that followers of the volume have reported to be reading.
+    async fn snapshots_being_read(&self, _volume: VolumeId) -> Result<BTreeSet<u64>, MetadError> {
+        Ok(BTreeSet::new())
+    }
     /// Time at which the cluster was last restored from a backup, in seconds since 1970; 0 if never. Known before the
     /// restored cluster's first answer.
     fn began_anew(&self) -> u64 {
@@ -197,6 +201,13 @@ impl Cluster for MetadClient {
 
     async fn running_rebuilds(&self) -> Result<u64, MetadError> {
         Ok(self.status().await?.resilver.running)
+    }
+
+    async fn snapshots_being_read(&self, volume: VolumeId) -> Result<BTreeSet<u64>, MetadError> {
+        Ok(crate::session::reported_reads::decode(
+            &self.processes().await?,
+            volume,
+        ))
     }
 
     fn began_anew(&self) -> u64 {

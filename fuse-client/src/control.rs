@@ -170,6 +170,18 @@ pub enum SnapshotAction {
         /// The rule.
         rule: KeepRule,
     },
+    /// Put a hold on one, or release the hold.
+    Hold {
+        /// Its name.
+        name: String,
+        /// Whether it has a hold from now on.
+        held: bool,
+    },
+    /// Set the name of the hidden directory that shows them.
+    NameDirectory {
+        /// The name.
+        name: String,
+    },
 }
 
 /// How a path has changed.
@@ -206,6 +218,9 @@ pub struct Snapshots {
     pub snapshots: Vec<SnapshotSummary>,
     /// Which snapshots are made and kept by themselves.
     pub keep: KeepRule,
+    /// Name of the hidden directory; `None` from a mount of a version that knows only `.snapshots`.
+    #[serde(default)]
+    pub directory: Option<String>,
 }
 
 /// A snapshot.
@@ -219,6 +234,15 @@ pub struct SnapshotSummary {
     pub inodes: u64,
     /// Whether it was made by the schedule, which also removes it.
     pub scheduled: bool,
+    /// Whether it has a hold, which keeps it from being removed.
+    #[serde(default)]
+    pub held: bool,
+    /// Bytes of all its files, without holes. Only [`SnapshotAction::List`] measures the sizes.
+    #[serde(default)]
+    pub bytes: Option<u64>,
+    /// Bytes that these files have in no other snapshot, nor today.
+    #[serde(default)]
+    pub unique_bytes: Option<u64>,
 }
 
 /// Progress of a push.
@@ -414,6 +438,11 @@ pub enum Answer {
 pub enum Line {
     /// Progress of the request.
     Progress(Progress),
+    /// A part of an [`Answer::Changes`] that is too long for one line. The final line has the last part.
+    Changes {
+        /// The next changes.
+        changes: Vec<ChangedPath>,
+    },
     /// Final line of a successful request.
     Done {
         /// The answer.

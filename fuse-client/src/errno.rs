@@ -1,7 +1,7 @@
 //! Maps errors to errnos. No other module does.
 
 use crate::filesystem::FsError;
-use crate::namespace::{ApplyError, TableError};
+use crate::namespace::{ApplyError, NamespaceError, TableError};
 use crate::store_api::StoreError;
 use nix::errno::Errno;
 
@@ -23,6 +23,7 @@ pub fn errno(error: &FsError) -> Errno {
         FsError::ReadOnly(_) => Errno::EROFS,
         FsError::Apply(error) => apply(error),
         FsError::Store(error) => store(error),
+        FsError::Namespace(NamespaceError::Table(TableError::SnapshotRemoved)) => Errno::ESTALE,
         FsError::Namespace(_) => Errno::EIO,
     }
 }
@@ -43,6 +44,8 @@ fn apply(error: &ApplyError) -> Errno {
         | ApplyError::TooManyFiles
         | ApplyError::TooManySnapshots
         | ApplyError::Table(TableError::Full(_)) => Errno::ENOSPC,
+        ApplyError::SnapshotHeld => Errno::EBUSY,
+        ApplyError::Table(TableError::SnapshotRemoved) => Errno::ESTALE,
         ApplyError::InSnapshot => Errno::EROFS,
         ApplyError::OverQuota => Errno::EDQUOT,
         ApplyError::OtherQuota => Errno::EXDEV,

@@ -181,6 +181,7 @@ pub struct FileSystem {
     quota_moves: QuotaMoves,
     fenced: AtomicBool,
     role: role::WriteRole,
+    snapshot_state: snapshots::SnapshotState,
     /// Locked for reading from storing data until the journal names it.
     writes: RwLock<()>,
 }
@@ -205,6 +206,7 @@ impl FileSystem {
     ) -> Result<Self, FsError> {
         let filesystem = Self {
             role: role::WriteRole::default(),
+            snapshot_state: snapshots::SnapshotState::default(),
             namespace,
             store,
             options,
@@ -332,6 +334,7 @@ impl FileSystem {
                 let together: ActionGroup = plan(found)?.into();
                 for action in std::iter::once(&together.0).chain(&together.1) {
                     flags::check(found, action)?;
+                    self.check_restore(action)?;
                 }
                 Ok(together)
             },

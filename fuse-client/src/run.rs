@@ -400,7 +400,12 @@ async fn mount(
             Some(snapshot) => format!("{}@{snapshot}", options.volume),
             None => options.volume.to_string(),
         },
-        flags: options.flags,
+        // Nobody can remove or repair a program or a device in a snapshot.
+        flags: MountFlags {
+            suid: options.flags.suid && options.snapshot.is_none(),
+            dev: options.flags.dev && options.snapshot.is_none(),
+            ..options.flags
+        },
     };
     let filesystem = Arc::clone(&session.filesystem);
     let runtime = tokio::runtime::Handle::current();

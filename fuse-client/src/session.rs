@@ -66,6 +66,7 @@ use qsfs_zstor::id::{ClientId, Epoch};
 use qsfs_zstor::key::VolumeKey;
 use renewal::KeptLease;
 use roles::RoleTasks;
+pub(crate) use snapshots::reported_reads;
 pub use snapshots::snapshot_error;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -303,6 +304,7 @@ impl Session {
             compaction: Compaction::new(files, Arc::clone(&store), data),
             volume: volume.id,
             created_ms: volume.created_ms,
+            keeper: snapshots::SnapshotKeeper::new(&context.cluster),
             store: local,
             filesystem: Arc::clone(&filesystem),
             cache,

@@ -1,4 +1,4 @@
-//! `qsfs snapshot`: make, list, compare, restore and remove snapshots.
+//! `qsfs snapshot`: make, list, compare, hold, restore and remove snapshots.
 
 use crate::exit::CommandError;
 use crate::mount::unmounted_options;
@@ -12,6 +12,7 @@ use qsfs_fuse_client::control::{
     SpaceReport, find,
 };
 use qsfs_fuse_client::filesystem::FsError;
+use qsfs_fuse_client::filesystem::snapshots::SNAPSHOTS_NAME;
 use qsfs_fuse_client::fuse::mounts_of;
 use qsfs_fuse_client::run::run_unmounted;
 use qsfs_fuse_client::session::{Session, snapshot_error};
@@ -35,7 +36,7 @@ pub(crate) enum SnapshotCommand {
         /// Name of the snapshot [default: the current time]
         name: Option<String>,
     },
-    /// List the snapshots of a volume
+    /// List the snapshots of a volume with their sizes. UNIQUE is what removing only that snapshot gives back
     List {
         #[command(flatten)]
         volume: VolumeAccess,
@@ -71,6 +72,28 @@ pub(crate) enum SnapshotCommand {
         volume: VolumeAccess,
         /// Name of the snapshot
         name: String,
+    },
+    /// Keep a snapshot from being removed, by the schedule or by anybody, until it is released
+    Hold {
+        #[command(flatten)]
+        volume: VolumeAccess,
+        /// Name of the snapshot
+        name: String,
+    },
+    /// Release the hold on a snapshot
+    Release {
+        #[command(flatten)]
+        volume: VolumeAccess,
+        /// Name of the snapshot
+        name: String,
+    },
+    /// Show or set the name of the hidden directory that shows the snapshots
+    Directory {
+        #[command(flatten)]
+        volume: VolumeAccess,
+        /// Use this name instead of .snapshots, for files that need that name themselves. It must begin with a dot
+        #[arg(long)]
+        name: Option<String>,
     },
     /// Show or set which snapshots are made and kept by themselves
     Schedule {
@@ -345,6 +368,24 @@ pub(crate) async fn run(command: &SnapshotCommand, cluster: Option<&Path>) -> an
             volume.ask(cluster, SnapshotAction::Remove { name }).await?;
             Ok(())
         }
+        SnapshotCommand::Hold { volume, name } | SnapshotCommand::Release { volume, name } => {
+            let held = matches!(command, SnapshotCommand::Hold { .. });
+            let name = name.clone();
+            volume
+                .ask(cluster, SnapshotAction::Hold { name, held })
+                .await?;
+            Ok(())
+        }
+        SnapshotCommand::Directory { volume, name } => {
+            let rename = |name| SnapshotAction::NameDirectory { name };
+            let action = name.clone().map_or(SnapshotAction::List, rename);
+            let name = volume.ask(cluster, action).await?.directory;
+            let name = name.unwrap_or_else(|| String::from_utf8_lossy(SNAPSHOTS_NAME).into_owned());
+            print(&format!(
+                "{name}
+"
+            ))
+        }
         SnapshotCommand::Schedule { volume, keep } => {
             let action = keep.map_or(SnapshotAction::List, |rule| SnapshotAction::Keep { rule });
             let listed = volume.ask(cluster, action).await?;
@@ -364,7 +405,10 @@ fn change_line(changed: &ChangedPath) -> String {
 }
 
 fn list(listed: &Snapshots) -> TextTable {
-    let mut table = TextTable::new(&["SNAPSHOT", "CREATED", "FILES", "MADE BY"]);
+    let mut table = TextTable::new(&[
+        "SNAPSHOT", "CREATED", "FILES", "MADE BY", "SIZE", "UNIQUE", "HELD",
+    ]);
+    let size = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), units::bytes);
     for snapshot in &listed.snapshots {
         let made_by = if snapshot.scheduled {
             "schedule"
@@ -376,6 +420,9 @@ fn list(listed: &Snapshots) -> TextTable {
             units::date(snapshot.created_ms),
             snapshot.inodes.to_string(),
             made_by.to_owned(),
+            size(snapshot.bytes),
+            size(snapshot.unique_bytes),
+            if snapshot.held { "yes" } else { "no" }.to_owned(),
         ]);
     }
     table

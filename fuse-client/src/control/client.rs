@@ -132,6 +132,7 @@ impl Client {
         line.push(b'\n');
         stream.write_all(&line).await.map_err(unreachable)?;
         let mut reader = BufReader::new(stream);
+        let mut earlier_changes = Vec::new();
         loop {
             let mut text = Vec::new();
             let limit = LINE_BYTES_MAX as u64;
@@ -147,7 +148,14 @@ impl Client {
                 .map_err(|error| ControlError::Answer(error.to_string()))?;
             match line {
                 Line::Progress(step) => progress(step),
-                Line::Done { answer } => return Ok(answer),
+                Line::Changes { changes } => earlier_changes.extend(changes),
+                Line::Done { mut answer } => {
+                    if let Answer::Changes { changes } = &mut answer {
+                        earlier_changes.append(changes);
+                        *changes = earlier_changes;
+                    }
+                    return Ok(answer);
+                }
                 Line::Error {
                     code,
                     text,

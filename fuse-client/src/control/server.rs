@@ -1,6 +1,6 @@
 //! Server of the control socket, in the process of the mount.
 
-use super::{Answer, Line, Progress, Request, short_path};
+use super::{Answer, ChangedPath, LINE_BYTES_MAX, Line, Progress, Request, short_path};
 use async_trait::async_trait;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -16,6 +16,9 @@ const REQUEST_BYTES_MAX: u64 = 64 << 10;
 const CONNECTIONS_MAX: usize = 32;
 /// Progress lines waiting to be written; further ones are dropped.
 const PROGRESS_MAX: usize = 16;
+
+/// Room in a line for the text around a list of changes.
+const LINE_FRAME_BYTES: usize = 128;
 
 /// Error returned to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,6 +119,7 @@ async fn answer(stream: UnixStream, handler: Arc<dyn Handler>) -> std::io::Resul
         write_line(&mut write, &Line::Progress(step)).await?;
     }
     let line = match last {
+        Ok(Answer::Changes { changes }) => return write_changes(&mut write, changes).await,
         Ok(answer) => Line::Done { answer },
         Err(Refusal {
             code,
@@ -128,6 +132,25 @@ async fn answer(stream: UnixStream, handler: Arc<dyn Handler>) -> std::io::Resul
         },
     };
     write_line(&mut write, &line).await
+}
+
+/// Writes the changes in as few lines as they fit into, because older clients understand only a single one.
+async fn write_changes(
+    write: &mut (impl AsyncWriteExt + Unpin),
+    all: Vec<ChangedPath>,
+) -> std::io::Result<()> {
+    let (mut changes, mut bytes) = (Vec::new(), LINE_FRAME_BYTES);
+    for change in all {
+        let more = serde_json::to_vec(&change)?.len() + 1;
+        if bytes + more > LINE_BYTES_MAX {
+            write_line(write, &Line::Changes { changes }).await?;
+            (changes, bytes) = (Vec::new(), LINE_FRAME_BYTES);
+        }
+        changes.push(change);
+        bytes += more;
+    }
+    let answer = Answer::Changes { changes };
+    write_line(write, &Line::Done { answer }).await
 }
 
 async fn write_line(write: &mut (impl AsyncWriteExt + Unpin), line: &Line) -> std::io::Result<()> {
@@ -143,6 +166,16 @@ mod tests {
     use crate::control::{Client, ControlError, Synced};
 
     struct Echo;
+
+    /// More changes than one line holds.
+    fn long_list() -> Vec<ChangedPath> {
+        let change = |number: usize| ChangedPath {
+            change: crate::control::ChangeKind::Added,
+            path: format!("{}{number}", "d".repeat(4_000)).into(),
+            renamed_from: "".into(),
+        };
+        (0..LINE_BYTES_MAX / 4_000).map(change).collect()
+    }
 
     #[async_trait]
     impl Handler for Echo {
@@ -163,6 +196,9 @@ mod tests {
                         .unwrap();
                     Ok(Answer::Synced(Synced::default()))
                 }
+                Request::Changes { .. } => Ok(Answer::Changes {
+                    changes: long_list(),
+                }),
                 _ => Err(Refusal {
                     code: "POLICY",
                     text: "below policy".to_owned(),
@@ -198,6 +234,12 @@ mod tests {
             (answer, steps),
             (Answer::Synced(Synced::default()), vec![1])
         );
+        let diff = Request::Changes {
+            from: "s".to_owned(),
+            to: None,
+        };
+        let changes = long_list();
+        assert!(client.ask(&diff, |_| {}).await.unwrap() == Answer::Changes { changes });
         let refused = client.ask(&Request::Evict, |_| {}).await.unwrap_err();
         assert!(
             matches!(&refused, ControlError::Refused { code, exit_code: 15, .. } if code == "POLICY")

@@ -109,6 +109,9 @@ pub(super) fn check(plan: &PlanContext<'_, '_>, action: &Action) -> Result<(), F
         | Action::CreateSnapshot { .. }
         | Action::RemoveSnapshot { .. }
         | Action::PruneSnapshot { .. }
+        | Action::RestartRestore
+        | Action::HoldSnapshot { .. }
+        | Action::SetSnapshotDirectory { .. }
         | Action::SetKeepRule { .. }
         | Action::BeginRestore { .. }
         | Action::ContinueRestore
@@ -135,6 +138,7 @@ impl FileSystem {
         if ino.snapshot() != 0 && flags & libc::O_ACCMODE != libc::O_RDONLY {
             return Err(ApplyError::InSnapshot.into());
         }
+        self.check_privileges(ino, flags)?;
         if self.is_standby() && flags & libc::O_ACCMODE != libc::O_RDONLY {
             self.writable()?;
         }

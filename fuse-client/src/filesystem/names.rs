@@ -1,6 +1,5 @@
 //! Directory entries: lookup, creation, links, removal, renaming and listing.
 
-use super::snapshots::SNAPSHOTS_NAME;
 use super::{Caller, FileSystem, FsError, NAME_BYTES_MAX, TARGET_BYTES_MAX, acl};
 use crate::namespace::apply::REAP_EXTENTS;
 use crate::namespace::{
@@ -125,10 +124,9 @@ impl FileSystem {
             },
             _ if parent.is_snapshot_list() => self.lookup_snapshot(parent, name),
             _ => match self.namespace.lookup(parent, name)? {
-                None if name == SNAPSHOTS_NAME && self.shows_snapshots(parent) => {
-                    self.snapshot_list(parent)
-                }
-                None => self.check_not_stale(parent).map(|()| None),
+                None => self
+                    .check_not_stale(parent)
+                    .and_then(|()| self.lookup_hidden(parent, name)),
                 found => Ok(found),
             },
         }
@@ -404,6 +402,7 @@ impl FileSystem {
             let found = self.attributes(ino);
             if matches!(found, Ok(Some(_))) {
                 self.open_files.open(ino);
+                self.snapshot_opened(ino, None);
             }
             found
         })?;
@@ -412,6 +411,7 @@ impl FileSystem {
 
     /// Closes a file. If it has no names, the last close removes it.
     pub fn release(&self, ino: Ino, now: Time) -> Result<(), FsError> {
+        self.snapshot_file_closed(ino);
         if self.open_files.close(ino) {
             self.reap(ino, now)?;
         }
@@ -423,14 +423,17 @@ impl FileSystem {
         if self.getattr(ino)?.kind() != libc::S_IFDIR {
             return Err(FsError::NotDirectory);
         }
-        Ok(self
+        let handle = self
             .open_files
-            .open_directory(ino, self.namespace.newest_cookie()))
+            .open_directory(ino, self.namespace.newest_cookie());
+        self.snapshot_opened(ino, Some(handle));
+        Ok(handle)
     }
 
     /// Closes a directory handle.
     pub fn releasedir(&self, handle: u64) {
         self.open_files.close_directory(handle);
+        self.snapshot_directory_closed(handle);
     }
 
     /// Passes the entries after the cookie `offset` to `visit`, in the order of their creation, until it breaks.

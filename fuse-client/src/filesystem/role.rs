@@ -49,6 +49,7 @@ impl FileSystem {
 
     /// Makes it writable, and finishes what the last writer had begun. `founder` gets the root of a new volume.
     pub(crate) fn start_writing(&self, founder: Caller) -> Result<(), FsError> {
+        self.note_restore()?;
         self.role.periods.fetch_add(1, Ordering::AcqRel);
         self.resume_writing();
         if self.namespace.applied_sequence() == 0 {

@@ -6,6 +6,7 @@ mod following;
 mod model;
 mod quotas;
 mod scenarios;
+mod snapshots;
 mod unnamed;
 
 use super::snapshots::SNAPSHOTS_NAME;

@@ -141,6 +141,19 @@ impl Adapter {
         }
     }
 
+    /// How long the kernel of the only writer may cache that a name is missing. The hidden directory appears with the
+    /// next snapshot, and it can get any name that begins with a dot.
+    fn missing_name_ttl(&self, directory: INodeNo, name: &OsStr) -> Duration {
+        match self
+            .filesystem
+            .is_hidden_entry(ino(directory), name.as_bytes())
+        {
+            Ok(false) if name.as_bytes().starts_with(b".") => super::FOLLOWER_TTL,
+            Ok(false) => self.ttl,
+            Ok(true) | Err(_) => Duration::ZERO,
+        }
+    }
+
     /// The handle of a file that is opened with these flags.
     fn new_handle(&self, flags: i32) -> FileHandle {
         // `O_SYNC` includes the bit of `O_DSYNC`.
@@ -249,9 +262,13 @@ impl Filesystem for Adapter {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let _begun = begin_request!(self, request, "lookup", parent);
         match self.filesystem.lookup(ino(parent), name.as_bytes()) {
+            // The hidden directory can get another name.
+            Ok(Some(found)) if found.ino.is_snapshot_list() => {
+                reply.entry(&Duration::ZERO, &self.attr(&found), GENERATION)
+            }
             Ok(Some(found)) => reply.entry(&self.name_ttl(parent), &self.attr(&found), GENERATION),
             Ok(None) if self.exclusive && !ino(parent).is_snapshot_list() => {
-                reply.entry(&self.ttl, &nothing(), GENERATION)
+                reply.entry(&self.missing_name_ttl(parent, name), &nothing(), GENERATION)
             }
             Ok(None) => self.reply_removed(parent, name, reply),
             Err(error) => reply.error(answer("lookup", &error)),

@@ -105,7 +105,12 @@ pub(super) fn file_attr(attributes: &Attributes) -> FileAttr {
         nlink: attributes.nlink,
         uid: attributes.uid,
         gid: attributes.gid,
-        rdev: attributes.rdev,
+        // The kernel opens a device without asking, so a device in a snapshot gets the number that no driver has.
+        rdev: if attributes.ino.snapshot() == 0 {
+            attributes.rdev
+        } else {
+            0
+        },
         blksize: BLOCK_BYTES,
         flags: 0,
     }

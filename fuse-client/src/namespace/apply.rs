@@ -83,6 +83,9 @@ pub enum ApplyError {
     /// The volume has had the greatest possible number of snapshots. ENOSPC.
     #[error("no more snapshots: the volume has had {SNAPSHOT_NUMBER_MAX} of them")]
     TooManySnapshots,
+    /// The snapshot has a hold, so it cannot be removed. EBUSY.
+    #[error("the snapshot has a hold: `qsfs snapshot release` allows its removal")]
+    SnapshotHeld,
     /// The change would exceed the quota of a directory. EDQUOT.
     #[error(
         "the quota of the directory is used up: remove files or raise it with `qsfs quota set`"
@@ -197,6 +200,13 @@ impl Application<'_, '_> {
             Action::RemoveSnapshot { number } => self.remove_snapshot(*number),
             Action::PruneSnapshot { number } => self.prune_snapshot(*number),
             Action::BeginRestore { number } => self.begin_restore(*number),
+            Action::RestartRestore => self.restart_restore(),
+            Action::HoldSnapshot { number, held } => self.hold_snapshot(*number, *held),
+            Action::SetSnapshotDirectory { name } => {
+                self.draft
+                    .put(rows::SNAPSHOT_DIRECTORY_KEY.to_vec(), rows::encode(name));
+                Ok(())
+            }
             Action::ContinueRestore => self.continue_restore(),
             Action::SetQuota {
                 directory,
@@ -308,7 +318,7 @@ impl Application<'_, '_> {
         if ino.0 < self.meta.next_ino {
             return Err(ApplyError::Inconsistent("inode number used before"));
         }
-        // The upper bits are the number of a snapshot.
+        // Higher numbers are those of files in snapshots.
         if ino != ino.today() {
             return Err(ApplyError::TooManyFiles);
         }

@@ -1,20 +1,18 @@
 //! Compares two states of the volume.
 //!
 //! The rows that were kept for the older state and those after it tell which names and inodes have changed since, so
-//! only these are compared. Files whose contents have changed are then looked up by name in one pass over all names.
+//! only these are compared. Files that have changed are then looked up by name in one pass over all names.
 
 use super::history::RowsAt;
 use super::operation::Ino;
-use super::rows::{
-    self, Dirent, Inode, SnapshotLimit, SnapshotRow, dirent_key, inode_key, list_key, number_in,
-    snapshot_key,
-};
+use super::rows::{self, Dirent, Inode, SnapshotLimit, dirent_key, inode_key, list_key, number_in};
+use super::snapshots::existing_snapshot;
 use super::table::{FrozenRows, ReadRows, TableError};
 use super::{Namespace, NamespaceError};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
-/// Most changes that are listed.
+/// The most changes that older programs list. There is no such limit now.
 pub const CHANGES_MAX: usize = 200_000;
 
 /// A difference between two states.
@@ -38,6 +36,8 @@ struct State<'a> {
     rows: RowsAt<&'a FrozenRows>,
     /// By parent: the names of all its subdirectories.
     subdirectories: HashMap<Ino, HashMap<Ino, Vec<u8>>>,
+    /// The directory of the last place whose path was asked for, and its prefix.
+    last_directory: (Ino, Option<Vec<u8>>),
 }
 
 impl<'a> State<'a> {
@@ -45,6 +45,7 @@ impl<'a> State<'a> {
         Self {
             rows: RowsAt::new(view, past),
             subdirectories: HashMap::new(),
+            last_directory: (Ino::ROOT, Some(Vec::new())),
         }
     }
 
@@ -59,8 +60,16 @@ impl<'a> State<'a> {
 
     /// The path of a place; `None` if its directory does not exist.
     fn path(&mut self, (parent, name): &Place) -> Result<Option<Vec<u8>>, TableError> {
-        let mut parts = vec![name.clone()];
-        let mut directory = *parent;
+        if self.last_directory.0 != *parent {
+            self.last_directory = (*parent, self.directory_prefix(*parent)?);
+        }
+        let prefix = self.last_directory.1.as_deref();
+        Ok(prefix.map(|prefix| [prefix, name.as_slice()].concat()))
+    }
+
+    /// The path of a directory with a slash at its end; empty for the root.
+    fn directory_prefix(&mut self, mut directory: Ino) -> Result<Option<Vec<u8>>, TableError> {
+        let mut parts = vec![Vec::new()];
         while directory != Ino::ROOT {
             let Some(inode) = self.inode(directory)? else {
                 return Ok(None);
@@ -97,109 +106,147 @@ impl<'a> State<'a> {
     }
 }
 
-/// Whether a user would call the inode changed. A directory changes with every name in it, which is listed itself.
-fn differs(older: &Inode, newer: &Inode) -> bool {
-    let visible = |inode: &Inode| {
-        let times = (!inode.is_dir()).then_some((inode.mtime, inode.size));
-        (inode.mode, inode.uid, inode.gid, inode.xattrs, times)
-    };
-    visible(older) != visible(newer)
+/// What has changed at some time between the two states. It may have changed back since.
+#[derive(Default)]
+struct Candidates {
+    places: BTreeSet<Place>,
+    inodes: BTreeSet<Ino>,
+    /// Inodes with an extent or an extended attribute that does differ between the states.
+    rewritten: BTreeSet<Ino>,
 }
 
-impl Namespace {
-    /// The changes from one snapshot to a later one, or to the present state, sorted by path. `None` if a snapshot does
-    /// not exist or there are more than [`CHANGES_MAX`].
-    pub fn changes(
-        &self,
-        older: u64,
-        newer: Option<u64>,
-    ) -> Result<Option<Vec<Change>>, NamespaceError> {
-        let view = self.frozen_rows()?;
-        let limit = |number| -> Result<Option<SnapshotLimit>, TableError> {
-            let row: Option<SnapshotRow> = view.get_as(&snapshot_key(number))?;
-            Ok(row.map(|row| row.limit(number)))
-        };
-        let Some(since) = limit(older)? else {
-            return Ok(None);
-        };
-        let until = newer.map(limit).transpose()?.flatten();
-        if until.is_none() && newer.is_some() {
-            return Ok(None);
-        }
-        let (mut places, inodes) = changed_rows(&view, since, until)?;
-        let (mut old, mut new) = (State::new(&view, Some(since)), State::new(&view, until));
+impl Candidates {
+    /// Reads the lists of the rows that were kept from `since` on, and before `until`.
+    fn find(
+        view: &FrozenRows,
+        since: SnapshotLimit,
+        until: Option<SnapshotLimit>,
+    ) -> Result<Self, TableError> {
+        let (older, newer) = (RowsAt::new(view, Some(since)), RowsAt::new(view, until));
+        let end = until.map_or(u64::MAX, |until| until.number);
+        let mut found = Self::default();
+        view.scan(
+            &list_key(since.number, b""),
+            &list_key(end, b""),
+            &mut |key, _| {
+                let row = &key[9..];
+                let ino = Ino(number_in(row, 1)?);
+                match row[0] {
+                    b'd' => found.places.insert(place_of(row)?),
+                    b'i' => found.inodes.insert(ino),
+                    b'e' | b'x'
+                        if !found.rewritten.contains(&ino)
+                            && older.get(row)? != newer.get(row)? =>
+                    {
+                        found.rewritten.insert(ino)
+                    }
+                    _ => false,
+                };
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
         // All names in new directories are new.
-        let from = dirent_key(Ino(since.next_ino), b"");
-        new.rows.scan(&from, b"e", &mut |key, _| {
-            places.insert((Ino(number_in(key, 1)?), key[9..].to_vec()));
-            Ok(limit_reached(places.len()))
-        })?;
-        if places.len() > CHANGES_MAX {
-            return Ok(None);
-        }
-        let mut changes = changed_names(&places, &mut old, &mut new)?;
+        newer.scan(
+            &dirent_key(Ino(since.next_ino), b""),
+            b"e",
+            &mut |key, _| {
+                found.places.insert(place_of(key)?);
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
+        Ok(found)
+    }
+
+    /// The inodes that both states have, and that a user would call changed.
+    fn modified(&self, old: &State<'_>, new: &State<'_>) -> Result<BTreeSet<Ino>, TableError> {
         let mut modified = BTreeSet::new();
-        for ino in inodes {
-            if let (Some(before), Some(after)) = (old.inode(ino)?, new.inode(ino)?)
-                && ino != Ino::ROOT
-                && differs(&before, &after)
-            {
+        for &ino in &self.inodes {
+            let (Some(before), Some(after)) = (old.inode(ino)?, new.inode(ino)?) else {
+                continue;
+            };
+            // The time of a directory changes with every name in it, which is listed itself.
+            let next_place = self.places.range((ino, Vec::<u8>::new())..).next();
+            let has_changed_names = next_place.is_some_and(|(parent, _)| *parent == ino);
+            let visible = |inode: &Inode| {
+                let mtime = (!has_changed_names).then_some(inode.mtime);
+                (inode.mode, inode.uid, inode.gid, inode.size, mtime)
+            };
+            if self.rewritten.contains(&ino) || visible(&before) != visible(&after) {
                 modified.insert(ino);
             }
         }
-        if !modified.is_empty() {
-            let mut found = Vec::new();
-            new.rows.scan(b"d", b"e", &mut |key, value| {
-                let entry: Dirent = rows::decode(key, value)?;
-                let place = (Ino(number_in(key, 1)?), key[9..].to_vec());
-                if modified.contains(&Ino(entry.ino)) && !places.contains(&place) {
-                    found.push(place);
-                }
-                Ok(limit_reached(found.len()))
-            })?;
-            for place in found {
-                changes.extend(new.path(&place)?.map(Change::Modified));
-            }
+        Ok(modified)
+    }
+}
+
+fn place_of(dirent_key: &[u8]) -> Result<Place, TableError> {
+    Ok((Ino(number_in(dirent_key, 1)?), dirent_key[9..].to_vec()))
+}
+
+impl Namespace {
+    /// The changes that lead from one snapshot to another one, or to the present state, sorted. `None` if a snapshot
+    /// does not exist.
+    pub fn changes(
+        &self,
+        from: u64,
+        to: Option<u64>,
+    ) -> Result<Option<Vec<Change>>, NamespaceError> {
+        let view = self.frozen_rows()?;
+        let limit = |number| -> Result<Option<SnapshotLimit>, TableError> {
+            Ok(existing_snapshot(&view, number)?.map(|row| row.limit(number)))
+        };
+        let Some(first) = limit(from)? else {
+            return Ok(None);
+        };
+        let second = to.map(limit).transpose()?.flatten();
+        if second.is_none() && to.is_some() {
+            return Ok(None);
         }
-        changes.sort();
-        Ok((changes.len() <= CHANGES_MAX).then_some(changes))
-    }
-}
-
-fn limit_reached(count: usize) -> ControlFlow<()> {
-    if count > CHANGES_MAX {
-        ControlFlow::Break(())
-    } else {
-        ControlFlow::Continue(())
-    }
-}
-
-/// Names and inodes with rows that were kept since the older state.
-fn changed_rows(
-    view: &FrozenRows,
-    since: SnapshotLimit,
-    until: Option<SnapshotLimit>,
-) -> Result<(BTreeSet<Place>, BTreeSet<Ino>), TableError> {
-    let (mut places, mut inodes) = (BTreeSet::new(), BTreeSet::new());
-    let end = until.map_or(u64::MAX, |until| until.number);
-    view.scan(
-        &list_key(since.number, b""),
-        &list_key(end, b""),
-        &mut |key, _| {
-            let row = &key[9..];
-            match row[0] {
-                b'd' => {
-                    places.insert((Ino(number_in(row, 1)?), row[9..].to_vec()));
-                }
-                b'i' => {
-                    inodes.insert(Ino(number_in(row, 1)?));
-                }
-                _ => {}
+        let candidates = match second {
+            Some(second) if second.number < first.number => {
+                Candidates::find(&view, second, Some(first))?
             }
-            Ok(limit_reached(places.len()))
-        },
-    )?;
-    Ok((places, inodes))
+            _ => Candidates::find(&view, first, second)?,
+        };
+        let (mut old, mut new) = (State::new(&view, Some(first)), State::new(&view, second));
+        let mut changes = changed_names(&candidates.places, &mut old, &mut new)?;
+        changes.sort();
+        let mut modified = paths_of(&candidates.modified(&old, &new)?, &mut new)?;
+        // A further name of a modified file is listed once.
+        modified.retain(|path| changes.binary_search(&Change::Added(path.clone())).is_err());
+        changes.extend(modified.into_iter().map(Change::Modified));
+        changes.sort();
+        changes.dedup();
+        Ok(Some(changes))
+    }
+}
+
+/// All paths of these inodes. That of the root is a dot.
+fn paths_of(inodes: &BTreeSet<Ino>, state: &mut State<'_>) -> Result<Vec<Vec<u8>>, TableError> {
+    let mut places = Vec::new();
+    if inodes.contains(&Ino::ROOT) {
+        places.push((Ino::ROOT, b".".to_vec()));
+    }
+    if inodes.len() > places.len() {
+        state.rows.scan(b"d", b"e", &mut |key, value| {
+            let entry: Dirent = rows::decode(key, value)?;
+            if inodes.contains(&Ino(entry.ino)) {
+                places.push(place_of(key)?);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    places
+        .iter()
+        .filter_map(|place| state.path(place).transpose())
+        .collect()
+}
+
+/// The paths that an inode has lost and got.
+#[derive(Default)]
+struct PathChanges {
+    gone: Vec<Vec<u8>>,
+    come: Vec<Vec<u8>>,
 }
 
 fn changed_names(
@@ -207,29 +254,41 @@ fn changed_names(
     old: &mut State<'_>,
     new: &mut State<'_>,
 ) -> Result<Vec<Change>, TableError> {
-    let (mut gone, mut come) = (BTreeMap::new(), BTreeMap::new());
-    let mut changes = Vec::new();
+    let mut by_inode = BTreeMap::<Ino, PathChanges>::new();
     for place in places {
         let (before, after) = (old.entry(place)?, new.entry(place)?);
         if before == after {
             continue;
         }
-        if let (Some(ino), Some(path)) = (before, old.path(place)?) {
-            gone.insert(ino, path);
+        if let Some(ino) = before {
+            by_inode
+                .entry(ino)
+                .or_default()
+                .gone
+                .extend(old.path(place)?);
         }
-        if let (Some(ino), Some(path)) = (after, new.path(place)?) {
-            come.insert(ino, path);
+        if let Some(ino) = after {
+            by_inode
+                .entry(ino)
+                .or_default()
+                .come
+                .extend(new.path(place)?);
         }
     }
-    let mut removed = BTreeSet::new();
-    for (ino, path) in gone {
-        match come.remove(&ino) {
-            Some(now) if now == path => {}
-            Some(now) => changes.push(Change::Renamed(path, now)),
-            None => drop(removed.insert(path)),
+    let (mut changes, mut added, mut removed) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for PathChanges { mut gone, come } in by_inode.into_values() {
+        // A file keeps its path if it moves to a directory that replaces its former one.
+        let mut come = BTreeSet::from_iter(come);
+        gone.retain(|path| !come.remove(path));
+        for path in gone {
+            match come.pop_first() {
+                Some(now) => changes.push(Change::Renamed(path, now)),
+                None => drop(removed.insert(path)),
+            }
         }
+        added.extend(come);
     }
-    for path in come.into_values() {
+    for path in added {
         // A file that was replaced by another one, as editors do when they save, was modified.
         changes.push(if removed.remove(&path) {
             Change::Modified(path)

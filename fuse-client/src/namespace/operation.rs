@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 pub const RECORD_VERSION: u8 = 4;
 /// First version in which an inode without a name can be linked.
 pub(super) const FORMAT_FIRST_LINK: u8 = 4;
+/// First version with holds on snapshots, another name for their directory, and restarted restores.
+const FORMAT_HOLDS: u8 = 4;
 /// First version with compaction, snapshots and quotas of directories.
 const FORMAT_SNAPSHOTS: u8 = 3;
 /// First version with groups of actions, flags, shared ranges and ACLs.
@@ -235,7 +237,8 @@ pub enum Action {
     /// Copies a range of a file by referring to the same bytes of the same datafiles. Source and target may be the same
     /// file. Version 2.
     Share {
-        /// Inode number of the source.
+        /// Inode number of the source, which may be in a snapshot.
+        #[serde(with = "super::snapshots::in_journal")]
         from: Ino,
         /// Start of the range in the source.
         from_offset: u64,
@@ -311,6 +314,20 @@ pub enum Action {
         /// The inodes.
         members: Vec<Ino>,
     },
+    /// Begins a restore anew during which an older program has made or removed snapshots. Version 4.
+    RestartRestore,
+    /// Puts a hold on a snapshot, or releases the hold. Version 4.
+    HoldSnapshot {
+        /// Its number.
+        number: u64,
+        /// Whether it has a hold from now on.
+        held: bool,
+    },
+    /// Sets the name of the hidden directory that shows the snapshots. Version 4.
+    SetSnapshotDirectory {
+        /// The name.
+        name: Vec<u8>,
+    },
 }
 
 /// Limits of the quota of a directory. 0 is no limit.
@@ -382,6 +399,9 @@ impl Action {
             | Self::SetQuota { .. }
             | Self::JoinQuota { .. }
             | Self::LeaveQuota { .. } => FORMAT_SNAPSHOTS,
+            Self::RestartRestore
+            | Self::HoldSnapshot { .. }
+            | Self::SetSnapshotDirectory { .. } => FORMAT_HOLDS,
             Self::SetFlags { .. } | Self::Share { .. } => FORMAT_GROUPS,
             // Older programs would keep the ACL but not update it together with the mode.
             Self::SetXattr { name, .. } if name.starts_with(b"system.") => FORMAT_GROUPS,

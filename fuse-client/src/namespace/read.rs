@@ -36,7 +36,7 @@ impl Namespace {
 
     /// Attributes of an inode.
     pub fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, NamespaceError> {
-        let view = self.view_at(ino)?;
+        let view = self.attributes_at(ino)?;
         let inode = view.get_as::<Inode>(&inode_key(ino.today()))?;
         Ok(inode.map(|inode| Attributes::new(ino, &inode)))
     }
@@ -167,7 +167,9 @@ impl Namespace {
 
     /// Value of an extended attribute.
     pub fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>, NamespaceError> {
-        let value = self.view_at(ino)?.get(&xattr_key(ino.today(), name))?;
+        let value = self
+            .attributes_at(ino)?
+            .get(&xattr_key(ino.today(), name))?;
         Ok(value.map(|value| value.to_vec()))
     }
 

@@ -24,6 +24,8 @@
 //! q <directory:8>           quota
 //! r                         a return to a snapshot that is not finished
 //! s <datafile:8>            bytes of a data datafile that extents in `h` rows refer to
+//! g <snapshot:8>            hold on a snapshot
+//! v                         name of the hidden directory with the snapshots
 //! ```
 
 use super::operation::{FORMAT_FIRST, Ino, QuotaLimits, RECORD_VERSION, Time};
@@ -48,6 +50,9 @@ pub(super) const KEEP_RULE_KEY: &[u8] = b"k";
 
 /// Key of the row about a return to a snapshot.
 pub(super) const RESTORE_KEY: &[u8] = b"r";
+
+/// Key of the row with the name of the hidden directory that shows the snapshots.
+pub(super) const SNAPSHOT_DIRECTORY_KEY: &[u8] = b"v";
 
 /// A row cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -343,6 +348,10 @@ pub(super) fn live_key(datafile: DatafileId) -> Vec<u8> {
 
 pub(super) fn snapshot_key(number: u64) -> Vec<u8> {
     numbered(b'n', number)
+}
+
+pub(super) fn hold_key(snapshot: u64) -> Vec<u8> {
+    numbered(b'g', snapshot)
 }
 
 pub(super) fn snapshot_name_key(name: &[u8]) -> Vec<u8> {

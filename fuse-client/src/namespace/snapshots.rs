@@ -1,22 +1,23 @@
 //! Snapshots: named earlier states of the volume.
 //!
-//! Every state is read with the same methods as today's. An inode number of a snapshot has the snapshot's number in its
-//! upper bits, and so have the inode numbers that are found from there.
+//! Every state is read with the same methods as today's. An inode number of a snapshot contains the snapshot's number,
+//! and so do the inode numbers that are found from there.
+
+mod inode_numbers;
+mod sizes;
+
+pub(super) use inode_numbers::{SNAPSHOT_NUMBER_MAX, in_journal};
 
 use super::history::RowsAt;
 use super::operation::{Ino, KeepRule, Time};
 use super::rows::{
-    self, SnapshotLimit, SnapshotRow, list_key, number_in, snapshot_key, snapshot_name_key,
+    self, RestoreRow, SnapshotLimit, SnapshotRow, hold_key, list_key, number_in, snapshot_key,
+    snapshot_name_key,
 };
 use super::table::{ReadRows, TableError, TableView};
 use super::{Namespace, NamespaceError};
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
-
-/// Bits of an inode number that are the inode's own: enough for seven years of 20,000 new files per second.
-const INO_BITS: u32 = 42;
-/// Highest number of a snapshot. One more stands for the list of all snapshots.
-pub(super) const SNAPSHOT_NUMBER_MAX: u64 = (1 << (64 - INO_BITS)) - 2;
 
 /// A snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,33 +36,6 @@ pub struct SnapshotInfo {
     pub scheduled: bool,
     /// Whether it was removed, and some of its rows are left.
     pub removed: bool,
-}
-
-impl Ino {
-    /// This inode as it was in a snapshot.
-    pub const fn in_snapshot(self, number: u64) -> Self {
-        Self(self.today().0 | (number << INO_BITS))
-    }
-
-    /// This inode in the list of snapshots of a directory.
-    pub(crate) const fn in_snapshot_list(self) -> Self {
-        self.in_snapshot(SNAPSHOT_NUMBER_MAX + 1)
-    }
-
-    /// Whether this is the list of snapshots of a directory.
-    pub(crate) const fn is_snapshot_list(self) -> bool {
-        self.snapshot() == SNAPSHOT_NUMBER_MAX + 1
-    }
-
-    /// The snapshot that the inode number belongs to; 0 for the files of today.
-    pub const fn snapshot(self) -> u64 {
-        self.0 >> INO_BITS
-    }
-
-    /// The same inode today.
-    pub const fn today(self) -> Self {
-        Self(self.0 & ((1 << INO_BITS) - 1))
-    }
 }
 
 impl SnapshotRow {
@@ -108,14 +82,23 @@ pub(super) fn newest_snapshot(
     Ok(Some(row.limit(number_in(&key, 1)?)))
 }
 
-/// The rows of the state that an inode number belongs to. A snapshot that does not exist has none.
+/// A snapshot that exists and was not removed.
+pub(super) fn existing_snapshot(
+    rows: &impl ReadRows,
+    number: u64,
+) -> Result<Option<SnapshotRow>, TableError> {
+    let row: Option<SnapshotRow> = rows.get_as(&snapshot_key(number))?;
+    Ok(row.filter(|row| !row.removed))
+}
+
+/// The rows of the state that an inode number belongs to. The list of snapshots has none.
 pub(super) fn rows_at<R: ReadRows>(rows: R, ino: Ino) -> Result<RowsAt<R>, TableError> {
     let past = match ino.snapshot() {
         0 => None,
+        _ if ino.is_snapshot_list() => Some(SnapshotLimit::default()),
         number => {
-            let row: Option<SnapshotRow> = rows.get_as(&snapshot_key(number))?;
-            let row = row.filter(|row| !row.removed);
-            Some(row.map_or_else(SnapshotLimit::default, |row| row.limit(number)))
+            let row = existing_snapshot(&rows, number)?;
+            Some(row.ok_or(TableError::SnapshotRemoved)?.limit(number))
         }
     };
     Ok(RowsAt::new(rows, past))
@@ -142,6 +125,27 @@ impl Namespace {
         Ok(row.map(|row| row.into_info(number)))
     }
 
+    /// The name of a snapshot, unless it was removed.
+    pub(crate) fn snapshot_name(&self, number: u64) -> Result<Option<Vec<u8>>, NamespaceError> {
+        Ok(existing_snapshot(&self.table.view(), number)?.map(|row| row.name))
+    }
+
+    /// Whether a snapshot has a hold, which keeps it from being removed.
+    pub fn is_held(&self, number: u64) -> Result<bool, NamespaceError> {
+        Ok(self.table.view().get(&hold_key(number))?.is_some())
+    }
+
+    /// The name of the hidden directory with the snapshots, if the volume has chosen one.
+    pub(crate) fn snapshot_directory(&self) -> Result<Option<Vec<u8>>, NamespaceError> {
+        Ok(self.table.view().get_as(rows::SNAPSHOT_DIRECTORY_KEY)?)
+    }
+
+    /// Whether the inode was created before the newest snapshot.
+    pub(crate) fn predates_snapshot(&self, ino: Ino) -> Result<bool, NamespaceError> {
+        let newest = newest_snapshot(&self.table.view(), u64::MAX)?;
+        Ok(newest.is_some_and(|newest| ino.0 < newest.next_ino))
+    }
+
     /// Which snapshots are made and kept by themselves.
     pub fn keep_rule(&self) -> Result<KeepRule, NamespaceError> {
         let rule = self.table.view().get_as(rows::KEEP_RULE_KEY)?;
@@ -164,8 +168,12 @@ impl Namespace {
         Ok(self.table.view().last(&from, &to)?.is_some())
     }
 
-    /// Whether a user has made a snapshot. Those of the schedule may be removed when their space is needed.
+    /// Whether a user has made or holds a snapshot. The others may be removed when their space is needed.
     pub fn has_user_snapshots(&self) -> bool {
+        let holds = self.table.view().last(&hold_key(0), &hold_key(u64::MAX));
+        if !matches!(holds, Ok(None)) {
+            return true;
+        }
         let mut found = false;
         let scanned = scan_snapshots(&self.table.view(), &mut |_, snapshot| {
             found = !snapshot.scheduled && !snapshot.removed;
@@ -186,7 +194,29 @@ impl Namespace {
 
     /// Whether a return to a snapshot is not finished.
     pub(crate) fn is_restoring(&self) -> Result<bool, NamespaceError> {
-        Ok(self.table.view().get(rows::RESTORE_KEY)?.is_some())
+        Ok(self.restore_source()?.is_some())
+    }
+
+    /// The number of the snapshot that the volume is returning to.
+    pub(crate) fn restore_source(&self) -> Result<Option<u64>, NamespaceError> {
+        let restore: Option<RestoreRow> = self.table.view().get_as(rows::RESTORE_KEY)?;
+        Ok(restore.map(|restore| restore.snapshot))
+    }
+
+    /// Whether snapshots were made or the source was removed during a restore that is not finished, as the schedule of
+    /// older programs did. Rows that the restore needs may have been moved or dropped then.
+    pub(crate) fn is_restore_disturbed(&self) -> Result<bool, NamespaceError> {
+        let view = self.table.view();
+        let Some(restore) = view.get_as::<RestoreRow>(rows::RESTORE_KEY)? else {
+            return Ok(false);
+        };
+        let newest = newest_snapshot(&view, u64::MAX)?.unwrap_or_default();
+        Ok(newest.number > restore.until || existing_snapshot(&view, restore.snapshot)?.is_none())
+    }
+
+    /// The number of the snapshot that is shown instead of the present state.
+    pub(crate) fn shown_snapshot(&self) -> Option<u64> {
+        Some(self.shown.load(Ordering::Acquire)).filter(|number| *number != 0)
     }
 
     /// From now on, all methods that read files show a snapshot instead of the present state. Returns false if it does
@@ -208,5 +238,14 @@ impl Namespace {
             ino
         };
         rows_at(self.table.view(), ino)
+    }
+
+    /// The rows to read the attributes of an inode from. The mount of a removed snapshot keeps a root, through which
+    /// commands such as `qsfs umount` find it.
+    pub(super) fn attributes_at(&self, ino: Ino) -> Result<RowsAt<TableView<'_>>, TableError> {
+        match self.view_at(ino) {
+            Err(TableError::SnapshotRemoved) if ino == Ino::ROOT => rows_at(self.table.view(), ino),
+            view => view,
+        }
     }
 }

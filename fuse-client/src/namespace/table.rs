@@ -68,6 +68,9 @@ pub enum TableError {
     /// As [`TableError::Failed`], because the disk is full.
     #[error("the disk of the state directory is full: free some space; {0}")]
     Full(String),
+    /// The rows belong to a snapshot that does not exist any more.
+    #[error("the snapshot was removed")]
+    SnapshotRemoved,
     /// A row cannot be decoded.
     #[error(transparent)]
     Row(#[from] RowError),

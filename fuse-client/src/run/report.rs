@@ -1,6 +1,6 @@
 //! Sets the gauges of the mount, and reports its requests to metad for `qsfs top`.
 
-use crate::session::Session;
+use crate::session::{Session, reported_reads};
 use qsfs_metrics::gauges;
 use qsfs_proto::api::{OperationTotal, ProcessReport};
 use qsfs_proto::client::MetadClient;
@@ -25,6 +25,7 @@ impl MountReporter {
         let mut delivered: Option<(ProcessReport, Instant)> = None;
         loop {
             let session = Arc::clone(&session);
+            let snapshots = reported_reads::encode(session.filesystem.snapshots_being_read());
             // It takes locks that are held while the disk is used.
             let Ok(state) = tokio::task::spawn_blocking(move || session.report()).await else {
                 return;
@@ -44,7 +45,7 @@ impl MountReporter {
                 volume: state.volume,
                 kit: self.kit.clone(),
                 follower: state.follower,
-                operations: operations(),
+                operations: operations().into_iter().chain(snapshots).collect(),
                 ..process::report()
             };
             let without_clock = ProcessReport {

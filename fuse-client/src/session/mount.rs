@@ -3,6 +3,7 @@
 //! All calls go one way, from here to the parts; no part knows this module. The session, its event loop and the lease renewal share it.
 
 use super::lost::LostContents;
+use super::snapshots::SnapshotKeeper;
 use crate::cache::Cache;
 use crate::compaction::{Compaction, CompactionError};
 use crate::filesystem::FileSystem;
@@ -32,6 +33,7 @@ pub(super) struct Mount {
     pub(super) cache: Arc<Cache>,
     pub(super) committed: Arc<CommittedData>,
     pub(super) compaction: Compaction,
+    pub(super) keeper: SnapshotKeeper,
     /// `None` when the mount is read-only: it seals and pushes nothing.
     pub(super) pusher: Mutex<Option<Pusher>>,
     pub(super) tail: Arc<TailProgress>,
@@ -92,7 +94,7 @@ impl Mount {
             self.seal_journal();
         } else if self.namespace().snapshot_bytes() > 0 && self.compaction.stays_nearly_full()? {
             // As the last resort, because users may want these files back.
-            self.remove_oldest_scheduled();
+            self.remove_oldest_scheduled(cancelled);
         }
         Ok(())
     }
@@ -235,7 +237,7 @@ impl Mount {
                 .unwrap_or_default(),
             tail: self.tail.report(self.namespace().applied_sequence()),
             disk_full: self.cache.full().unwrap_or_default(),
-            overdue_snapshot: None,
+            overdue_snapshot: self.keeper.overdue(std::time::Instant::now()),
             upload: backlog.moving.then_some(UploadReport {
                 left_bytes: backlog.left_bytes,
                 bytes_per_s: backlog.bytes_per_s,

@@ -43,6 +43,10 @@ impl Session {
         };
         match self.snapshots(action).await {
             Ok(_) | Err(FsError::NotFound | FsError::Apply(ApplyError::Exists)) => {}
+            // A request that stays would block all further ones.
+            Err(FsError::Apply(ApplyError::SnapshotHeld)) => {
+                tracing::warn!(snapshot = %request.name, "this snapshot is not removed as requested, because it has a hold");
+            }
             Err(error) => return Err(error.into()),
         }
         self.sync_within(PUSH_LIMIT, true, &|_| {}).await?;

@@ -34,12 +34,12 @@ fn month(seconds: i64) -> i64 {
     })
 }
 
-/// Whether a snapshot is due: the newest scheduled one, or the creation of the volume, is of an earlier period of the
-/// shortest kind.
+/// Whether a snapshot is due: the last scheduled one, or the creation of the volume, is of another period of the
+/// shortest kind. A later period counts too, because a clock may have been wrong then.
 pub(super) fn is_due(
     rule: &KeepRule,
     snapshots: &[SnapshotInfo],
-    volume_created: i64,
+    volume_created: Option<i64>,
     now: Time,
 ) -> bool {
     let mut wanted = periods(rule).into_iter().filter(|(_, count)| *count > 0);
@@ -47,8 +47,11 @@ pub(super) fn is_due(
         return false;
     };
     let scheduled = snapshots.iter().filter(|snapshot| snapshot.scheduled);
-    let newest = scheduled.map(|snapshot| snapshot.created.seconds).max();
-    period(newest.unwrap_or(volume_created)) < period(now.seconds)
+    let last = scheduled.max_by_key(|snapshot| snapshot.number);
+    let since = last
+        .map(|snapshot| snapshot.created.seconds)
+        .or(volume_created);
+    since.is_some_and(|since| period(since) != period(now.seconds))
 }
 
 /// The scheduled snapshots that the rule does not keep.
@@ -109,10 +112,10 @@ mod tests {
         let hours = 2 * 365 * 24;
         for hour in 1..=hours {
             let now = at(start + hour * HOUR_SECONDS + 61);
-            assert!(is_due(&RULE, &snapshots, start, now));
+            assert!(is_due(&RULE, &snapshots, Some(start), now));
             let number = u64::try_from(hour).expect("positive") + 2;
             snapshots.push(snapshot(number, now.seconds, true));
-            assert!(!is_due(&RULE, &snapshots, start, at(now.seconds + 1)));
+            assert!(!is_due(&RULE, &snapshots, Some(start), at(now.seconds + 1)));
             let gone: Vec<u64> = surplus(&RULE, &snapshots)
                 .iter()
                 .map(|snapshot| snapshot.number)
@@ -130,11 +133,26 @@ mod tests {
         assert!((330..366).contains(&age_days), "{age_days}");
     }
 
+    /// After one snapshot with a date in the next year, none was made for a year.
+    #[test]
+    fn a_clock_that_was_ahead_neither_stops_the_schedule_nor_empties_it() {
+        let (start, year) = (1_798_761_600, 365 * DAY_SECONDS);
+        assert!(is_due(&RULE, &[], Some(start + year), at(start)));
+        let mut snapshots = vec![snapshot(1, start, true), snapshot(2, start + year, true)];
+        for (number, hour) in (3..).zip(1..20) {
+            let now = at(start + hour * HOUR_SECONDS);
+            assert!(is_due(&RULE, &snapshots, Some(start), now));
+            snapshots.push(snapshot(number, now.seconds, true));
+            assert!(!is_due(&RULE, &snapshots, Some(start), now));
+            assert!(surplus(&RULE, &snapshots).is_empty());
+        }
+    }
+
     #[test]
     fn without_a_rule_nothing_is_made_and_nothing_scheduled_stays() {
         let snapshots = [snapshot(1, 100, true), snapshot(2, 200, false)];
         let none = KeepRule::default();
-        assert!(!is_due(&none, &snapshots, 0, at(1_000_000)));
+        assert!(!is_due(&none, &snapshots, Some(0), at(1_000_000)));
         assert_eq!(surplus(&none, &snapshots), [&snapshots[0]]);
     }
 }

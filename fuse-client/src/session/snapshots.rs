@@ -1,18 +1,22 @@
-//! Snapshots of a mounted volume, on request and by schedule.
+//! Snapshots of a mounted volume, on request. `keeper` follows the schedule.
+
+mod keeper;
+pub(crate) mod reported_reads;
+
+pub(super) use keeper::SnapshotKeeper;
 
 use super::Session;
-use super::mount::Mount;
-use super::snapshot_schedule::{is_due, surplus};
 use crate::control::{ChangeKind, ChangedPath, SnapshotAction, SnapshotSummary, Snapshots};
+use crate::filesystem::snapshots::RESTORING;
 use crate::filesystem::{FileSystem, FsError};
 use crate::fuse::now;
 use crate::namespace::{ApplyError, Change, SnapshotInfo, Time};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use time::OffsetDateTime;
-use tokio_util::sync::CancellationToken;
 
 /// Most snapshots within one second that get a name by themselves.
 const SAME_NAME_MAX: u32 = 100;
@@ -24,6 +28,7 @@ pub fn snapshot_error(error: &FsError) -> String {
     match error {
         FsError::NotFound => "no such snapshot: `qsfs snapshot list` shows all".to_owned(),
         FsError::Apply(ApplyError::Exists) => "a snapshot with this name exists".to_owned(),
+        FsError::ReadOnly(RESTORING) => RESTORING.to_owned(),
         FsError::ReadOnly(_) => {
             "this mount is read-only: use the machine where the volume is mounted for writing"
                 .to_owned()
@@ -57,9 +62,14 @@ impl Session {
     pub async fn restore_snapshot(&self, name: String) -> Result<String, FsError> {
         let filesystem = Arc::clone(&self.filesystem);
         let restore = move || {
-            filesystem.snapshot(name.as_bytes())?;
-            let before = create_named_by_time(&filesystem, "before-restore-", false)?;
-            filesystem.restore_snapshot(name.as_bytes(), now())?;
+            let source = filesystem.snapshot(name.as_bytes())?;
+            // This keeps the schedule from removing the source before the restore has begun.
+            let before = filesystem.reading_snapshot(source.number, || {
+                let before = create_named_by_time(&filesystem, "before-restore-", false)?;
+                filesystem
+                    .restore_snapshot(name.as_bytes(), now())
+                    .map(|()| before)
+            })?;
             filesystem.sync()?;
             Ok(String::from_utf8_lossy(&before.name).into_owned())
         };
@@ -78,20 +88,10 @@ fn compare(
     let first = filesystem.snapshot(from.as_bytes())?.number;
     let second = to.map(|name| filesystem.snapshot(name.as_bytes()));
     let second = second.transpose()?.map(|snapshot| snapshot.number);
-    let back = second.is_some_and(|second| second < first);
-    let (older, newer) = match second {
-        Some(second) if back => (second, Some(first)),
-        second => (first, second),
-    };
-    let changes = filesystem.namespace().changes(older, newer)?;
-    let changes = changes.ok_or(FsError::NotSupported(
-        "so many changes at once; compare parts of the volume with `diff -r` and `.snapshots`",
-    ))?;
+    let changes = filesystem.namespace().changes(first, second)?;
+    let changes = changes.ok_or(FsError::NotFound)?;
     let path = |bytes: Vec<u8>| PathBuf::from(OsString::from_vec(bytes));
     let changed = |change| match change {
-        Change::Added(now) if back => (ChangeKind::Removed, now, Vec::new()),
-        Change::Removed(now) if back => (ChangeKind::Added, now, Vec::new()),
-        Change::Renamed(before, now) if back => (ChangeKind::Renamed, before, now),
         Change::Added(now) => (ChangeKind::Added, now, Vec::new()),
         Change::Removed(now) => (ChangeKind::Removed, now, Vec::new()),
         Change::Modified(now) => (ChangeKind::Modified, now, Vec::new()),
@@ -111,9 +111,14 @@ fn compare(
 }
 
 fn carry_out(filesystem: &FileSystem, action: SnapshotAction) -> Result<Snapshots, FsError> {
-    let mut shown = None;
+    let (namespace, mut shown) = (filesystem.namespace(), None);
+    let mut sizes = BTreeMap::new();
     match action {
-        SnapshotAction::List => {}
+        SnapshotAction::List => match namespace.snapshot_sizes() {
+            Ok(measured) => sizes = measured,
+            // Measuring writes to the local disk. If that is full, the list is needed all the more.
+            Err(error) => tracing::warn!(%error, "the sizes of the snapshots cannot be measured"),
+        },
         SnapshotAction::Create { name } => {
             let made = match name {
                 Some(name) => filesystem.create_snapshot(name.as_bytes(), false, now())?,
@@ -123,26 +128,39 @@ fn carry_out(filesystem: &FileSystem, action: SnapshotAction) -> Result<Snapshot
         }
         SnapshotAction::Remove { name } => filesystem.remove_snapshot(name.as_bytes(), now())?,
         SnapshotAction::Keep { rule } => filesystem.set_keep_rule(rule, now())?,
+        SnapshotAction::Hold { name, held } => {
+            filesystem.hold_snapshot(name.as_bytes(), held, now())?
+        }
+        SnapshotAction::NameDirectory { name } => {
+            filesystem.set_snapshot_directory(name.as_bytes(), now())?
+        }
     }
     filesystem.sync()?;
     let snapshots = match shown {
         Some(made) => vec![made],
         None => filesystem.snapshots()?,
     };
+    let summary = |snapshot: SnapshotInfo| -> Result<_, FsError> {
+        let seconds = u64::try_from(snapshot.created.seconds).unwrap_or_default();
+        let size = sizes.get(&snapshot.number);
+        Ok(SnapshotSummary {
+            name: String::from_utf8_lossy(&snapshot.name).into_owned(),
+            created_ms: seconds * 1_000 + u64::from(snapshot.created.nanos) / 1_000_000,
+            inodes: snapshot.inodes,
+            scheduled: snapshot.scheduled,
+            held: namespace.is_held(snapshot.number)?,
+            bytes: size.map(|size| size.bytes),
+            unique_bytes: size.map(|size| size.unique_bytes),
+        })
+    };
     Ok(Snapshots {
-        snapshots: snapshots.into_iter().map(summary).collect(),
-        keep: filesystem.namespace().keep_rule()?,
+        snapshots: snapshots
+            .into_iter()
+            .map(summary)
+            .collect::<Result<_, _>>()?,
+        keep: namespace.keep_rule()?,
+        directory: Some(String::from_utf8_lossy(&filesystem.snapshot_directory()?).into_owned()),
     })
-}
-
-fn summary(snapshot: SnapshotInfo) -> SnapshotSummary {
-    let seconds = u64::try_from(snapshot.created.seconds).unwrap_or_default();
-    SnapshotSummary {
-        name: String::from_utf8_lossy(&snapshot.name).into_owned(),
-        created_ms: seconds * 1_000 + u64::from(snapshot.created.nanos) / 1_000_000,
-        inodes: snapshot.inodes,
-        scheduled: snapshot.scheduled,
-    }
 }
 
 /// Makes a snapshot with a name such as `2026-12-24T18-00-00Z` after the prefix. It sorts by time and needs no quoting.
@@ -174,51 +192,6 @@ fn name_of(time: Time) -> String {
         u8::from(date.month()),
         date.day()
     )
-}
-
-impl Mount {
-    /// Makes the next scheduled snapshot if it is due, and removes what is not kept any more. Blocking.
-    pub(super) fn keep_snapshots(&self, cancelled: &CancellationToken) {
-        if self.filesystem.write_period().is_none() || self.store.fenced().is_some() {
-            return;
-        }
-        if let Err(error) = self.follow_schedule(cancelled) {
-            tracing::warn!(%error, "scheduled snapshots could not be made or removed; this is tried again soon");
-        }
-    }
-
-    /// Removes the oldest snapshot of the schedule, because the volume is nearly full. Blocking.
-    pub(super) fn remove_oldest_scheduled(&self) {
-        let removed = self.filesystem.snapshots().and_then(|snapshots| {
-            let Some(oldest) = snapshots.iter().find(|snapshot| snapshot.scheduled) else {
-                return Ok(());
-            };
-            let name = String::from_utf8_lossy(&oldest.name);
-            tracing::warn!(snapshot = %name, "the volume is nearly full: its oldest scheduled snapshot is removed");
-            self.filesystem.remove_snapshot(&oldest.name, now())?;
-            self.filesystem.prune_snapshots(now(), &|| false)
-        });
-        match removed {
-            // Its data can be released now.
-            Ok(()) => self.store.ask_for_room(),
-            Err(error) => tracing::warn!(%error, "no snapshot could be removed to free space"),
-        }
-    }
-
-    fn follow_schedule(&self, cancelled: &CancellationToken) -> Result<(), FsError> {
-        let (filesystem, namespace) = (&self.filesystem, self.filesystem.namespace());
-        filesystem.finish_quotas(now(), &|| cancelled.is_cancelled())?;
-        let rule = namespace.keep_rule()?;
-        let mut snapshots = filesystem.snapshots()?;
-        let created = i64::try_from(self.created_ms / 1_000).unwrap_or_default();
-        if is_due(&rule, &snapshots, created, now()) && namespace.changed_since_snapshot()? {
-            snapshots.push(create_named_by_time(filesystem, "", true)?);
-        }
-        for snapshot in surplus(&rule, &snapshots) {
-            filesystem.remove_snapshot(&snapshot.name, now())?;
-        }
-        filesystem.prune_snapshots(now(), &|| cancelled.is_cancelled())
-    }
 }
 
 #[cfg(test)]

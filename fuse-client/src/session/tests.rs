@@ -8,6 +8,7 @@ mod followers;
 mod forks;
 mod inventory;
 mod restored;
+mod snapshots;
 mod tail;
 mod unfinished;
 mod unpushed;

@@ -75,6 +75,9 @@ impl JournalChanges {
             | Action::CreateSnapshot { .. }
             | Action::RemoveSnapshot { .. }
             | Action::PruneSnapshot { .. }
+            | Action::RestartRestore
+            | Action::HoldSnapshot { .. }
+            | Action::SetSnapshotDirectory { .. }
             | Action::SetKeepRule { .. }
             | Action::BeginRestore { .. }
             | Action::ContinueRestore

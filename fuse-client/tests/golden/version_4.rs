@@ -21,6 +21,46 @@ fn operations() -> [Operation; 2] {
 }
 
 #[test]
+fn holds_and_the_name_of_the_snapshot_directory_stay_as_they_are() {
+    let name = || b".s".to_vec();
+    let actions: [(Action, &[u8]); 4] = [
+        (
+            Action::CreateSnapshot {
+                name: name(),
+                scheduled: true,
+            },
+            b"\x03\x01\0\0\x0f\x02.s\x01\0",
+        ),
+        (
+            Action::HoldSnapshot {
+                number: 1,
+                held: true,
+            },
+            b"\x04\x02\0\0\x19\x01\x01\0",
+        ),
+        (
+            Action::SetSnapshotDirectory { name: name() },
+            b"\x04\x03\0\0\x1a\x02.s\0",
+        ),
+        (Action::RestartRestore, b"\x04\x04\0\0\x18\0"),
+    ];
+    for (sequence, (action, record)) in (1..).zip(&actions) {
+        assert_eq!(
+            Operation::new(sequence, Time::default(), action.clone()).encode(),
+            *record
+        );
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let namespace = Namespace::open(dir.path()).unwrap();
+    for (_, record) in &actions[..3] {
+        namespace.replay(record).unwrap();
+    }
+    let [batch] = batches(&namespace).try_into().unwrap();
+    assert!(batch.starts_with(b"\x04\x09\0\x01\0\0\0g\0\0\0\0\0\0\0\x01\x01"));
+    assert!(batch.ends_with(b"\x01\0\x04\0\0\0v\x02.s\x01"));
+}
+
+#[test]
 fn records_and_rows_of_version_4_stay_as_they_are() {
     let records = version_2::records(RECORDS);
     let versions: Vec<u8> = records.iter().map(|record| record[0]).collect();

@@ -9,10 +9,10 @@ use crate::namespace::extents::{self, FileExtent};
 use crate::namespace::history::{FILE_ROWS, RowsAt};
 use crate::namespace::operation::Ino;
 use crate::namespace::rows::{
-    self, Dirent, RESTORE_KEY, RestoreRow, SnapshotLimit, SnapshotRow, cookie_key, inode_key,
-    list_key, snapshot_key,
+    self, Dirent, RESTORE_KEY, RestoreRow, SnapshotLimit, SnapshotRow, cookie_key, list_key,
+    snapshot_key,
 };
-use crate::namespace::snapshots::rows_at;
+use crate::namespace::snapshots::{existing_snapshot, scan_snapshots};
 use crate::namespace::table::ReadRows;
 use std::ops::ControlFlow;
 
@@ -25,15 +25,42 @@ impl Application<'_, '_> {
         if self.draft.get(RESTORE_KEY)?.is_some() {
             return Err(ApplyError::Exists);
         }
-        let root = Ino::ROOT.in_snapshot(number);
-        let there = rows_at(&*self.draft, root)?.get(&inode_key(Ino::ROOT))?;
-        if there.is_none() || number >= self.meta.latest.number {
+        if existing_snapshot(self.draft, number)?.is_none() || number >= self.meta.latest.number {
             return Err(ApplyError::NotFound);
         }
         let restore = RestoreRow {
             snapshot: number,
             until: self.meta.latest.number,
             next: list_key(number, b""),
+        };
+        self.draft.put(RESTORE_KEY.to_vec(), rows::encode(&restore));
+        Ok(())
+    }
+
+    /// Begins a restore anew that the schedule of an older program has disturbed. If its source was removed, the volume
+    /// returns to the state from before the restore instead. Snapshots of the half-restored tree are removed.
+    pub(super) fn restart_restore(&mut self) -> Outcome {
+        let restore: Option<RestoreRow> = self.draft.get_as(RESTORE_KEY)?;
+        let restore = restore.ok_or(ApplyError::NotFound)?;
+        let mut existing = Vec::<u64>::new();
+        scan_snapshots(self.draft, &mut |number, snapshot| {
+            existing.extend((!snapshot.removed).then_some(number));
+            ControlFlow::Continue(())
+        })?;
+        let (whole, half_restored) =
+            existing.split_at(existing.partition_point(|number| *number <= restore.until));
+        for number in half_restored {
+            self.remove_snapshot(*number)?;
+        }
+        let source = whole.iter().find(|number| **number == restore.snapshot);
+        let snapshot = *source.or(whole.last()).ok_or(ApplyError::Inconsistent(
+            "a restore is not finished, and no snapshot is left to return to",
+        ))?;
+        let restore = RestoreRow {
+            snapshot,
+            // The rows that the first attempt has changed are listed under the newest snapshots.
+            until: self.meta.latest.number + 1,
+            next: list_key(snapshot, b""),
         };
         self.draft.put(RESTORE_KEY.to_vec(), rows::encode(&restore));
         Ok(())

@@ -4,9 +4,10 @@ use super::{Application, ApplyError, Outcome};
 use crate::namespace::extents::{self, FileExtent};
 use crate::namespace::history;
 use crate::namespace::rows::{
-    self, SnapshotLimit, SnapshotRow, history_key, list_key, snapshot_key, snapshot_name_key,
+    self, SnapshotLimit, SnapshotRow, history_key, hold_key, list_key, snapshot_key,
+    snapshot_name_key,
 };
-use crate::namespace::snapshots::{SNAPSHOT_NUMBER_MAX, newest_snapshot};
+use crate::namespace::snapshots::{SNAPSHOT_NUMBER_MAX, existing_snapshot, newest_snapshot};
 use crate::namespace::table::ReadRows;
 use std::ops::ControlFlow;
 
@@ -43,16 +44,26 @@ impl Application<'_, '_> {
 
     /// Makes a snapshot invisible. Its rows are removed by [`Self::prune_snapshot`].
     pub(super) fn remove_snapshot(&mut self, number: u64) -> Outcome {
-        let key = snapshot_key(number);
-        let snapshot: Option<SnapshotRow> = self.draft.get_as(&key)?;
-        let snapshot = snapshot.filter(|snapshot| !snapshot.removed);
-        let snapshot = snapshot.ok_or(ApplyError::NotFound)?;
+        let snapshot = existing_snapshot(self.draft, number)?.ok_or(ApplyError::NotFound)?;
+        if self.draft.get(&hold_key(number))?.is_some() {
+            return Err(ApplyError::SnapshotHeld);
+        }
         self.draft.delete(snapshot_name_key(&snapshot.name));
         let removed = SnapshotRow {
             removed: true,
             ..snapshot
         };
-        self.draft.put(key, rows::encode(&removed));
+        self.draft.put(snapshot_key(number), rows::encode(&removed));
+        Ok(())
+    }
+
+    pub(super) fn hold_snapshot(&mut self, number: u64, held: bool) -> Outcome {
+        existing_snapshot(self.draft, number)?.ok_or(ApplyError::NotFound)?;
+        if held {
+            self.draft.put(hold_key(number), rows::encode(&()));
+        } else {
+            self.draft.delete(hold_key(number));
+        }
         Ok(())
     }
 

@@ -193,8 +193,14 @@ impl Directory for Service {
             .with_term(|term| all.extend(term.processes.values().cloned()));
         let sees_mounts =
             !matches!(caller.volume_scope(), Some(VolumeScope::One(_))) && !caller.is_provisioner();
+        // A writer must know which snapshots the followers of its volume are reading.
+        let follows_own = |report: &ProcessReport| match (caller.volume_scope(), &report.follower) {
+            (Some(VolumeScope::One(own)), Some(follower)) => follower.follows(own),
+            _ => false,
+        };
         all.retain(|report| {
-            report.received_ms + REPORT_LIFE_MS > now_ms && (sees_mounts || report.role != "mount")
+            report.received_ms + REPORT_LIFE_MS > now_ms
+                && (sees_mounts || report.role != "mount" || follows_own(report))
         });
         Ok(all)
     }

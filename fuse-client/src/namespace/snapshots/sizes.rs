@@ -1,0 +1,169 @@
+//! Measures the snapshots. Only what is newer than the oldest snapshot, or has changed since, is read.
+
+use super::scan_snapshots;
+use crate::namespace::extents::{self, FileExtent};
+use crate::namespace::history::{self, RowsAt};
+use crate::namespace::rows::{self, Inode, SnapshotLimit, inode_key, number_in};
+use crate::namespace::table::{FrozenRows, ReadRows, TableError};
+use crate::namespace::{Ino, Namespace, NamespaceError};
+use fjall::Slice;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow::Continue;
+use std::ops::Range;
+
+/// The sizes of a snapshot, without holes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SnapshotSize {
+    /// Bytes of all its files.
+    pub(crate) bytes: u64,
+    /// Bytes that these files have in no other snapshot, nor today. Copies in other files are not looked for.
+    pub(crate) unique_bytes: u64,
+}
+
+/// Called with the key of a kept row, its former value, and the indexes of the snapshots that show this value.
+type VisitKept<'v> = dyn FnMut(&[u8], Option<Slice>, Range<usize>) -> Result<(), TableError> + 'v;
+
+struct Measurement {
+    rows: FrozenRows,
+    /// From the oldest to the newest, without removed ones.
+    snapshots: Vec<SnapshotLimit>,
+}
+
+impl Namespace {
+    /// The sizes of all snapshots by their numbers. Operations continue in the meantime.
+    pub(crate) fn snapshot_sizes(&self) -> Result<BTreeMap<u64, SnapshotSize>, NamespaceError> {
+        let (rows, mut snapshots) = (self.frozen_rows()?, Vec::new());
+        scan_snapshots(&rows, &mut |number, row| {
+            snapshots.extend((!row.removed).then(|| row.limit(number)));
+            Continue(())
+        })?;
+        let measurement = Measurement { rows, snapshots };
+        let sizes = measurement
+            .bytes()?
+            .into_iter()
+            .zip(measurement.unique_bytes()?);
+        let sizes = sizes.map(|(bytes, unique_bytes)| SnapshotSize {
+            bytes,
+            unique_bytes,
+        });
+        let numbers = measurement.snapshots.iter().map(|snapshot| snapshot.number);
+        Ok(numbers.zip(sizes).collect())
+    }
+}
+
+impl Measurement {
+    /// Index of the first snapshot that was made after the inode.
+    fn first_with(&self, ino: u64) -> usize {
+        self.snapshots
+            .partition_point(|snapshot| snapshot.next_ino <= ino)
+    }
+
+    /// Visits the kept rows of one type.
+    fn scan_kept(&self, kind: u8, visit: &mut VisitKept<'_>) -> Result<(), TableError> {
+        let (mut last_key, mut last_end) = (Vec::new(), 0);
+        self.rows
+            .scan(&[b'h', kind], &[b'h', kind + 1], &mut |whole, kept| {
+                let damaged = || rows::undecodable(whole, "no former row".into());
+                let (key, number) = history::split(whole).ok_or_else(damaged)?;
+                let mut start = self.first_with(number_in(key, 1)?);
+                if key == last_key {
+                    start = start.max(last_end);
+                }
+                let end = self
+                    .snapshots
+                    .partition_point(|snapshot| snapshot.number <= number);
+                (last_key, last_end) = (key.to_vec(), end);
+                if start < end {
+                    visit(key, history::decode(kept), start..end)?;
+                }
+                Ok(Continue(()))
+            })
+    }
+
+    /// Begins with the bytes of today, takes away the newer files, and takes back the changes of the others.
+    fn bytes(&self) -> Result<Vec<u64>, TableError> {
+        let Some(oldest) = self.snapshots.first() else {
+            return Ok(Vec::new());
+        };
+        // By how much each snapshot is larger than the one before it.
+        let mut growth = vec![0_i128; self.snapshots.len() + 1];
+        let mut add = |snapshots: Range<usize>, bytes: i128| {
+            growth[snapshots.start] += bytes;
+            growth[snapshots.end] -= bytes;
+        };
+        let allocated = |key: &[u8], row: Option<&Slice>| -> Result<i128, TableError> {
+            let inode: Option<Inode> = row.map(|row| rows::decode(key, row)).transpose()?;
+            Ok(inode.map_or(0, |inode| inode.allocated.into()))
+        };
+        self.rows.scan(b"l", b"m", &mut |key, live| {
+            add(
+                0..self.snapshots.len(),
+                rows::decode::<u64>(key, live)?.into(),
+            );
+            Ok(Continue(()))
+        })?;
+        self.rows
+            .scan(&inode_key(Ino(oldest.next_ino)), b"j", &mut |key, row| {
+                add(
+                    0..self.first_with(number_in(key, 1)?),
+                    -allocated(key, Some(row))?,
+                );
+                Ok(Continue(()))
+            })?;
+        self.scan_kept(b'i', &mut |key, former, snapshots| {
+            let today = self.rows.get(key)?;
+            add(
+                snapshots,
+                allocated(key, former.as_ref())? - allocated(key, today.as_ref())?,
+            );
+            Ok(())
+        })?;
+        let sums = growth.into_iter().scan(0_i128, |sum, bytes| {
+            *sum += bytes;
+            Some(u64::try_from(*sum).unwrap_or_default())
+        });
+        Ok(sums.take(self.snapshots.len()).collect())
+    }
+
+    fn unique_bytes(&self) -> Result<Vec<u64>, TableError> {
+        let mut unique = vec![0_u64; self.snapshots.len()];
+        self.scan_kept(b'e', &mut |key, former, snapshots| {
+            if let (Some(row), 1) = (former, snapshots.len()) {
+                let (ino, extent) = (Ino(number_in(key, 1)?), FileExtent::decode(key, &row)?);
+                let bytes = self.unshared_bytes(snapshots.start, ino, &extent)?;
+                unique[snapshots.start] = unique[snapshots.start].saturating_add(bytes);
+            }
+            Ok(())
+        })?;
+        Ok(unique)
+    }
+
+    /// The bytes of an extent that the file has neither in the state before this snapshot nor in the one after it. A
+    /// write into an extent replaces its row, although the file keeps the rest of the bytes.
+    fn unshared_bytes(
+        &self,
+        index: usize,
+        ino: Ino,
+        extent: &FileExtent,
+    ) -> Result<u64, TableError> {
+        let place =
+            |extent: &FileExtent| (extent.datafile, extent.offset.wrapping_sub(extent.start));
+        let mut shared = Vec::<FileExtent>::new();
+        for neighbour in index.checked_sub(1).into_iter().chain([index + 1]) {
+            let state = RowsAt::new(&self.rows, self.snapshots.get(neighbour).copied());
+            let found = extents::within(&state, ino, extent.start, extent.end())?;
+            shared.extend(
+                found
+                    .into_iter()
+                    .filter(|other| place(other) == place(extent)),
+            );
+        }
+        shared.sort_by_key(|other| other.start);
+        let (mut unshared, mut at) = (0, extent.start);
+        for other in shared {
+            unshared += other.start.saturating_sub(at);
+            at = at.max(other.end());
+        }
+        Ok(unshared + extent.end() - at)
+    }
+}
