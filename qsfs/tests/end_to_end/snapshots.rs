@@ -1,5 +1,7 @@
 //! Snapshots, quotas of directories, and the space of deleted files.
 
+mod readers;
+
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
