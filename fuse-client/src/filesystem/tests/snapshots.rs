@@ -205,6 +205,21 @@ fn unique_bytes_are_those_that_no_other_state_has() {
     assert_eq!(sizes(), [(1307, 327)]);
 }
 
+/// For each extent, all kept rows before it were searched, so that listing the snapshots took minutes.
+#[test]
+fn a_removed_file_with_many_extents_is_measured() {
+    let (fs, _store, _dir) = fresh(1 << 20);
+    let ino = file(&fs, "image", b"");
+    snapshot(&fs, "empty");
+    for index in 0..10_000 {
+        fs.write(ino, index * 2, b"x", false, at(4)).unwrap();
+    }
+    let number = snapshot(&fs, "written");
+    fs.unlink(Ino::ROOT, b"image", at(5)).unwrap();
+    let size = fs.namespace().snapshot_sizes().unwrap()[&number];
+    assert_eq!((size.bytes, size.unique_bytes), (10_000, 10_000));
+}
+
 /// What a user sees at each path of a tree.
 fn described(fs: &Arc<FileSystem>, root: Ino) -> BTreeMap<Vec<u8>, String> {
     let (mut found, mut pending) = (BTreeMap::new(), vec![(b".".to_vec(), root)]);

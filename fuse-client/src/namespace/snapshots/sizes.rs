@@ -1,9 +1,9 @@
 //! Measures the snapshots. Only what is newer than the oldest snapshot, or has changed since, is read.
 
 use super::scan_snapshots;
-use crate::namespace::extents::{self, FileExtent};
+use crate::namespace::extents::FileExtent;
 use crate::namespace::history::{self, RowsAt};
-use crate::namespace::rows::{self, Inode, SnapshotLimit, inode_key, number_in};
+use crate::namespace::rows::{self, Inode, SnapshotLimit, extent_key, inode_key, number_in};
 use crate::namespace::table::{FrozenRows, ReadRows, TableError};
 use crate::namespace::{Ino, Namespace, NamespaceError};
 use fjall::Slice;
@@ -22,6 +22,37 @@ pub(crate) struct SnapshotSize {
 
 /// Called with the key of a kept row, its former value, and the indexes of the snapshots that show this value.
 type VisitKept<'v> = dyn FnMut(&[u8], Option<Slice>, Range<usize>) -> Result<(), TableError> + 'v;
+
+/// Finds extents in one state, for ranges that are asked for in ascending order. It never searches a part of a file
+/// twice, because a hole may have any number of kept rows that say that there was no extent.
+struct ExtentCursor<'a> {
+    state: RowsAt<&'a FrozenRows>,
+    /// The file and the offset that were last asked for.
+    position: (Ino, u64),
+    /// The last extent that begins before that offset.
+    before: Option<FileExtent>,
+}
+
+impl ExtentCursor<'_> {
+    fn overlapping(&mut self, ino: Ino, range: Range<u64>) -> Result<Vec<FileExtent>, TableError> {
+        if self.position.0 != ino {
+            (self.position, self.before) = ((ino, 0), None);
+        }
+        let start = extent_key(ino, range.start);
+        if let Some((key, row)) = self.state.last(&extent_key(ino, self.position.1), &start)? {
+            self.before = Some(FileExtent::decode(&key, &row)?);
+        }
+        self.position.1 = range.start;
+        let reaching = self.before.filter(|extent| extent.end() > range.start);
+        let mut found: Vec<FileExtent> = reaching.into_iter().collect();
+        self.state
+            .scan(&start, &extent_key(ino, range.end), &mut |key, row| {
+                found.push(FileExtent::decode(key, row)?);
+                Ok(Continue(()))
+            })?;
+        Ok(found)
+    }
+}
 
 struct Measurement {
     rows: FrozenRows,
@@ -127,43 +158,41 @@ impl Measurement {
 
     fn unique_bytes(&self) -> Result<Vec<u64>, TableError> {
         let mut unique = vec![0_u64; self.snapshots.len()];
+        // One for each snapshot, and one for today.
+        let mut cursors: Vec<ExtentCursor<'_>> = (0..=self.snapshots.len())
+            .map(|index| ExtentCursor {
+                state: RowsAt::new(&self.rows, self.snapshots.get(index).copied()),
+                position: (Ino::ROOT, 0),
+                before: None,
+            })
+            .collect();
         self.scan_kept(b'e', &mut |key, former, snapshots| {
-            if let (Some(row), 1) = (former, snapshots.len()) {
-                let (ino, extent) = (Ino(number_in(key, 1)?), FileExtent::decode(key, &row)?);
-                let bytes = self.unshared_bytes(snapshots.start, ino, &extent)?;
-                unique[snapshots.start] = unique[snapshots.start].saturating_add(bytes);
+            let (Some(row), 1) = (former, snapshots.len()) else {
+                return Ok(());
+            };
+            let (ino, index) = (Ino(number_in(key, 1)?), snapshots.start);
+            let extent = FileExtent::decode(key, &row)?;
+            let mut others = cursors[index + 1].overlapping(ino, extent.start..extent.end())?;
+            if index > 0 {
+                others.extend(cursors[index - 1].overlapping(ino, extent.start..extent.end())?);
             }
+            unique[index] = unique[index].saturating_add(unshared_bytes(&extent, others));
             Ok(())
         })?;
         Ok(unique)
     }
+}
 
-    /// The bytes of an extent that the file has neither in the state before this snapshot nor in the one after it. A
-    /// write into an extent replaces its row, although the file keeps the rest of the bytes.
-    fn unshared_bytes(
-        &self,
-        index: usize,
-        ino: Ino,
-        extent: &FileExtent,
-    ) -> Result<u64, TableError> {
-        let place =
-            |extent: &FileExtent| (extent.datafile, extent.offset.wrapping_sub(extent.start));
-        let mut shared = Vec::<FileExtent>::new();
-        for neighbour in index.checked_sub(1).into_iter().chain([index + 1]) {
-            let state = RowsAt::new(&self.rows, self.snapshots.get(neighbour).copied());
-            let found = extents::within(&state, ino, extent.start, extent.end())?;
-            shared.extend(
-                found
-                    .into_iter()
-                    .filter(|other| place(other) == place(extent)),
-            );
-        }
-        shared.sort_by_key(|other| other.start);
-        let (mut unshared, mut at) = (0, extent.start);
-        for other in shared {
-            unshared += other.start.saturating_sub(at);
-            at = at.max(other.end());
-        }
-        Ok(unshared + extent.end() - at)
+/// The bytes of an extent that these extents of the same file, from the states before and after it, do not have too. A
+/// write into an extent replaces its row, although the file keeps the rest of the bytes.
+fn unshared_bytes(extent: &FileExtent, mut others: Vec<FileExtent>) -> u64 {
+    let place = |extent: &FileExtent| (extent.datafile, extent.offset.wrapping_sub(extent.start));
+    others.retain(|other| place(other) == place(extent));
+    others.sort_by_key(|other| other.start);
+    let (mut unshared, mut at) = (0_u64, extent.start);
+    for other in others {
+        unshared += other.start.saturating_sub(at);
+        at = at.max(other.end());
     }
+    unshared + extent.end().saturating_sub(at)
 }
