@@ -111,60 +111,84 @@ impl MixedSoak {
         self.history.record(&self.volume.model);
     }
 
-    /// Checks all mounts, sometimes without their caches. Most of those that have stopped are unmounted.
+    /// Checks all mounts, sometimes without their caches. Most of those that have stopped are ended.
     pub(super) fn check_mounts(&mut self) -> anyhow::Result<()> {
-        for at in 0..self.machines.len() {
-            let evicts = self.random.random_ratio(1, 4);
-            let (stays, is_killed) = (self.random.random_ratio(1, 3), self.random.random());
-            if !self.machines[at].is_in_use() {
-                continue;
-            }
-            if evicts {
-                // A mount that has stopped may refuse.
-                let name = self.machines[at].name;
-                self.qsfs(format_args!("cache evict ~/{name} --all"));
-            }
-            if at == self.writer {
-                self.report.trees += 1;
-                compare(&self.machines[at].dir, &self.volume.model.tree)?;
-            } else if let Some(reason) = self.check_follower(at)? {
-                let name = self.machines[at].name;
-                self.say(format_args!("  {name} has stopped: {reason}"));
-                self.report.stops += 1;
-                match (stays, is_killed) {
-                    (true, _) => {}
-                    (false, true) => self.kill(at),
-                    (false, false) => self.unmount(at),
-                }
-            }
+        let (evicted, stays) = (
+            self.random.random_range(0..8),
+            self.random.random_ratio(1, 3),
+        );
+        let is_killed = self.random.random();
+        if let Some(machine) = self.machines.get(evicted).filter(|one| one.is_in_use()) {
+            // A mount that has stopped may refuse.
+            self.qsfs(format_args!("cache evict ~/{} --all", machine.name));
+        }
+        self.note("  all mounts are read");
+        // Most mounts are current after this, and need not be read again.
+        std::thread::sleep(READ_AGAIN_AFTER);
+        self.report.trees += 1;
+        compare(self.cluster().mount(), &self.volume.model.tree)?;
+        for (at, seen) in self.read_followers() {
+            let stopped = match self.judge_follower(at, &seen?) {
+                Ok(stopped) => stopped,
+                Err(_) => self.check_follower(at)?,
+            };
+            self.report.trees += 1;
             self.machines[at].history.judge_doubts()?;
+            let Some(reason) = stopped else { continue };
+            let name = self.machines[at].name;
+            self.say(format_args!("  {name} has stopped: {reason}"));
+            self.report.stops += 1;
+            match (stays, is_killed) {
+                (true, _) => {}
+                (false, true) => self.kill(at),
+                (false, false) => self.unmount(at),
+            }
         }
         Ok(())
     }
 
+    /// Reads all mounts but the writer at the same time, because each one that has stopped may take long.
+    fn read_followers(&self) -> Vec<(usize, anyhow::Result<SeenTree>)> {
+        std::thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for (at, one) in self.machines.iter().enumerate() {
+                if at != self.writer && one.is_in_use() {
+                    let read = || SeenTree::read(one.name, &one.dir, &one.history);
+                    threads.push((at, scope.spawn(read)));
+                }
+            }
+            let threads = threads.into_iter();
+            threads
+                .map(|(at, thread)| (at, thread.join().expect("reading does not panic")))
+                .collect()
+        })
+    }
+
     /// Waits until a mount shows the newest state. Returns the reason if it has stopped instead, and is allowed to.
     pub(super) fn check_follower(&mut self, at: usize) -> anyhow::Result<Option<String>> {
-        let snapshots = &self.volume.model.snapshots;
-        let is_removed = at == SNAPSHOT && !snapshots.contains_key(&MOUNTED_SNAPSHOT);
         self.read_until(at, "to show the newest state", |soak, seen| {
-            let machine = &mut soak.machines[at];
-            let shown = seen.states(&machine.history, StateNumber::default()).next();
-            let (shown, _) = shown.ok_or("it shows no state of the volume")?;
-            let newest = machine.history.newest().0;
-            if is_removed {
-                return Ok(Some("its snapshot was removed".to_owned()));
-            }
-            if shown == newest && seen.errors.is_empty() {
-                return Ok(None);
-            }
-            match (machine.complaint(&soak.volume.cluster), machine.excuse) {
-                (Some(complaint), Some(excuse)) => Ok(Some(format!("after {excuse}: {complaint}"))),
-                (complaint, _) => Err(format!(
-                    "it shows state {} instead of {}, says {complaint:?}, and cannot read {:?}",
-                    shown.0, newest.0, seen.errors
-                )),
-            }
+            soak.judge_follower(at, &seen)
         })
+    }
+
+    fn judge_follower(&mut self, at: usize, seen: &SeenTree) -> Result<Option<String>, String> {
+        let machine = &mut self.machines[at];
+        let shown = seen.states(&machine.history, StateNumber::default()).next();
+        let (shown, _) = shown.ok_or("it shows no state of the volume")?;
+        let newest = machine.history.newest().0;
+        if at == SNAPSHOT && !self.volume.model.snapshots.contains_key(&MOUNTED_SNAPSHOT) {
+            return Ok(Some("its snapshot was removed".to_owned()));
+        }
+        if shown == newest && seen.errors.is_empty() {
+            return Ok(None);
+        }
+        match (machine.complaint(&self.volume.cluster), machine.excuse) {
+            (Some(complaint), Some(excuse)) => Ok(Some(format!("after {excuse}: {complaint}"))),
+            (complaint, _) => Err(format!(
+                "it shows state {} instead of {}, says {complaint:?}, and cannot read {:?}",
+                shown.0, newest.0, seen.errors
+            )),
+        }
     }
 
     /// Mounts a former writer again. It must give back every file of its last tree that the volume has lost.

@@ -99,7 +99,7 @@ impl MixedSoak {
         self.qsfs(format_args!("snapshot hold ~/mnt {name}")).ok();
         self.hand_over()?;
         self.qsfs(format_args!("snapshot rm ~/mnt {name}"))
-            .fails_naming(&["held"]);
+            .fails_naming(&["hold"]);
         self.qsfs(format_args!("snapshot release ~/mnt {name}"))
             .ok();
         self.expect_no_loss()
