@@ -178,8 +178,11 @@ impl SoakMachine {
         (!problem.is_empty()).then(|| problem.to_owned())
     }
 
-    fn signal(&self, signal: Signal) {
-        if let Some(child) = &self.child {
+    fn signal(&mut self, signal: Signal) {
+        // The id of a process that has ended may belong to another one by now.
+        if self.exit_status().is_none()
+            && let Some(child) = &self.child
+        {
             process::signal(child.id().cast_signed(), signal);
         }
     }
