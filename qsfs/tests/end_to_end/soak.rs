@@ -1,6 +1,7 @@
-//! A short soak test of a mounted volume. `just soak` and `just soak-volume` run longer, with other seeds.
+//! Short soak tests of a mounted volume. `just soak` and `just soak-volume` run longer, with other seeds.
 
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
+use qsfs_jepsen_tests::soak::mixed::{self, MixedOptions, SoakEvent};
 use qsfs_jepsen_tests::soak::{SMALL_CAPACITY, SoakOptions, run};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,6 +15,29 @@ fn a_busy_volume_has_what_was_written_and_gives_back_the_rest() {
         seed: 1,
         time: Duration::from_secs(20),
         capacity: SMALL_CAPACITY.into(),
+        binary: PathBuf::from(env!("CARGO_BIN_EXE_qsfs")),
+    });
+    println!("{}", report.unwrap());
+}
+
+#[test]
+fn mounts_show_only_true_states_through_commands_failures_and_restores() {
+    if skip_reason().is_some() {
+        return;
+    }
+    let mut events = SoakEvent::all();
+    events.retain(|event| {
+        let Some(missing) = event.missing_requirement() else {
+            return true;
+        };
+        assert!(std::env::var_os("CI").is_none(), "{event} needs {missing}");
+        println!("skipped: the event {event} needs {missing}");
+        false
+    });
+    let report = mixed::run(&MixedOptions {
+        seed: 1,
+        time: Duration::from_secs(120),
+        events,
         binary: PathBuf::from(env!("CARGO_BIN_EXE_qsfs")),
     });
     println!("{}", report.unwrap());
