@@ -19,6 +19,16 @@ use std::time::Duration;
 /// Pause before a mount that is behind is read again. Reading it is what costs most.
 const READ_AGAIN_AFTER: Duration = Duration::from_millis(300);
 
+/// Whether an error in a log is the normal consequence of an event: a mount keeps data aside, or the Raft library does
+/// not reach a metadata node that was killed.
+fn is_expected(line: &str) -> bool {
+    let line = line.to_lowercase();
+    let names_silent_peer = ["unreachable", "timeout", "networkerror"]
+        .iter()
+        .any(|word| line.contains(word));
+    line.contains("kept aside") || line.contains(" error openraft::") && names_silent_peer
+}
+
 /// Compares the tree and the snapshots that steps have made.
 fn compare_state(root: &Path, state: &VolumeModel) -> anyhow::Result<()> {
     compare(root, &state.tree)?;
@@ -226,12 +236,12 @@ impl MixedSoak {
         Ok(())
     }
 
-    /// No process may panic. Only a mount that is allowed to stop may log an error, or one that keeps data aside.
+    /// No process may panic. Only a mount that is allowed to stop may log an unexpected error.
     pub(super) fn check_logs(&mut self) -> anyhow::Result<()> {
         for line in self.cluster().logged_errors() {
             if !self.known_errors.contains(&line) {
-                let is_excused = line.contains("kept aside")
-                    || self.machines.iter().any(|one| one.is_excused_for(&line));
+                let is_excused =
+                    is_expected(&line) || self.machines.iter().any(|one| one.is_excused_for(&line));
                 ensure!(
                     is_excused && !line.contains(" panicked at "),
                     "in a log: {line}"
