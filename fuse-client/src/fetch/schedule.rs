@@ -586,6 +586,9 @@ impl Plan {
             let Some(request) = row.slots[shard].request.filter(|request| !request.hedged) else {
                 continue;
             };
+            if request.class == Class::ReadAhead && self.most_backends_read_ahead(want) {
+                continue;
+            }
             let speed = self.forecast.backends[&request.backend];
             let before = self
                 .in_flight
@@ -603,6 +606,17 @@ impl Plan {
                 });
             }
         }
+    }
+
+    /// Whether more than half of the backends of a want are busy with read-ahead. The link is then in use while a
+    /// sequential reader waits, and a hedge would only add bytes.
+    fn most_backends_read_ahead(&self, want: &Want) -> bool {
+        let shards = &want.object.record().shards;
+        let loads = shards
+            .iter()
+            .filter_map(|place| self.loads.get(&place.backend));
+        let busy = loads.filter(|load| load.requested[Class::ReadAhead as usize] > 0.0);
+        2 * busy.count() > shards.len()
     }
 
     /// Marks a piece as chosen, and returns its request if the windows have room for it.
