@@ -64,6 +64,10 @@ pub trait Cluster: Send + Sync + 'static {
     async fn tail(&self, _volume: VolumeId) -> Result<VolumeTail, MetadError> {
         Ok(VolumeTail::default())
     }
+    /// Like [`Self::tail`], in a state that is at least as new as that of every earlier answer. It is cheaper.
+    async fn tail_after_earlier_reads(&self, volume: VolumeId) -> Result<VolumeTail, MetadError> {
+        self.tail(volume).await
+    }
     /// Lists all backends.
     async fn backends(&self) -> Result<Vec<Backend>, MetadError>;
     /// Newest measurements of the backends, such as free space.
@@ -105,6 +109,11 @@ pub trait Cluster: Send + Sync + 'static {
 impl Cluster for MetadClient {
     async fn tail(&self, volume: VolumeId) -> Result<VolumeTail, MetadError> {
         Ok(Self::tail(self, volume).await?.unwrap_or_default())
+    }
+
+    async fn tail_after_earlier_reads(&self, volume: VolumeId) -> Result<VolumeTail, MetadError> {
+        let tail = self.monotonic(|client| async move { client.tail(volume).await });
+        Ok(tail.await?.unwrap_or_default())
     }
 
     async fn volume(&self, name: &VolumeName) -> Result<Volume, MetadError> {

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between refreshes of what is known of the backends and looks at the cache.
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
-/// Age at which a mount without work asks for the backends again, if they have plenty of room.
+/// Age at which a mount that does not push asks for the backends again, if they have plenty of room.
 const IDLE_REFRESH_AFTER: Duration = Duration::from_secs(25);
 
 /// What the loop reacts to.
@@ -143,7 +143,7 @@ impl EventLoop {
         let TransferContext {
             backends, store, ..
         } = &self.context;
-        let is_idle = store.backlog().status().left_bytes == 0;
+        let is_idle = !store.backlog().status().moving;
         match is_idle && !backends.is_short_of_room(self.context.policy().geometry) {
             true => IDLE_REFRESH_AFTER,
             false => REFRESH_EVERY / 2,

@@ -5,7 +5,7 @@ use super::{Session, fitted_settings};
 use crate::cluster::Cluster;
 use crate::error::MountError;
 use crate::push::Pusher;
-use qsfs_proto::api::{Volume, VolumeTail};
+use qsfs_proto::api::{MetadError, Volume, VolumeTail};
 use qsfs_zstor::id::{ClientId, VolumeId};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,12 +27,17 @@ pub(super) struct VolumeView {
 
 impl VolumeView {
     pub(super) async fn read(cluster: &dyn Cluster, id: VolumeId) -> Result<Self, MountError> {
+        Self::read_with(cluster.tail(id), cluster, id).await
+    }
+
+    async fn read_with(
+        tail: impl Future<Output = Result<VolumeTail, MetadError>>,
+        cluster: &dyn Cluster,
+        id: VolumeId,
+    ) -> Result<Self, MountError> {
         let asked = Instant::now();
         // In this order, the head has what was dropped from the tail.
-        let tail = cluster
-            .tail(id)
-            .await
-            .map_err(MountError::metad("look up the tail"))?;
+        let tail = tail.await.map_err(MountError::metad("look up the tail"))?;
         let volume = cluster
             .volume_after_earlier_reads(id)
             .await
@@ -42,6 +47,11 @@ impl VolumeView {
             tail,
             asked,
         })
+    }
+
+    /// Whether the writer is asked for a handover or a snapshot.
+    fn has_request(&self) -> bool {
+        self.successor().is_some() || self.tail.snapshot_request.is_some()
     }
 
     /// The standby that is to get the volume from its present writer.
@@ -81,9 +91,14 @@ impl Session {
                     None => FOLLOW_EVERY,
                 };
                 tokio::time::sleep(pause).await;
+                let (cluster, id) = (context.cluster.as_ref(), context.volume);
+                // A writer only looks for new settings and requests, which is not worth a round of Raft heartbeats.
+                let tail = match mount.pusher().is_some() && !views.borrow().has_request() {
+                    true => cluster.tail_after_earlier_reads(id),
+                    false => cluster.tail(id),
+                };
                 // Without an answer the old settings apply.
-                let Ok(mut view) = VolumeView::read(context.cluster.as_ref(), context.volume).await
-                else {
+                let Ok(mut view) = VolumeView::read_with(tail, cluster, id).await else {
                     continue;
                 };
                 let volume = &view.volume;
