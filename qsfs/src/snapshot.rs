@@ -5,6 +5,7 @@ use crate::mount::unmounted_options;
 use crate::table::{TextTable, print, print_json};
 use crate::umount::control_error;
 use crate::units;
+use crate::volume::rename;
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use qsfs_fuse_client::control::{
@@ -180,10 +181,20 @@ pub(crate) async fn mount_of(
         return Ok(Some(Client::new(found.socket)));
     }
     // Another cluster may have a volume of the same name.
-    let wanted = Context::locate(cluster).and_then(|path| Context::load(&path));
-    let wanted = wanted.ok().map(|context| context.cluster().to_string());
+    let context = Context::locate(cluster)
+        .and_then(|path| Context::load(&path))
+        .ok();
+    let wanted = context
+        .as_ref()
+        .map(|context| context.cluster().to_string());
+    let roots = mounts_of(&name);
+    // A mount keeps its name when its volume is renamed, and another volume may have that name now.
+    let id = match (&context, name.parse()) {
+        (Some(context), Ok(name)) if !roots.is_empty() => rename::present_id(context, &name).await,
+        _ => None,
+    };
     let (mut read_only, mut silent) = (None, None);
-    for root in mounts_of(&name) {
+    for root in roots {
         // The kernel waits for a stopped mount without a limit.
         let asked = root.clone();
         let found = tokio::task::spawn_blocking(move || find(&asked));
@@ -196,9 +207,12 @@ pub(crate) async fn mount_of(
         let Ok(Answer::Report(report)) = client.ask(&Request::Report, |_| {}).await else {
             continue;
         };
-        let known = ClientFile::load(&StateDir::new(&report.state_dir));
-        let cluster = known.ok().flatten().map(|file| file.cluster().to_owned());
-        if wanted.is_some() && cluster != wanted {
+        let known = ClientFile::load(&StateDir::new(&report.state_dir))
+            .ok()
+            .flatten();
+        let cluster = known.as_ref().map(|file| file.cluster().to_owned());
+        let is_other = known.zip(id).is_some_and(|(file, id)| !file.is_of(id));
+        if is_other || (wanted.is_some() && cluster != wanted) {
             continue;
         }
         if !report.read_only {
@@ -233,12 +247,16 @@ impl VolumeAccess {
         command: impl AsyncFnOnce(&Session) -> T,
     ) -> anyhow::Result<T> {
         let (kit, state_dir) = (self.kit.as_deref(), self.state_dir.as_deref());
-        let options = || unmounted_options(&self.name(), kit, state_dir, cluster, read_only);
-        let found = options()?;
+        let options = |state_dir: Option<&Path>| {
+            unmounted_options(&self.name(), kit, state_dir, cluster, read_only)
+        };
+        let mut found = options(state_dir)?;
         if let (None, Some(context)) = (state_dir, &found.context) {
-            crate::volume::rename::follow(context, &found.volume).await?;
+            let snapshot = found.snapshot.as_deref();
+            let state_dir = rename::follow_source(context, &found.volume, snapshot).await?;
+            found = options(Some(&state_dir))?;
         }
-        let done = run_unmounted(options()?, command).await;
+        let done = run_unmounted(found, command).await;
         Ok(done.map_err(|error| CommandError::new(error.exit_code(), error.to_string()))?)
     }
 

@@ -53,6 +53,13 @@ fn client_file(dir: &Path) -> Option<ClientFile> {
     ClientFile::load(&StateDir::new(dir)).ok().flatten()
 }
 
+/// The id of the volume that has this name now; `None` if there is none, or if metad does not answer soon.
+pub(crate) async fn present_id(context: &Context, name: &VolumeName) -> Option<VolumeId> {
+    let client = context.client(ClientId::random(&mut rand::rng())).ok()?;
+    let asked = tokio::time::timeout(LOOKUP_WAIT_MAX, client.volume(name)).await;
+    Some(asked.ok()?.ok()?.id)
+}
+
 /// Returns the default state directory of a volume; see [`follow_source`].
 pub(crate) async fn follow(context: &Context, name: &VolumeName) -> anyhow::Result<PathBuf> {
     follow_source(context, name, None).await

@@ -46,8 +46,11 @@ fn volumes_mount_after_they_have_swapped_names() {
     run("mount photos ~/old");
     run("volume rename photos archive --apply");
     run("volume create photos --policy 2+2 --kit ~/new.kit");
-    // The former state directory is in use.
+    // The former state directory is in use, by a mount that still has the name.
+    run("snapshot create photos first");
     run("mount photos ~/new");
+    let snapshots = "for dir in old new; do ls $dir/.snapshots | grep -c first || true; done";
+    assert_eq!(shell(cluster.base(), snapshots), "0\n1\n");
     shell(cluster.base(), "echo old > old/file; echo new > new/file");
     run("umount ~/old");
     run("umount ~/new");
