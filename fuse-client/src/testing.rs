@@ -277,6 +277,35 @@ impl FakeCluster {
         }
     }
 
+    fn commit(
+        world: &mut World,
+        records: Vec<EncodingRecord>,
+        head: Option<Head>,
+    ) -> Result<Applied, MetadError> {
+        if records
+            .iter()
+            .any(|one| Some(one.datafile) == world.committed_by_twin)
+        {
+            return Err(MetadError::Exists("the datafile".to_owned()));
+        }
+        if let Some(head) = head {
+            let old = world.volume.as_ref().unwrap().head;
+            if head.datafile <= old.datafile || head.recover_from < old.recover_from {
+                return Err(MetadError::Invalid("the head goes back".to_owned()));
+            }
+            world.volume.as_mut().unwrap().head = head;
+        }
+        world.commits += 1;
+        for record in records {
+            assert!(
+                !world.records.contains_key(&record.datafile),
+                "committed twice"
+            );
+            world.records.insert(record.datafile, record);
+        }
+        Ok(Applied::Done)
+    }
+
     fn apply(world: &mut World, mutation: Mutation) -> Result<Applied, MetadError> {
         match mutation {
             Mutation::AcquireLease {
@@ -319,28 +348,7 @@ impl FakeCluster {
                 ..
             } => {
                 Self::check_epoch(world, epoch)?;
-                if records
-                    .iter()
-                    .any(|one| Some(one.datafile) == world.committed_by_twin)
-                {
-                    return Err(MetadError::Exists("the datafile".to_owned()));
-                }
-                if let Some(head) = head {
-                    let old = world.volume.as_ref().unwrap().head;
-                    if head.datafile <= old.datafile || head.recover_from < old.recover_from {
-                        return Err(MetadError::Invalid("the head goes back".to_owned()));
-                    }
-                    world.volume.as_mut().unwrap().head = head;
-                }
-                world.commits += 1;
-                for record in records {
-                    assert!(
-                        !world.records.contains_key(&record.datafile),
-                        "committed twice"
-                    );
-                    world.records.insert(record.datafile, record);
-                }
-                Ok(Applied::Done)
+                Self::commit(world, records, head)
             }
             Mutation::ReleaseDatafiles {
                 epoch, datafiles, ..

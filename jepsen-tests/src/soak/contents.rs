@@ -75,10 +75,8 @@ pub fn distinct_bytes(ranges: SeedRanges) -> u64 {
 pub fn fill(seed: u64, offset: u64, buffer: &mut [u8]) {
     let skipped = usize::try_from(offset % WORD_BYTES as u64).expect("below 8");
     let mut words = vec![[0; WORD_BYTES]; (skipped + buffer.len()).div_ceil(WORD_BYTES)];
-    let mut number = offset / WORD_BYTES as u64;
-    for word in &mut words {
+    for (number, word) in (offset / WORD_BYTES as u64..).zip(&mut words) {
         *word = scramble(seed.rotate_left(32) ^ number).to_le_bytes();
-        number += 1;
     }
     buffer.copy_from_slice(&words.as_flattened()[skipped..skipped + buffer.len()]);
 }

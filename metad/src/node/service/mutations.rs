@@ -55,20 +55,29 @@ impl fmt::Display for Datafiles<'_> {
     }
 }
 
-/// The kind of a mutation and its ids.
-fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
-    let of_volume = |volume: &VolumeId| Ids {
+fn of_volume(volume: &VolumeId) -> Ids<'static> {
+    Ids {
         volume: Some(*volume),
         ..Ids::default()
-    };
-    let of_backend = |backend: &BackendId| Ids {
+    }
+}
+
+fn of_backend(backend: &BackendId) -> Ids<'static> {
+    Ids {
         backend: Some(*backend),
         ..Ids::default()
-    };
-    let of_writer = |volume: &VolumeId, epoch: &Epoch| Ids {
+    }
+}
+
+fn of_writer(volume: &VolumeId, epoch: &Epoch) -> Ids<'static> {
+    Ids {
         epoch: Some(*epoch),
         ..of_volume(volume)
-    };
+    }
+}
+
+/// The kind of a mutation and its ids.
+fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
     match mutation {
         Mutation::CreateVolume { id, .. } => ("create_volume", of_volume(id)),
         Mutation::AlterVolume { volume, .. } => ("alter_volume", of_volume(volume)),
