@@ -418,7 +418,7 @@ fn a_lost_location_is_rebuilt_on_the_other_and_moved_back_when_it_returns() {
     );
     let waiting = waiting.to_string();
     assert!(
-        waiting.contains("loc1") && waiting.contains("lost in"),
+        waiting.contains("loc1") && waiting.contains("rebuild begins in"),
         "{waiting}"
     );
     world.settle(lost_ms());
@@ -663,7 +663,7 @@ fn a_datafile_with_too_many_bad_shards_is_repaired_from_their_good_pieces() {
     };
     assert_eq!(waits, expected);
     let waits = waits.to_string();
-    assert!(waits.contains("only 1 of the 2 shards"), "{waits}");
+    assert!(waits.contains("needs 2 shards, and only 1"), "{waits}");
 }
 
 #[test]
