@@ -46,6 +46,22 @@ fn segment(node: &Node) -> PathBuf {
     found.pop().unwrap()
 }
 
+/// Adds 20 tokens, and waits until every log has them in several writes. A follower that lags gets its entries in one
+/// write, and damage in the newest write counts as a torn write.
+async fn fill_logs(cluster: &Cluster) {
+    for number in 0..20 {
+        add_token(cluster, number).await;
+        let has_token = |node: &Node| {
+            let log = std::fs::read(segment(node)).unwrap();
+            log.windows(32).any(|bytes| bytes == [number; 32])
+        };
+        if number >= 18 {
+            let copied = |_| std::future::ready(cluster.nodes.iter().all(has_token).then_some(()));
+            cluster.until("the token in all logs", copied).await;
+        }
+    }
+}
+
 /// How the node recovered from the damage.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Comes {
@@ -58,9 +74,7 @@ enum Comes {
 /// Damages a follower, starts it, and waits until three nodes vote again. Then the majority must work with it.
 async fn heals_after(damage: impl Fn(&Node), comes: Comes) {
     let mut cluster = start().await;
-    for number in 0..20 {
-        add_token(&cluster, number).await;
-    }
+    fill_logs(&cluster).await;
     let leader = cluster.leader().await;
     let (hurt, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let address = cluster.nodes[hurt].address.clone();
@@ -139,9 +153,7 @@ async fn a_rotten_state_is_made_again_from_the_nodes_own_log() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_majority_answers_nothing() {
     let mut cluster = start().await;
-    for number in 0..20 {
-        add_token(&cluster, number).await;
-    }
+    fill_logs(&cluster).await;
     for node in &mut cluster.nodes {
         node.kill();
     }
