@@ -23,6 +23,8 @@ const PAUSE: Duration = Duration::from_millis(300);
 const SAMPLES_AT_REST: usize = 8;
 /// Time for a cluster or a push to reach its steady state.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
+/// Time until a new cluster has stored the backup of its metadata, which would count as idle traffic.
+const FIRST_BACKUP_TIME: Duration = Duration::from_secs(75);
 /// Less than a datafile, so that no push begins before `qsfs sync`.
 const UNSEALED_BYTES_MAX: u64 = 60_000_000;
 /// A lost shard is made from four others, of which one is at the same site.
@@ -248,7 +250,7 @@ impl Bench<'_> {
 
     fn idle(&self) -> Vec<Figure> {
         let _mount = self.cluster.mount(C1, VOLUME, "");
-        sleep(3 * SETTLING_TIME);
+        sleep(FIRST_BACKUP_TIME);
         let status = self.cluster.status(Ams).expect("status answers");
         let mut sites = LabHost::SITES.into_iter();
         let leader = sites.find(|site| site.name() == status.quorum.leader);
