@@ -21,8 +21,6 @@ const BLOCK_BYTES: usize = 4_096;
 const PAUSE: Duration = Duration::from_millis(300);
 /// Number of small reads or writes on an idle link.
 const SAMPLES_AT_REST: usize = 8;
-/// Time for a cluster or a push to reach its steady state.
-const SETTLING_TIME: Duration = Duration::from_secs(3);
 /// Time until a new cluster has stored the backup of its metadata, which would count as idle traffic.
 const FIRST_BACKUP_TIME: Duration = Duration::from_secs(75);
 /// Less than a datafile, so that no push begins before `qsfs sync`.
