@@ -1,7 +1,7 @@
 //! Findings about locations, nodes and backends that do not answer.
 //!
-//! Such a finding stays until the backends return or are retired, even when all their shards are rebuilt: the cluster
-//! has less room and fewer places to rebuild, and only a person can change that.
+//! Such a finding stays even when all shards are rebuilt: the cluster has less room and fewer places to rebuild, and
+//! only a person can change that. It ends when the backends return, or are replaced, drained or retired.
 
 use super::findings::{StatusInputs, finding};
 use crate::state::backends::BackendLoad;
@@ -15,8 +15,9 @@ type LoadedBackend = (Backend, BackendLoad);
 /// Reports the largest unit that does not answer: a location, a node or a backend.
 pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     let mut locations = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
-    for entry @ (backend, _) in inputs.backends {
-        if backend.intent != Intent::Retire {
+    for entry @ (backend, load) in inputs.backends {
+        let is_drained = backend.intent == Intent::Drain && load.shards == 0;
+        if backend.intent != Intent::Retire && !is_drained {
             let nodes = locations.entry(&backend.location).or_default();
             nodes.entry(&backend.node).or_default().push(entry);
         }
@@ -132,8 +133,9 @@ mod tests {
     use qsfs_proto::api::BackendAddress;
     use qsfs_zstor::id::{AgentId, BackendId};
 
-    /// The findings of two locations with two nodes and four empty backends each, of which some are lost or retired.
-    fn findings(lost: &[u64], retired: &[u64]) -> Vec<Finding> {
+    /// The findings of two locations with two nodes and four empty backends each, of which some are lost, and some
+    /// have an intent.
+    fn findings(lost: &[u64], intent: Intent, intended: &[u64]) -> Vec<Finding> {
         let backend = |id: u64| Backend {
             id: BackendId(id),
             agent: AgentId(id / 2),
@@ -152,8 +154,8 @@ mod tests {
                 Verdict::Up
             },
             verdict_since_ms: 0,
-            intent: if retired.contains(&id) {
-                Intent::Retire
+            intent: if intended.contains(&id) {
+                intent
             } else {
                 Intent::Serve
             },
@@ -195,15 +197,17 @@ mod tests {
             ),
         ];
         for (lost, name, subject, advice) in cases {
-            let found = findings(lost, &[]);
+            let found = findings(lost, Intent::Serve, &[]);
             assert_eq!(found.len(), 1, "{found:?}");
             assert_eq!(
                 (found[0].name.as_str(), found[0].subject.as_str()),
                 (name, subject)
             );
             assert!(found[0].text.ends_with(advice), "{found:?}");
-            assert_eq!(findings(lost, &lost[1..]).len(), 1);
-            assert_eq!(findings(lost, lost), []);
+            for intent in [Intent::Drain, Intent::Retire] {
+                assert_eq!(findings(lost, intent, &lost[1..]).len(), 1);
+                assert_eq!(findings(lost, intent, lost), []);
+            }
         }
     }
 }
