@@ -1,8 +1,8 @@
 //! The cache: committed datafiles that are still on the local disk, evicted when space is needed.
 //!
 //! [`eviction`] chooses the datafiles, and this module drops them. An evicted datafile is read from its shards, for which metad must have its
-//! record. So nothing is evicted after metad was restored from a backup, until its records were compared with the local state, and
-//! a datafile stays until its shards were found.
+//! record. So nothing is evicted after metad was restored from a backup, until its records were compared with the local
+//! state, and a datafile stays until its shards were found.
 
 pub mod eviction;
 
@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 pub const DEFAULT_LIMIT_BYTES: u64 = 10 << 30;
 /// ... but at most this share of the disk.
 pub const DISK_SHARE_PERCENT: u64 = 80;
-/// The copies of compaction count as at most this part of the limit until they are committed. They are larger only for a
-/// single large extent, and writers must not wait for that.
+/// The copies of compaction count as at most this part of the limit until they are committed. They are larger only for
+/// a single large extent, and writers must not wait for that.
 const COPIES_PART: u64 = 8;
 /// Shortest time between two looks of [`Cache::make_room_at_once`], however many changes are refused.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

@@ -23,7 +23,8 @@ use stripes::{BadStripe, StripeChecker};
 
 /// Most looks at the newest namespace. The writer may release a datafile between reading the namespace and listing the records.
 const LOOKS_MAX: usize = 4;
-/// Older versions counted ids from 1, and could use one twice. Higher ids are unique, and not worth the traffic of a comparison.
+/// Older versions counted ids from 1, and could use one twice. Higher ids are unique, and not worth the traffic of a
+/// comparison.
 const COUNTED_ID_MAX: DatafileId = DatafileId(1 << 28);
 
 /// What to check.

@@ -207,8 +207,8 @@ fn keep_superseded(
     Ok(moved)
 }
 
-/// Removes the namespace unless the newest local journal is part of the volume, or still to be pushed. Otherwise the namespace may be of
-/// another history, in which the same sequence numbers mean other operations.
+/// Removes the namespace unless the newest local journal is part of the volume, or still to be pushed. Otherwise the
+/// namespace may be of another history, in which the same sequence numbers mean other operations.
 fn reset_foreign_namespace(
     from: &RecoverFrom,
     records: &BTreeMap<DatafileId, &EncodingRecord>,

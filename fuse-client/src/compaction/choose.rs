@@ -49,7 +49,8 @@ impl DatafileUse {
         self.bytes - self.live()
     }
 
-    /// Benefit divided by cost. `ids` are those of all datafiles, in order. The age is a rank, because ids have wide gaps.
+    /// Benefit divided by cost. `ids` are those of all datafiles, in order. The age is a rank, because ids have wide
+    /// gaps.
     fn score(&self, ids: &[DatafileId]) -> u128 {
         let age = (ids.len() - ids.partition_point(|id| *id < self.id)) as u128;
         u128::from(self.dead()) * age * 1024 / u128::from(self.bytes + self.live()).max(1)

@@ -93,8 +93,8 @@ impl Compaction {
         Ok(())
     }
 
-    /// Leaves out the datafiles with an extent that is larger than a new datafile, and would leave programs too little of
-    /// the local disk.
+    /// Leaves out the datafiles with an extent that is larger than a new datafile, and would leave programs too little
+    /// of the local disk.
     fn leave_out_oversized(&self, copies: &mut Vec<PlannedCopy>, datafile_bytes: u64) {
         let room = self.local.disk_room().unwrap_or(u64::MAX);
         let bytes_max = datafile_bytes.max(room / 2);

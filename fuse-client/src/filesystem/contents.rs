@@ -192,8 +192,8 @@ impl FileSystem {
         Ok(ContentsRead { bytes, missing })
     }
 
-    /// Reads one byte, which does not count as a read of a program. Returns `None` if the byte has changed meanwhile, or
-    /// the file ends before it.
+    /// Reads one byte, which does not count as a read of a program. Returns `None` if the byte has changed meanwhile,
+    /// or the file ends before it.
     pub(crate) async fn read_byte(&self, ino: Ino, offset: u64) -> Result<Option<u8>, FsError> {
         let find = || -> Result<_, FsError> {
             let (size, extents) = self.contents(ino, offset, offset + 1)?;

@@ -1,7 +1,7 @@
 //! Looks for two histories that were mixed, as writers of older versions could leave them after a fork.
 //!
-//! The shards of such a volume are whole. But its journals hold an operation twice, or a datafile does not have the bytes that the
-//! journal has named.
+//! The shards of such a volume are whole. But its journals hold an operation twice, or a datafile does not have the
+//! bytes that the journal has named.
 
 use crate::error::MountError;
 use crate::namespace::Operation;
@@ -13,13 +13,13 @@ use crate::store_api::DataExtent;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The first and the last extent of a datafile in the newest journal that names it. Older journals may mean a released datafile whose id
-/// an older version has used again.
+/// The first and the last extent of a datafile in the newest journal that names it. Older journals may mean a released
+/// datafile whose id an older version has used again.
 type ExtentSamples = BTreeMap<DatafileId, [DataExtent; 2]>;
 
-/// Adds what contradicts itself in the journals since the checkpoint to `problems`, and returns the datafiles that have other bytes than
-/// the journal says. Of `read_percent` percent of the datafiles, two extents are read with `stored_crc`, which returns `None` for bytes
-/// that it does not read.
+/// Adds what contradicts itself in the journals since the checkpoint to `problems`, and returns the datafiles that have
+/// other bytes than the journal says. Of `read_percent` percent of the datafiles, two extents are read with
+/// `stored_crc`, which returns `None` for bytes that it does not read.
 pub(crate) async fn check(
     session: &Session,
     read_percent: f64,

@@ -3,8 +3,8 @@
 //! By itself, the kernel drops pages only when a `read` finds another size or mtime. That misses mappings, `sendfile`,
 //! `splice`, and changes that keep the mtime.
 //!
-//! Dropping a page waits for a read of that page, and no signal ends this wait. So pages that are being fetched from the
-//! backends are dropped when they have arrived, and a slow fetch holds up nothing else.
+//! Dropping a page waits for a read of that page, and no signal ends this wait. So pages that are being fetched from
+//! the backends are dropped when they have arrived, and a slow fetch holds up nothing else.
 
 use crate::filesystem::{FileSystem, Following, OutdatedFile};
 use crate::namespace::Ino;

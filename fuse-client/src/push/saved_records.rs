@@ -2,7 +2,8 @@
 //!
 //! After metad was restored from a backup it may lack the records of newer commits. Datafiles with a local copy are then pushed again. Of
 //! evicted ones only the shards are left, and metad gets the records saved here, which say where they are. A record is saved before its
-//! datafile can be evicted. Every mount writes the file anew from the records of metad, and adds those of re-encoded datafiles.
+//! datafile can be evicted. Every mount writes the file anew from the records of metad, and adds those of re-encoded
+//! datafiles.
 
 use crate::store::layout::StateDir;
 use parking_lot::Mutex;

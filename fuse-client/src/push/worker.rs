@@ -47,7 +47,8 @@ struct StoredDatafile {
 enum RecordOrigin {
     /// It describes the same bytes.
     Ours,
-    /// A copy of this process has committed other bytes: the machine was put back to an image with its memory, or cloned.
+    /// A copy of this process has committed other bytes: the machine was put back to an image with its memory, or
+    /// cloned.
     Twin,
     /// It is of another epoch.
     Other,

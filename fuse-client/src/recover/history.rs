@@ -1,8 +1,9 @@
 //! Decides whether the history in a state directory continues that of the volume, or has forked from it.
 //!
-//! Epochs cannot tell: a machine that is put back to an earlier image has the epoch of the work that it lost, and epochs can repeat after
-//! a restore of metad. The id of a journal can, because no other writer uses it. Only the process that created a datafile appends to it,
-//! so two datafiles with the same id and size are the same. All calls block.
+//! Epochs cannot tell: a machine that is put back to an earlier image has the epoch of the work that it lost, and
+//! epochs can repeat after a restore of metad. The id of a journal can, because no other writer uses it. Only the
+//! process that created a datafile appends to it, so two datafiles with the same id and size are the same. All calls
+//! block.
 
 use super::replay::{MetaDatafile, checkpoint_in, visit};
 use super::state_file;
@@ -38,7 +39,8 @@ impl<'a> LocalHistory<'a> {
         self.metas().next_back()
     }
 
-    /// Whether the local journals may be committed after this head. `began_anew` is the time of the last restore of metad, or 0.
+    /// Whether the local journals may be committed after this head. `began_anew` is the time of the last restore of
+    /// metad, or 0.
     pub(crate) fn continues(&self, head: &EncodingRecord, began_anew: u64) -> bool {
         if let Some(local) = self.metas().find(|name| name.id == head.datafile) {
             return self.is_same(local, head) || self.is_damaged_copy(local);
@@ -105,8 +107,8 @@ impl<'a> LocalHistory<'a> {
     }
 }
 
-/// Notes durably whether the newest journals in the state directory were fetched from another writer. Such a directory lacks the data
-/// and the records that they name, so it must not push them again after a restore of metad.
+/// Notes durably whether the newest journals in the state directory were fetched from another writer. Such a directory
+/// lacks the data and the records that they name, so it must not push them again after a restore of metad.
 pub(crate) fn set_followed(
     media: &Arc<dyn Media>,
     dir: &StateDir,

@@ -35,8 +35,8 @@ pub(super) fn predecessors(spans: &[MetaSpan]) -> Links {
             other.id < span.id && other.epoch <= span.epoch && other.last + 1 >= first
         };
         // The checkpoint of a former writer comes last: it may have operations that the takeover did not get. If it was never committed,
-        // the journals before it are still there. Among such checkpoints, one that ends later may be of a history that a restore of metad
-        // has ended.
+        // the journals before it are still there. Among such checkpoints, one that ends later may be of a history that
+        // a restore of metad has ended.
         let rank = |other: &MetaSpan| {
             let is_certain = other.first.is_some() || other.epoch == span.epoch;
             (

@@ -1,7 +1,8 @@
 //! A follower: a read-only session that applies what the writer pushes, and then its tail.
 //!
-//! After a restore of metad, the volume may lack what the follower shows, and go on differently. Inode numbers then mean other files, so
-//! the follower cannot change to that history under its programs. It keeps its state until the volume has its newest journal again.
+//! After a restore of metad, the volume may lack what the follower shows, and go on differently. Inode numbers then
+//! mean other files, so the follower cannot change to that history under its programs. It keeps its state until the
+//! volume has its newest journal again.
 
 use super::view::VolumeView;
 use crate::cluster::{records_after, records_from};

@@ -171,7 +171,8 @@ fn show_snapshot(namespace: &Namespace, volume: &Volume, name: &str) -> Result<(
     })
 }
 
-/// Whether the newest journals in the state directory are those of another client. Only that client can push them again.
+/// Whether the newest journals in the state directory are those of another client. Only that client can push them
+/// again.
 fn has_followed(parts: &SessionParts, standby: bool) -> Result<bool, MountError> {
     if parts.media.exists(&parts.dir.followed()) {
         return Ok(true);
@@ -193,8 +194,9 @@ fn wrote_after_backup(parts: &SessionParts, volume: &Volume, records: &[Encoding
     !saved.is_empty()
 }
 
-/// After metad was restored from a backup: marks datafiles as not pushed that it has no record of. Must come before recovery, which
-/// pushes them again or keeps them aside. What a mere follower has fetched stays as it is, and recovery drops it.
+/// After metad was restored from a backup: marks datafiles as not pushed that it has no record of. Must come before
+/// recovery, which pushes them again or keeps them aside. What a mere follower has fetched stays as it is, and recovery
+/// drops it.
 fn take_back_unknown(
     parts: &mut SessionParts,
     volume: &Volume,

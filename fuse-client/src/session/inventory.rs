@@ -20,7 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::block_in_place;
 
-/// A volume whose files use fewer datafiles is mounted after its inventory, so that the mount reports lost contents from the start.
+/// A volume whose files use fewer datafiles is mounted after its inventory, so that the mount reports lost contents
+/// from the start.
 const SMALL_VOLUME_DATAFILES: usize = 10_000;
 /// Pause after metad did not answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);

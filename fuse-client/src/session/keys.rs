@@ -70,8 +70,8 @@ pub(super) async fn announce(
     Ok(())
 }
 
-/// Lets the recovery kit open the label of the cluster. It is repeated until metad takes it, which an older version does
-/// not, or until `cancelled`.
+/// Lets the recovery kit open the label of the cluster. It is repeated until metad takes it, which an older version
+/// does not, or until `cancelled`.
 pub(super) fn send_label_secret(context: &TransferContext, cancelled: &CancellationToken) {
     let (context, epoch) = (context.clone(), context.epoch.get());
     let sending = async move {

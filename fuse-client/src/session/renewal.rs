@@ -145,8 +145,8 @@ impl LeaseRenewal {
         }
     }
 
-    /// Whether a renewed lease is of no use: the cluster began anew under a running mount, or the mount has stopped writing by itself. A
-    /// cluster that was restored by an old version still renews the lease.
+    /// Whether a renewed lease is of no use: the cluster began anew under a running mount, or the mount has stopped
+    /// writing by itself. A cluster that was restored by an old version still renews the lease.
     pub(super) fn is_outdated(&self) -> bool {
         let attached = self.attached.get();
         attached.is_some_and(|attached| {

@@ -141,8 +141,8 @@ impl Catalog {
         Ok(Some(Arc::clone(file)))
     }
 
-    /// Removes a datafile if it is committed, for eviction. One that entered the push queue again meanwhile stays, and so
-    /// does one whose record is not verified.
+    /// Removes a datafile if it is committed, for eviction. One that entered the push queue again meanwhile stays, and
+    /// so does one whose record is not verified.
     pub(super) fn remove_pushed(&self, id: DatafileId) -> Option<Arc<LocalFile>> {
         if self.unverified.get().datafiles.contains(&id) {
             return None;

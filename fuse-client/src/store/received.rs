@@ -99,8 +99,8 @@ impl LocalStore {
         }
     }
 
-    /// Makes the store writable, and seals the received datafiles and a journal with these records. Every writer begins here. Its
-    /// datafiles get higher ids than `last_known`, which no other writer uses.
+    /// Makes the store writable, and seals the received datafiles and a journal with these records. Every writer begins
+    /// here. Its datafiles get higher ids than `last_known`, which no other writer uses.
     pub(crate) fn adopt_received<'a>(
         &self,
         last_known: DatafileId,

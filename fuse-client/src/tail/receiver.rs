@@ -3,8 +3,9 @@
 //! If a tail is discarded, the volume continues from an earlier state than its followers show. They notice because every writer sends
 //! and pushes everything after the head, and what they get twice must be the same.
 //!
-//! A tail may also be of another history than the head, if its writer was put back to an earlier image. Such a tail begins before the
-//! head, so it has the last operation of the head in another version, and nothing after that is applied. All calls block.
+//! A tail may also be of another history than the head, if its writer was put back to an earlier image. Such a tail
+//! begins before the head, so it has the last operation of the head in another version, and nothing after that is
+//! applied. All calls block.
 
 use crate::error::MountError;
 use crate::namespace::{Namespace, Operation};
@@ -85,8 +86,8 @@ impl TailReceiver {
         self.doubted.is_some()
     }
 
-    /// Applies the items of an entry. Those that it has already are skipped. The operations before an item of another history count as
-    /// missing.
+    /// Applies the items of an entry. Those that it has already are skipped. The operations before an item of another
+    /// history count as missing.
     pub(crate) fn apply(&mut self, items: Vec<TailItem>) -> Result<(), TailError> {
         for item in items {
             let sequence = item.sequence;

@@ -205,7 +205,8 @@ fn the_checker_catches_each_seeded_bug() {
     }
 }
 
-/// After two restores of metad, two writers can have the same epoch. The second one listed a segment with the entries of the first.
+/// After two restores of metad, two writers can have the same epoch. The second one listed a segment with the entries
+/// of the first.
 #[tokio::test(start_paused = true)]
 async fn a_writer_does_not_take_on_the_entries_of_another_with_the_same_epoch() {
     let world = SimulatedCluster::new(0, None);

@@ -1,8 +1,8 @@
 //! Files that the writer has removed, and that programs on this follower may still use.
 //!
 //! A file is retained in memory for as long as it is open, and for [`RETAIN_FOR`] in any case, because the kernel may
-//! have cached its name. If a file is not retained, the kernel gets ESTALE and looks the path up again. That alone would
-//! not be enough: the kernel tries only once more, and the next file of this name may be gone by then as well.
+//! have cached its name. If a file is not retained, the kernel gets ESTALE and looks the path up again. That alone
+//! would not be enough: the kernel tries only once more, and the next file of this name may be gone by then as well.
 
 use super::local_copy::LocalCopy;
 use crate::filesystem::open_files::OpenFiles;

@@ -1,5 +1,5 @@
-//! History forks: a state directory is put back to an earlier image, or metad is restored from a backup. The same datafile ids and
-//! sequence numbers then meant two things, and files returned the bytes of other files.
+//! History forks: a state directory is put back to an earlier image, or metad is restored from a backup. The same
+//! datafile ids and sequence numbers then meant two things, and files returned the bytes of other files.
 
 use super::*;
 use crate::namespace::{Action, Operation};
@@ -255,7 +255,8 @@ async fn a_tail_of_another_history_is_not_applied() {
     }
 }
 
-/// A process that is put back with its memory has the right epoch. It showed its old state, and accepted writes on top of it.
+/// A process that is put back with its memory has the right epoch. It showed its old state, and accepted writes on top
+/// of it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_writer_stops_when_its_twin_has_moved_the_head() {
     let machines = Machines::new();
@@ -413,8 +414,8 @@ async fn a_fenced_writer_reads_its_own_bytes_or_none_after_a_restore() {
     taker.stop().await;
 }
 
-/// First an older backup is restored, and work goes on. Then the newest one is found and restored. Its epochs are lower than those of
-/// the second writer, which put its journals on top of it.
+/// First an older backup is restored, and work goes on. Then the newest one is found and restored. Its epochs are lower
+/// than those of the second writer, which put its journals on top of it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_writer_does_not_continue_the_backup_of_another_history() {
     for is_running in [false, true] {

@@ -309,8 +309,8 @@ async fn shards_that_moved_since_the_backup_are_found() {
     check_elsewhere(&cluster, &temp.path().join("b"), &[("old", 1), ("new", 2)]).await;
 }
 
-/// The backup named shards that re-encoding had deleted since. The writer evicted the only good copies, and the journals
-/// could not be read on any other machine.
+/// The backup named shards that re-encoding had deleted since. The writer evicted the only good copies, and the
+/// journals could not be read on any other machine.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn datafiles_whose_restored_records_have_no_shards_are_stored_again() {
     for killed in [false, true] {
