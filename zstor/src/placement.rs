@@ -15,6 +15,7 @@
 //! - [`best_survival`]: the most losses that a geometry can survive on these backends
 //! - [`capacity_per_shard`]: how much more data fits on these backends
 //! - [`policy_for_geometry`], [`smallest_geometry`]: the policy of a new volume; requirements are never relaxed
+//! - [`narrowed_geometry`]: the geometry of new stripes while too few backends are up for that of the policy
 
 mod capacity;
 mod choose;
@@ -28,7 +29,9 @@ use std::collections::BTreeMap;
 
 pub use capacity::capacity_per_shard;
 pub use choose::{best_survival, choose};
-pub use geometry::{CHOSEN_SHARDS_MAX, RequiredSurvival, policy_for_geometry, smallest_geometry};
+pub use geometry::{
+    CHOSEN_SHARDS_MAX, RequiredSurvival, narrowed_geometry, policy_for_geometry, smallest_geometry,
+};
 pub use moves::{Moves, moves};
 
 /// Former names, kept for programs that use them.

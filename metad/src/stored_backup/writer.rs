@@ -12,7 +12,7 @@ use qsfs_proto::api::{Backend, Intent, Secret, Verdict};
 use qsfs_shards::{NewObject, ShardClients};
 use qsfs_zstor::codec::ObjectIds;
 use qsfs_zstor::id::{DatafileId, Epoch, Salt, Stream, VolumeId};
-use qsfs_zstor::placement::{Candidate, choose};
+use qsfs_zstor::placement::{Candidate, choose, narrowed_geometry};
 use qsfs_zstor::policy::Policy;
 use std::collections::BTreeSet;
 use std::fs;
@@ -235,18 +235,13 @@ impl BackupWriter {
                 salt: Salt::random(&mut rand::rng()),
             };
             let key = label.key();
-            let object =
-                spawn_blocking(move || NewObject::encode(&key, ids, policy.geometry, &plain))
-                    .await
-                    .map_err(other)??;
-            let none = vec![None; policy.geometry.total()];
-            let placement = choose(
-                &policy,
-                policy.geometry,
-                object.stripe.layout().shard_bytes(),
-                &self.candidates(backends),
-                &none,
-            );
+            let candidates = self.candidates(backends);
+            let geometry = narrowed_geometry(policy.geometry, candidates.len());
+            let object = spawn_blocking(move || NewObject::encode(&key, ids, geometry, &plain))
+                .await
+                .map_err(other)??;
+            let shard_bytes = object.stripe.layout().shard_bytes();
+            let placement = choose(&policy, geometry, shard_bytes, &candidates, &[]);
             let record = object.record(
                 &placement
                     .map_err(|unplaceable| other(unplaceable.missing))?

@@ -67,6 +67,24 @@ pub fn smallest_geometry(
     Err(missing)
 }
 
+/// The geometry of a new stripe while only so many backends are up. A backend may hold at most `m` shards, so fewer
+/// backends need fewer data shards. Returns `wanted` if that fits, or if nothing does.
+///
+/// A policy with one data shard can promise to survive the loss of all backends but one. That backend then takes both
+/// shards of a 1+1 stripe.
+pub fn narrowed_geometry(wanted: Geometry, backends: usize) -> Geometry {
+    let (data, parity) = match backends {
+        1 if wanted.data() == 1 => (1, 1),
+        0 | 1 => return wanted,
+        _ => (
+            wanted.data().min(wanted.parity() * (backends - 1)),
+            wanted.parity(),
+        ),
+    };
+    let count = |shards: usize| u32::try_from(shards).expect("at most SHARDS_MAX");
+    Geometry::new(count(data), count(parity)).expect("it is no wider than `wanted`")
+}
+
 #[cfg(test)]
 mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
@@ -93,6 +111,28 @@ mod tests {
 
     fn survive(locations: u32, nodes: u32) -> RequiredSurvival {
         RequiredSurvival { locations, nodes }
+    }
+
+    #[test]
+    fn a_narrowed_geometry_is_the_widest_that_can_be_placed() {
+        for (data, parity) in (1..=10).flat_map(|data| (1..=4).map(move |parity| (data, parity))) {
+            let wanted = Geometry::new(data, parity).unwrap();
+            let policy = Policy {
+                geometry: wanted,
+                survive_locations: 1,
+                survive_nodes: 1,
+            };
+            for backends in 2..=12 {
+                let all = candidates(&[&[1], &[backends - 1]]);
+                let widest = (1..=data)
+                    .rev()
+                    .map(|data| Geometry::new(data, parity).unwrap())
+                    .find(|geometry| choose(&policy, *geometry, 1, &all, &[]).is_ok());
+                assert_eq!(Some(narrowed_geometry(wanted, all.len())), widest);
+            }
+            let alone = if data == 1 { "1+1".parse() } else { Ok(wanted) };
+            assert_eq!(Ok(narrowed_geometry(wanted, 1)), alone);
+        }
     }
 
     #[test]
