@@ -15,7 +15,7 @@
 use crate::media::{DiskMedia, Media, OpenMode};
 use std::fs::OpenOptions;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 /// The permissions of a replaced file.
@@ -121,6 +121,17 @@ pub fn sync_parent(media: &dyn Media, path: &Path) -> Result<(), ReplaceError> {
     media
         .sync_dir(dir)
         .map_err(ReplaceError::at("sync the directory", dir))
+}
+
+/// Gives a file that root has made to the owner of its directory, so that a service with a user of its own can use it.
+/// Follows no symbolic link, and does nothing for other users.
+pub fn give_to_directory_owner(path: &Path) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let owner = dir.unwrap_or(Path::new(".")).metadata()?;
+    if path.symlink_metadata()?.uid() == 0 && owner.uid() != 0 {
+        lchown(path, Some(owner.uid()), Some(owner.gid()))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

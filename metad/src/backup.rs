@@ -16,6 +16,7 @@ use crate::state::State;
 use crate::state::kv::MemoryKv;
 use crate::state::row::Table;
 use crate::state_machine::{StateMachine, StateMachineError, snapshot};
+use qsfs_disk::atomic_file::give_to_directory_owner;
 use qsfs_disk::media::DiskMedia;
 use qsfs_proto::api::Secret;
 use qsfs_proto::ca::CertificateAuthority;
@@ -361,10 +362,14 @@ pub async fn take(data: &Path, to: &Path) -> Result<BackupFacts, NodeError> {
 async fn request_one(data: &Path) -> Result<PathBuf, NodeError> {
     let dir = folder(data);
     fs::create_dir_all(&dir).map_err(io("create", &dir))?;
+    // This may be root, while the node runs as another user.
+    give_to_directory_owner(&dir).map_err(io("change the owner of", &dir))?;
     let before = kept(data)?;
     let (request, refused) = (dir.join(REQUEST), dir.join(REFUSED));
     drop(fs::remove_file(&refused));
     fs::write(&request, [b' '; REASON_BYTES]).map_err(io("write", &request))?;
+    // The node may have answered already, and removed the request.
+    drop(give_to_directory_owner(&request));
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     while request.exists() {
         if Instant::now() > deadline {

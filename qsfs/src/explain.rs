@@ -175,6 +175,15 @@ pub(crate) const FINDINGS: &[(&str, &str, &str)] = &[
          elsewhere with the recovery kit and --takeover.",
     ),
     (
+        "DATA_STRANDED",
+        "A former writer has changes that were neither pushed nor in the tail when it last reported. Its machine was \
+         lost, its mount ended before the push, or another client took over. The text names the machine and the \
+         directory.",
+        "If nobody has written the volume since, mount it on that machine again. Otherwise run `qsfs cache export \
+         --state-dir DIR --to TARGET` there, or `qsfs cache discard --state-dir DIR --apply` if you do not need the \
+         changes. If the machine is gone for good: `qsfs cache discard --volume NAME --client ID --apply`.",
+    ),
+    (
         "METAD_RENEWING",
         "A metadata node does not vote yet: it has just joined, or its disk was damaged and it is copying everything from its \
          peers under a new id.",

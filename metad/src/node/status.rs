@@ -7,6 +7,7 @@ mod outages;
 mod pauses;
 mod record_scan;
 mod recovery;
+mod stranded;
 mod tails;
 mod time;
 pub mod unreachable;
@@ -23,6 +24,7 @@ use crate::state::State;
 use crate::state::backends::BackendLoad;
 use crate::state::command::MemberRow;
 use crate::state::kv::KvError;
+use crate::state::stranded::StrandedReport;
 use crate::state::volumes::VolumeTotals;
 use crate::state_machine::rows::Rows;
 use crate::stored_backup::writer::StoredBackupState;
@@ -66,6 +68,7 @@ struct StateView {
     backends: Vec<(Backend, BackendLoad)>,
     /// The volumes whose tails a backend holds.
     tails: BTreeMap<BackendId, Vec<Volume>>,
+    stranded: BTreeMap<qsfs_zstor::id::VolumeId, Vec<StrandedReport>>,
     members: Vec<MemberRow>,
     others_joined: bool,
     rot: RotStatus,
@@ -109,8 +112,9 @@ pub(super) async fn gather(
 }
 
 fn state_view(state: &State<&Rows>) -> Result<StateView, KvError> {
-    let mut volumes = Vec::new();
+    let (mut volumes, mut stranded) = (Vec::new(), BTreeMap::new());
     for volume in state.volumes()? {
+        stranded.insert(volume.id, state.stranded_reports(volume.id)?);
         let totals = state.volume_totals(volume.id)?;
         let drills = state.volume_recovery(volume.id)?.drills;
         volumes.push((volume, totals, drills));
@@ -124,6 +128,7 @@ fn state_view(state: &State<&Rows>) -> Result<StateView, KvError> {
         volumes,
         backends,
         tails: state.tails_by_backend()?,
+        stranded,
         members: state.members()?,
         others_joined: state.others_joined()?,
         rot: state.rot()?,
@@ -250,6 +255,8 @@ fn assemble(
         if let Some(overdue) = overdue_snapshot(volume, view) {
             found.push(findings::snapshot_overdue(volume, overdue));
         }
+        let reports = state.stranded.get(&volume.id).into_iter().flatten();
+        found.extend(reports.filter_map(|report| stranded::find(volume, report, now_ms)));
     }
     // Most severe first, otherwise in the order found.
     found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

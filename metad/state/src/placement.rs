@@ -101,6 +101,11 @@ pub fn survives_one_backend(record: &EncodingRecord) -> bool {
     most.unwrap_or(0) <= record.geometry.parity() as u64
 }
 
+/// Whether a record is a 1+1 stripe on one backend, as a push makes it while no other backend is up.
+pub(crate) fn is_on_last_backend(record: &EncodingRecord) -> bool {
+    matches!(&record.shards[..], [first, second] if first.backend == second.backend)
+}
+
 /// Checks that a volume with this policy can be created on the backends that have joined. The error says what is missing.
 pub fn check_creation(policy: &Policy, backends: &[Backend]) -> Result<(), String> {
     let candidates: Vec<_> = backends

@@ -28,6 +28,7 @@ mod repair_controls;
 pub mod row;
 pub mod sessions;
 pub mod settings;
+pub mod stranded;
 mod tails;
 pub mod tokens;
 pub mod tombstones;
@@ -432,6 +433,11 @@ fn mutate<K: Kv>(
         Mutation::ReplaceRecord { epoch, record } => {
             records::replace_record(state, *epoch, record, now_ms)
         }
+        Mutation::SetStranded {
+            volume,
+            client,
+            data,
+        } => stranded::set(state, (*volume, *client), data.as_ref(), now_ms),
         Mutation::ControlRepairs(change) => repair_controls::change(state, change, now_ms),
     }
 }

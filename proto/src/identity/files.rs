@@ -80,14 +80,20 @@ impl Identity {
         }
         let ca = dir.join(CA_FILE);
         if read_pem(&ca).ok().as_deref() != Some(self.pem.ca.as_str()) {
-            write_private(&ca, self.pem.ca.as_bytes()).map_err(io_error("writing", &ca))?;
+            write_for_owner(&ca, self.pem.ca.as_bytes()).map_err(io_error("writing", &ca))?;
         }
-        write_private(&next, self.pem.key.0.as_bytes()).map_err(io_error("writing", &next))?;
+        write_for_owner(&next, self.pem.key.0.as_bytes()).map_err(io_error("writing", &next))?;
         let certificate = dir.join(CERT_FILE);
-        write_private(&certificate, self.pem.certificate.as_bytes())
+        write_for_owner(&certificate, self.pem.certificate.as_bytes())
             .map_err(io_error("writing", &certificate))?;
         rename_durably(&next, &key)
     }
+}
+
+/// Writes a file of an identity. Root may renew the identity of a daemon that runs as another user.
+fn write_for_owner(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    write_private(path, bytes)?;
+    atomic_file::give_to_directory_owner(path)
 }
 
 fn is_key_in(path: &Path, identity: &Identity) -> bool {

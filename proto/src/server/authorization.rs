@@ -104,6 +104,7 @@ pub(super) fn permit_mutation(
         | Mutation::RotateKey { volume, .. }
         | Mutation::SetTailLog { volume, .. }
         | Mutation::SetHandover { volume, .. }
+        | Mutation::SetStranded { volume, .. }
         | Mutation::SetLabelSecret { volume, .. }
         | Mutation::ScheduleDrills { volume, .. }
         | Mutation::RecordDrill { volume, .. }

@@ -159,6 +159,8 @@ table!(mutations: Mutation;
     Mutation::SetPolicy { .. } => ADMIN, Mutation::SetPolicy { volume: own(), policy: volume(1).policy };
     Mutation::SetTailLog { .. } => VOLUME, Mutation::SetTailLog { volume: own(), log: Default::default() };
     Mutation::SetFsync { .. } => ADMIN, Mutation::SetFsync { volume: own(), mode: Default::default() };
+    Mutation::SetStranded { .. } => VOLUME,
+        Mutation::SetStranded { volume: own(), client: qsfs_zstor::id::ClientId::from_bytes([1; 16]), data: None };
     Mutation::SetHandover { .. } => VOLUME, Mutation::SetHandover { volume: own(), handover: None };
     Mutation::SetLabelSecret { .. } => VOLUME,
         Mutation::SetLabelSecret { volume: own(), epoch: Epoch(1), secret: crate::api::Secret(String::new()) };

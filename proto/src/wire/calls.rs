@@ -75,6 +75,7 @@ wire_oneof!(Mutation in mutation;
         SetVolumeGrace = SetVolumeGrace { grace_ms },
         AbandonStripes = AbandonStripes { volume, epoch, records },
         ReplaceRecord = ReplaceRecord { epoch, record },
+        SetStranded = SetStranded { volume, client, data },
         RenameVolume = RenameVolume { volume, name },
         SetPolicy = SetPolicy { volume, policy },
         RotateKey = RotateKey { volume, epoch, key_id },

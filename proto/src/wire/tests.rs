@@ -8,8 +8,8 @@ use crate::api::{
     Intent, JoinGrant, JoinRequest, KnownClient, Lease, Member, MetadError, Mutation,
     OperationTotal, OverdueSnapshot, PlacementAnswer, ProcessReport, RebuildJob, RemovedVolume,
     RemovedVolumes, RepairChange, RepairControls, RepairLimit, Role, Secret, SegmentId,
-    ShardReport, SnapshotRequest, TailLog, TailReport, TailSegment, TokenInfo, UploadReport,
-    Verdict, Volume, VolumeSettings, VolumeTail,
+    ShardReport, SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment, TokenInfo,
+    UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -312,6 +312,12 @@ arb_struct!(TailLog {
     writer,
     segments
 });
+arb_struct!(StrandedData {
+    host,
+    state_dir,
+    epoch,
+    kept_aside
+});
 arb_struct!(Handover { epoch, to });
 arb_struct!(SnapshotRequest { name, remove });
 arb_struct!(VolumeTail {
@@ -573,6 +579,7 @@ arb_enum!(Mutation:
     |r| Self::SetPolicy { volume: Arb::arb(r), policy: Arb::arb(r) },
     |r| Self::SetTailLog { volume: Arb::arb(r), log: Arb::arb(r) },
     |r| Self::SetFsync { volume: Arb::arb(r), mode: Arb::arb(r) },
+    |r| Self::SetStranded { volume: Arb::arb(r), client: Arb::arb(r), data: Arb::arb(r) },
     |r| Self::SetHandover { volume: Arb::arb(r), handover: Arb::arb(r) },
     |r| Self::SetLabelSecret { volume: Arb::arb(r), epoch: Arb::arb(r), secret: Arb::arb(r) },
     |r| Self::SetKitRecovery { volume: Arb::arb(r), allowed: Arb::arb(r) },

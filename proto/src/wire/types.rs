@@ -6,8 +6,8 @@ use crate::api::{
     DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head, Intent, KnownClient, Lease,
     Member, OperationTotal, OverdueSnapshot, PlacementAnswer, ProcessReport, RemovedVolume,
     RemovedVolumes, RepairChange, RepairControls, RepairLimit, Role, SegmentId, ShardReport,
-    SnapshotRequest, TailLog, TailReport, TailSegment, TokenInfo, UploadReport, Verdict, Volume,
-    VolumeSettings, VolumeTail,
+    SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment, TokenInfo, UploadReport,
+    Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -217,6 +217,12 @@ wire_struct!(TailLog {
     version,
     writer,
     segments
+});
+wire_struct!(StrandedData {
+    host,
+    state_dir,
+    epoch,
+    kept_aside
 });
 wire_struct!(Handover { epoch, to });
 wire_struct!(SnapshotRequest { name, remove });

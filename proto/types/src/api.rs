@@ -11,6 +11,7 @@ mod recovery;
 mod repair;
 mod request_id;
 mod settings;
+mod stranded;
 mod tail;
 mod volume;
 
@@ -28,6 +29,7 @@ pub use recovery::{DrillResult, Drills, LABEL_FILE};
 pub use repair::{REPAIR_FETCH, REPAIR_STORE, RepairChange, RepairControls, RepairLimit};
 pub use request_id::RequestId;
 pub use settings::{ClusterSettings, RESTORED_GRACE_MS, VolumeSettings};
+pub use stranded::StrandedData;
 pub use tail::{
     FollowerReport, FsyncMode, Handover, SEGMENTS_MAX, SegmentId, SnapshotRequest, TailLog,
     TailReport, TailSegment, VolumeTail,

@@ -1,4 +1,5 @@
-//! Brings the datafiles of a volume to the geometry of its new policy, one at a time.
+//! Brings the datafiles of a volume to the geometry of its policy, one at a time. They have another one after a change
+//! of the policy, or if they were pushed while too few backends were up.
 //!
 //! ```text
 //! place a new stripe -> each of its agents reads the object and stores its own shards -> all report the same hashes -> ReplaceStripe
@@ -16,7 +17,7 @@ use crate::plan::index::PAGE;
 use crate::state::command::Command;
 use qsfs_proto::api::{AgentOrder, AgentReport, Backend, Volume};
 use qsfs_zstor::codec::Stripe;
-use qsfs_zstor::id::{AgentId, DatafileId, Salt, ShardHash, VolumeId};
+use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Salt, ShardHash, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,6 +77,10 @@ impl Reencoder {
             let Ok(Some(volume)) = machine.read(|state| state.volume(id)) else {
                 return;
             };
+            // Other findings name the backends that are missing, and this may last for days.
+            if self.place(&volume, 0).is_err() {
+                return;
+            }
             let page = machine
                 .read(|state| state.records_after(id, after, PAGE))
                 .unwrap_or_default();
@@ -112,29 +117,32 @@ impl Reencoder {
         controls.is_ok_and(|controls| controls.heal_paused_ms.is_some())
     }
 
-    async fn reencode(&self, volume: &Volume, old: &EncodingRecord) -> Result<(), ReencodeFailure> {
+    /// Chooses the backends of a stripe that meets the policy, in the order of its shards.
+    fn place(&self, volume: &Volume, shard_bytes: u64) -> Result<Vec<BackendId>, ReencodeFailure> {
         let mut backends = self.consensus.machine().read(|state| state.backends())?;
         self.memory
             .with_term(|term| backends.retain(|backend| can_reencode(term, backend)));
+        let candidates = candidates(&self.memory, &backends);
+        let placed = placement::place_new(&volume.policy, shard_bytes, &candidates)?;
+        match placed.full_policy {
+            true => Ok(placed.backends),
+            false => Err(placed.missing.into()),
+        }
+    }
+
+    async fn reencode(&self, volume: &Volume, old: &EncodingRecord) -> Result<(), ReencodeFailure> {
         let stripe =
             Stripe::of(old)?.reencoded(volume.policy.geometry, Salt::random(&mut rand::rng()))?;
-        let shard_bytes = stripe.layout().stored_shard_bytes();
-        let placed = placement::place_new(
-            &volume.policy,
-            shard_bytes,
-            &candidates(&self.memory, &backends),
-        )?;
-        if !placed.full_policy {
-            return Err(placed.missing.into());
-        }
-        let unknown = vec![ShardHash::from_bytes([0; 32]); placed.backends.len()];
-        let planned = stripe.record(&unknown, &placed.backends)?;
-        backends.retain(|backend| placed.backends.contains(&backend.id));
+        let placed = self.place(volume, stripe.layout().stored_shard_bytes())?;
+        let mut backends = self.consensus.machine().read(|state| state.backends())?;
+        let unknown = vec![ShardHash::from_bytes([0; 32]); placed.len()];
+        let planned = stripe.record(&unknown, &placed)?;
+        backends.retain(|backend| placed.contains(&backend.id));
         let replacing = async {
             let hashes = self.store(old, &planned, &backends).await?;
             let new = EncodingRecord {
                 version: old.version,
-                ..stripe.record(&hashes, &placed.backends)?
+                ..stripe.record(&hashes, &placed)?
             };
             self.consensus
                 .propose_internal(Command::ReplaceStripe(Box::new(new)))

@@ -58,7 +58,12 @@ impl<K: Kv> State<K> {
         if self.has_repair_controls()? {
             return Ok(7);
         }
-        for (table, level) in [(Table::Tail, 6), (Table::Recovery, 6), (Table::Client, 5)] {
+        for (table, level) in [
+            (Table::Stranded, 7),
+            (Table::Tail, 6),
+            (Table::Recovery, 6),
+            (Table::Client, 5),
+        ] {
             let prefix = Key::of(table).done();
             if !self
                 .range(&prefix, &super::kv::prefix_end(&prefix), 1)?

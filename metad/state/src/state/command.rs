@@ -20,7 +20,7 @@ pub use qsfs_types::api::RequestId as Request;
 /// Level 2: the lifetime of certificates is a setting. Level 3: shards may be deleted before they are due.
 /// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses can change.
 /// Level 6: volumes have tails, drills and secrets for the label of the cluster. Level 7: repairs can be paused and
-/// limited, and writers can replace records.
+/// limited, writers can replace records and push to the last backend, and clients report stranded data.
 pub const FEATURE_LEVEL: u32 = 7;
 
 /// A proposal.
@@ -92,6 +92,10 @@ impl Command {
     /// The level that a version needs to apply this command. Give a new command the next level.
     pub fn feature_level(&self) -> u32 {
         match self {
+            Self::Mutation(
+                Mutation::CommitDatafiles { records, .. }
+                | Mutation::AbandonStripes { records, .. },
+            ) if records.iter().any(crate::placement::is_on_last_backend) => 7,
             Self::Mutation(Mutation::SetCertificateLife { .. }) => 2,
             Self::OrderEarlyDeletes(_) => 3,
             Self::ExpireVolume(_)
@@ -123,7 +127,11 @@ impl Command {
                 | Mutation::RequestSnapshot { .. }
                 | Mutation::SetHandover { .. },
             ) => 6,
-            Self::Mutation(Mutation::ControlRepairs(_) | Mutation::ReplaceRecord { .. }) => 7,
+            Self::Mutation(
+                Mutation::ControlRepairs(_)
+                | Mutation::ReplaceRecord { .. }
+                | Mutation::SetStranded { .. },
+            ) => 7,
             Self::Group(entries) => {
                 let levels = entries.iter().map(|entry| entry.command.feature_level());
                 levels.max().unwrap_or(1)

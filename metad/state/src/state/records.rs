@@ -125,7 +125,8 @@ fn check_record<K: Kv>(
             }
         }
     }
-    if !placement::survives_one_backend(record) {
+    let may_be_alone = volume.policy.geometry.data() == 1 && placement::is_on_last_backend(record);
+    if !may_be_alone && !placement::survives_one_backend(record) {
         return Err(MetadError::PolicyUnmet(format!(
             "datafile {name} would not survive the loss of one backend"
         ))

@@ -63,6 +63,8 @@ pub enum Table {
     Tail = b'T',
     /// `volume id -> VolumeRecovery`.
     Recovery = b'Y',
+    /// `volume id -> list of StrandedReport`.
+    Stranded = b'S',
 }
 
 /// A key under construction.

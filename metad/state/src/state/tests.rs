@@ -4,6 +4,7 @@
 mod cases;
 mod model;
 mod removed_volumes;
+mod stranded;
 mod tails;
 mod tombstones;
 

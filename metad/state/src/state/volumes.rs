@@ -218,6 +218,7 @@ pub(super) fn reap<K: Kv>(
         state.delete(totals_key(id));
         state.delete(super::recovery::key(id));
         state.delete(super::tails::key(id));
+        state.delete(super::stranded::key(id));
         state.changed_keys().volumes = true;
     }
     Ok(Reply::Remaining(remaining))

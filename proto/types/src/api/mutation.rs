@@ -4,7 +4,9 @@ use super::{
     BackendAddress, ClientReport, ClusterSettings, Head, Intent, Role, ShardReport, Volume,
     VolumeSettings,
 };
-use super::{DrillResult, FsyncMode, Handover, RepairChange, Secret, SnapshotRequest, TailLog};
+use super::{
+    DrillResult, FsyncMode, Handover, RepairChange, Secret, SnapshotRequest, StrandedData, TailLog,
+};
 use qsfs_zstor::id::{
     AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, LocationName, MetadId, NodeName,
     VolumeId, VolumeName,
@@ -68,8 +70,8 @@ pub enum Mutation {
         /// Epoch held.
         epoch: Epoch,
     },
-    /// Client: commit datafiles, all or none. Refused when the epoch is outdated, when a stripe would not survive the loss of one backend, or
-    /// when the head would go back.
+    /// Client: commit datafiles, all or none. Refused when the epoch is outdated, when the head would go back, or when
+    /// a stripe would not survive the loss of one backend. Only a policy with one data shard allows such a stripe.
     CommitDatafiles {
         /// Volume.
         volume: VolumeId,
@@ -295,6 +297,15 @@ pub enum Mutation {
         epoch: Epoch,
         /// The new record, with the version and the epoch of the present one.
         record: EncodingRecord,
+    },
+    /// Client: say whether a state directory has changes that exist nowhere else.
+    SetStranded {
+        /// Id of the volume.
+        volume: VolumeId,
+        /// Id of the client, from that state directory.
+        client: ClientId,
+        /// `None` once they are in the tail, committed, exported or discarded.
+        data: Option<StrandedData>,
     },
 }
 

@@ -696,3 +696,28 @@ fn nobody_commits_to_a_restored_cluster_before_acquiring_the_lease_again() {
     let new = cluster.acquire(1, false).unwrap();
     assert!(new > volume.epoch && cluster.mutate(commit(new, meta(5), head(5, 5))).is_ok());
 }
+
+#[test]
+fn only_a_replicated_volume_may_push_to_its_last_backend() {
+    let mut cluster = MemoryCluster::new();
+    let epoch = cluster.acquire(1, false).unwrap();
+    let alone = EncodingRecord {
+        geometry: "1+1".parse().unwrap(),
+        shard_bytes: 200,
+        ..record(1, Stream::Data, &[1, 1])
+    };
+    let push = commit(epoch, vec![alone.clone()], None);
+    assert_eq!(Command::Mutation(push.clone()).feature_level(), 7);
+    let refusal = cluster.mutate(push.clone());
+    assert!(
+        matches!(refusal, Err(MetadError::PolicyUnmet(_))),
+        "{refusal:?}"
+    );
+    let mut policy = crate::testing::policy();
+    policy.geometry = alone.geometry;
+    let volume = VOLUME;
+    cluster
+        .mutate(Mutation::SetPolicy { volume, policy })
+        .unwrap();
+    cluster.mutate(push).unwrap();
+}

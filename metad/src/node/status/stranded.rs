@@ -1,0 +1,24 @@
+//! The finding about changes that a former writer has, and the volume may lack.
+
+use super::findings::finding;
+use crate::state::stranded::StrandedReport;
+use qsfs_proto::api::Volume;
+use qsfs_proto::status::{Finding, StatusVerdict};
+use qsfs_proto::units;
+
+pub(super) fn find(volume: &Volume, report: &StrandedReport, now_ms: u64) -> Option<Finding> {
+    let (name, data) = (&volume.name, &report.data);
+    let age = units::seconds(now_ms.saturating_sub(report.reported_ms) / 1_000);
+    let way_out = match data.kept_aside || data.epoch != volume.epoch {
+        true => "`qsfs cache export` there gets them back",
+        false => "mount the volume there again to push them",
+    };
+    let text = format!(
+        "{name} may lack changes that are only on {}, in {} (client {}, reported {age} ago): {way_out}",
+        data.host.escape_debug(),
+        data.state_dir.escape_debug(),
+        report.client
+    );
+    let found = finding("DATA_STRANDED", name, StatusVerdict::Warning, text);
+    report.is_stranded(volume).then_some(found)
+}

@@ -1,0 +1,18 @@
+//! Changes that exist only in the state directory of one client.
+
+use qsfs_zstor::id::Epoch;
+use serde::{Deserialize, Serialize};
+
+/// Where a client has changes that are neither committed nor in the tail. They are *stranded* once that client is no
+/// longer the writer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StrandedData {
+    /// Name of the machine.
+    pub host: String,
+    /// The state directory there.
+    pub state_dir: String,
+    /// Epoch of the writer that made the changes.
+    pub epoch: Epoch,
+    /// Whether the volume went on without them, so that they can only be exported.
+    pub kept_aside: bool,
+}
