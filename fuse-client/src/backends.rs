@@ -16,7 +16,7 @@ use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, Traffic, ZdbClient};
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::placement::{Candidate, Site, room_per_shard};
+use qsfs_zstor::placement::{Candidate, Site, narrowed_geometry, room_per_shard};
 use qsfs_zstor::policy::Geometry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -417,6 +417,20 @@ impl Backends {
             .collect()
     }
 
+    /// The one backend in service that is up, if metad counts all others as down or lost.
+    pub(crate) fn only_one_left(&self) -> Option<BackendId> {
+        let known = self.known.read();
+        let mut living = known
+            .values()
+            .map(|known| &known.backend)
+            .filter(|backend| {
+                backend.intent == Intent::Serve
+                    && matches!(backend.verdict, Verdict::Up | Verdict::Suspect)
+            });
+        let first = living.next()?;
+        living.next().is_none().then_some(first.id)
+    }
+
     /// The backends in service that agents host, reachable or not. An attached 0-db cannot store tails.
     pub(crate) fn hosted(&self) -> Vec<BackendId> {
         let known = self.known.read();
@@ -499,6 +513,7 @@ impl Backends {
             total.push(backend.capacity_bytes);
             free.push(left.min(backend.capacity_bytes));
         }
+        let geometry = narrowed_geometry(geometry, total.len());
         let plain =
             |bytes: &[u64]| room_per_shard(bytes, geometry).saturating_mul(geometry.data() as u64);
         (!total.is_empty()).then(|| VolumeSpace {

@@ -17,12 +17,15 @@ use crate::store::catalog::LocalFile;
 use parking_lot::Mutex;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::codec::{ObjectIds, PIECE_BYTES, Stripe, StripeError};
-use qsfs_zstor::id::{Salt, VolumeId};
+use qsfs_zstor::id::{BackendId, Salt, VolumeId};
 use qsfs_zstor::key::VolumeKey;
-use qsfs_zstor::policy::Policy;
+use qsfs_zstor::placement::narrowed_geometry;
+use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 use tracing::Span;
 
 /// Most bytes of pieces that one transfer has in memory.
@@ -123,28 +126,62 @@ pub(super) async fn transfer_or_continue(
     encoded: impl FnOnce() + Send,
 ) -> Result<StoredStripe, TransferError> {
     let id = file.name.id;
-    let upload = match interrupted
+    let mut upload = match interrupted
         .take(id)
         .filter(|upload| upload.may_continue(context))
     {
         Some(upload) => upload,
         None => {
-            unfinished::abandon_earlier(context, id).await?;
-            encode(context, file).await?
+            let geometry = fitting_geometry(context, &BTreeSet::new()).await;
+            begin(context, file, geometry).await?
         }
     };
     encoded();
-    let stored = upload.run(context, file).await;
-    if !upload.has_stored_pieces() {
-        // There is nothing to delete. During an outage, every try would leave tombstones.
-        unfinished::note(&context.store, id, &[]).await;
-    } else if stored.is_err() && upload.is_worth_continuing() {
-        interrupted.keep(id, upload);
+    loop {
+        let stored = upload.run(context, file).await;
+        if !upload.has_stored_pieces() {
+            // There is nothing to delete. During an outage, every try would leave tombstones.
+            unfinished::note(&context.store, id, &[]).await;
+        }
+        if stored.is_ok() {
+            return stored;
+        }
+        let geometry = fitting_geometry(context, &upload.silent_backends()).await;
+        if geometry.total() >= upload.geometry().total() {
+            if upload.has_stored_pieces() && upload.is_worth_continuing() {
+                interrupted.keep(id, upload);
+            }
+            return stored;
+        }
+        // Its spool makes room for the next one.
+        drop(upload);
+        upload = begin(context, file, geometry).await?;
     }
-    stored
 }
 
-async fn encode(context: &TransferContext, file: &Arc<LocalFile>) -> Result<Upload, TransferError> {
+/// The geometry of the policy, or a narrower one if too few backends are up without the `silent` ones. metad re-encodes
+/// such a datafile when the backends are back.
+async fn fitting_geometry(context: &TransferContext, silent: &BTreeSet<BackendId>) -> Geometry {
+    let (wanted, backends) = (context.policy().geometry, &context.backends);
+    let fitting = || match backends.candidates(silent).len() {
+        // One backend takes a whole stripe only if metad too has lost all others.
+        1 if backends.only_one_left().is_none() => wanted,
+        up => narrowed_geometry(wanted, up),
+    };
+    if fitting() != wanted {
+        // The backends may be back. If metad does not answer, placing the shards fails too.
+        let _ = backends.refresh(Duration::from_secs(1)).await;
+    }
+    fitting()
+}
+
+/// Encodes a datafile, after giving up what an earlier upload of it has stored.
+async fn begin(
+    context: &TransferContext,
+    file: &Arc<LocalFile>,
+    geometry: Geometry,
+) -> Result<Upload, TransferError> {
+    unfinished::abandon_earlier(context, file.name.id).await?;
     let conditions = Conditions::of(context);
     let ids = ObjectIds {
         volume: context.volume,
@@ -163,6 +200,6 @@ async fn encode(context: &TransferContext, file: &Arc<LocalFile>) -> Result<Uplo
         };
         tokio::task::spawn_blocking(encode).await??
     };
-    let stripe = Stripe::of_object(&header, conditions.policy.geometry, PIECE_BYTES)?;
+    let stripe = Stripe::of_object(&header, geometry, PIECE_BYTES)?;
     Ok(Upload::new(stripe, spool, conditions))
 }

@@ -17,11 +17,12 @@ use crate::store::catalog::LocalFile;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use qsfs_link::Class;
+use qsfs_proto::api::MetadError;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{EncodedPiece, PIECE_BYTES, ShardHashes, Stripe, StripeEncoder};
 use qsfs_zstor::id::{BackendId, Epoch, ShardHash};
 use qsfs_zstor::placement::{Placement, choose};
-use qsfs_zstor::policy::Policy;
+use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -75,6 +76,8 @@ struct Progress {
     tried: Vec<EncodingRecord>,
     /// Whether a backend has refused a piece, for example because it is full.
     refused: bool,
+    /// The backends that have not answered in the newest attempt.
+    silent: BTreeSet<BackendId>,
 }
 
 impl Upload {
@@ -90,8 +93,17 @@ impl Upload {
                 stored: BTreeMap::new(),
                 tried: Vec::new(),
                 refused: false,
+                silent: BTreeSet::new(),
             }),
         }
+    }
+
+    pub(super) fn geometry(&self) -> Geometry {
+        self.stripe.layout().geometry()
+    }
+
+    pub(super) fn silent_backends(&self) -> BTreeSet<BackendId> {
+        self.progress.lock().silent.clone()
     }
 
     pub(super) fn has_stored_pieces(&self) -> bool {
@@ -118,6 +130,7 @@ impl Upload {
         context: &TransferContext,
         file: &LocalFile,
     ) -> Result<StoredStripe, TransferError> {
+        self.progress.lock().silent.clear();
         let attempt = Attempt {
             upload: self,
             context,
@@ -162,7 +175,7 @@ impl Upload {
                 .into_iter()
                 .map(|(rows, backend)| (rows > 0).then_some(backend))
                 .collect(),
-            None => vec![None; self.stripe.layout().geometry().total()],
+            None => vec![None; self.geometry().total()],
         }
     }
 }
@@ -208,6 +221,9 @@ impl Attempt<'_> {
                 if let Some(error) = failed.get(&shard) {
                     kept[shard] = None;
                     unfit.insert(*backend);
+                    if is_silence(error) {
+                        self.upload.progress.lock().silent.insert(*backend);
+                    }
                     last_error = error.to_string();
                     tracing::warn!(
                         shard, %backend, %error,
@@ -271,13 +287,19 @@ impl Attempt<'_> {
         let context = self.context;
         let shard_bytes = self.upload.stripe.layout().stored_shard_bytes();
         let mut without = context.backends.unfit();
-        if kept.iter().all(Option::is_none) {
-            let answer = context
-                .cluster
-                .placement(context.volume, shard_bytes)
-                .await?;
+        let (policy, geometry) = (&self.upload.conditions.policy, self.upload.geometry());
+        let mut refusal = None;
+        if geometry == policy.geometry && kept.iter().all(Option::is_none) {
+            let answer = match context.cluster.placement(context.volume, shard_bytes).await {
+                Err(error @ MetadError::PolicyUnmet(_)) => {
+                    refusal = Some(error);
+                    None
+                }
+                answer => Some(answer?),
+            };
             // metad may already place for a newer policy.
-            if answer.backends.len() == kept.len()
+            if let Some(answer) = answer
+                && answer.backends.len() == kept.len()
                 && !answer
                     .backends
                     .iter()
@@ -293,16 +315,28 @@ impl Attempt<'_> {
             }
         }
         context.backends.refresh(Duration::from_secs(1)).await?;
+        if (policy.geometry.data(), geometry.total()) == (1, 2)
+            && let Some(last) = context.backends.only_one_left()
+            && !unfit.contains(&last)
+        {
+            return Ok(Placement {
+                backends: vec![last; 2],
+                full_policy: false,
+                missing: format!("only backend {last} is up, and holds all shards"),
+            });
+        }
+        if let Some(error) = refusal {
+            return Err(error.into());
+        }
+        let kept = match kept {
+            // The upload began while no other backend was up.
+            [first, second] if first == second => &[*first, None],
+            kept => kept,
+        };
         without.extend(unfit);
         let choose_without = |without: &BTreeSet<BackendId>| {
             let candidates = context.backends.candidates(without);
-            choose(
-                &self.upload.conditions.policy,
-                self.upload.conditions.policy.geometry,
-                shard_bytes,
-                &candidates,
-                kept,
-            )
+            choose(policy, geometry, shard_bytes, &candidates, kept)
         };
         choose_without(&without)
             // Rather than nothing, backends that failed earlier, but not those that failed in this transfer.
