@@ -1,12 +1,12 @@
 //! `qsfs volume`: create, list, change and delete volumes.
 
 mod handover;
+pub(crate) mod policy;
 mod policy_space;
 mod removed;
 pub(crate) mod rename;
 
 use crate::connection::{self, ClusterConnection};
-use crate::exit::{self, CommandError};
 use crate::key::endpoints;
 use crate::table::{TextTable, print, print_json, print_plan};
 use crate::units;
@@ -15,14 +15,13 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use qsfs_fuse_client::kit::create_kit;
 use qsfs_proto::api::FsyncMode;
-use qsfs_proto::api::{Applied, Intent, Mutation, Verdict, Volume, VolumeSettings};
+use qsfs_proto::api::{Applied, Mutation, Volume, VolumeSettings};
 
-use qsfs_zstor::id::{BackendId, KeyId, VolumeId, VolumeName};
+use qsfs_zstor::id::{KeyId, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
-use qsfs_zstor::placement::{Candidate, Survive, best_survival, smallest_geometry, strictly_meets};
+use qsfs_zstor::placement::Survive;
 use qsfs_zstor::policy::{Geometry, Policy};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -328,48 +327,17 @@ pub(crate) async fn write_kit(
     Ok(())
 }
 
-pub(crate) async fn choose_policy(
+async fn choose_policy(
     connection: &ClusterConnection,
     geometry: Option<Geometry>,
     survive: Option<Survive>,
 ) -> anyhow::Result<Policy> {
-    let candidates = candidates(connection).await?;
-    let unmet = |missing: String| {
-        CommandError::new(
-            exit::POLICY_UNMET,
-            format!("policy cannot be met: {missing}"),
-        )
-    };
-    let policy = match (geometry, survive) {
-        (Some(geometry), None) => best_survival(geometry, &candidates),
-        (Some(geometry), Some(survive)) => strictly_meets(geometry, survive, &candidates),
-        (None, survive) => smallest_geometry(survive.unwrap_or_default(), &candidates),
-    };
-    Ok(policy.map_err(unmet)?)
-}
-
-/// Backends that accept shards now or may soon do so again, as metad counts them.
-pub(crate) async fn candidates(connection: &ClusterConnection) -> anyhow::Result<Vec<Candidate>> {
-    let facts = connection.client().backend_facts().await?;
-    let free: BTreeMap<BackendId, u64> = facts
-        .iter()
-        .map(|fact| (fact.backend, fact.free_bytes))
-        .collect();
-    let backends = connection.client().backends().await?;
-    let serving = backends.into_iter().filter(|backend| {
-        backend.intent == Intent::Serve && matches!(backend.verdict, Verdict::Up | Verdict::Suspect)
-    });
-    Ok(serving
-        .map(|backend| Candidate {
-            backend: backend.id,
-            free_bytes: free
-                .get(&backend.id)
-                .copied()
-                .unwrap_or(backend.capacity_bytes),
-            location: backend.location,
-            node: backend.node,
-        })
-        .collect())
+    let chosen = policy::choose(connection, geometry, survive).await?;
+    if let Some(warning) = chosen.warning {
+        // Standard error may be closed; the policy applies anyway.
+        let _ = writeln!(std::io::stderr(), "qsfs: warning: {warning}");
+    }
+    Ok(chosen.policy)
 }
 
 async fn create_and_report(

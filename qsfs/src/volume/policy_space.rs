@@ -1,6 +1,6 @@
 //! Refuses a new policy with which the data of a volume would not fit on the backends.
 
-use super::candidates;
+use super::policy::candidates;
 use crate::connection::ClusterConnection;
 use crate::exit::{self, CommandError};
 use crate::units;

@@ -1,0 +1,93 @@
+//! Chooses the policy of a volume from the backends of the cluster.
+
+use crate::connection::ClusterConnection;
+use crate::exit::{self, CommandError};
+use qsfs_proto::api::{Intent, Verdict};
+use qsfs_zstor::id::BackendId;
+use qsfs_zstor::placement::{Candidate, Survive, best_survival, smallest_geometry, strictly_meets};
+use qsfs_zstor::policy::{Geometry, Policy};
+use std::collections::BTreeMap;
+
+pub(crate) struct ChosenPolicy {
+    pub(crate) policy: Policy,
+    /// Set if the choice would have been another one with the backends that are lost.
+    pub(crate) warning: Option<String>,
+}
+
+/// Backends that are down count, because a policy is for years and an outage is not. metad refuses to count lost ones.
+pub(crate) async fn choose(
+    connection: &ClusterConnection,
+    geometry: Option<Geometry>,
+    survive: Option<Survive>,
+) -> anyhow::Result<ChosenPolicy> {
+    let all = in_service(connection).await?;
+    let choose_with = |counts: fn(Verdict) -> bool| {
+        let candidates = with_verdict(&all, counts);
+        match (geometry, survive) {
+            (Some(geometry), None) => best_survival(geometry, &candidates),
+            (Some(geometry), Some(survive)) => strictly_meets(geometry, survive, &candidates),
+            (None, survive) => smallest_geometry(survive.unwrap_or_default(), &candidates),
+        }
+    };
+    let policy = choose_with(|verdict| verdict != Verdict::Lost).map_err(|missing| {
+        CommandError::new(
+            exit::POLICY_UNMET,
+            format!("policy cannot be met: {missing}"),
+        )
+    })?;
+    let better = choose_with(|_| true)
+        .ok()
+        .filter(|better| *better != policy);
+    let warning = better.map(|better| {
+        format!(
+            "some backends are lost, so the policy is {} instead of {}. When they are back or replaced, change it with \
+             `qsfs volume set NAME --policy {} --survive location={},node={}`",
+            brief(&policy),
+            brief(&better),
+            better.geometry,
+            better.survive_locations,
+            better.survive_nodes
+        )
+    });
+    Ok(ChosenPolicy { policy, warning })
+}
+
+fn brief(policy: &Policy) -> String {
+    let (locations, nodes) = (policy.survive_locations, policy.survive_nodes);
+    format!("{} (location={locations},node={nodes})", policy.geometry)
+}
+
+/// Backends that are not lost, so that they accept shards now or may soon do so again.
+pub(crate) async fn candidates(connection: &ClusterConnection) -> anyhow::Result<Vec<Candidate>> {
+    let all = in_service(connection).await?;
+    Ok(with_verdict(&all, |verdict| verdict != Verdict::Lost))
+}
+
+fn with_verdict(all: &[(Verdict, Candidate)], counts: fn(Verdict) -> bool) -> Vec<Candidate> {
+    let counted = all.iter().filter(|(verdict, _)| counts(*verdict));
+    counted.map(|(_, candidate)| candidate.clone()).collect()
+}
+
+async fn in_service(connection: &ClusterConnection) -> anyhow::Result<Vec<(Verdict, Candidate)>> {
+    let facts = connection.client().backend_facts().await?;
+    let free: BTreeMap<BackendId, u64> = facts
+        .iter()
+        .map(|fact| (fact.backend, fact.free_bytes))
+        .collect();
+    let backends = connection.client().backends().await?.into_iter();
+    Ok(backends
+        .filter(|backend| backend.intent == Intent::Serve)
+        .map(|backend| {
+            let candidate = Candidate {
+                backend: backend.id,
+                free_bytes: free
+                    .get(&backend.id)
+                    .copied()
+                    .unwrap_or(backend.capacity_bytes),
+                location: backend.location,
+                node: backend.node,
+            };
+            (backend.verdict, candidate)
+        })
+        .collect())
+}
