@@ -9,9 +9,11 @@
 use super::Session;
 use crate::lease;
 use qsfs_proto::api::FollowerReport;
+use qsfs_proto::round_trip::allowance_for;
 use std::time::{Duration, Instant};
 
-/// Longest wait for the standby to accept. It reports every two seconds, and a new leader of metad has no reports yet.
+/// Longest wait for the standby to accept on a fast network. It reports every two seconds, and a new leader of metad
+/// has no reports yet.
 const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(12);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
@@ -46,8 +48,9 @@ impl Session {
 
     /// Waits until the standby that is to get the volume says that it can take over. The error says why it has not.
     pub(super) async fn until_successor_accepts(&self) -> Result<(), String> {
-        let begun = Instant::now();
+        let (begun, mut allowance) = (Instant::now(), Duration::ZERO);
         loop {
+            let asked = Instant::now();
             let successor = self.views.borrow().successor();
             let successor = successor.ok_or("the request was withdrawn")?.to_string();
             let obstacle = match self.context.cluster.followers(self.volume.id).await {
@@ -63,7 +66,9 @@ impl Session {
                 },
                 Err(error) => format!("metad does not say whether the standby is ready: {error}"),
             };
-            if begun.elapsed() > ACCEPT_WAIT_MAX {
+            // The calls of the standby take about as long as this one.
+            allowance = allowance.max(allowance_for(asked.elapsed()));
+            if begun.elapsed() > ACCEPT_WAIT_MAX + allowance {
                 return Err(obstacle);
             }
             tokio::time::sleep(LOOK_EVERY).await;

@@ -95,15 +95,7 @@ impl Inventory {
         draft = self.add(&given, draft, &mut below_policy);
         block_in_place(|| {
             // Until the records of a restored metad are verified, the saved ones may be the only ones with shards.
-            if self
-                .mount
-                .store
-                .catalog()
-                .unverified()
-                .get()
-                .began_anew
-                .is_some()
-            {
+            if self.mount.store.catalog().unverified().is_pending() {
                 draft = draft.and_then(|draft| draft.with(SavedRecords::load(media, dir).values()));
             }
             unfinished::forget_others(&context.store);

@@ -1,4 +1,4 @@
-//! Keeps the saved records current while metad re-encodes the volume to a new policy.
+//! Keeps the saved records current while metad re-encodes datafiles to the geometry of the policy.
 //!
 //! A backup of metad from before that names shards that are deleted. For evicted datafiles, only the saved records then
 //! say where the new shards are. Nothing is asked of metad while all saved records have the geometry of the policy.
@@ -17,16 +17,8 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_sec
 /// Runs until it is dropped.
 pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
     // Until they are verified, the records of a restored metad are older than the saved ones.
-    let is_in_doubt = || {
-        !mount.cache.may_evict()
-            || mount
-                .store
-                .catalog()
-                .unverified()
-                .get()
-                .began_anew
-                .is_some()
-    };
+    let is_in_doubt =
+        || !mount.cache.may_evict() || mount.store.catalog().unverified().is_pending();
     let mut pause = PAUSES.0;
     loop {
         tokio::time::sleep(pause).await;

@@ -13,6 +13,7 @@ use crate::session::snapshot_schedule::{is_due, surplus};
 use parking_lot::Mutex;
 use qsfs_proto::api::{MetadError, OverdueSnapshot};
 use qsfs_proto::process::REPORT_INTERVAL;
+use qsfs_proto::round_trip::allowance_for;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -164,17 +165,21 @@ impl Mount {
         &self,
         mut snapshots: Vec<&'a SnapshotInfo>,
     ) -> Result<Vec<&'a SnapshotInfo>, MetadError> {
-        for pause in [Duration::ZERO, REPORT_INTERVAL * 3 / 2] {
+        let mut pause = Duration::ZERO;
+        for _ in 0..2 {
             if snapshots.is_empty() {
                 break;
             }
             tokio::time::sleep(pause).await;
+            let asked = Instant::now();
             let read = self
                 .keeper
                 .cluster
                 .snapshots_being_read(self.volume)
                 .await?;
             snapshots.retain(|snapshot| !read.contains(&snapshot.number));
+            // On a slow link, the reports of the other mounts take about as long as this call.
+            pause = REPORT_INTERVAL * 3 / 2 + allowance_for(asked.elapsed());
         }
         Ok(snapshots)
     }

@@ -59,6 +59,11 @@ impl UnverifiedCopies {
         self.state.borrow()
     }
 
+    /// Whether records of a restored metad are still to be verified.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.get().began_anew.is_some()
+    }
+
     pub(crate) fn subscribe(&self) -> watch::Receiver<Unverified> {
         self.state.subscribe()
     }
