@@ -85,6 +85,8 @@ pub enum Request {
         /// What to change.
         change: LimitsChange,
     },
+    /// Return the metrics of the process.
+    Metrics,
 }
 
 /// What the data of a volume is used for.
@@ -430,6 +432,11 @@ pub enum Answer {
     },
     /// Answer to [`Request::Unmount`]: everything is pushed, the volume is unmounted and the process ends.
     Unmounting,
+    /// Answer to [`Request::Metrics`].
+    Metrics {
+        /// In the text format of Prometheus.
+        text: String,
+    },
 }
 
 /// One line of an answer.

@@ -20,6 +20,7 @@ mod caller_identity;
 mod convert;
 mod holes;
 mod invalidator;
+mod more_flags;
 mod mount_table;
 mod mounted;
 mod mountpoint;
@@ -33,6 +34,7 @@ mod waits;
 pub mod workers;
 mod write_retry;
 
+pub use more_flags::MoreMountFlags;
 pub use mount_table::mounts_of;
 pub use mounted::MountedVolume;
 pub use mountpoint::{MountPoint, check_mount_point, detach_dead_mount, is_mount_point};
@@ -40,7 +42,7 @@ pub use mountpoint::{MountPoint, check_mount_point, detach_dead_mount, is_mount_
 use crate::filesystem::{Caller, FileSystem};
 use crate::namespace::Time;
 use adapter::Adapter;
-use fuser::{Config, INodeNo, MountOption, Notifier, Session, SessionACL};
+use fuser::{Config, INodeNo, MountOption, Notifier, SessionACL};
 use futures::FutureExt;
 use invalidator::{Invalidator, RemoteReads};
 use opened::OpenedInodes;
@@ -195,6 +197,16 @@ pub fn mount(
     filesystem: Arc<FileSystem>,
     runtime: Handle,
 ) -> Result<MountHandle, FuseError> {
+    mount_with(options, MoreMountFlags::default(), filesystem, runtime)
+}
+
+/// As [`mount`], with further flags.
+pub fn mount_with(
+    options: &FuseOptions,
+    more: MoreMountFlags,
+    filesystem: Arc<FileSystem>,
+    runtime: Handle,
+) -> Result<MountHandle, FuseError> {
     let mount_point = check_mount_point(&options.mount_point)?.path;
     let (ended_sender, ended) = watch::channel(false);
     let opened = Arc::new(OpenedInodes::default());
@@ -208,20 +220,24 @@ pub fn mount(
         let path = mount_point.clone();
         move |source: std::io::Error| FuseError::Io { step, path, source }
     };
-    let config = config(options, read_only);
+    let mut config = config(options, read_only);
+    let read_limit = more.max_read.map(|bytes| format!("max_read={bytes}"));
+    config
+        .mount_options
+        .extend(read_limit.map(MountOption::CUSTOM));
     let adapter = Adapter::new(
         Arc::clone(&filesystem),
         runtime.clone(),
         ttl,
         config.acl == SessionACL::All,
-        options.flags,
+        (options.flags, more),
         Arc::clone(&opened),
         ended_sender,
     )
     .map_err(io("start the threads for"))?;
     let (notify_slot, workers) = (adapter.notifier_slot(), adapter.workers());
     let remote_reads = adapter.remote_reads();
-    let session = Session::new(adapter, &mount_point, &config)
+    let session = more_flags::start_session(adapter, &mount_point, config, more)
         .map_err(|source| explain(&mount_point, source))?;
     let notifier = session.notifier();
     // Set before the first request is handled.

@@ -78,16 +78,26 @@ pub struct HeldLease {
 /// Former name of [`HeldLease`].
 pub type Lease = HeldLease;
 
+/// The name of this machine. In a container, whose own name says little, `QSFS_HOST_NAME` gives it.
+pub(crate) fn host_name() -> String {
+    let given = std::env::var("QSFS_HOST_NAME").ok();
+    given
+        .filter(|name| !name.is_empty())
+        .or_else(|| {
+            Some(
+                nix::sys::utsname::uname()
+                    .ok()?
+                    .nodename()
+                    .to_str()?
+                    .to_owned(),
+            )
+        })
+        .unwrap_or_else(|| "unknown".to_owned())
+}
+
 /// `HOST:PID` of this process, as shown to users.
 pub fn holder() -> String {
-    let host = nix::sys::utsname::uname()
-        .ok()
-        .and_then(|names| names.nodename().to_str().map(str::to_owned));
-    format!(
-        "{}:{}",
-        host.unwrap_or_else(|| "unknown".to_owned()),
-        std::process::id()
-    )
+    format!("{}:{}", host_name(), std::process::id())
 }
 
 /// Acquires the lease. The error names the current holder if there is one.

@@ -29,6 +29,7 @@ pub mod space_check;
 pub mod state;
 pub mod store;
 pub mod store_api;
+pub mod stranded;
 pub mod tail;
 #[cfg(test)]
 pub(crate) mod testing;

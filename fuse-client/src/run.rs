@@ -14,7 +14,7 @@ use crate::certificate::{self, KitIdentityStore};
 use crate::cluster::Cluster;
 use crate::control::{LimitsChange, Progress, server};
 use crate::error::MountError;
-use crate::fuse::{self, MountFlags, MountHandle};
+use crate::fuse::{self, MoreMountFlags, MountFlags, MountHandle};
 use crate::kit::{KitError, RecoveryKit};
 use crate::session::{Session, SessionParts};
 use crate::state::{ClientFile, StateLock, lock, set_aside_deleted};
@@ -120,13 +120,15 @@ impl MountOptions {
     }
 }
 
-/// How a mount uses its link.
+/// Options of a mount beside [`MountOptions`].
 #[derive(Debug, Clone, Default)]
-pub struct LinkOptions {
+pub struct RunOptions {
     /// The limits that differ from the defaults.
     pub limits: LimitsChange,
     /// Count [`MountOptions::shutdown_timeout`] from the last progress of the push, so that a slow push finishes.
     pub finish_slow_push: bool,
+    /// Further options of mount(8).
+    pub flags: MoreMountFlags,
 }
 
 /// Description of a mount that is ready.
@@ -181,18 +183,18 @@ pub async fn run(
     ready: oneshot::Sender<Mounted>,
     shutdown: CancellationToken,
 ) -> Result<(), MountError> {
-    run_with(options, LinkOptions::default(), ready, shutdown).await
+    run_with(options, RunOptions::default(), ready, shutdown).await
 }
 
-/// As [`run`], with these options for the link.
+/// As [`run`], with further options.
 pub async fn run_with(
     options: MountOptions,
-    link: LinkOptions,
+    more: RunOptions,
     ready: oneshot::Sender<Mounted>,
     shutdown: CancellationToken,
 ) -> Result<(), MountError> {
     // Recovery already fetches data.
-    link.limits.set_rates();
+    more.limits.set_rates();
     let mountpoint = fuse::check_mount_point(&options.mountpoint)?.path;
     let (dir, _held) = lock_state(&options).await?;
     let (parts, renewal, reporter) = prepare(&options, &dir).await?;
@@ -200,8 +202,8 @@ pub async fn run_with(
         session = Session::begin_with(parts, options.tail) => Arc::new(session?),
         () = shutdown.cancelled() => return Ok(()),
     };
-    session.change_limits(&link.limits);
-    let mounted = mount(&options, mountpoint, &session).await;
+    session.change_limits(&more.limits);
+    let mounted = mount(&options, more.flags, mountpoint, &session).await;
     let handle = match mounted {
         Ok(handle) => handle,
         Err(error) => {
@@ -217,7 +219,7 @@ pub async fn run_with(
     tokio::spawn(renewal.run(|_| {}, renewing));
     let served = serve_control(&dir, &session, &handle, &stop);
     if let Err(error) = served {
-        shut_down(&options, &link, &session, &handle).await?;
+        shut_down(&options, &more, &session, &handle).await?;
         return Err(error);
     }
     tokio::spawn(
@@ -246,7 +248,7 @@ pub async fn run_with(
         session.change_roles(write_back, &ending),
         ending.run_until_cancelled(session.serve_snapshot_requests(write_back))
     );
-    let outcome = shut_down(&options, &link, &session, &handle).await;
+    let outcome = shut_down(&options, &more, &session, &handle).await;
     stop.cancel();
     let _ = std::fs::remove_file(dir.control_socket());
     outcome
@@ -391,6 +393,7 @@ fn check_kit(kit: &RecoveryKit, volume: &Volume) -> Result<(), MountError> {
 
 async fn mount(
     options: &MountOptions,
+    more: MoreMountFlags,
     mountpoint: PathBuf,
     session: &Arc<Session>,
 ) -> Result<Arc<MountHandle>, MountError> {
@@ -409,7 +412,7 @@ async fn mount(
     };
     let filesystem = Arc::clone(&session.filesystem);
     let runtime = tokio::runtime::Handle::current();
-    let mount = move || fuse::mount(&fuse_options, filesystem, runtime);
+    let mount = move || fuse::mount_with(&fuse_options, more, filesystem, runtime);
     let mounted = tokio::task::spawn_blocking(mount)
         .await
         .map_err(|error| MountError::Task(error.to_string()))?;
@@ -441,7 +444,7 @@ fn serve_control(
 /// push may wait for an unreachable cluster, and a process killed during that time must not leave a dead mount.
 async fn shut_down(
     options: &MountOptions,
-    link: &LinkOptions,
+    more: &RunOptions,
     session: &Arc<Session>,
     handle: &Arc<MountHandle>,
 ) -> Result<(), MountError> {
@@ -469,7 +472,7 @@ async fn shut_down(
         }
     };
     let push_time = options.shutdown_timeout - part;
-    let limit = match link.finish_slow_push {
+    let limit = match more.finish_slow_push {
         true => WaitLimit::NoProgressFor(push_time.saturating_sub(begun.elapsed())),
         false => WaitLimit::Until(begun + push_time),
     };

@@ -27,6 +27,7 @@ mod snapshot_requests;
 mod snapshot_schedule;
 mod snapshots;
 mod space_report;
+mod stranded;
 mod sync;
 mod task;
 #[cfg(test)]
@@ -72,6 +73,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use stranded::StrandedReporter;
 pub use sync::SyncError;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -124,6 +126,7 @@ pub struct Session {
     store: Arc<VolumeStore>,
     fetcher: Arc<Fetcher>,
     mount: Arc<Mount>,
+    stranded: Arc<StrandedReporter>,
     volume: Volume,
     client: ClientId,
     /// The id under which it holds the lease, or would hold it.
@@ -231,6 +234,8 @@ impl Session {
         *session.kept.lock() = kept.map(KeptLease::confirmed);
         session.start_event_loop(events);
         session.watch_volume(parts.snapshot.is_some());
+        let reporting = Arc::clone(&session.stranded).run();
+        tokio::spawn(session.tasks.clone().run_until_cancelled_owned(reporting));
         Ok(session)
     }
 
@@ -318,6 +323,7 @@ impl Session {
         let session = Self {
             filesystem,
             recovery: report,
+            stranded: StrandedReporter::new(&context, &mount, parts.client),
             context,
             store,
             fetcher,
@@ -470,11 +476,14 @@ impl Session {
             let risk = self.local().at_risk();
             tracing::error!(%error, bytes = risk.bytes, "the mount ends before everything was pushed");
         }
-        if let Some(epoch) = self.local().fenced() {
-            self.set_aside(epoch);
-        } else if let Some(lease) = &self.lease() {
-            lease::release(self.context.cluster.as_ref(), lease).await;
-        }
+        let release = async {
+            if let Some(epoch) = self.local().fenced() {
+                self.set_aside(epoch);
+            } else if let Some(lease) = &self.lease() {
+                lease::release(self.context.cluster.as_ref(), lease).await;
+            }
+        };
+        tokio::join!(release, self.stranded.update(Duration::ZERO));
         pushed
     }
 

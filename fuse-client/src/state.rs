@@ -167,6 +167,7 @@ pub fn set_aside_deleted(dir: &StateDir, volume: VolumeId) -> Result<PathBuf, Mo
         dir.root().join(crate::push::saved_records::FILE),
         dir.names(),
         dir.aside(),
+        dir.exported(),
         dir.kit(),
         dir.client_file(),
     ];
@@ -190,7 +191,7 @@ fn malformed(path: &Path, reason: &str) -> MountError {
     }
 }
 
-fn io(step: &'static str, path: &Path, error: &std::io::Error) -> MountError {
+pub(crate) fn io(step: &'static str, path: &Path, error: &std::io::Error) -> MountError {
     MountError::StateFile {
         step,
         path: path.to_owned(),

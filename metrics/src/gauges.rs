@@ -57,6 +57,7 @@ gauges! {
     BACKEND_FREE_BYTES ["backend"]: "Bytes that the backend can still store."
     BACKEND_SCRUB_PROGRESS_RATIO ["backend"]: "Progress of the running scrub; 1 if none is running."
     BACKEND_SCRUB_TIMESTAMP_SECONDS ["backend"]: "End of the last complete scrub."
+    MOUNT_UP ["volume"]: "1 if the mount of a staged volume answers; only from the CSI driver."
     MOUNT_LOSS_WINDOW_SECONDS ["volume"]: "Age of the oldest change that exists only on this machine."
     MOUNT_TAIL_BYTES ["volume"]: "Bytes that the tail takes on the agents."
     MOUNT_AT_RISK_BYTES ["volume"]: "Bytes that are not pushed yet."

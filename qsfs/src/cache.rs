@@ -1,7 +1,8 @@
-//! `qsfs cache`: inspect, evict and export the local data of a mount.
+//! `qsfs cache`: inspect, evict, export and discard the local data of a mount.
 
 mod export;
 pub(crate) mod fenced_data;
+pub(crate) mod stranded;
 
 use crate::status::tail;
 use crate::table::{print, print_json};
@@ -31,6 +32,8 @@ pub(crate) enum CacheCommand {
     /// List files that could not be pushed before another client took over the volume, or copy them to a
     /// directory
     Export(export::ExportArguments),
+    /// Give up changes that could not be pushed before another client took over the volume
+    Discard(stranded::DiscardArguments),
     /// Delete local copies of committed datafiles, and drop the kernel's cached pages
     Evict {
         /// Directory inside the mount
@@ -48,6 +51,7 @@ pub(crate) enum CacheCommand {
 pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
         CacheCommand::Export(arguments) => export::run(arguments, cluster).await,
+        CacheCommand::Discard(arguments) => stranded::discard(arguments, cluster).await,
         CacheCommand::Status {
             state_dir: Some(state_dir),
             json,

@@ -18,12 +18,13 @@ use crate::volume::rename;
 use crate::{connection, shutdown_signals};
 use anyhow::{Context as _, bail};
 use clap::Args;
+use nix::unistd::{Pid, setpgid};
 use options::ParsedOptions;
 use qsfs_fuse_client::control::{Answer, Client, LimitsChange, Request};
 use qsfs_fuse_client::error::MountError;
-use qsfs_fuse_client::fuse::{MountFlags, check_mount_point};
+use qsfs_fuse_client::fuse::check_mount_point;
 use qsfs_fuse_client::kit::RecoveryKit;
-use qsfs_fuse_client::run::{LinkOptions, MountOptions, SHUTDOWN_TIMEOUT, run_with as serve};
+use qsfs_fuse_client::run::{MountOptions, RunOptions, SHUTDOWN_TIMEOUT, run_with as serve};
 use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::context::{CONTEXT_VARIABLE, Context, ContextError};
@@ -31,6 +32,7 @@ use qsfs_zstor::id::ClientId;
 use source::MountSource;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -60,7 +62,7 @@ pub(crate) struct MountArguments {
     #[command(flatten)]
     limits: LimitOptions,
     /// Mount options as for mount(8): ro (follow the writer), relatime, allow_other, allow_root, nodev, nosuid,
-    /// noexec, sync, nosnapdir (hide .snapshots), upload_limit=RATE, remount, …
+    /// noexec, nosymfollow, sync, nosnapdir (hide .snapshots), upload_limit=RATE, remount, …
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',', value_parser = options::check)]
     options: Vec<String>,
     /// Size of the local store above which committed datafiles are evicted
@@ -93,6 +95,7 @@ pub(crate) async fn run(
     if parsed_options(&arguments).remount {
         return remount::run(&arguments, limits).await;
     }
+    options::check_owner(&arguments.options).map_err(|why| CommandError::new(exit::USAGE, why))?;
     if arguments.as_helper {
         return helper::run(&arguments, cluster, log_level).await;
     }
@@ -129,7 +132,7 @@ async fn start(
 }
 
 fn parsed_options(arguments: &MountArguments) -> ParsedOptions {
-    ParsedOptions::new(&arguments.options, MountFlags::default())
+    ParsedOptions::default().with(&arguments.options)
 }
 
 fn limits(arguments: &MountArguments) -> Result<LimitsChange, CommandError> {
@@ -258,6 +261,8 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
     let reporter = tokio::spawn(async move {
         if is_ready.await.is_ok() {
             if report {
+                // Signals for the command that has started this mount must no longer reach it.
+                let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
                 StartReport::Ready.send();
             } else {
                 tracing::info!("{message}");
@@ -267,11 +272,12 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
     });
     tokio::spawn(crate::drill::schedule::run(options.clone()));
     let shutdown = stop_on_signals(options.end_at_once.clone())?;
-    let link = LinkOptions {
+    let more = RunOptions {
+        flags: parsed_options(&arguments).more_flags,
         limits: limits(&arguments)?,
         finish_slow_push: arguments.shutdown_timeout.is_none(),
     };
-    let ended = serve(options, link, ready, shutdown).await;
+    let ended = serve(options, more, ready, shutdown).await;
     let _ = reporter.await;
     ended.map_err(|error| failure(error, &advice))
 }
@@ -392,12 +398,14 @@ async fn background(
         &mount_point,
         &options.state_dir,
     )?;
-    use std::os::unix::process::CommandExt as _;
+    // While an automount is under way, the kernel lets only the process group of systemd use the mount point.
+    if !arguments.as_helper {
+        command.process_group(0);
+    }
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::from(log.try_clone()?))
-        .process_group(0)
         .spawn()
         .context("starting the mount")?;
     let output = child.stdout.take().context("its output is piped")?;

@@ -1,4 +1,4 @@
-//! Access times as with the mount option `relatime`.
+//! Access times as with the mount options `relatime` and `strictatime`.
 
 use super::flags::{APPEND, IMMUTABLE};
 use super::{FileSystem, FsError};
@@ -17,8 +17,19 @@ impl FileSystem {
     /// Updates the access time if it is not newer than the last change or is older than a day. Returns whether it was
     /// updated.
     pub fn accessed(&self, ino: Ino, now: Time) -> Result<bool, FsError> {
+        self.update_access_time(ino, now, false)
+    }
+
+    /// As [`Self::accessed`]. If `strict`, a recent access time is updated too.
+    pub(crate) fn update_access_time(
+        &self,
+        ino: Ino,
+        now: Time,
+        strict: bool,
+    ) -> Result<bool, FsError> {
         let file = self.getattr(ino)?;
-        if ino.snapshot() != 0 || !is_stale(&file, now) || file.flags & (APPEND | IMMUTABLE) != 0 {
+        let is_due = strict || is_stale(&file, now);
+        if ino.snapshot() != 0 || !is_due || file.flags & (APPEND | IMMUTABLE) != 0 {
             return Ok(false);
         }
         let mut noted = true;

@@ -3,10 +3,10 @@
 mod answers;
 mod flags;
 mod handles;
+mod kernel;
 mod setgid;
 mod writes;
 
-use super::MountFlags;
 use super::caller_identity::readable_xattrs;
 use super::convert::{
     answer, birth_time, caller, creator, file_type, ino, nothing, now, time_change,
@@ -19,17 +19,17 @@ use super::syncer::Syncer;
 use super::waits::{SharedReply, Waits};
 use super::workers::{BusyWorker, Workers};
 use super::write_retry::WriteRetry;
-use crate::filesystem::{AttributeChange, FileSystem, FsError, NewMode, Seek, is_acl};
+use super::{MoreMountFlags, MountFlags};
+use crate::filesystem::{AttributeChange, FileSystem, NewMode, Seek, is_acl};
 use crate::namespace::{RenameMode, XattrMode};
 use answers::{forget_attributes, reply_empty, reply_xattr};
 use flags::FlagsRequest;
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags,
-    Forget, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, Notifier,
-    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs,
-    ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow,
-    WriteFlags,
+    Forget, Generation, INodeNo, IoctlFlags, KernelConfig, LockOwner, Notifier, OpenFlags, Owner,
+    RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
+    ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
 use qsfs_metrics::{Histogram, HistogramTimer};
 use std::cell::RefCell;
@@ -45,12 +45,8 @@ use tracing::Span;
 use tracing::span::EnteredSpan;
 use writes::WriteRequest;
 
-/// Largest write request, and about the size of read requests.
-const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// A read of this size is usually read-ahead, of which the kernel sends several at once.
 const LONG_READ_BYTES: u32 = 64 << 10;
-/// Most background requests, such as read-ahead, that the kernel may send before it gets answers.
-const BACKGROUND_REQUESTS_MAX: u16 = 64;
 /// Most bytes copied by one request: the largest number of whole pages that the 32-bit answer can express.
 const COPY_BYTES_MAX: u32 = u32::MAX - 4095;
 /// Inode numbers are never reused.
@@ -74,6 +70,7 @@ pub(super) struct Adapter {
     /// group.
     allows_idmap: bool,
     flags: MountFlags,
+    more_flags: MoreMountFlags,
     /// The kernel checks who may set the flags of `chattr`.
     checks_flags: bool,
     opened: Arc<OpenedInodes>,
@@ -94,7 +91,7 @@ impl Adapter {
         runtime: Handle,
         ttl: Duration,
         allows_idmap: bool,
-        flags: MountFlags,
+        (flags, more_flags): (MountFlags, MoreMountFlags),
         opened: Arc<OpenedInodes>,
         ended: watch::Sender<bool>,
     ) -> std::io::Result<Self> {
@@ -110,6 +107,7 @@ impl Adapter {
             ttl,
             allows_idmap,
             flags,
+            more_flags,
             checks_flags: false,
             opened,
             mappable: MappableFiles::default(),
@@ -130,48 +128,6 @@ impl Adapter {
 
     pub(super) fn workers(&self) -> Arc<Workers> {
         Arc::clone(&self.workers)
-    }
-
-    /// How long the kernel may cache the names of a directory. Those of snapshots change without its knowledge.
-    fn name_ttl(&self, directory: INodeNo) -> Duration {
-        if ino(directory).is_snapshot_list() {
-            Duration::ZERO
-        } else {
-            self.ttl
-        }
-    }
-
-    /// How long the kernel of the only writer may cache that a name is missing. The hidden directory appears with the
-    /// next snapshot, and it can get any name that begins with a dot.
-    fn missing_name_ttl(&self, directory: INodeNo, name: &OsStr) -> Duration {
-        match self
-            .filesystem
-            .is_hidden_entry(ino(directory), name.as_bytes())
-        {
-            Ok(false) if name.as_bytes().starts_with(b".") => super::FOLLOWER_TTL,
-            Ok(false) => self.ttl,
-            Ok(true) | Err(_) => Duration::ZERO,
-        }
-    }
-
-    /// The handle of a file that is opened with these flags.
-    fn new_handle(&self, flags: i32) -> FileHandle {
-        // `O_SYNC` includes the bit of `O_DSYNC`.
-        let syncs_writes = self.flags.sync || flags & libc::O_DSYNC != 0;
-        handles::new(self.filesystem.write_period().unwrap_or(0), syncs_writes)
-    }
-
-    /// Refuses changes through a file that was opened before a handover.
-    fn check_handle(&self, handle: FileHandle) -> Result<(), FsError> {
-        self.filesystem.check_period(handles::write_period(handle))
-    }
-
-    fn open_flags(&self) -> FopenFlags {
-        if self.exclusive {
-            FopenFlags::FOPEN_KEEP_CACHE
-        } else {
-            FopenFlags::empty()
-        }
     }
 }
 
@@ -212,38 +168,7 @@ impl Adapter {
 
 impl Filesystem for Adapter {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        let mut wanted = vec![
-            InitFlags::FUSE_PARALLEL_DIROPS,
-            InitFlags::FUSE_ASYNC_DIO,
-            InitFlags::FUSE_EXPORT_SUPPORT,
-            InitFlags::FUSE_DO_READDIRPLUS,
-            InitFlags::FUSE_READDIRPLUS_AUTO,
-            InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-            InitFlags::FUSE_POSIX_ACL,
-            // A default ACL replaces the umask, so the filesystem must apply it.
-            InitFlags::FUSE_DONT_MASK,
-        ];
-        // FUSE_ATOMIC_O_TRUNC is not used: it truncates a file before the kernel notices that it is a running program.
-        if self.allows_idmap {
-            wanted.push(InitFlags::FUSE_ALLOW_IDMAP);
-        }
-        if self.exclusive {
-            wanted.push(InitFlags::FUSE_CACHE_SYMLINKS);
-            wanted.push(InitFlags::FUSE_EXPLICIT_INVAL_DATA);
-        } else {
-            wanted.push(InitFlags::FUSE_AUTO_INVAL_DATA);
-        }
-        for flag in wanted {
-            // Older kernels work without it.
-            if config.add_capabilities(flag).is_err() {
-                tracing::debug!(?flag, "the kernel does not support this feature");
-            }
-        }
-        // This capability and the check were both added in Linux 5.13.
-        self.checks_flags = config.capabilities().contains(InitFlags::FUSE_SETXATTR_EXT);
-        // An error only means that the kernel uses smaller requests.
-        let _ = config.set_max_write(REQUEST_BYTES_MAX);
-        let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
+        self.negotiate(config);
         Ok(())
     }
 
@@ -689,7 +614,9 @@ impl Filesystem for Adapter {
 
     fn opendir(&self, request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let _begun = begin_request!(self, request, "opendir", file);
-        self.note_access(file, flags);
+        if !self.more_flags.nodiratime {
+            self.note_access(file, flags);
+        }
         match self.filesystem.opendir(ino(file)) {
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
             Err(error) => reply.error(answer("opendir", &error)),

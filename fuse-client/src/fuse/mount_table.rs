@@ -42,6 +42,26 @@ pub fn mounts_of(volume: &str) -> Vec<PathBuf> {
     lines.filter(of_volume).map(|line| line.path).collect()
 }
 
+/// The options of a mount, and then those of its filesystem. They are no part of the entry, because they can change.
+pub(super) fn options_of(entry: &MountTableEntry) -> Vec<String> {
+    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let (table, start) = (String::from_utf8_lossy(&table), format!("{} ", entry.id));
+    let line = table.lines().find(|line| line.starts_with(&start));
+    let mut fields = line.unwrap_or_default().split(' ');
+    let lists = fields.nth(5).into_iter().chain(fields.next_back());
+    lists
+        .flat_map(|list| list.split(','))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Whether the filesystem of this entry is mounted anywhere, for example by a bind mount.
+pub(super) fn has_mounts_of(entry: &MountTableEntry) -> bool {
+    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let mut lines = parse(&table).into_iter();
+    lines.any(|line| (&line.device, &line.source) == (&entry.device, &entry.source))
+}
+
 /// All mounts at exactly this path; each hides the previous one.
 pub(super) fn all_mounted_at(path: &Path) -> Vec<MountTableEntry> {
     let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();

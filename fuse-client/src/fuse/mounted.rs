@@ -41,6 +41,16 @@ impl MountedVolume {
         mount_table::all_mounted_at(self.path()).contains(&self.line)
     }
 
+    /// Whether this filesystem is still mounted at any path of this mount namespace.
+    pub fn is_mounted_anywhere(&self) -> bool {
+        mount_table::has_mounts_of(&self.line)
+    }
+
+    /// The options that the mount table shows now.
+    pub fn options(&self) -> Vec<String> {
+        mount_table::options_of(&self.line)
+    }
+
     /// Unmounts this volume, never another filesystem mounted at the same path. Fails with [`FuseError::Busy`] while
     /// files are open, unless `lazy` is set: then the mount point becomes free at once and the filesystem ends when the
     /// last file is closed.

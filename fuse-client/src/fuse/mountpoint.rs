@@ -20,7 +20,8 @@ pub fn is_mount_point(path: &Path) -> bool {
     resolve(path).is_ok_and(|absolute| mounted_at(&absolute).is_some())
 }
 
-/// Checks that the path is an empty directory at which nothing is mounted. Detaches a dead QSFS mount first.
+/// Checks that the path is an empty directory at which nothing is mounted, or an automount point. Detaches a dead
+/// QSFS mount first.
 pub fn check_mount_point(path: &Path) -> Result<MountPoint, FuseError> {
     let refuse = |reason: String| FuseError::MountPoint {
         path: path.to_path_buf(),
@@ -33,7 +34,15 @@ pub fn check_mount_point(path: &Path) -> Result<MountPoint, FuseError> {
         )),
         _ => refuse(error.to_string()),
     })?;
-    let detached_dead_mount = detach_dead_mount(&absolute)?;
+    // For `x-systemd.automount`, the volume is mounted on top of this placeholder. Looking inside would trigger it.
+    let is_automount = || mounted_at(&absolute).is_some_and(|line| line.kind == "autofs");
+    let detached_dead_mount = !is_automount() && detach_dead_mount(&absolute)?;
+    if is_automount() {
+        return Ok(MountPoint {
+            path: absolute,
+            detached_dead_mount,
+        });
+    }
     let metadata = std::fs::metadata(&absolute).map_err(|error| refuse(error.to_string()))?;
     if !metadata.is_dir() {
         return Err(refuse("it is not a directory".into()));

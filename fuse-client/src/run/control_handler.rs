@@ -58,6 +58,9 @@ impl Handler for ControlHandler {
             }
             Request::Info { path } => self.info(&path).await,
             Request::Report => Ok(self.report()),
+            Request::Metrics => Ok(Answer::Metrics {
+                text: qsfs_metrics::render(),
+            }),
             Request::Limit { change } => {
                 self.session.change_limits(&change);
                 tracing::info!(limits = ?self.session.limits(), "the limits of the mount were changed");

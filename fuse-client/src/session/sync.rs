@@ -1,6 +1,7 @@
 //! `qsfs sync`: seals and pushes everything, and waits until it is committed and meets the policy.
 
 use super::Session;
+use super::stranded::USUAL_WINDOW;
 use crate::backlog::WaitLimit;
 use crate::cluster::PolicyStanding;
 use crate::control::{Progress, Synced};
@@ -99,7 +100,10 @@ impl Session {
         self.until_verified(limit, !allow_degraded).await?;
         if let Some(lease) = &self.lease() {
             let report = self.mount.client_report();
-            lease::tell(self.context.cluster.as_ref(), lease, report).await;
+            tokio::join!(
+                lease::tell(self.context.cluster.as_ref(), lease, report),
+                self.stranded.update(USUAL_WINDOW)
+            );
         }
         let waits = |datafiles: usize| {
             progress(Progress {

@@ -13,6 +13,8 @@
 //! STATE/received/                    data that a follower has from the tail of the writer
 //! STATE/spool/                       objects that are being pushed, unlinked as soon as they are created
 //! STATE/aside/epoch-{epoch}/         what a fenced writer had not pushed ([`super::fenced_data`])
+//! STATE/exported/epoch-{epoch}       exists if `cache export` has copied all of that
+//! STATE/stranded                     exists if metad may have a report about this directory ([`crate::stranded`])
 //! ```
 //!
 //! The last suffix is the [`Stage`] of the datafile. The push queue is derived from it at every start, so it survives a restart.
@@ -163,6 +165,16 @@ impl StateDir {
     /// Datafiles that were never pushed and are not part of the volume any more.
     pub fn aside(&self) -> PathBuf {
         self.root.join("aside")
+    }
+
+    /// Has a file for each epoch whose unpushed changes were exported.
+    pub(crate) fn exported(&self) -> PathBuf {
+        self.root.join("exported")
+    }
+
+    /// Exists if metad may have a report of changes that are only here.
+    pub(crate) fn stranded(&self) -> PathBuf {
+        self.root.join("stranded")
     }
 
     /// Path of a datafile.

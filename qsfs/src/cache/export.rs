@@ -2,16 +2,14 @@
 //! volume.
 
 use crate::exit::{self, CommandError};
-use crate::key::endpoints;
 use crate::table::{TextTable, print, print_json};
 use crate::umount::control_error;
-use crate::{mount, units};
+use crate::units;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fuse_client::control::{Answer, Client, Report, Request};
 use qsfs_fuse_client::error::MountError;
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_fuse_client::state::{ClientFile, StateLock, lock};
 use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_fuse_client::unpushed::{
@@ -58,7 +56,7 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
         }
     };
     let media: Arc<dyn Media> = Arc::new(DiskMedia);
-    let (kept, _unmounted) = kept(&media, &state).await?;
+    let (kept, unmounted) = kept(&media, &state).await?;
     let mut found = Vec::new();
     for kept in kept {
         let scratch = tempfile::tempdir().context("creating a temporary directory")?;
@@ -77,6 +75,9 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
     });
     if let Some(target) = &arguments.to {
         export(&mut found, &media, &state, target, cluster).await?;
+        if let Err(error) = note_exported(&found, &state, unmounted.is_some(), cluster).await {
+            warn(&format!("the finding DATA_STRANDED may stay: {error:#}"));
+        }
     }
     if arguments.json {
         print_json("unpushed", &found.iter().map(as_json).collect::<Vec<_>>())?;
@@ -84,6 +85,31 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
         show(&found, &state, arguments.to.as_deref())?;
     }
     findings(&found)
+}
+
+/// Ends the finding about the epochs that were exported completely. A mount that runs tells metad by itself.
+async fn note_exported(
+    found: &[EpochExport],
+    state: &StateDir,
+    is_unmounted: bool,
+    cluster: Option<&Path>,
+) -> anyhow::Result<()> {
+    for EpochExport {
+        unpushed, exported, ..
+    } in found
+    {
+        if unpushed.damage.is_empty()
+            && exported
+                .as_ref()
+                .is_some_and(|done| done.problems.is_empty())
+        {
+            qsfs_fuse_client::stranded::note_exported(state, unpushed.kept.epoch)?;
+        }
+    }
+    match is_unmounted {
+        true => super::stranded::report(state, cluster).await,
+        false => Ok(()),
+    }
 }
 
 async fn report(client: &Client) -> Result<Report, qsfs_fuse_client::control::ControlError> {
@@ -161,9 +187,8 @@ async fn export(
 /// Connects to the backends to fetch data that is not stored locally. The key comes from the state directory,
 /// and so does the identity if there is no cluster file.
 async fn connect(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<ExportConnection> {
-    let kit = RecoveryKit::load(&state.kit())?;
-    let (context, _) = mount::resolve_identity(cluster, Some(&kit))?;
-    Ok(ExportConnection::open(&endpoints::with_known(context, Some(&kit)), &kit).await?)
+    let (connection, kit) = super::stranded::connect(state, cluster)?;
+    Ok(ExportConnection::open(connection.context(), &kit).await?)
 }
 
 fn as_json(found: &EpochExport) -> Value {

@@ -56,15 +56,18 @@ fn entries(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
+pub(super) fn total_bytes(kept: &[FencedDatafile]) -> u64 {
+    kept.iter().map(|file| file.bytes).sum()
+}
+
 /// Summarises the datafiles in one sentence; `None` if there are none.
 pub(crate) fn summary(kept: &[FencedDatafile], state_dir: &Path) -> Option<String> {
-    let bytes = kept.iter().map(|file| file.bytes).sum();
     (!kept.is_empty()).then(|| {
         format!(
             "{} datafiles ({}) were not pushed before another client took over the volume; the volume has only what had reached the tail. \
              They are kept in {}",
             kept.len(),
-            units::bytes(bytes),
+            units::bytes(total_bytes(kept)),
             StateDir::new(state_dir).aside().display()
         )
     })

@@ -2,11 +2,14 @@
 
 use super::MountArguments;
 use crate::exit;
+use anyhow::{Context as _, ensure};
 use clap::Parser;
+use nix::unistd::geteuid;
 use qsfs_fuse_client::fuse::MountedVolume;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use tokio::process::Command;
 
 /// How long new attempts begin while the cluster does not answer. After a power failure all machines start at once. systemd gives a mount
 /// 90 seconds, and one attempt takes up to 30.
@@ -60,7 +63,7 @@ pub(crate) struct HelperArguments {
 
 impl HelperArguments {
     /// The same as a command line of `qsfs mount`.
-    pub(crate) fn command_line(&self) -> Vec<OsString> {
+    pub(crate) fn command_line(&self) -> Result<Vec<OsString>, clap::Error> {
         let mut line: Vec<OsString> = ["qsfs", "mount", "--as-helper"].map(OsString::from).into();
         for option in &self.options {
             let (name, value) = option.split_at(option.find('=').unwrap_or(option.len()));
@@ -78,9 +81,43 @@ impl HelperArguments {
                 line.extend(["-o".into(), option.into()]);
             }
         }
-        let volume = self.volume.strip_prefix("qsfs:").unwrap_or(&self.volume);
-        line.extend(["--".into(), volume.into(), self.dir.clone()]);
-        line
+        let volume = match self.volume.strip_prefix("qsfs:") {
+            Some(volume) => volume.into(),
+            None if self.volume.starts_with('/') => {
+                typed_source(Path::new(&self.volume), Path::new("."))?
+            }
+            None => self.volume.clone().into(),
+        };
+        line.extend(["--".into(), volume, self.dir.clone()]);
+        Ok(line)
+    }
+}
+
+/// The name that was typed. If the working directory has an entry of that name, mount(8) passes the real path of the
+/// entry instead. At boot that directory is `/`, which has entries such as `data` and `home`.
+fn typed_source(source: &Path, working_dir: &Path) -> Result<OsString, clap::Error> {
+    let entries = std::fs::read_dir(working_dir)
+        .into_iter()
+        .flatten()
+        .flatten();
+    // Other entries are not looked at, because they may be mounts that hang.
+    let mut names: Vec<OsString> = entries
+        .filter(|entry| {
+            source.file_name() == Some(&entry.file_name())
+                || entry.file_type().is_ok_and(|kind| kind.is_symlink())
+        })
+        .filter(|entry| entry.path().canonicalize().is_ok_and(|real| real == source))
+        .map(|entry| entry.file_name())
+        .collect();
+    match names.pop() {
+        Some(name) if names.is_empty() => Ok(name),
+        _ => {
+            let text = format!(
+                "the source {} does not name one volume; write it as qsfs:NAME\n",
+                source.display()
+            );
+            Err(clap::Error::raw(clap::error::ErrorKind::InvalidValue, text))
+        }
     }
 }
 
@@ -104,7 +141,59 @@ pub(super) async fn run(
             {
                 tokio::time::sleep(RETRY_PAUSE).await
             }
-            outcome => return outcome,
+            outcome => break outcome?,
         }
+    }
+    if let Err(error) = mark_as_remote(&arguments.dir).await {
+        tracing::warn!("a shutdown may stop the network before this mount has pushed: {error:#}");
+    }
+    Ok(())
+}
+
+/// Makes systemd end the mount before the network and the local agents.
+///
+/// Once a filesystem is mounted, systemd takes `_netdev` from the records of mount(8) and no longer from `/etc/fstab`.
+/// mount(8) records the source as it was typed, which does not match `qsfs:NAME` in the mount table.
+async fn mark_as_remote(dir: &Path) -> anyhow::Result<()> {
+    if !geteuid().is_root() || !crate::daemon::has_systemd() {
+        return Ok(());
+    }
+    let volume = MountedVolume::find(dir).context("the mount has ended")?;
+    let status = Command::new("/bin/mount")
+        .args([
+            "--fake",
+            "--internal-only",
+            "--no-canonicalize",
+            "-t",
+            "fuse.qsfs",
+            "-o",
+            "_netdev",
+        ])
+        .arg(format!("qsfs:{}", volume.name()))
+        .arg(volume.path())
+        .status()
+        .await
+        .context("running /bin/mount")?;
+    ensure!(status.success(), "`mount --fake` has failed with {status}");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    #[test]
+    fn a_source_that_mount_has_made_a_path_is_the_name_that_was_typed() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        std::fs::create_dir_all(root.join("data/inner")).unwrap();
+        std::os::unix::fs::symlink("data/inner", root.join("home")).unwrap();
+        let typed = |path: &str| typed_source(&root.join(path), &root).ok();
+        assert_eq!(typed("data"), Some("data".into()));
+        assert_eq!(typed("data/inner"), Some("home".into()));
+        assert_eq!(typed("other"), None);
+        std::os::unix::fs::symlink("data", root.join("backup")).unwrap();
+        assert_eq!(typed("data"), None, "either of two volumes may be meant");
     }
 }

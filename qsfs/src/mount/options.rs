@@ -1,81 +1,62 @@
 //! Mount options (`-o`) as for mount(8), including those that `/etc/fstab` and `mount -o remount` pass.
 
-use qsfs_fuse_client::fuse::{Access, MountFlags};
+use nix::unistd::{getgid, getuid};
+use qsfs_fuse_client::fuse::{Access, MoreMountFlags, MountFlags};
 
-/// Supported options.
-const KNOWN: [&str; 18] = [
-    "ro",
-    "rw",
-    "noatime",
-    "relatime",
-    "allow_other",
-    "allow_root",
-    "dev",
-    "nodev",
-    "suid",
-    "nosuid",
-    "exec",
-    "noexec",
-    "sync",
-    "async",
-    "dirsync",
-    "nosnapdir",
-    "remount",
-    "defaults",
-];
+/// Options with an effect, as an error lists them.
+const KNOWN: &str = "ro, rw, noatime, relatime, strictatime, nodiratime, lazytime, allow_other, allow_root, dev, \
+                     nodev, suid, nosuid, exec, noexec, sync, async, dirsync, nosymfollow, nosnapdir, remount, \
+                     max_read=BYTES, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT";
 
-/// Accepted options without effect: they are meant for mount(8), systemd or the kernel, or are always on.
-const WITHOUT_EFFECT: [&str; 19] = [
+/// Options that mount(8) or systemd carry out, or that say what is always so.
+const HANDLED_ELSEWHERE: [&str; 11] = [
+    "",
     "auto",
     "noauto",
-    "user",
     "nouser",
-    "users",
-    "owner",
-    "group",
     "nofail",
     "_netdev",
-    "diratime",
-    "nodiratime",
-    "norelatime",
-    "nostrictatime",
-    "nolazytime",
-    "iversion",
-    "noiversion",
+    "defaults",
     "default_permissions",
-    "nosymfollow",
+    "noiversion",
     "silent",
+    "subtype=qsfs",
 ];
 
-/// Prefixes of further options without effect, which have a value or a custom name.
-const PREFIXES_WITHOUT_EFFECT: [&str; 9] = [
-    "x-",
-    "X-",
-    "comment=",
-    "subtype=",
-    "fsname=",
-    "user_id=",
-    "group_id=",
-    "max_read=",
-    "user=",
-];
+/// The same for options with a value or a custom name.
+const PREFIXES_HANDLED_ELSEWHERE: [&str; 4] = ["x-", "X-", "comment=", "fsname=qsfs:"];
 
-/// Rejects unknown options instead of ignoring them.
+/// Refuses an option that would be ignored.
 pub(crate) fn check(option: &str) -> Result<String, String> {
-    let known = KNOWN.contains(&option)
+    let is_known = ParsedOptions::default().apply(option)
         || crate::limit::is_mount_option(option)
-        || WITHOUT_EFFECT.contains(&option)
-        || PREFIXES_WITHOUT_EFFECT
-            .iter()
-            .any(|prefix| option.starts_with(prefix));
-    if known || option.is_empty() {
-        Ok(option.to_owned())
-    } else {
-        Err(format!(
-            "not a mount option of a volume; supported are {}, upload_limit=RATE, download_limit=RATE, \
-             max_at_risk=LIMIT",
-            KNOWN.join(", ")
-        ))
+        || HANDLED_ELSEWHERE.contains(&option)
+        || PREFIXES_HANDLED_ELSEWHERE.iter().any(|prefix| option.starts_with(prefix))
+        // A remount repeats these two from the mount table; `check_owner` checks those of a new mount.
+        || option.starts_with("user_id=")
+        || option.starts_with("group_id=");
+    match is_known {
+        true => Ok(option.to_owned()),
+        false => Err(format!(
+            "not a mount option of a volume; supported are {KNOWN}"
+        )),
+    }
+}
+
+/// Refuses options that would give a new mount to another user than the one who mounts.
+pub(super) fn check_owner(options: &[String]) -> Result<(), String> {
+    let own = [
+        format!("user_id={}", getuid()),
+        format!("group_id={}", getgid()),
+    ];
+    let is_foreign = |option: &&String| {
+        (option.starts_with("user_id=") || option.starts_with("group_id=")) && !own.contains(option)
+    };
+    match options.iter().find(is_foreign) {
+        Some(option) => Err(format!(
+            "{option} cannot be set: a mount belongs to the user who mounts it"
+        )),
+        None => Ok(()),
     }
 }
 
@@ -89,35 +70,50 @@ pub(crate) struct ParsedOptions {
     /// Directories have no hidden entry `.snapshots`.
     pub(crate) hide_snapshots: bool,
     pub(crate) flags: MountFlags,
+    pub(crate) more_flags: MoreMountFlags,
 }
 
 impl ParsedOptions {
-    /// Applies options that passed [`check`] to `flags`.
-    pub(crate) fn new(options: &[String], flags: MountFlags) -> Self {
-        let mut all = Self {
-            flags,
-            ..Self::default()
-        };
+    /// Adds options that passed [`check`].
+    pub(crate) fn with(mut self, options: &[String]) -> Self {
         for option in options {
-            let flags = &mut all.flags;
-            match option.as_str() {
-                "ro" => all.read_only = Some(true),
-                "rw" => all.read_only = Some(false),
-                "remount" => all.remount = true,
-                "nosnapdir" => all.hide_snapshots = true,
-                "allow_other" => flags.access = Access::Everybody,
-                "allow_root" => flags.access = Access::OwnerAndRoot,
-                "noatime" => flags.relatime = false,
-                "relatime" => flags.relatime = true,
-                "dev" | "nodev" => flags.dev = option == "dev",
-                "suid" | "nosuid" => flags.suid = option == "suid",
-                "exec" | "noexec" => flags.exec = option == "exec",
-                "sync" | "async" => flags.sync = option == "sync",
-                "dirsync" => flags.dirsync = true,
-                _ => {}
-            }
+            self.apply(option);
         }
-        all
+        self
+    }
+
+    /// Returns whether the option is one of those with an effect here.
+    fn apply(&mut self, option: &str) -> bool {
+        let (flags, more) = (&mut self.flags, &mut self.more_flags);
+        match option.split_once('=').unwrap_or((option, "")) {
+            ("ro" | "rw", "") => self.read_only = Some(option == "ro"),
+            ("remount", "") => self.remount = true,
+            ("nosnapdir", "") => self.hide_snapshots = true,
+            ("allow_other", "") => flags.access = Access::Everybody,
+            ("allow_root", "") => flags.access = Access::OwnerAndRoot,
+            ("noatime", "") => (flags.relatime, more.strictatime) = (false, false),
+            ("atime" | "relatime", "") => (flags.relatime, more.strictatime) = (true, false),
+            ("strictatime", "") => (flags.relatime, more.strictatime) = (true, true),
+            ("norelatime", "") => flags.relatime = more.strictatime,
+            ("nostrictatime", "") => more.strictatime = false,
+            ("diratime" | "nodiratime", "") => more.nodiratime = option == "nodiratime",
+            ("lazytime" | "nolazytime", "") => more.lazytime = option == "lazytime",
+            ("symfollow" | "nosymfollow", "") => more.nosymfollow = option == "nosymfollow",
+            ("dev" | "nodev", "") => flags.dev = option == "dev",
+            ("suid" | "nosuid", "") => flags.suid = option == "suid",
+            ("exec" | "noexec", "") => flags.exec = option == "exec",
+            ("sync" | "async", "") => flags.sync = option == "sync",
+            ("dirsync", "") => flags.dirsync = true,
+            // These imply the same as in mount(8). `user=NAME` only records who has mounted.
+            ("user" | "users", "") => (flags.dev, flags.suid, flags.exec) = (false, false, false),
+            ("owner" | "group", "") => (flags.dev, flags.suid) = (false, false),
+            ("user", _) => {}
+            ("max_read", bytes) if bytes.parse::<u32>().is_ok() => {
+                more.max_read = bytes.parse().ok()
+            }
+            _ => return false,
+        }
+        true
     }
 }
 
@@ -142,12 +138,39 @@ mod tests {
                 exec: false,
                 ..MountFlags::default()
             },
+            more_flags: MoreMountFlags::default(),
         };
-        assert_eq!(
-            ParsedOptions::new(&options, MountFlags::default()),
-            expected
-        );
+        assert_eq!(ParsedOptions::default().with(&options), expected);
         let refused = check("discard").expect_err("it means nothing here");
         assert!(refused.contains("relatime"), "{refused}");
+    }
+
+    #[test]
+    fn no_option_is_accepted_and_ignored() {
+        for option in [
+            "iversion",
+            "fsname=disk",
+            "subtype=ext4",
+            "max_read=much",
+            "ro=no",
+        ] {
+            assert!(check(option).is_err(), "{option}");
+        }
+        assert!(check_owner(&[format!("user_id={}", getuid().as_raw() + 1)]).is_err());
+        for option in [
+            "strictatime",
+            "nodiratime",
+            "lazytime",
+            "nosymfollow",
+            "max_read=4096",
+            "users",
+            "owner",
+        ] {
+            let options = [check(option).expect("it is known")];
+            assert_ne!(
+                ParsedOptions::default().with(&options),
+                ParsedOptions::default()
+            );
+        }
     }
 }

@@ -8,9 +8,8 @@ use crate::umount::control_error;
 use anyhow::{Context as _, bail};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
-use nix::sys::statvfs::{FsFlags, statvfs};
 use qsfs_fuse_client::control::{Answer, Client, LimitsChange, Request, find};
-use qsfs_fuse_client::fuse::{MountFlags, MountedVolume};
+use qsfs_fuse_client::fuse::MountedVolume;
 use std::time::Duration;
 
 /// Time limit for the mount to report whether it follows another writer.
@@ -28,26 +27,36 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
                 dir.display()
             )
         })?;
-    let kept = statvfs(dir)
-        .with_context(|| format!("reading the flags of {}", dir.display()))?
-        .flags();
-    let has = |flag| kept.contains(flag);
-    let present = MountFlags {
-        relatime: !has(FsFlags::ST_NOATIME),
-        dev: !has(FsFlags::ST_NODEV),
-        suid: !has(FsFlags::ST_NOSUID),
-        exec: !has(FsFlags::ST_NOEXEC),
-        sync: has(FsFlags::ST_SYNCHRONOUS),
-        ..MountFlags::default()
+    let mut present = ParsedOptions::default();
+    // The mount table shows `strictatime` by naming neither `noatime` nor `relatime`.
+    (present.flags.relatime, present.more_flags.strictatime) = (true, true);
+    let shown = volume.options();
+    let (present, was_read_only) = (
+        present.with(&shown),
+        shown.iter().any(|option| option == "ro"),
+    );
+    let wanted = ParsedOptions {
+        read_only: None,
+        ..present
+    }
+    .with(&arguments.options);
+    let fixed = |options: &ParsedOptions| {
+        let more = options.more_flags;
+        (
+            options.flags.relatime,
+            more.strictatime,
+            more.nodiratime,
+            more.max_read,
+        )
     };
-    let wanted = ParsedOptions::new(&arguments.options, present);
-    if wanted.flags.relatime != present.relatime {
+    if fixed(&wanted) != fixed(&present) {
         bail!(
-            "a remount cannot change relatime or noatime; unmount {} and mount it again",
+            "a remount cannot change max_read or the options of access times, such as relatime or noatime; unmount {} \
+             and mount it again",
             dir.display()
         );
     }
-    let read_only = wanted.read_only.unwrap_or(has(FsFlags::ST_RDONLY));
+    let read_only = wanted.read_only.unwrap_or(was_read_only);
     if !read_only && is_follower(&volume).await {
         bail!(
             "{} was mounted read-only and follows the writer of the volume; to write, unmount it and mount it without `-o ro`",
@@ -57,7 +66,9 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
     if limits != LimitsChange::default() {
         limit::change(&Client::find(dir).map_err(control_error)?, limits).await?;
         // Limits alone need no privileges.
-        if wanted.flags == present && read_only == has(FsFlags::ST_RDONLY) {
+        if (wanted.flags, wanted.more_flags, read_only)
+            == (present.flags, present.more_flags, was_read_only)
+        {
             return Ok(());
         }
     }
@@ -73,7 +84,10 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
     let flags = flags
         .into_iter()
         .filter_map(|(set, flag)| set.then_some(flag))
-        .fold(MsFlags::MS_REMOUNT, |all, flag| all | flag);
+        .fold(
+            MsFlags::MS_REMOUNT | wanted.more_flags.for_kernel(),
+            |all, flag| all | flag,
+        );
     let none = None::<&str>;
     match mount(none, volume.path(), none, flags, none) {
         Ok(()) => Ok(()),

@@ -37,7 +37,8 @@ impl Adapter {
         if !(self.flags.relatime && self.filesystem.write_period().is_some() && reads) {
             return;
         }
-        match self.filesystem.accessed(ino(file), now()) {
+        let strict = self.more_flags.strictatime;
+        match self.filesystem.update_access_time(ino(file), now(), strict) {
             Ok(true) => forget_attributes(&self.notifier, file),
             Ok(false) => {}
             // Opening the file succeeds without it.

@@ -1,0 +1,102 @@
+//! Options of mount(8) that fuser cannot pass to the kernel.
+//!
+//! They must be given when the filesystem is mounted. A later remount would not reach the copies of the mount in other
+//! mount namespaces, such as those of containers.
+
+use super::adapter::Adapter;
+use fuser::{Config, MountOption, Session, SessionACL};
+use nix::mount::{MsFlags, mount};
+use nix::unistd::{geteuid, getgid, getuid};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+
+/// Options of mount(8) beside [`super::MountFlags`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct MoreMountFlags {
+    /// With `relatime`, every access updates the access time.
+    pub strictatime: bool,
+    /// Directories keep their access time.
+    pub nodiratime: bool,
+    /// Times need not be durable before the next sync. That is always so.
+    pub lazytime: bool,
+    /// Paths do not lead through symbolic links; only root can enable this.
+    pub nosymfollow: bool,
+    /// Most bytes of one read request of the kernel.
+    pub max_read: Option<u32>,
+}
+
+impl MoreMountFlags {
+    /// The flags for mount(2).
+    pub fn for_kernel(self) -> MsFlags {
+        let mut flags = MsFlags::empty();
+        flags.set(MsFlags::MS_STRICTATIME, self.strictatime);
+        flags.set(MsFlags::MS_NODIRATIME, self.nodiratime);
+        flags.set(MsFlags::MS_LAZYTIME, self.lazytime);
+        flags.set(
+            MsFlags::from_bits_retain(libc::MS_NOSYMFOLLOW),
+            self.nosymfollow,
+        );
+        flags
+    }
+}
+
+/// Mounts the filesystem. The adapter handles access times itself, so other users than root can do without these flags.
+pub(super) fn start_session(
+    adapter: Adapter,
+    mount_point: &Path,
+    config: Config,
+    more: MoreMountFlags,
+) -> io::Result<Session<Adapter>> {
+    if geteuid().is_root() && !more.for_kernel().is_empty() {
+        let device = mount_as_root(mount_point, &config, more.for_kernel())?;
+        return Session::from_fd(adapter, device.into(), config.acl, config);
+    }
+    if more.nosymfollow {
+        return Err(io::Error::other(
+            "only root can give the option nosymfollow",
+        ));
+    }
+    Session::new(adapter, mount_point, &config)
+}
+
+/// Returns the device from which the requests are read.
+fn mount_as_root(mount_point: &Path, config: &Config, mut flags: MsFlags) -> io::Result<File> {
+    let device = File::options().read(true).write(true).open("/dev/fuse")?;
+    let (descriptor, uid, gid) = (device.as_raw_fd(), getuid(), getgid());
+    let mut data = format!("fd={descriptor},rootmode=40000,user_id={uid},group_id={gid}");
+    let mut source = "";
+    flags |= MsFlags::MS_NODEV | MsFlags::MS_NOSUID;
+    for option in &config.mount_options {
+        match option {
+            MountOption::FSName(name) => source = name,
+            MountOption::CUSTOM(text) => data = format!("{data},{text}"),
+            MountOption::DefaultPermissions => data.push_str(",default_permissions"),
+            MountOption::Dev => flags.remove(MsFlags::MS_NODEV),
+            MountOption::Suid => flags.remove(MsFlags::MS_NOSUID),
+            MountOption::NoAtime => flags.insert(MsFlags::MS_NOATIME),
+            MountOption::NoExec => flags.insert(MsFlags::MS_NOEXEC),
+            MountOption::Sync => flags.insert(MsFlags::MS_SYNCHRONOUS),
+            MountOption::DirSync => flags.insert(MsFlags::MS_DIRSYNC),
+            MountOption::RO => flags.insert(MsFlags::MS_RDONLY),
+            other => {
+                return Err(io::Error::other(format!(
+                    "cannot pass the option {other:?}"
+                )));
+            }
+        }
+    }
+    if config.acl != SessionACL::Owner {
+        data.push_str(",allow_other");
+    }
+    mount(
+        Some(source),
+        mount_point,
+        Some("fuse"),
+        flags,
+        Some(data.as_str()),
+    )?;
+    Ok(device)
+}

@@ -1,0 +1,126 @@
+//! Keeps the report of a running mount about changes that only its machine has ([`crate::stranded`]).
+//!
+//! A writer reports them before anything has failed, because it cannot do so after its machine is lost.
+
+use super::mount::Mount;
+use crate::error::MountError;
+use crate::push::transfer::TransferContext;
+use crate::store::now_ms;
+use crate::stranded::{self, describe, is_exported};
+use qsfs_proto::api::{MetadError, StrandedData};
+use qsfs_zstor::id::ClientId;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::task::block_in_place;
+
+/// Age from which a change that is not in the tail is reported. The loss of a writer may always cost so much.
+pub(super) const USUAL_WINDOW: Duration = Duration::from_secs(2);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// What metad has about this state directory.
+#[derive(PartialEq)]
+enum Reported {
+    Unknown,
+    Known(Option<StrandedData>),
+}
+
+pub(super) struct StrandedReporter {
+    context: TransferContext,
+    mount: Arc<Mount>,
+    client: ClientId,
+    reported: Mutex<Reported>,
+}
+
+impl StrandedReporter {
+    pub(super) fn new(
+        context: &TransferContext,
+        mount: &Arc<Mount>,
+        client: ClientId,
+    ) -> Arc<Self> {
+        let reported = match stranded::is_reported(mount.store.dir()) {
+            true => Reported::Unknown,
+            false => Reported::Known(None),
+        };
+        Arc::new(Self {
+            context: context.clone(),
+            mount: Arc::clone(mount),
+            client,
+            reported: Mutex::new(reported),
+        })
+    }
+
+    /// Runs until it is dropped.
+    pub(super) async fn run(self: Arc<Self>) {
+        loop {
+            self.update(USUAL_WINDOW).await;
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Sends a report if the last one is no longer true. Changes within `window` do not count.
+    pub(super) async fn update(&self, window: Duration) {
+        let mut reported = self.reported.lock().await;
+        let data = match block_in_place(|| self.find(window)) {
+            Ok(Reported::Known(data)) if *reported != Reported::Known(data.clone()) => data,
+            Ok(_) => return,
+            Err(error) => return tracing::debug!(%error, "cannot look for stranded data"),
+        };
+        *reported = Reported::Unknown;
+        let (cluster, dir) = (self.context.cluster.as_ref(), self.mount.store.dir());
+        match stranded::report(
+            cluster,
+            dir,
+            (self.context.volume, self.client),
+            data.clone(),
+        )
+        .await
+        {
+            // An older metad refuses the report, and would do so again.
+            Ok(())
+            | Err(MountError::Metad {
+                reason: MetadError::Invalid(_),
+                ..
+            }) => *reported = Reported::Known(data),
+            Err(error) => tracing::debug!(%error, "the report is sent again soon"),
+        }
+    }
+
+    /// What metad should have. Blocking.
+    fn find(&self, window: Duration) -> Result<Reported, MountError> {
+        let (store, epoch) = (&self.mount.store, self.context.epoch.get());
+        let (dir, aside) = (
+            store.dir(),
+            stranded::find_kept_aside(store.media(), store.dir())?,
+        );
+        if aside.is_some() || store.unpushed_journals().is_empty() {
+            return Ok(Reported::Known(aside));
+        }
+        Ok(if store.fenced().is_some() {
+            Reported::Known((!is_exported(dir, epoch)).then(|| describe(dir, epoch, true)))
+        } else if self.mount.pusher().is_some() {
+            Reported::Known(self.is_behind(window).then(|| describe(dir, epoch, false)))
+        } else {
+            // The changes are those of an earlier writer, whose report stays.
+            Reported::Unknown
+        })
+    }
+
+    /// Whether changes older than `window` are neither committed nor in the tail.
+    fn is_behind(&self, window: Duration) -> bool {
+        let Some(oldest_ms) = self.mount.store.at_risk().oldest_ms else {
+            return false;
+        };
+        let newest = self.mount.filesystem.namespace().applied_sequence();
+        let since_ms = self.mount.tail.with(|tail| {
+            let since_ms = if tail.on {
+                tail.unsent_since_ms
+            } else {
+                oldest_ms
+            };
+            (tail.sent < newest).then_some(since_ms)
+        });
+        since_ms
+            .is_some_and(|since_ms| Duration::from_millis(now_ms().abs_diff(since_ms)) >= window)
+    }
+}

@@ -1,0 +1,182 @@
+//! `qsfs cache discard`, and the report of stranded data for a state directory whose mount cannot send it.
+
+use crate::connection::ClusterConnection;
+use crate::key::endpoints;
+use crate::table::{print, print_plan};
+use crate::{mount, units};
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use qsfs_fuse_client::error::MountError;
+use qsfs_fuse_client::kit::RecoveryKit;
+use qsfs_fuse_client::state::{ClientFile, lock};
+use qsfs_fuse_client::store::layout::StateDir;
+use qsfs_fuse_client::stranded;
+use qsfs_proto::api::{MetadError, Mutation};
+use qsfs_zstor::id::{ClientId, VolumeName};
+use std::path::{Path, PathBuf};
+
+/// Arguments of `qsfs cache discard`.
+#[derive(Debug, Args)]
+pub(crate) struct DiscardArguments {
+    /// State directory on this machine whose kept changes are deleted
+    #[arg(long, value_name = "DIR", required_unless_present = "volume")]
+    state_dir: Option<PathBuf>,
+    /// For a machine that is gone: the volume whose finding DATA_STRANDED ends
+    #[arg(
+        long,
+        value_name = "NAME",
+        conflicts_with = "state_dir",
+        requires = "client"
+    )]
+    volume: Option<VolumeName>,
+    /// The client that this finding names
+    #[arg(
+        long,
+        value_name = "ID",
+        requires = "volume",
+        conflicts_with = "state_dir"
+    )]
+    client: Option<ClientId>,
+    /// Carry out the plan; without this option it is only printed
+    #[arg(long)]
+    apply: bool,
+}
+
+/// Runs `qsfs cache discard`.
+pub(super) async fn discard(
+    arguments: &DiscardArguments,
+    cluster: Option<&Path>,
+) -> anyhow::Result<()> {
+    match (&arguments.state_dir, &arguments.volume, arguments.client) {
+        (Some(dir), ..) => {
+            let state = StateDir::new(std::path::absolute(dir)?);
+            delete(&state, cluster, arguments.apply).await
+        }
+        (None, Some(name), Some(client)) => {
+            end_finding(
+                &ClusterConnection::open(cluster)?,
+                name,
+                client,
+                arguments.apply,
+            )
+            .await
+        }
+        _ => bail!("give --state-dir, or --volume and --client"),
+    }
+}
+
+async fn end_finding(
+    connection: &ClusterConnection,
+    name: &VolumeName,
+    client: ClientId,
+    apply: bool,
+) -> anyhow::Result<()> {
+    let volume = connection.volume(name).await?.id;
+    let mut findings = connection.client().status().await?.findings.into_iter();
+    let finding = findings
+        .find(|finding| {
+            finding.subject == name.as_str() && finding.text.contains(&client.to_string())
+        })
+        .with_context(|| {
+            format!("no finding of {name} names client {client}; see `qsfs status --all`")
+        })?;
+    if apply {
+        let data = None;
+        connection
+            .apply(Mutation::SetStranded {
+                volume,
+                client,
+                data,
+            })
+            .await?;
+    }
+    let plan = format!(
+        "give up these changes; nothing is deleted on that machine\n{}",
+        finding.text
+    );
+    print_plan(&plan, apply)
+}
+
+async fn delete(state: &StateDir, cluster: Option<&Path>, apply: bool) -> anyhow::Result<()> {
+    let root = state.root().display();
+    let file = ClientFile::load(state)?
+        .with_context(|| format!("{root} is not the state directory of a mount"))?;
+    // A mount that runs notices the deletion, and reports it.
+    let unmounted = match lock(state) {
+        Err(MountError::StateDirBusy(_)) => None,
+        locked => Some(locked?),
+    };
+    let is_superseded = unmounted.is_some()
+        && stranded::has_unpushed(state)?
+        && is_superseded(state, &file, cluster).await?;
+    let bytes = super::fenced_data::total_bytes(&super::fenced_data::list(state.root())?);
+    if !is_superseded && !state.aside().exists() {
+        ensure!(
+            !stranded::has_unpushed(state)?,
+            "nothing was kept aside in {root}. Its next mount pushes its changes; after a takeover, unmount it first"
+        );
+        report(state, cluster).await?;
+        return print("nothing to discard\n");
+    }
+    if apply {
+        if let Some(lock) = unmounted.as_ref().filter(|_| is_superseded) {
+            stranded::keep_aside(state, file.epoch(), lock)?;
+        }
+        stranded::discard(state)?;
+        if unmounted.is_some() {
+            report(state, cluster).await?;
+        }
+    }
+    let size = match is_superseded {
+        true => String::new(),
+        false => format!(" ({})", units::bytes(bytes)),
+    };
+    let plan = format!(
+        "delete for good the changes in {root} that the volume went on without{size}\n`qsfs cache export` lists them"
+    );
+    print_plan(&plan, apply)
+}
+
+/// Whether the unpushed changes can never be pushed, because the volume has had another writer or is gone.
+async fn is_superseded(
+    state: &StateDir,
+    file: &ClientFile,
+    cluster: Option<&Path>,
+) -> anyhow::Result<bool> {
+    let (connection, kit) = connect(state, cluster)?;
+    match connection.client().volume_by_id(kit.volume_id).await {
+        Err(MetadError::NoSuchVolume(_)) => Ok(true),
+        volume => Ok(volume?.epoch > file.epoch()),
+    }
+}
+
+/// Connects with the kit of a state directory, and returns that kit.
+pub(crate) fn connect(
+    state: &StateDir,
+    cluster: Option<&Path>,
+) -> anyhow::Result<(ClusterConnection, RecoveryKit)> {
+    let kit = RecoveryKit::load(&state.kit())?;
+    let (context, _) = mount::resolve_identity(cluster, Some(&kit))?;
+    let context = endpoints::with_known(context, Some(&kit));
+    Ok((ClusterConnection::without_file(context)?, kit))
+}
+
+/// Tells metad what a state directory has now. Asks nothing of it if there neither is nor was anything to tell.
+pub(crate) async fn report(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<()> {
+    let data = stranded::find(state)?;
+    let Some(file) =
+        ClientFile::load(state)?.filter(|_| data.is_some() || stranded::is_reported(state))
+    else {
+        return Ok(());
+    };
+    let (connection, kit) = connect(state, cluster)?;
+    let owner = (kit.volume_id, file.client(&state.client_file())?);
+    match stranded::report(connection.client(), state, owner, data).await {
+        // The volume is gone, or metad is too old for such reports.
+        Err(MountError::Metad {
+            reason: MetadError::NoSuchVolume(_) | MetadError::Invalid(_),
+            ..
+        }) => Ok(()),
+        reported => Ok(reported?),
+    }
+}
