@@ -1,6 +1,7 @@
 //! The command tree: arguments and help texts of all commands.
 
 use crate::mount::helper::HelperArguments;
+use crate::umount::helper::UmountHelperArguments;
 use crate::{
     agent, backend, cache, certificate, client, dev, doctor, exit, explain, gc, heal, health, info,
     key, location, metad, mount, quota, scrub, snapshot, status, support_bundle, sync, table,
@@ -38,9 +39,17 @@ impl Cli {
     /// NAME DIR -o OPTIONS`.
     pub(crate) fn from_environment() -> Self {
         let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+        if program.ends_with("umount.fuse.qsfs") || program.ends_with("umount.qsfs") {
+            return Self {
+                cluster: None,
+                log_level: None,
+                command: QsfsCommand::UmountHelper(UmountHelperArguments::parse()),
+            };
+        }
         if program.ends_with("mount.qsfs") {
             let helper = HelperArguments::parse();
-            let parsed = Self::parse_from(helper.command_line());
+            let parsed =
+                Self::parse_from(helper.command_line().unwrap_or_else(|error| error.exit()));
             if helper.fake {
                 std::process::exit(exit::OK.into());
             }
@@ -86,6 +95,9 @@ pub(crate) enum QsfsCommand {
     Mount(Box<mount::MountArguments>),
     /// Push data at risk, then unmount
     Umount(umount::UmountArguments),
+    /// The program runs as the helper of umount(8).
+    #[command(skip)]
+    UmountHelper(UmountHelperArguments),
     /// Push now, and wait until everything written before is committed
     Sync(sync::SyncArguments),
     /// Show or change the upload and download limits of a running mount, and how much it may have at risk
@@ -148,7 +160,7 @@ pub(crate) enum QsfsCommand {
     /// Start, pause or show scrubs
     #[command(subcommand)]
     Scrub(scrub::ScrubCommand),
-    /// Inspect, evict and export the local data of a mount
+    /// Inspect, evict, export and discard the local data of a mount
     #[command(subcommand)]
     Cache(cache::CacheCommand),
     /// Rotate keys; export, verify and split recovery kits
@@ -229,6 +241,7 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::Volume(command) => volume::run(&command, cluster).await?,
         QsfsCommand::Mount(arguments) => mount::run(*arguments, cluster, log_level).await?,
         QsfsCommand::Umount(arguments) => umount::run(&arguments).await?,
+        QsfsCommand::UmountHelper(arguments) => return umount::helper::run(&arguments).await,
         QsfsCommand::Sync(arguments) => sync::run(&arguments).await?,
         QsfsCommand::Limit(arguments) => limit::run(&arguments).await?,
         QsfsCommand::Snapshot(command) => snapshot::run(&command, cluster).await?,
@@ -261,9 +274,11 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::SupportBundle(arguments) => support_bundle::run(&arguments, cluster).await?,
         QsfsCommand::ManPages { dir } => {
             clap_mangen::generate_to(Cli::command(), &dir)?;
-            clap_mangen::Man::new(HelperArguments::command())
-                .section("8")
-                .generate_to(&dir)?;
+            for helper in [HelperArguments::command(), UmountHelperArguments::command()] {
+                clap_mangen::Man::new(helper)
+                    .section("8")
+                    .generate_to(&dir)?;
+            }
         }
         QsfsCommand::Version { all: true, json } => version::list(json, cluster).await?,
         QsfsCommand::Version { .. } => {

@@ -1,5 +1,6 @@
 //! `qsfs sync`: push now, and wait until everything written before is committed.
 
+pub(crate) mod last_push;
 pub(crate) mod write_back;
 
 use crate::umount::{ask_with_progress, control_error};

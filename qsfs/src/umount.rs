@@ -1,8 +1,10 @@
 //! `qsfs umount`: push data at risk, then unmount. A mount that is in use stays mounted.
 
+pub(crate) mod helper;
 pub(crate) mod mount_users;
 
 use crate::exit::{self, CommandError};
+use crate::sync::last_push;
 use crate::sync::write_back::{self, CommandDeadline};
 use crate::{progress, units};
 use anyhow::Context as _;
@@ -176,12 +178,7 @@ pub(crate) async fn ask_with_progress(
         .ask(request, |step: Progress| {
             bar.set_length(step.total_bytes);
             bar.set_position(step.done_bytes);
-            let left_bytes = step.total_bytes.saturating_sub(step.done_bytes);
-            let left = progress::left(left_bytes, step.bytes_per_s, step.eta_s);
-            bar.set_message(match step.blocked.is_empty() {
-                true => left,
-                false => format!("{left}; waiting: {}", step.blocked),
-            });
+            bar.set_message(last_push::describe(&step));
         })
         .await;
     bar.finish_and_clear();

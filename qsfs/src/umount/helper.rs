@@ -1,0 +1,149 @@
+//! `umount.fuse.qsfs`, which umount(8) runs for every mount of a volume. It is this program under another name.
+//!
+//! It returns when the last changes are pushed. At a shutdown, systemd waits for that before it stops the network.
+
+use crate::exit::{self, CommandError};
+use crate::sync::last_push::{self, PushOutcome};
+use crate::sync::write_back::run_until;
+use anyhow::{Context as _, anyhow};
+use clap::Parser;
+use qsfs_fuse_client::control::{self, Client, MountLocation};
+use qsfs_fuse_client::fuse::MountedVolume;
+use qsfs_fuse_client::store::layout::StateDir;
+use qsfs_fuse_client::stranded;
+use std::ffi::OsString;
+use std::io::{IsTerminal as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::process::Command;
+use tokio::time::Instant;
+
+/// The exit code of umount(8) for a failure.
+const FAILURE: u8 = 32;
+/// Time for the mount to say where its socket is.
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// Time for its process to release the lease and end. It goes on while another mount namespace has a copy of the mount.
+const END_MAX: Duration = Duration::from_secs(5);
+/// Time between two lines about what is left.
+const SHOW_EVERY: Duration = Duration::from_secs(5);
+
+/// Unmount a QSFS volume for umount(8), and wait until its changes are pushed
+#[derive(Debug, Parser)]
+#[command(name = "umount.fuse.qsfs", version)]
+pub(crate) struct UmountHelperArguments {
+    /// Directory the volume is mounted at
+    dir: PathBuf,
+    /// Abort all requests, and do not wait for the push
+    #[arg(short)]
+    force: bool,
+    /// Detach the mount at once, and do not wait for the push
+    #[arg(short)]
+    lazy: bool,
+    /// Passed on to umount(8)
+    #[arg(short)]
+    no_mtab: bool,
+    /// Passed on to umount(8)
+    #[arg(short)]
+    read_only: bool,
+    /// Passed on to umount(8)
+    #[arg(short)]
+    verbose: bool,
+    /// Unmount in this mount namespace, and do not wait for the push
+    #[arg(short = 'N', value_name = "NAMESPACE")]
+    namespace: Option<OsString>,
+    /// Without effect
+    #[arg(short, value_name = "TYPE")]
+    type_name: Option<String>,
+}
+
+impl UmountHelperArguments {
+    /// Leaves the unmount to umount(8), so that its checks, messages and records stay as they are.
+    async fn unmount(&self) -> anyhow::Result<u8> {
+        let flags = [
+            (self.force, "-f"),
+            (self.lazy, "-l"),
+            (self.no_mtab, "-n"),
+            (self.read_only, "-r"),
+            (self.verbose, "-v"),
+        ];
+        let mut command = Command::new("/bin/umount");
+        command.args(
+            ["-i"].into_iter().chain(
+                flags
+                    .into_iter()
+                    .filter_map(|(set, flag)| set.then_some(flag)),
+            ),
+        );
+        if let Some(namespace) = &self.namespace {
+            command.arg("-N").arg(namespace);
+        }
+        let status = command.arg("--").arg(&self.dir).status().await;
+        let code = status.context("running /bin/umount")?.code();
+        Ok(code
+            .and_then(|code| code.try_into().ok())
+            .unwrap_or(FAILURE))
+    }
+
+    /// `None` if nobody asks for a push, or if the mount is dead, hangs or belongs to another user.
+    async fn find_mount(&self) -> Option<(MountedVolume, MountLocation)> {
+        if self.force || self.lazy || self.namespace.is_some() {
+            return None;
+        }
+        let dir = self.dir.clone();
+        let find = move || {
+            let (volume, found) = (MountedVolume::find(&dir)?, control::find(&dir).ok()?);
+            (found.root == volume.path()).then_some((volume, found))
+        };
+        run_until(&self.dir, Instant::now() + ANSWER_MAX, find)
+            .await
+            .ok()?
+    }
+}
+
+/// Returns the exit code.
+pub(crate) async fn run(arguments: &UmountHelperArguments) -> anyhow::Result<u8> {
+    let mount = arguments.find_mount().await;
+    // First, so that nothing is written after the push.
+    let code = arguments.unmount().await?;
+    let Some((volume, found)) = mount else {
+        return Ok(code);
+    };
+    // A person wants to hear at once that the mount is busy. A shutdown goes on regardless, so it needs the push.
+    if code != exit::OK && std::io::stderr().is_terminal() {
+        return Ok(code);
+    }
+    let pushed = push(&found).await;
+    let deadline = Instant::now() + END_MAX;
+    while found.socket.exists() && !volume.is_mounted_anywhere() && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let state = StateDir::new(found.socket.parent().unwrap_or(Path::new("/")));
+    // The process pushes by itself, and may have ended before it could answer.
+    let error = match pushed {
+        Ok(PushOutcome::Pushed) => return Ok(code),
+        Ok(PushOutcome::Fenced) if stranded::find(&state)?.is_some() => {
+            anyhow!("another client took over the volume; `qsfs cache export` gets them back")
+        }
+        Err(error) if stranded::has_unpushed(&state)? => {
+            anyhow!("{error}; the next mount with this state directory pushes them")
+        }
+        _ => return Ok(code),
+    };
+    let (dir, state) = (arguments.dir.display(), state.root().display());
+    let text = format!("changes to {dir} are not pushed, and remain in {state}: {error}");
+    Err(CommandError::new(FAILURE, text).into())
+}
+
+/// Prints lines instead of a progress bar, because they go to the journal at a shutdown.
+async fn push(found: &MountLocation) -> anyhow::Result<PushOutcome> {
+    let mut shown = Instant::now();
+    last_push::run(&Client::new(&found.socket), |step| {
+        if shown.elapsed() >= SHOW_EVERY {
+            shown = Instant::now();
+            let (root, left) = (found.root.display(), last_push::describe(step));
+            // Standard error may be closed; the push goes on.
+            let _ = writeln!(std::io::stderr(), "qsfs: pushing {root}: {left}");
+        }
+    })
+    .await
+}
