@@ -2,6 +2,7 @@
 
 use crate::address::{self, DaemonAddresses};
 use crate::metrics::{DaemonRole, MetricsArgument};
+use crate::service_user::ServiceUser;
 use crate::shutdown_signals;
 use crate::table::print_plan;
 use crate::token::TokenArgument;
@@ -96,6 +97,11 @@ pub(crate) struct RunningAgent {
 
 impl RunningAgent {
     pub(crate) async fn change(&self, change: AgentChange) -> anyhow::Result<()> {
+        if let AgentChange::Attach { dir, .. } = &change
+            && let Some(user) = ServiceUser::owning(&self.data).filter(|_| self.apply)
+        {
+            user.give_if_empty(dir)?;
+        }
         print_plan(
             &control::ask(&self.data, change, self.apply).await?,
             self.apply,
@@ -147,6 +153,7 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
                 Some(name) => name,
                 None => crate::client::host_name().parse()?,
             };
+            let dirs: Vec<_> = backends.iter().map(|backend| backend.dir.clone()).collect();
             let joined = qsfs_agent::join(JoinOptions {
                 token,
                 name,
@@ -159,6 +166,11 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
             })
             .await?;
             tracing::info!(agent = %joined.agent, endpoint = joined.endpoint, "joined");
+            if let Some(user) = ServiceUser::for_new_agent(&data) {
+                dirs.iter()
+                    .chain([&data])
+                    .try_for_each(|dir| user.give(dir))?;
+            }
             if no_serve {
                 return crate::daemon::print_how_to_start("agent", &data);
             }
@@ -173,6 +185,9 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
     };
     metrics.serve(DaemonRole::Agent).await?;
     crate::daemon::raise_open_file_limit(CONNECTIONS);
+    if let Some(user) = ServiceUser::owning(&options.data) {
+        user.become_user()?;
+    }
     qsfs_agent::serve(options, shutdown_signals::token()?).await?;
     Ok(())
 }

@@ -35,6 +35,7 @@ mod quota;
 mod recover;
 mod scratch;
 mod scrub;
+mod service_user;
 mod shutdown_signals;
 mod snapshot;
 mod status;

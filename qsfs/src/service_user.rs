@@ -1,0 +1,102 @@
+//! The user `qsfs`, as which the package runs the agent. Root sets the agent up, and gives that user its directories.
+//!
+//! Only directories from the command line are given away. The agent can write its configuration, so root must not
+//! follow the paths in there.
+
+use crate::agent::DATA_DIR;
+use anyhow::Context as _;
+use nix::unistd::{User, geteuid, setgid, setgroups, setuid};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::path::{Path, PathBuf};
+
+const NAME: &str = "qsfs";
+/// Belongs to the filesystem of a disk.
+const LOST_AND_FOUND: &str = "lost+found";
+
+pub(crate) struct ServiceUser(User);
+
+impl ServiceUser {
+    /// `None` unless root sets up the agent that systemd will run.
+    pub(crate) fn for_new_agent(data: &Path) -> Option<Self> {
+        let is_service = data == Path::new(DATA_DIR) && crate::daemon::has_systemd();
+        let user = (is_service && geteuid().is_root()).then(|| User::from_name(NAME));
+        user?.ok()?.map(Self)
+    }
+
+    /// The same for an agent that is set up. That of an older installation belongs to root.
+    pub(crate) fn owning(data: &Path) -> Option<Self> {
+        Self::for_new_agent(data).filter(|user| {
+            data.metadata()
+                .is_ok_and(|found| found.uid() == user.0.uid.as_raw())
+        })
+    }
+
+    /// Gives the user a directory with all that root has made in it.
+    pub(crate) fn give(&self, dir: &Path) -> anyhow::Result<()> {
+        let give = || -> io::Result<PathBuf> {
+            let real = dir.canonicalize()?;
+            self.give_tree(&real).map(|()| real)
+        };
+        let real = give().with_context(|| {
+            format!(
+                "giving {} to the user {NAME}, as which the service runs; use chown",
+                dir.display()
+            )
+        })?;
+        let is_closed = |dir: &&Path| {
+            dir.metadata()
+                .is_ok_and(|found| found.uid() == 0 && found.mode() & 0o011 == 0)
+        };
+        if let Some(closed) = real.ancestors().find(is_closed) {
+            let closed = closed.display();
+            tracing::warn!(
+                "the user {NAME} cannot reach {}; run `chmod o+x {closed}`",
+                real.display()
+            );
+        }
+        Ok(())
+    }
+
+    /// A directory comes after its entries, so that the user cannot replace them meanwhile.
+    fn give_tree(&self, path: &Path) -> io::Result<()> {
+        let found = path.symlink_metadata()?;
+        if found.uid() == self.0.uid.as_raw() || path.ends_with(LOST_AND_FOUND) {
+            return Ok(());
+        }
+        if found.is_dir() {
+            for entry in fs::read_dir(path)? {
+                self.give_tree(&entry?.path())?;
+            }
+        }
+        lchown(path, Some(self.0.uid.as_raw()), Some(self.0.gid.as_raw()))
+    }
+
+    /// Gives the user a directory for a new backend. A directory with files is left alone: the agent refuses it.
+    pub(crate) fn give_if_empty(&self, dir: &Path) -> anyhow::Result<()> {
+        let is_empty = match fs::read_dir(dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                fs::create_dir_all(dir).map(|()| true)
+            }
+            entries => entries.map(|entries| {
+                entries
+                    .flatten()
+                    .all(|entry| entry.file_name() == LOST_AND_FOUND)
+            }),
+        };
+        match is_empty.with_context(|| format!("preparing {}", dir.display()))? {
+            true => self.give(dir),
+            false => Ok(()),
+        }
+    }
+
+    /// Goes on as this user, so that an agent that root has started by hand leaves no files that the service cannot
+    /// use.
+    pub(crate) fn become_user(&self) -> anyhow::Result<()> {
+        setgroups(&[])
+            .and_then(|()| setgid(self.0.gid))
+            .and_then(|()| setuid(self.0.uid))
+            .with_context(|| format!("changing to the user {NAME}"))
+    }
+}
