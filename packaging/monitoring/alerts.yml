@@ -32,6 +32,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Data of {{ $labels.volume }} has been only on {{ $labels.instance }} for {{ $value | humanizeDuration }}; run `qsfs sync` there"
+      - alert: QsfsMountDown
+        expr: qsfs_mount_up == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The mount of {{ $labels.volume }} on {{ $labels.instance }} does not answer; see the log of that pod"
       - alert: QsfsBackendFillsUp
         expr: qsfs_backend_free_bytes / (qsfs_backend_free_bytes + qsfs_backend_used_bytes) < 0.1
         for: 30m

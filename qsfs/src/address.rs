@@ -65,6 +65,14 @@ pub(crate) fn complete(
     DaemonAddresses { listen, advertise }
 }
 
+/// The address for listening on all interfaces, with IPv6 if this machine has it.
+pub(crate) fn all_interfaces() -> IpAddr {
+    match lasting_ipv6_addresses().is_empty() {
+        true => Ipv4Addr::UNSPECIFIED.into(),
+        false => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
 /// Chooses the address to advertise: the `routed` one, or the only one. IPv4 comes first on a machine that has both.
 fn choose(routed: Option<IpAddr>, ipv4: &[Ipv4Addr], ipv6: &[Ipv6Addr]) -> Option<IpAddr> {
     match (routed, ipv4, ipv6) {

@@ -1,20 +1,26 @@
 //! `qsfs csi`: the driver for the Container Storage Interface.
 //!
-//! It keeps nothing in memory between calls, so every call can be repeated after a crash. The controller's state is in metad and in
+//! Calls keep nothing in memory, so every call can be repeated after a crash. The controller's state is in metad and in
 //! Kubernetes secrets, and that of a node in its mount table and its state directory.
 
 mod calls;
 mod controller;
 mod create;
+mod events;
 mod kits;
+mod mount_metrics;
 mod mounts;
 mod node;
+mod problems;
 mod requests;
 mod services;
 mod snapshots;
+mod upkeep;
+mod volume_dir;
 
+use crate::http::HttpAddress;
 use crate::kubernetes::api::ApiArguments;
-use crate::shutdown_signals;
+use crate::{metrics, shutdown_signals};
 use anyhow::{Context as _, ensure};
 use calls::Calls;
 use clap::Args;
@@ -22,12 +28,16 @@ use qsfs_csi::{
     controller_server::ControllerServer, identity_server::IdentityServer, node_server::NodeServer,
 };
 use std::fs;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use tokio::net::{UnixListener, UnixStream};
 
 /// The field of a secret that holds the recovery kit.
 const KIT: &str = "kit";
+/// The first address that `--metrics auto` tries. The other daemons have the ports below it.
+const DEFAULT_METRICS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 18_200);
 
 /// Arguments of `qsfs csi`.
 #[derive(Debug, Args)]
@@ -53,6 +63,12 @@ pub(crate) struct CsiArguments {
     /// Size of the cache of each mount
     #[arg(long, value_name = "SIZE", default_value = "10GiB", value_parser = crate::units::parse_size)]
     cache_limit: u64,
+    /// Post the problems of volumes as Kubernetes events of their pods
+    #[arg(long, requires = "node")]
+    events: bool,
+    /// Address at which Prometheus gets the metrics of all mounts of this node, such as :9400
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "off")]
+    metrics: HttpAddress,
     #[command(flatten)]
     api: ApiArguments,
 }
@@ -111,21 +127,40 @@ pub(crate) async fn run(arguments: CsiArguments, cluster: Option<&Path>) -> anyh
         .await
         .with_context(|| format!("listening on {}", socket.display()))?;
     let controller = controller::Provisioner {
-        api: arguments.api,
+        api: arguments.api.clone(),
         cluster: cluster.map(Path::to_owned),
         dir: dir.join("controller"),
     };
     if arguments.controller {
         tokio::spawn(controller.clone().keep_kits());
     }
-    let node = node::NodeDriver {
+    let runs_mounts = arguments.node && arguments.mounter.is_none();
+    let node = Arc::new(Calls::new(node::NodeDriver {
         id: arguments.node_id.unwrap_or_else(crate::client::host_name),
         mounter: arguments.mounter,
         mounts: mounts::Mounts {
             dir,
             cache_bytes: arguments.cache_limit,
         },
-    };
+    }));
+    let shutdown = shutdown_signals::token()?;
+    if runs_mounts {
+        tokio::spawn(
+            shutdown
+                .clone()
+                .run_until_cancelled_owned(upkeep::run(Arc::clone(&node))),
+        );
+    }
+    if arguments.events {
+        tokio::spawn(events::run(Arc::clone(&node), arguments.api));
+    }
+    if let Some(listener) = arguments.metrics.bind(DEFAULT_METRICS, "--metrics").await? {
+        let driver = Arc::clone(&node.service);
+        tokio::spawn(metrics::answer_scrapes(listener, move || {
+            let driver = Arc::clone(&driver);
+            async move { mount_metrics::render(&driver.mounts).await }
+        }));
+    }
     let serving = tonic::transport::Server::builder()
         .add_service(IdentityServer::new(services::PluginIdentity))
         .add_optional_service(
@@ -133,11 +168,15 @@ pub(crate) async fn run(arguments: CsiArguments, cluster: Option<&Path>) -> anyh
                 .controller
                 .then(|| ControllerServer::new(Calls::new(controller))),
         )
-        .add_optional_service(arguments.node.then(|| NodeServer::new(Calls::new(node))))
+        .add_optional_service(
+            arguments
+                .node
+                .then(|| NodeServer::from_arc(Arc::clone(&node))),
+        )
         .serve_with_incoming(tokio_stream::wrappers::UnixListenerStream::new(listener));
-    shutdown_signals::token()?
-        .run_until_cancelled(serving)
-        .await
-        .transpose()?;
+    shutdown.run_until_cancelled(serving).await.transpose()?;
+    if runs_mounts {
+        upkeep::push_all(&node.service.mounts).await?;
+    }
     Ok(())
 }

@@ -43,10 +43,15 @@ impl FromStr for HttpAddress {
         match text.trim().to_lowercase().as_str() {
             "" | "auto" => Ok(Self::Auto),
             "off" => Ok(Self::Off),
-            address => address
-                .parse()
-                .map(Self::At)
-                .map_err(|_| "write ADDRESS:PORT, auto or off"),
+            address => {
+                let port = address.strip_prefix(':').and_then(|port| port.parse().ok());
+                let on_all =
+                    port.map(|port| SocketAddr::new(crate::address::all_interfaces(), port));
+                let address = on_all.or_else(|| address.parse().ok());
+                address
+                    .map(Self::At)
+                    .ok_or("write ADDRESS:PORT, :PORT for all interfaces, auto or off")
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `qsfs kubernetes`: what the pods of the Helm chart do in the place of an admin.
 
 pub(crate) mod api;
+pub(crate) mod events;
 
 use crate::certificate::{ADMIN, create_cluster_file};
 use crate::{shutdown_signals, subcommand};

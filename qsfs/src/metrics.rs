@@ -5,6 +5,7 @@ use clap::Args;
 use hyper::StatusCode;
 use qsfs_proto::process;
 use std::net::Ipv4Addr;
+use tokio::net::TcpListener;
 
 /// The first default port. Each role has its own range of ports.
 const FIRST_PORT: u16 = 17_400;
@@ -53,22 +54,35 @@ impl MetricsArgument {
             1,
         );
         tracing::info!("metrics are at http://{address}/metrics");
-        tokio::spawn(http::accept(listener, |stream| {
-            http::answer(stream, |request| async move {
-                match request.uri().path() {
-                    "/metrics" => http::response(
-                        StatusCode::OK,
-                        qsfs_metrics::TEXT_FORMAT,
-                        qsfs_metrics::render(),
-                    ),
-                    _ => http::response(
+        tokio::spawn(answer_scrapes(listener, || async {
+            qsfs_metrics::render()
+        }));
+        Ok(())
+    }
+}
+
+/// Answers requests for `/metrics` with what `render` returns.
+pub(crate) async fn answer_scrapes<F: Future<Output = String> + Send + 'static>(
+    listener: TcpListener,
+    render: impl Fn() -> F + Clone + Send + Sync + 'static,
+) {
+    http::accept(listener, |stream| {
+        let render = render.clone();
+        http::answer(stream, move |request| {
+            let text = (request.uri().path() == "/metrics").then(&render);
+            async move {
+                match text {
+                    Some(text) => {
+                        http::response(StatusCode::OK, qsfs_metrics::TEXT_FORMAT, text.await)
+                    }
+                    None => http::response(
                         StatusCode::NOT_FOUND,
                         "text/plain",
                         "the metrics are at /metrics\n",
                     ),
                 }
-            })
-        }));
-        Ok(())
-    }
+            }
+        })
+    })
+    .await;
 }

@@ -83,3 +83,17 @@ fn status_of(error: anyhow::Error) -> Status {
         Status::new(code, exit::message(&error))
     })
 }
+
+/// Whether a mount has failed because another writer has the volume, or because volume or key are not what they were.
+/// The error may come from the driver that runs the mounts.
+pub(super) fn is_refusal(error: &anyhow::Error) -> bool {
+    match error.downcast_ref::<Status>() {
+        Some(status) => [
+            Code::FailedPrecondition,
+            Code::NotFound,
+            Code::InvalidArgument,
+        ]
+        .contains(&status.code()),
+        None => [exit::HELD, exit::NO_SUCH_VOLUME, exit::WRONG_KEY].contains(&exit::code_of(error)),
+    }
+}

@@ -218,14 +218,19 @@ impl Provisioner {
         if let Ok(Some(_)) = unsupported(&request.capabilities) {
             return Ok(csi::Capacity::default());
         }
-        let geometry =
-            match volume::choose_policy(&connection, parameters.policy, parameters.survive).await {
-                Err(error) if exit::code_of(&error) == exit::POLICY_UNMET => {
-                    return Ok(csi::Capacity::default());
-                }
-                policy => policy?.geometry,
-            };
-        let free: Vec<_> = volume::candidates(&connection)
+        let geometry = match volume::policy::choose(
+            &connection,
+            parameters.policy,
+            parameters.survive,
+        )
+        .await
+        {
+            Err(error) if exit::code_of(&error) == exit::POLICY_UNMET => {
+                return Ok(csi::Capacity::default());
+            }
+            chosen => chosen?.policy.geometry,
+        };
+        let free: Vec<_> = volume::policy::candidates(&connection)
             .await?
             .iter()
             .map(|backend| backend.free_bytes)

@@ -10,8 +10,10 @@ use super::controller::{Provisioner, VOLUME, apply_deletion, entry, kit_in, open
 use super::requests::{Parameters, name, quota_within, snapshot_id, unsupported};
 use super::{KIT, create_private_dir};
 use crate::connection::ClusterConnection;
+use crate::exit;
 use crate::kubernetes::api::Secret;
-use crate::{exit, volume};
+use crate::kubernetes::events::EventSubject;
+use crate::volume::{self, policy, policy::ChosenPolicy};
 use anyhow::{Result, bail};
 use qsfs_csi as csi;
 use qsfs_fuse_client::control::SnapshotAction;
@@ -88,8 +90,8 @@ impl Provisioner {
                 "the source needs {least} bytes"
             )));
         }
-        let policy =
-            volume::choose_policy(&connection, parameters.policy, parameters.survive).await?;
+        let ChosenPolicy { policy, warning } =
+            policy::choose(&connection, parameters.policy, parameters.survive).await?;
 
         let id = provisioner::new_volume_id();
         secret.set(REQUEST, &wanted);
@@ -118,7 +120,17 @@ impl Provisioner {
         secret.set(KIT, &kit.to_text());
         secret.set(ATTEMPT, "");
         self.api.save(&mut secret).await?;
+        if let Some(warning) = warning {
+            self.warn_claim(request, &warning).await;
+        }
         Ok(entry(name, &volume, request.source.clone()))
+    }
+
+    async fn warn_claim(&self, request: &csi::NewVolume, text: &str) {
+        tracing::warn!(volume = request.name, "{text}");
+        if let Some(claim) = EventSubject::claim(&request.parameters, &request.name) {
+            self.api.post_warning(&claim, "PolicyReduced", text).await;
+        }
     }
 
     /// Deletes the unfinished volume that a secret names, if any.

@@ -2,27 +2,25 @@
 //!
 //! ```text
 //! STATE/staged/NAME    the request, from before the mount until after its end
+//! STATE/published/     the requests of the pods, until their changes are pushed
 //! STATE/mounts/ID/     kit, cluster file and state directory of the mount
 //! ```
 
 use super::requests::{is_read_only, name, path, unsupported};
+use super::volume_dir::VolumeDir;
 use super::{KIT, create_private_dir, save_kit};
-use crate::{exit, subcommand};
-use anyhow::{Result, bail};
+use crate::subcommand;
+use anyhow::{Context as _, Result, bail};
+use nix::mount::{MntFlags, umount2};
 use prost::Message as _;
 use qsfs_csi as csi;
 use qsfs_disk::atomic_file::{self, FileMode};
-use qsfs_fuse_client::control::{Answer, Client, Report, Request};
 use qsfs_fuse_client::fuse::MountedVolume;
 use qsfs_fuse_client::kit::RecoveryKit;
-use qsfs_fuse_client::store::layout::StateDir;
-use std::fs::{self, File};
+use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use tonic::Status;
-
-/// Time for an answer of a mount or the cluster.
-pub(super) const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Mounts {
     pub(super) dir: PathBuf,
@@ -33,7 +31,7 @@ pub(super) struct Mounts {
 pub(super) struct StagedVolume {
     pub(super) request: csi::Stage,
     pub(super) kit: RecoveryKit,
-    pub(super) dir: PathBuf,
+    pub(super) dir: VolumeDir,
 }
 
 /// Also true if the process of the mount is dead.
@@ -41,54 +39,36 @@ pub(super) fn is_mounted(path: impl AsRef<Path>) -> bool {
     MountedVolume::find(path.as_ref()).is_some()
 }
 
+/// The entries of a directory that may not exist yet.
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    // `atomic_file` writes to such a name first.
+    entries
+        .map(|entry| entry.path())
+        .filter(|path| path.extension().is_none_or(|end| end != "new"))
+}
+
 impl StagedVolume {
-    /// `None` if the mount does not run.
-    pub(super) async fn report(&self) -> Result<Option<Box<Report>>, Status> {
-        let client = Client::new(StateDir::new(self.dir.join("state")).control_socket());
-        match tokio::time::timeout(ANSWER_MAX, client.ask(&Request::Report, |_| {})).await {
-            Ok(Ok(Answer::Report(report))) => Ok(Some(report)),
-            Ok(_) => Ok(None),
-            Err(_) => Err(Status::unavailable(
-                "the process of the mount does not answer",
-            )),
+    /// The request that unstages it.
+    pub(super) fn location(&self) -> csi::VolumePath {
+        csi::VolumePath {
+            volume: self.request.volume.clone(),
+            path: self.request.path.clone(),
         }
     }
 
-    /// Runs a command on the staging path.
-    async fn run(&self, words: &[&str]) -> Result<()> {
-        let lock = self.lock()?;
-        let (kit, cluster) = save_kit(&self.kit, &self.dir)?;
-        let mut command = subcommand::new(&cluster, words)?;
-        if words[0] == "mount" {
-            command
-                .arg("--kit")
-                .arg(kit)
-                .arg("--state-dir")
-                .arg(self.dir.join("state"));
+    /// Pushes everything and ends the mount. The mount stays if the push fails.
+    async fn end(&self) -> Result<()> {
+        let (_lock, path) = (self.dir.lock()?, self.request.path.as_str());
+        if self.dir.report().await?.is_some() {
+            self.dir.push().await?;
         }
-        subcommand::run(command.arg(&self.request.path).stdin(lock))
-            .await
-            .map(drop)
-    }
-
-    /// Commands inherit this lock, because they go on when the driver is killed.
-    fn lock(&self) -> Result<File> {
-        create_private_dir(&self.dir)?;
-        let lock = File::open(&self.dir)?;
-        lock.try_lock()
-            .map_err(|_| Status::aborted("an earlier mount or unmount is running; try again"))?;
-        Ok(lock)
-    }
-
-    /// Returns whether everything was pushed.
-    async fn unmount(&self) -> Result<bool> {
-        match self.run(&["umount"]).await {
-            Err(error) if !is_mounted(&self.request.path) => {
-                tracing::warn!("{} is kept: {error:#}", self.dir.display());
-                Ok(false)
-            }
-            ended => ended.map(|()| true),
+        while is_mounted(path) {
+            // This also ends the copies of the mount that other containers have, which would keep its process running.
+            umount2(path, MntFlags::MNT_FORCE | MntFlags::MNT_DETACH)
+                .with_context(|| format!("unmounting {path}"))?;
         }
+        self.dir.wait_until_unused().map(drop)
     }
 }
 
@@ -108,7 +88,7 @@ impl Mounts {
             ""
         };
         Ok(StagedVolume {
-            dir: self.dir.join(format!("mounts/{}{suffix}", kit.volume_id)),
+            dir: VolumeDir(self.dir.join(format!("mounts/{}{suffix}", kit.volume_id))),
             kit,
             request,
         })
@@ -116,9 +96,64 @@ impl Mounts {
 
     pub(super) fn find(&self, volume: &str) -> Result<Option<StagedVolume>> {
         match fs::read(self.request_file(volume)?) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             bytes => Ok(Some(self.volume_of(csi::Stage::decode(&bytes?[..])?)?)),
         }
+    }
+
+    /// All staged volumes whose requests can be read.
+    pub(super) fn staged(&self) -> Vec<StagedVolume> {
+        let find = |file: PathBuf| self.find(file.file_name()?.to_str()?).ok()?;
+        entries(&self.dir.join("staged")).filter_map(find).collect()
+    }
+
+    /// The directories of volumes that are no longer staged.
+    pub(super) fn left_behind(&self) -> Vec<VolumeDir> {
+        // In this order, because a request is written before its directory.
+        let mut dirs: Vec<_> = entries(&self.dir.join("mounts")).map(VolumeDir).collect();
+        let staged = self.staged();
+        dirs.retain(|dir| staged.iter().all(|volume| volume.dir != *dir));
+        dirs
+    }
+
+    fn publish_file(&self, target: &str) -> PathBuf {
+        self.dir
+            .join(format!("published/{}", blake3::hash(target.as_bytes())))
+    }
+
+    pub(super) fn note_published(&self, request: &csi::Publish) -> Result<()> {
+        create_private_dir(&self.dir.join("published"))?;
+        let file = self.publish_file(&request.path);
+        Ok(atomic_file::replace(
+            &file,
+            &request.encode_to_vec(),
+            FileMode::Private,
+        )?)
+    }
+
+    pub(super) fn note_unpublished(&self, target: &str) -> Result<()> {
+        match fs::remove_file(self.publish_file(target)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// The requests of the pods that have a volume, or whose changes are still being pushed.
+    pub(super) fn published(&self, volume: &StagedVolume) -> Vec<csi::Publish> {
+        let read = |file| csi::Publish::decode(&fs::read(file).ok()?[..]).ok();
+        let all = entries(&self.dir.join("published")).filter_map(read);
+        all.filter(|request| request.volume == volume.request.volume)
+            .collect()
+    }
+
+    /// Whether the kubelet may still use the staging path. After a reboot nothing is mounted, and the kubelet stages
+    /// again what it needs, but may never unstage the rest.
+    pub(super) fn is_wanted(&self, volume: &StagedVolume) -> bool {
+        is_mounted(&volume.request.path)
+            || self
+                .published(volume)
+                .iter()
+                .any(|pod| is_mounted(&pod.path))
     }
 
     /// Never with `--takeover`: the lease of a dead node ends by itself, and a living writer must keep the volume.
@@ -139,15 +174,18 @@ impl Mounts {
                 Err(error)
             }
         })?;
-        volume
-            .run(&[
-                "mount",
-                name.as_str(),
-                &format!("-o={}", options.join(",")),
-                "--cache-limit",
-                &self.cache_bytes.to_string(),
-            ])
-            .await
+        let lock = volume.dir.lock()?;
+        let (kit, cluster) = save_kit(&volume.kit, &volume.dir.0)?;
+        let mut command =
+            subcommand::new(&cluster, &["mount", name.as_str(), &volume.request.path])?;
+        command
+            .arg(format!("-o={}", options.join(",")))
+            .arg(format!("--cache-limit={}", self.cache_bytes))
+            .arg("--kit")
+            .arg(kit)
+            .arg("--state-dir")
+            .arg(volume.dir.state().root());
+        subcommand::run(command.stdin(lock)).await.map(drop)
     }
 
     /// Also replaces a mount that is dead or fenced.
@@ -161,8 +199,8 @@ impl Mounts {
             self.find(&request.volume)?,
         );
         if let Some(former) = &former {
-            former.lock()?;
-            if let Some(report) = former.report().await?
+            former.dir.lock()?;
+            if let Some(report) = former.dir.report().await?
                 && is_mounted(&former.request.path)
             {
                 if (&former.request.path, &former.request.capability)
@@ -176,16 +214,16 @@ impl Mounts {
                 if report.fenced_by.is_none() {
                     return Ok(());
                 }
-                former.unmount().await?;
+                former.end().await?;
             }
         }
-        let (file, is_new) = (self.request_file(&request.volume)?, !volume.dir.exists());
+        let (file, is_new) = (self.request_file(&request.volume)?, !volume.dir.0.exists());
         create_private_dir(&self.dir.join("staged"))?;
         atomic_file::replace(&file, &request.encode_to_vec(), FileMode::Private)?;
         let mounted = self.mount(&volume).await;
         // Kubernetes does not unstage after a refusal, so the key would stay here.
         if mounted.is_err() && is_new && !is_mounted(&request.path) {
-            fs::remove_dir_all(&volume.dir)?;
+            fs::remove_dir_all(&volume.dir.0)?;
             fs::remove_file(file)?;
         }
         mounted
@@ -199,17 +237,10 @@ impl Mounts {
         else {
             return Ok(());
         };
-        volume.lock()?;
-        // A mount that died may have data that nobody else has.
-        if volume.report().await?.is_none()
-            && let Err(error) = self.mount(&volume).await
-            && ![exit::HELD, exit::NO_SUCH_VOLUME, exit::WRONG_KEY].contains(&exit::code_of(&error))
-        {
-            return Err(error);
-        }
-        let is_pushed = volume.unmount().await?;
-        if is_pushed && !volume.dir.join("state/aside").exists() {
-            fs::remove_dir_all(&volume.dir)?;
+        volume.end().await?;
+        volume.dir.vacate().await?;
+        for pod in self.published(&volume) {
+            self.note_unpublished(&pod.path)?;
         }
         Ok(fs::remove_file(self.request_file(&request.volume)?)?)
     }

@@ -1,13 +1,14 @@
 //! The calls of a node. Each pod gets a bind mount of the staged volume.
 
-use super::mounts::{ANSWER_MAX, Mounts, StagedVolume, is_mounted};
+use super::calls::is_refusal;
+use super::mounts::{Mounts, StagedVolume, is_mounted};
+use super::problems::{self, Problem};
 use super::requests::{is_read_only, mode, path, unsupported};
-use crate::connection::ClusterConnection;
 use anyhow::{Context as _, Result, bail};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use qsfs_csi::{self as csi, node_client::NodeClient};
-use qsfs_proto::status::StatusVerdict;
+use qsfs_fuse_client::fuse::MountedVolume;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -45,18 +46,8 @@ fn detach(path: &Path) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn unpublish(request: &csi::VolumePath) -> Result<()> {
-    let target = path(&request.path)?;
-    for dir in [target, &read_only_step(target)] {
-        detach(dir)?;
-        if dir.exists() {
-            fs::remove_dir(dir).with_context(|| format!("removing {}", dir.display()))?;
-        }
-    }
-    Ok(())
-}
-
-/// Where a mount is made read-only before it is bound to its target. A later change of flags would not reach other mount namespaces.
+/// Where a mount is made read-only before it is bound to its target. A later change of flags would not reach other
+/// mount namespaces.
 fn read_only_step(target: &Path) -> PathBuf {
     target.with_added_extension("ro")
 }
@@ -84,6 +75,42 @@ impl NodeDriver {
             .map(drop)?)
     }
 
+    /// Kubernetes counts the pod as gone after this call, and waits for nothing else. So its changes must be pushed.
+    pub(super) async fn unpublish(&self, request: &csi::VolumePath) -> Result<()> {
+        let target = path(&request.path)?;
+        for dir in [target, &read_only_step(target)] {
+            detach(dir)?;
+            if dir.exists() {
+                fs::remove_dir(dir).with_context(|| format!("removing {}", dir.display()))?;
+            }
+        }
+        if let Some(volume) = self.mounts.find(&request.volume)? {
+            self.push(&volume)
+                .await
+                .context("pushing the changes of the pod")?;
+        }
+        self.mounts.note_unpublished(&request.path)
+    }
+
+    async fn push(&self, volume: &StagedVolume) -> Result<()> {
+        if volume.request.capability.as_ref().is_some_and(is_read_only) {
+            return Ok(());
+        }
+        if volume.dir.report().await?.is_none() {
+            if !volume.dir.has_unpushed()? {
+                return Ok(());
+            }
+            if !self.mounts.is_wanted(volume) {
+                return self.unstage(&volume.location()).await;
+            }
+            match self.stage(&volume.request).await {
+                Err(error) if is_refusal(&error) => return volume.dir.report_stranded().await,
+                staged => staged?,
+            }
+        }
+        volume.dir.push().await
+    }
+
     pub(super) async fn publish(&self, request: &csi::Publish) -> Result<()> {
         let (staging, target) = (Path::new(&request.staging_path), path(&request.path)?);
         if let Some(why) = unsupported(request.capability.as_slice())? {
@@ -94,7 +121,9 @@ impl NodeDriver {
             .find(&request.volume)?
             .filter(|volume| volume.request.path == request.staging_path);
         let volume = volume.ok_or_else(|| {
-            Status::failed_precondition(format!("the volume is not staged at {staging:?}"))
+            Status::failed_precondition(format!(
+                "the volume is not staged at {staging:?}; delete the pod"
+            ))
         })?;
         // Kubernetes does not stage again when a mount has died.
         self.stage(&volume.request).await?;
@@ -120,7 +149,7 @@ impl NodeDriver {
             return Ok(());
         }
         detach(target)?;
-        let last_target = volume.dir.join("published");
+        let last_target = volume.dir.0.join("published");
         if mode(&capability) == csi::Mode::SingleNodeSingleWriter
             && fs::read_to_string(&last_target).is_ok_and(is_mounted)
         {
@@ -129,6 +158,7 @@ impl NodeDriver {
             ));
         }
         fs::write(last_target, &request.path)?;
+        self.mounts.note_published(request)?;
         fs::create_dir_all(target)?;
         if !read_only {
             return bind(staging, target, MsFlags::empty());
@@ -137,6 +167,15 @@ impl NodeDriver {
         let kept = MsFlags::from_bits_truncate(
             (staged_flags & (FsFlags::ST_NOSUID | FsFlags::ST_NODEV | FsFlags::ST_NOEXEC)).bits(),
         );
+        let options = MountedVolume::find(staging).map(|staged| staged.options());
+        let kept = match options
+            .unwrap_or_default()
+            .iter()
+            .any(|option| option == "nosymfollow")
+        {
+            true => kept | MsFlags::from_bits_retain(libc::MS_NOSYMFOLLOW),
+            false => kept,
+        };
         fs::create_dir_all(&step)?;
         bind(staging, &step, MsFlags::empty())?;
         bind(
@@ -160,21 +199,10 @@ impl NodeDriver {
         let volume = volume.ok_or_else(|| {
             Status::not_found(format!("the volume is not mounted at {}", request.path))
         })?;
-        let (mut usage, mut problems) = (
-            Vec::new(),
-            findings(&volume)
-                .await
-                .unwrap_or_else(|error| vec![format!("the cluster does not answer: {error:#}")]),
-        );
-        // The report comes first, because `statvfs` would wait for ever for a mount that hangs.
-        if let Ok(Some(report)) = volume.report().await
-            && let Ok(space) = statvfs(request.path.as_str())
-        {
-            problems.extend(
-                report
-                    .fenced_by
-                    .map(|_| "another node has taken the volume over; delete this pod".to_owned()),
-            );
+        let (mut usage, mut problems) = (Vec::new(), problems::in_cluster(&volume).await);
+        let (space, problem) = problems::at_path(&volume, &request.path).await;
+        problems.extend(problem);
+        if let Some(space) = space {
             let of = |unit: csi::Unit, size: u64, counts: [u64; 3]| {
                 let [total, free, available] = counts
                     .map(|count| i64::try_from(count.saturating_mul(size)).unwrap_or(i64::MAX));
@@ -199,11 +227,8 @@ impl NodeDriver {
                 1,
                 [space.files(), space.files_free(), space.files_available()],
             ));
-        } else {
-            problems.push(
-                "the mount does not answer; delete the pod to mount the volume again".to_owned(),
-            );
         }
+        let problems: Vec<_> = problems.iter().map(Problem::to_string).collect();
         let abnormal = !problems.is_empty();
         Ok(csi::Statistics {
             usage,
@@ -217,19 +242,4 @@ impl NodeDriver {
             }),
         })
     }
-}
-
-/// The findings of the volume, and the critical ones of the cluster.
-async fn findings(volume: &StagedVolume) -> Result<Vec<String>> {
-    let connection = ClusterConnection::without_file(volume.kit.context())?;
-    let all = tokio::time::timeout(ANSWER_MAX, connection.client().status())
-        .await??
-        .findings
-        .into_iter();
-    let relevant = all.filter(|finding| {
-        finding.subject == volume.request.volume || finding.severity == StatusVerdict::Critical
-    });
-    Ok(relevant
-        .map(|finding| format!("{}: {}", finding.name, finding.text))
-        .collect())
 }

@@ -177,8 +177,8 @@ impl csi::node_server::Node for Calls<NodeDriver> {
 
     async fn node_unpublish_volume(&self, request: Request<csi::VolumePath>) -> Reply<csi::Empty> {
         let request = request.into_inner();
-        self.run(vec![name(&request.volume)?], async move |_| {
-            super::node::unpublish(&request).map(|()| csi::Empty {})
+        self.run(vec![name(&request.volume)?], async move |this| {
+            this.unpublish(&request).await.map(|()| csi::Empty {})
         })
         .await
     }

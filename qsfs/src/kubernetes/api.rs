@@ -148,7 +148,7 @@ impl ApiArguments {
     }
 
     /// `None` if the object does not exist.
-    async fn call(
+    pub(super) async fn call(
         &self,
         method: Method,
         path: &str,

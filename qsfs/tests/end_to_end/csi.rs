@@ -2,6 +2,7 @@
 
 mod api;
 mod orchestrator;
+mod orderly_stop;
 
 use crate::filled_cluster::assert_has;
 use nix::sys::signal::Signal;
@@ -310,6 +311,7 @@ fn a_volume_leaves_a_dead_node() {
     k8s.restart("n1");
     k8s.cluster.shell("echo first > old/file");
     k8s.cluster.run("sync ~/old").ok();
+    k8s.cluster.shell("echo unpushed > old/other");
     refused(Code::FailedPrecondition, k8s.stage("n2", "a", WRITER));
 
     signal_mount(&k8s, "n1-a", Signal::SIGSTOP);
@@ -335,16 +337,17 @@ fn a_volume_leaves_a_dead_node() {
     // A mount that dies is started again for the next pod, and to push what it had.
     signal_mount(&k8s, "n2-a", Signal::SIGKILL);
     wait_condition("n2", "new", "does not answer");
-    k8s.unpublish("n2", "a", "new").unwrap();
+    retried(|| k8s.unpublish("n2", "a", "new"));
     retried(|| k8s.publish("n2", "a", "new", WRITER));
     k8s.cluster.shell("echo third >> new/file && sync new/file");
     signal_mount(&k8s, "n2-a", Signal::SIGKILL);
-    k8s.unpublish("n2", "a", "new").unwrap();
+    retried(|| k8s.unpublish("n2", "a", "new"));
     retried(|| k8s.unstage("n2", "a"));
     k8s.stage("n1", "a", READER).unwrap();
     k8s.cluster.shell("grep third n1-a/file");
     k8s.unstage("n1", "a").unwrap();
-    k8s.cluster.shell("test -d n1/mounts/*/state");
+    k8s.cluster
+        .shell("grep -rq unpushed n1/mounts/*/state/aside");
     k8s.stage("n1", "a", WRITER).unwrap();
     assert_eq!(k8s.cluster.shell("cat n1-a/file"), "first\nsecond\nthird\n");
     k8s.cluster.signal(&k8s.cluster.agents[0], Signal::SIGKILL);

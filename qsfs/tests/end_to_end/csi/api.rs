@@ -1,4 +1,4 @@
-//! The secrets of a Kubernetes API, over TLS. It can kill its caller before or after any request.
+//! The secrets and events of a Kubernetes API, over TLS. It can kill its caller before or after any request.
 
 use http_body_util::BodyExt as _;
 use hyper::{Request, Response, body::Incoming};
@@ -11,6 +11,7 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(super) struct MockApi {
     pub(super) secrets: BTreeMap<String, Value>,
+    pub(super) events: Vec<Value>,
     /// The steps that are left until this process is killed.
     pub(super) kill: Option<(u32, i32)>,
     version: u64,
@@ -80,6 +81,10 @@ impl MockApi {
     }
 
     fn answer(&mut self, method: &str, last: &str, mut body: Value) -> (u16, Value) {
+        if last == "events" {
+            self.events.push(body.clone());
+            return (201, body);
+        }
         if let Some((_, kind)) = last.split_once("%3D") {
             let items: Vec<_> = self
                 .secrets

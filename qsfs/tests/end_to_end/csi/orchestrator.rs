@@ -88,16 +88,19 @@ impl Orchestrator {
     }
 
     pub(super) fn start_driver(&mut self, name: &str) {
-        let controller = format!(
-            "--controller --cluster ~/provisioner.toml --api-host 127.0.0.1 --api-port {} --service-account ~",
+        let api = format!(
+            "--api-host 127.0.0.1 --api-port {} --service-account ~",
             self.port
         );
-        let role = if name == "controller" {
-            &controller
-        } else {
-            "--node"
+        let role = match name.strip_prefix('n') {
+            Some(number) => format!("--node --events --metrics 127.0.0.1:940{number}"),
+            None => "--controller --cluster ~/provisioner.toml".to_owned(),
         };
-        self.cluster.spawn(name, &format!("csi {role} --endpoint unix://~/{name}.sock --state-dir ~/{name} --log-level debug,h2=warn"));
+        let paths = format!("--endpoint unix://~/{name}.sock --state-dir ~/{name}");
+        self.cluster.spawn(
+            name,
+            &format!("csi {role} {api} {paths} --log-level debug,h2=warn"),
+        );
         retried(|| {
             self.call(
                 csi::identity_client::IdentityClient::new(self.channel(name)).probe(csi::Empty {}),
@@ -199,6 +202,9 @@ impl Orchestrator {
             path: self.path(pod),
             capability: Some(capability(mode)),
             read_only: false,
+            context: [("name", pod), ("namespace", "default"), ("uid", "1")]
+                .map(|(key, value)| (format!("csi.storage.k8s.io/pod.{key}"), value.to_owned()))
+                .into(),
         };
         self.call(self.node(node).node_publish_volume(request))
             .map(drop)

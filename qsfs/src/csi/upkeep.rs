@@ -1,0 +1,117 @@
+//! What the driver that runs the mounts does without being called: after its start, after a crash of a mount, and
+//! before its end.
+
+use super::calls::{Calls, is_refusal};
+use super::mounts::Mounts;
+use super::node::NodeDriver;
+use super::requests::name;
+use super::volume_dir::VolumeDir;
+use anyhow::{Context as _, Result};
+use futures::future::join_all;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Pushes before the end. The second one has what the pods wrote during the first.
+const LAST_PUSHES: usize = 2;
+
+/// Mounts again what is staged, and pushes and removes what is left behind. Runs until it is dropped.
+pub(super) async fn run(calls: Arc<Calls<NodeDriver>>) {
+    tokio::join!(keep_mounted(&calls), keep_clean(&calls));
+}
+
+async fn keep_mounted(calls: &Calls<NodeDriver>) {
+    // The volumes that another node has taken. Their pods here are dead, and must not get the lease when it is free.
+    let mut refused = BTreeSet::new();
+    loop {
+        let mut dead = Vec::new();
+        for volume in calls.service.mounts.staged() {
+            if matches!(volume.dir.report().await, Ok(None)) {
+                dead.extend(name(&volume.request.volume));
+            }
+        }
+        refused.retain(|name| dead.contains(name));
+        let restore = async |name: &String| {
+            let (own_name, is_refused) = (name.clone(), refused.contains(name));
+            let work =
+                async move |this: &NodeDriver| restore(&this.mounts, &own_name, is_refused).await;
+            let outcome = calls.run(vec![name.clone()], work).await;
+            outcome
+                .is_ok_and(|is_refused| is_refused.into_inner())
+                .then(|| name.clone())
+        };
+        refused = join_all(dead.iter().map(restore))
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Looks after a staged volume whose mount does not run. Returns whether the cluster has refused the mount.
+async fn restore(mounts: &Mounts, name: &str, is_refused: bool) -> Result<bool> {
+    let Some(volume) = mounts.find(name)? else {
+        return Ok(false);
+    };
+    volume.dir.lock()?;
+    if volume.dir.report().await?.is_some() {
+        return Ok(false);
+    }
+    if !mounts.is_wanted(&volume) {
+        return mounts.unstage(&volume.location()).await.map(|()| false);
+    }
+    if is_refused {
+        return Ok(true);
+    }
+    match mounts.stage(&volume.request).await {
+        Err(error) if is_refusal(&error) => volume.dir.report_stranded().await.map(|()| true),
+        staged => staged.map(|()| false),
+    }
+}
+
+async fn keep_clean(calls: &Calls<NodeDriver>) {
+    // These have changes that cannot be pushed, and metad knows.
+    let mut kept = BTreeSet::<VolumeDir>::new();
+    loop {
+        kept.retain(|dir| dir.has_own_changes().unwrap_or(true));
+        for dir in calls.service.mounts.left_behind() {
+            let own_dir = dir.clone();
+            let work = async move |this: &NodeDriver| {
+                // It may have been staged meanwhile.
+                let is_unused = this.mounts.left_behind().contains(&own_dir)
+                    && own_dir.report().await?.is_none();
+                match is_unused {
+                    true => own_dir.vacate().await.map(|()| true),
+                    false => Ok(false),
+                }
+            };
+            if !kept.contains(&dir)
+                && calls
+                    .run(Vec::new(), work)
+                    .await
+                    .is_ok_and(|done| done.into_inner())
+            {
+                kept.insert(dir);
+            }
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Pushes the changes of all volumes. In a pod, the mounts are killed when the driver ends.
+pub(super) async fn push_all(mounts: &Mounts) -> Result<()> {
+    let push = async |dir: VolumeDir| {
+        for _ in 0..LAST_PUSHES {
+            if dir.report().await?.is_some() {
+                dir.push()
+                    .await
+                    .with_context(|| format!("changes stay in {}", dir.0.display()))?;
+            }
+        }
+        anyhow::Ok(())
+    };
+    let dirs = mounts.staged().into_iter().map(|volume| volume.dir);
+    join_all(dirs.map(push)).await.into_iter().collect()
+}
