@@ -7,6 +7,18 @@ metadata:
   name: qsfs-kits
   annotations: {helm.sh/resource-policy: keep}
 ---
+# Source: qsfs/templates/rights.yaml
+# GKE allows these priority classes outside of kube-system only with a quota.
+apiVersion: v1
+kind: ResourceQuota
+metadata: {name: qsfs-critical-pods, namespace: qsfs}
+spec:
+  hard: {pods: "100000"}
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}
+
+---
 # Source: qsfs/templates/cluster.yaml
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -37,6 +49,11 @@ metadata: {name: qsfs-agent, namespace: qsfs}
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: qsfs-controller, namespace: qsfs}
+---
+# Source: qsfs/templates/rights.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: qsfs-node, namespace: qsfs}
 ---
 # Source: qsfs/templates/classes.yaml
 apiVersion: storage.k8s.io/v1
@@ -80,7 +97,13 @@ rules:
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotcontents, volumesnapshotcontents/status]
     verbs: [get, list, watch, update, patch]
-
+---
+# Source: qsfs/templates/rights.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: qsfs-node}
+rules:
+  - {apiGroups: [""], resources: [events], verbs: [create]}
 ---
 # Source: qsfs/templates/rights.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -102,6 +125,13 @@ kind: ClusterRoleBinding
 metadata: {name: qsfs-controller}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: qsfs-controller}
 subjects: [{kind: ServiceAccount, name: qsfs-controller, namespace: qsfs}]
+---
+# Source: qsfs/templates/rights.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: qsfs-node}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: qsfs-node}
+subjects: [{kind: ServiceAccount, name: qsfs-node, namespace: qsfs}]
 ---
 # Source: qsfs/templates/rights.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -153,6 +183,16 @@ spec:
   ports: [{name: qsfs, port: 7400}, {name: metrics, port: 9400}]
 ---
 # Source: qsfs/templates/nodes.yaml
+apiVersion: v1
+kind: Service
+metadata: {name: qsfs-mounts, namespace: qsfs}
+spec:
+  clusterIP: None
+  selector: {app: qsfs-mounts}
+  ports: [{name: metrics, port: 9400}]
+
+---
+# Source: qsfs/templates/nodes.yaml
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: qsfs-mounts, namespace: qsfs}
@@ -161,14 +201,17 @@ spec:
   updateStrategy: {type: OnDelete}
   selector: {matchLabels: {app: qsfs-mounts}}
   template:
-    metadata: {labels: {app: qsfs-mounts}}
+    metadata:
+      labels: {app: qsfs-mounts}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9400"}
     spec:
-      automountServiceAccountToken: false
       priorityClassName: system-node-critical
       nodeSelector: {kubernetes.io/os: linux}
       tolerations: [{operator: Exists}]
       # A mount looks up the processes that call it, and the init process of the node reaps it.
       hostPID: true
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 1500
       volumes:
         - {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}
         - {name: state, hostPath: {path: /var/lib/qsfs-csi, type: DirectoryOrCreate}}
@@ -178,12 +221,14 @@ spec:
         - name: driver
           image: "localhost/qsfs:0.1.0"
           securityContext: {privileged: true}
-          env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+          env: [{name: QSFS_HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
           volumeMounts:
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
             - {name: state, mountPath: /var/lib/qsfs-csi}
             - {name: socket, mountPath: /run/csi}
-          args: [csi, --node, --endpoint=/run/csi/mounts.sock, --cache-limit=10GiB]
+          args: [csi, --node, --endpoint=/run/csi/mounts.sock, "--metrics=:9400",
+                 --cache-limit=10GiB]
+          ports: [{name: metrics, containerPort: 9400}]
           resources: {"limits":{"memory":"16Gi"},"requests":{"cpu":"250m","memory":"512Mi"}}
 ---
 # Source: qsfs/templates/nodes.yaml
@@ -193,12 +238,13 @@ metadata: {name: qsfs-node, namespace: qsfs}
 spec:
   selector: {matchLabels: {app: qsfs-node}}
   template:
-    metadata: {labels: {app: qsfs-node}}
+    metadata:
+      labels: {app: qsfs-node}
     spec:
-      automountServiceAccountToken: false
       priorityClassName: system-node-critical
       nodeSelector: {kubernetes.io/os: linux}
       tolerations: [{operator: Exists}]
+      serviceAccountName: qsfs-node
       volumes:
         - {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}
         - {name: state, hostPath: {path: /var/lib/qsfs-csi, type: DirectoryOrCreate}}
@@ -208,30 +254,31 @@ spec:
         - name: driver
           image: "localhost/qsfs:0.1.0"
           securityContext: {privileged: true}
-          env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+          env: [{name: QSFS_HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
           volumeMounts:
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
             - {name: state, mountPath: /var/lib/qsfs-csi}
             - {name: socket, mountPath: /run/csi}
-          args: [csi, --node, --endpoint=/run/csi/csi.sock, --mounter=/run/csi/mounts.sock, --node-id=$(NODE)]
+          args: [csi, --node, --endpoint=/run/csi/csi.sock, --mounter=/run/csi/mounts.sock,
+                 --node-id=$(QSFS_HOST_NAME), --events]
           resources: {"limits":{"memory":"512Mi"},"requests":{"cpu":"10m","memory":"32Mi"}}
           livenessProbe: {httpGet: {path: /healthz, port: 9808}, timeoutSeconds: 5, failureThreshold: 6}
+        # With SELinux, only privileged containers may connect to the socket of a privileged one.
         - name: livenessprobe
           image: registry.k8s.io/sig-storage/livenessprobe:v2.15.0
           args: ["--csi-address=/run/csi/csi.sock","--http-endpoint=:9808"]
           resources: {"limits":{"memory":"512Mi"},"requests":{"cpu":"10m","memory":"32Mi"}}
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext: {privileged: true}
           volumeMounts:
             - {name: socket, mountPath: /run/csi}
         - name: csi-node-driver-registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
           args: ["--csi-address=/run/csi/csi.sock","--kubelet-registration-path=/var/lib/kubelet/plugins/csi.qsfs/csi.sock"]
           resources: {"limits":{"memory":"512Mi"},"requests":{"cpu":"10m","memory":"32Mi"}}
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext: {privileged: true}
           volumeMounts:
             - {name: socket, mountPath: /run/csi}
             - {name: registry, mountPath: /registration}
-
 ---
 # Source: qsfs/templates/controller.yaml
 apiVersion: apps/v1
@@ -271,7 +318,7 @@ spec:
             - {name: certificate, mountPath: /etc/qsfs}
         - name: csi-provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v5.2.0
-          args: ["--csi-address=/run/csi/csi.sock","--timeout=10m","--worker-threads=4"]
+          args: ["--csi-address=/run/csi/csi.sock","--timeout=10m","--worker-threads=4","--extra-create-metadata"]
           resources: {"limits":{"memory":"512Mi"},"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
@@ -358,7 +405,7 @@ spec:
       containers:
         - name: agent
           image: "localhost/qsfs:0.1.0"
-          args: [agent, serve, --data=/var/lib/qsfs/agent, "--metrics=0.0.0.0:9400"]
+          args: [agent, serve, --data=/var/lib/qsfs/agent, "--metrics=:9400"]
           startupProbe: {tcpSocket: {port: 7410}, failureThreshold: 180}
           readinessProbe: {tcpSocket: {port: 7410}}
           livenessProbe: {httpGet: {path: /metrics, port: 9400}, timeoutSeconds: 5, failureThreshold: 12}
@@ -425,7 +472,7 @@ spec:
       containers:
         - name: metad
           image: "localhost/qsfs:0.1.0"
-          args: [metad, serve, --data=/var/lib/qsfs/metad, "--metrics=0.0.0.0:9400"]
+          args: [metad, serve, --data=/var/lib/qsfs/metad, "--metrics=:9400"]
           startupProbe: {tcpSocket: {port: 7400}, failureThreshold: 180}
           readinessProbe: {tcpSocket: {port: 7400}}
           livenessProbe: {httpGet: {path: /metrics, port: 9400}, timeoutSeconds: 5, failureThreshold: 12}
@@ -450,3 +497,5 @@ spec:
   # The lease of a volume keeps a second writer out.
   attachRequired: false
   fsGroupPolicy: File
+  # The driver posts events about these pods.
+  podInfoOnMount: true

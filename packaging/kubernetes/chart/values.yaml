@@ -1,3 +1,5 @@
+# docs/kubernetes.md lists the values that cannot be changed after the installation.
+
 # Built from packaging/Containerfile. The default can never be pulled from a public registry.
 image: localhost/qsfs:0.1.0
 # The label of nodes whose values become locations.
@@ -26,6 +28,8 @@ controller:
 mounts:
   # For each volume, in /var/lib/qsfs-csi of its node.
   cache: 10GiB
+  # Time for the last push when the pod is deleted. A mount keeps at most 20 minutes of upload waiting.
+  stopSeconds: 1500
   # For all volumes of a node. A busy one needs up to 512 MiB; at the limit, all are killed.
   resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 16Gi}}
 

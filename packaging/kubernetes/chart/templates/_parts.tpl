@@ -2,6 +2,10 @@
 securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
 {{- end }}
 
+{{- define "privileged" -}}
+securityContext: {privileged: true}
+{{- end }}
+
 {{- define "user" -}}
 securityContext: {runAsUser: 7400, runAsGroup: 7400, fsGroup: 7400, fsGroupChangePolicy: OnRootMismatch}
 {{- end }}
@@ -10,14 +14,14 @@ securityContext: {runAsUser: 7400, runAsGroup: 7400, fsGroup: 7400, fsGroupChang
 livenessProbe: {httpGet: {path: /healthz, port: 9808}, timeoutSeconds: 5, failureThreshold: 6}
 {{- end }}
 
-{{/* A container of the Kubernetes storage project: the values, its name, and its options. */}}
+{{/* A container of the Kubernetes storage project: the values, its security context, its name, and its options. */}}
 {{- define "sidecar" -}}
-{{- $all := (first .).sidecars }}{{ $name := index . 1 -}}
+{{- $all := (first .).sidecars }}{{ $name := index . 2 -}}
 - name: {{ $name }}
   image: {{ $all.registry }}/{{ $name }}:{{ get $all $name }}
-  args: {{ prepend (rest (rest .)) "--csi-address=/run/csi/csi.sock" | toJson }}
+  args: {{ prepend (slice . 3) "--csi-address=/run/csi/csi.sock" | toJson }}
   resources: {{ toJson $all.resources }}
-  {{ include "unprivileged" . }}
+  {{ include (index . 1) . }}
   volumeMounts:
     - {name: socket, mountPath: /run/csi}
 {{- end }}

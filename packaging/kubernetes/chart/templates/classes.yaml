@@ -5,6 +5,8 @@ spec:
   # The lease of a volume keeps a second writer out.
   attachRequired: false
   fsGroupPolicy: File
+  # The driver posts events about these pods.
+  podInfoOnMount: true
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass

@@ -81,7 +81,7 @@ spec:
       containers:
         - name: {{ $role }}
           image: {{ quote $.Values.image }}
-          args: [{{ $role }}, serve, --data=/var/lib/qsfs/{{ $role }}, "--metrics=0.0.0.0:9400"]
+          args: [{{ $role }}, serve, --data=/var/lib/qsfs/{{ $role }}, "--metrics=:9400"]
           startupProbe: {tcpSocket: {port: {{ $port }}}, failureThreshold: 180}
           readinessProbe: {tcpSocket: {port: {{ $port }}}}
           livenessProbe: {httpGet: {path: /metrics, port: 9400}, timeoutSeconds: 5, failureThreshold: 12}

@@ -33,7 +33,7 @@ spec:
             - {name: socket, mountPath: /run/csi}
             - {name: state, mountPath: /var/lib/qsfs}
             - {name: certificate, mountPath: /etc/qsfs}
-        {{- include "sidecar" (list .Values "csi-provisioner" "--timeout=10m" "--worker-threads=4") | nindent 8 }}
-        {{- include "sidecar" (list .Values "csi-resizer" "--timeout=1m" "--handle-volume-inuse-error=false") | nindent 8 }}
-        {{- include "sidecar" (list .Values "csi-snapshotter" "--timeout=2m" "--worker-threads=4") | nindent 8 }}
-        {{- include "sidecar" (list .Values "livenessprobe" "--http-endpoint=:9808") | nindent 8 }}
+        {{- include "sidecar" (list .Values "unprivileged" "csi-provisioner" "--timeout=10m" "--worker-threads=4" "--extra-create-metadata") | nindent 8 }}
+        {{- include "sidecar" (list .Values "unprivileged" "csi-resizer" "--timeout=1m" "--handle-volume-inuse-error=false") | nindent 8 }}
+        {{- include "sidecar" (list .Values "unprivileged" "csi-snapshotter" "--timeout=2m" "--worker-threads=4") | nindent 8 }}
+        {{- include "sidecar" (list .Values "unprivileged" "livenessprobe" "--http-endpoint=:9808") | nindent 8 }}

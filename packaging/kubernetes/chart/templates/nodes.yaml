@@ -11,15 +11,22 @@ spec:
   {{- end }}
   selector: {matchLabels: {app: qsfs-{{ $name }}}}
   template:
-    metadata: {labels: {app: qsfs-{{ $name }}}}
+    metadata:
+      labels: {app: qsfs-{{ $name }}}
+      {{- if eq $name "mounts" }}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9400"}
+      {{- end }}
     spec:
-      automountServiceAccountToken: false
       priorityClassName: system-node-critical
       nodeSelector: {kubernetes.io/os: linux}
       tolerations: [{operator: Exists}]
       {{- if eq $name "mounts" }}
       # A mount looks up the processes that call it, and the init process of the node reaps it.
       hostPID: true
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: {{ $.Values.mounts.stopSeconds }}
+      {{- else }}
+      serviceAccountName: qsfs-node
       {{- end }}
       volumes:
         - {name: kubelet, hostPath: {path: {{ $.Values.kubeletDir }}, type: Directory}}
@@ -29,21 +36,33 @@ spec:
       containers:
         - name: driver
           image: {{ quote $.Values.image }}
-          securityContext: {privileged: true}
-          env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+          {{ include "privileged" . }}
+          env: [{name: QSFS_HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
           volumeMounts:
             - {name: kubelet, mountPath: {{ $.Values.kubeletDir }}, mountPropagation: Bidirectional}
             - {name: state, mountPath: /var/lib/qsfs-csi}
             - {name: socket, mountPath: /run/csi}
         {{- if eq $name "mounts" }}
-          args: [csi, --node, --endpoint=/run/csi/mounts.sock, --cache-limit={{ $.Values.mounts.cache }}]
+          args: [csi, --node, --endpoint=/run/csi/mounts.sock, "--metrics=:9400",
+                 --cache-limit={{ $.Values.mounts.cache }}]
+          ports: [{name: metrics, containerPort: 9400}]
           resources: {{ toJson $.Values.mounts.resources }}
         {{- else }}
-          args: [csi, --node, --endpoint=/run/csi/csi.sock, --mounter=/run/csi/mounts.sock, --node-id=$(NODE)]
+          args: [csi, --node, --endpoint=/run/csi/csi.sock, --mounter=/run/csi/mounts.sock,
+                 --node-id=$(QSFS_HOST_NAME), --events]
           resources: {{ toJson $.Values.sidecars.resources }}
           {{ include "probe" . }}
-        {{- include "sidecar" (list $.Values "livenessprobe" "--http-endpoint=:9808") | nindent 8 }}
-        {{- include "sidecar" (list $.Values "csi-node-driver-registrar" (print "--kubelet-registration-path=" $plugin "/csi.sock")) | nindent 8 }}
+        # With SELinux, only privileged containers may connect to the socket of a privileged one.
+        {{- include "sidecar" (list $.Values "privileged" "livenessprobe" "--http-endpoint=:9808") | nindent 8 }}
+        {{- include "sidecar" (list $.Values "privileged" "csi-node-driver-registrar" (print "--kubelet-registration-path=" $plugin "/csi.sock")) | nindent 8 }}
             - {name: registry, mountPath: /registration}
         {{- end }}
 {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: qsfs-mounts, namespace: {{ .Release.Namespace }}}
+spec:
+  clusterIP: None
+  selector: {app: qsfs-mounts}
+  ports: [{name: metrics, port: 9400}]

@@ -19,7 +19,7 @@ kind: Namespace
 metadata:
   name: {{ .Release.Namespace }}-kits
   annotations: {helm.sh/resource-policy: keep}
-{{- range list "metad" "agent" "controller" }}
+{{- range list "metad" "agent" "controller" "node" }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -45,3 +45,15 @@ metadata: {name: qsfs-{{ . }}, namespace: {{ $.Release.Namespace }}}
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotcontents, volumesnapshotcontents/status]
     verbs: [get, list, watch, update, patch]
+{{- include "role" (list .Release "node" "") }}
+  - {apiGroups: [""], resources: [events], verbs: [create]}
+---
+# GKE allows these priority classes outside of kube-system only with a quota.
+apiVersion: v1
+kind: ResourceQuota
+metadata: {name: qsfs-critical-pods, namespace: {{ .Release.Namespace }}}
+spec:
+  hard: {pods: "100000"}
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}
