@@ -68,6 +68,10 @@ deb:
 test-deb:
     packaging/test/run
 
+# Drain, switch off and upgrade three real kubelets under a writing pod; needs root. ARGS: --ipv6, --quick
+test-kubernetes *ARGS:
+    cargo build -p qsfs && packaging/test/kubernetes target/debug/qsfs {{ARGS}}
+
 # Write the plain Kubernetes manifests from the Helm chart
 manifests:
     helm template qsfs packaging/kubernetes/chart -n qsfs > packaging/kubernetes/qsfs.yaml

@@ -1,0 +1,189 @@
+"""Installs the chart as the manual says, and does what admins do while a pod writes.
+
+Usage: maintenance.py WORK [--quick]
+"""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+from stand_ins import call_controller, provision, run_registrar
+from tools import NODES, PACKAGING, apply, get, say, sh, wait_for
+
+WORK, IS_QUICK = Path(sys.argv[1]), "--quick" in sys.argv
+CHART = f"qsfs {PACKAGING}/kubernetes/chart -n qsfs --set agent.capacity=4GiB"
+# The last file of a pod takes 16 seconds on this link.
+UPLINK = "rate 20mbit burst 64k latency 200ms"
+
+
+def add_local_disks():
+    apply("StorageClass", "local", "storage.k8s.io/v1",
+          provisioner="kubernetes.io/no-provisioner", volumeBindingMode="WaitForFirstConsumer")
+    sh("kubectl annotate storageclass local storageclass.kubernetes.io/is-default-class=true")
+    for node in NODES:
+        match = {"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}
+        here = {"nodeSelectorTerms": [{"matchExpressions": [match]}]}
+        for disk in ["disk-1", "disk-2"]:
+            apply("PersistentVolume", f"{node}-{disk}", spec={
+                "storageClassName": "local", "capacity": {"storage": "100Gi"}, "accessModes": ["ReadWriteOnce"],
+                "local": {"path": f"/var/lib/{disk}"}, "nodeAffinity": {"required": here}})
+
+
+def running(selector):
+    """The pods that are ready, and are not being deleted."""
+    def is_ready(pod):
+        ready = {"type": "Ready", "status": "True"}.items()
+        conditions = pod["status"].get("conditions", [])
+        return "deletionTimestamp" not in pod["metadata"] and any(ready <= one.items() for one in conditions)
+
+    return list(filter(is_ready, get(f"pods {selector}")["items"]))
+
+
+def mounts_pod(node):
+    selector = f"-n qsfs -l app=qsfs-mounts --field-selector spec.nodeName={node}"
+    return wait_for("qsfs-mounts", lambda: running(selector))[0]
+
+
+def wait_until_healthy():
+    def look():
+        assert len(running("-n qsfs")) == 13, "not all pods are ready"
+        status = json.loads(sh("kubectl -n qsfs exec qsfs-metad-1 -c metad -- qsfs status --json"))
+        assert status["verdict"] == "ok" and status["quorum"]["healthy"] == 3, status["findings"]
+        assert [backend["state"] for backend in status["backends"]] == ["up"] * 3, status["backends"]
+        for volume in status["volumes"]:
+            assert volume["policy"] == "2+1" and not volume["to_reencode"], volume
+        return status
+
+    return wait_for("a healthy cluster", look)
+
+
+def install():
+    wait_for("the nodes", lambda: sh("kubectl get nodes").count(" Ready ") == 3)
+    add_local_disks()
+    sh("kubectl create namespace qsfs && kubectl label namespace qsfs pod-security.kubernetes.io/enforce=privileged")
+    sh(f"helm install {CHART} --set image=localhost/qsfs:old")
+    for file in ["qsfs.yaml", "example.yaml"]:
+        sh(f"kubectl apply --dry-run=server --validate=strict -f {PACKAGING}/kubernetes/{file}")
+    for account in ["controller", "node"]:
+        sh(f"! kubectl -n qsfs auth can-i get secrets/qsfs-admin --as system:serviceaccount:qsfs:qsfs-{account}")
+    backends = wait_until_healthy()["backends"]
+    assert {backend["location"] for backend in backends} == {"zone-1", "zone-2", "zone-3"}
+    say("the chart is installed")
+
+
+def writer():
+    return wait_for("the writer", lambda: running("-l app=writer"))[0]
+
+
+def compare():
+    """Checks that the present writer has every file that any writer has synced."""
+    pod = writer()
+    synced = wait_for("a file", lambda: "".join(file.read_text() for file in WORK.glob("node-*/log/synced/*")))
+    sh(f"kubectl exec -i {pod['metadata']['name']} -- md5sum -c -s", synced)
+    say(f"  {pod['spec']['nodeName']} has all {len(synced.splitlines())} synced files")
+
+
+def move_writer(node):
+    if writer()["spec"]["nodeName"] != node:
+        others = " ".join(set(NODES) - {node})
+        sh(f"kubectl cordon {others} && kubectl delete pod -l app=writer")
+        writer()
+        sh(f"kubectl uncordon {others}")
+
+
+def drain(node):
+    sh(f"kubectl drain {node} --ignore-daemonsets --delete-emptydir-data --timeout 10m")
+
+
+def switch_off(node):
+    sh(f"ip link set v{node[-1]} down")
+    os.kill(int((WORK / f"{node}.pid").read_text()), signal.SIGKILL)
+
+
+def switch_on(node):
+    sh(f"ip link set v{node[-1]} up")
+    with open(WORK / f"log/{node}.log", "a") as log:
+        subprocess.Popen([PACKAGING / "test/kubelets/lab", WORK, "boot", node[-1]], stdout=log, stderr=log)
+
+
+def files_of_volumes(node):
+    return list(WORK.glob(f"{node}/lib/qsfs-csi/*/*"))
+
+
+def replace_node(node):
+    move_writer(node)
+    say(f"{node} is drained under the writer, and switched off at once")
+    drain(node)
+    switch_off(node)
+    compare()
+    switch_on(node)
+    sh(f"kubectl uncordon {node}")
+    wait_until_healthy()
+    wait_for(f"{node} to forget the volume", lambda: not files_of_volumes(node))
+
+
+def upgrade():
+    say("the chart is upgraded")
+    sh(f"helm upgrade {CHART} --set image=localhost/qsfs:new")
+    for name in ["sts/qsfs-metad", "sts/qsfs-agent", "daemonset/qsfs-node", "deployment/qsfs-controller"]:
+        sh(f"kubectl -n qsfs rollout status {name} --timeout 10m")
+    for node in NODES:
+        wait_until_healthy()
+        drain(node)
+        sh(f"kubectl -n qsfs delete pod {mounts_pod(node)['metadata']['name']} && kubectl uncordon {node}")
+    wait_until_healthy()
+    assert "qsfs:old" not in json.dumps([pod["spec"] for pod in get("pods -n qsfs")["items"]])
+    compare()
+
+
+def end_mounts_under_writer(volume):
+    pod = writer()
+    name, node = pod["metadata"]["name"], pod["spec"]["nodeName"]
+    say(f"qsfs-mounts of {node} is deleted under the writer")
+    write = "head -c 20000000 /dev/urandom | dd of=/data/large bs=1M conv=fsync && md5sum /data/large >/synced/large"
+    mounts = mounts_pod(node)["metadata"]["name"]
+    sh(f"kubectl exec {name} -- sh -c '{write}' && kubectl -n qsfs delete pod {mounts}")
+    wait_for("an event", lambda: "MountDead" in sh(f"kubectl describe pod {name}"))
+
+    def scrape():
+        address = mounts_pod(node)["status"]["podIP"]
+        page = sh(f"curl -sf http://{f'[{address}]' if ':' in address else address}:9400/metrics")
+        return re.search(f'^qsfs_mount_at_risk_age_seconds{{volume="{volume}"}} ', page, re.MULTILINE)
+
+    wait_for("the metrics of the new mount", scrape)
+    sh(f"kubectl cordon {node} && kubectl delete pod {name}")
+    compare()
+    sh(f"kubectl uncordon {node}")
+
+
+def main():
+    install()
+    for node in NODES:
+        threading.Thread(target=run_registrar, args=[node], daemon=True).start()
+        sh(f"tc -n {node} qdisc add dev eth0 root tbf {UPLINK}")
+    sh(f"kubectl apply -f {PACKAGING}/test/kubelets/writer.yaml")
+    volume = provision("data")
+    compare()
+    for node in [writer()["spec"]["nodeName"]] if IS_QUICK else NODES:
+        replace_node(node)
+    if not IS_QUICK:
+        upgrade()
+    end_mounts_under_writer(volume)
+    snapshot = call_controller("CreateSnapshot", volume=volume, name="last")["snapshot"]
+    call_controller("DeleteSnapshot", id=snapshot["id"])
+    sh("kubectl delete deployment writer --cascade=foreground")
+    wait_for("all nodes to forget the volume", lambda: not any(map(files_of_volumes, NODES)))
+    wait_until_healthy()
+    call_controller("DeleteVolume", id=volume)
+    say("passed")
+
+
+os.chdir(WORK)
+os.environ.update(KUBECONFIG=f"{WORK}/admin.conf", HOME=f"{WORK}/home", TMPDIR=f"{WORK}/home")
+os.environ.update(no_proxy="*", NO_PROXY="*")
+main()
