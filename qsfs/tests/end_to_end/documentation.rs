@@ -43,6 +43,7 @@ fn every_finding_of_metad_is_explained() {
         "tails",
         "recovery",
         "pauses",
+        "stranded",
     ];
     let texts = files.map(|file| repository(&format!("metad/src/node/status/{file}.rs")));
     let found = names(&texts.concat(), '"');

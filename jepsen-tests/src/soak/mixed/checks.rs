@@ -10,6 +10,7 @@ use crate::soak::model::{ExpectedTree, VolumeModel};
 use crate::soak::volume::snapshot_name;
 use crate::wait::{holds, wait_for};
 use anyhow::{Context as _, bail, ensure};
+use qsfs_proto::status::Status;
 use rand::Rng as _;
 use std::collections::BTreeSet;
 use std::fs;
@@ -201,13 +202,24 @@ impl MixedSoak {
         }
     }
 
-    /// Mounts a former writer again. It must give back every file of its last tree that the volume has lost.
+    /// Mounts a former writer again. It must report and give back every file of its last tree that the volume lost.
     pub(super) fn check_export(&mut self, at: usize, last: &ExpectedTree) -> anyhow::Result<()> {
         self.mount(at, MountMode::Standby)?;
         let (name, target) = (self.machines[at].name, self.path("~/exported"));
         let _ = fs::remove_dir_all(&target);
+        let kept = &self.volume.model.tree;
+        let mut lost: BTreeSet<_> = last.files().map(|(_, file)| file).collect();
+        lost.retain(|file| kept.shared_contents(*file) != last.shared_contents(*file));
+        let state = self.machines[at].state.display().to_string();
+        let is_reported = |status: &Status| {
+            let mut findings = status.findings.iter();
+            findings.any(|finding| finding.name == "DATA_STRANDED" && finding.text.contains(&state))
+        };
+        if !lost.is_empty() {
+            self.wait_status("a finding about the lost files", is_reported);
+        }
         self.qsfs(format_args!(
-            "cache export --state-dir ~/dev/{name}/state --to ~/exported"
+            "cache export --state-dir {state} --to ~/exported"
         ))
         .ok();
         let epochs: Vec<_> = fs::read_dir(target)
@@ -215,9 +227,6 @@ impl MixedSoak {
             .flatten()
             .flatten()
             .collect();
-        let kept = &self.volume.model.tree;
-        let mut lost: BTreeSet<_> = last.files().map(|(_, file)| file).collect();
-        lost.retain(|file| kept.shared_contents(*file) != last.shared_contents(*file));
         for (place, file) in last.files() {
             let mut copies = epochs
                 .iter()

@@ -26,6 +26,11 @@ impl MixedSoak {
         self.say(format_args!("  {daemon} is killed"));
         self.cluster().kill(&[&daemon]);
         self.write_files()?;
+        if daemon.starts_with("agent") {
+            // With the policy 2+1, these datafiles are narrower, and are re-encoded during the next events.
+            self.qsfs_patiently("sync ~/mnt --allow-degraded --timeout 60");
+            self.write_files()?;
+        }
         self.cluster().start_again(&[&daemon]);
         self.wait_status("all metadata nodes", |status| status.quorum.healthy == 3);
         self.expect_no_loss()

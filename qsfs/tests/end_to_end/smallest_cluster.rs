@@ -1,0 +1,127 @@
+//! Clusters with one disk at each location go on pushing after the loss that their policy promises to survive.
+
+use crate::filled_cluster::assert_has;
+use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
+use std::path::Path;
+use std::time::Duration;
+
+fn start(locations: &str, policy: &str) -> Option<DevCluster> {
+    let options = [
+        "--locations",
+        locations,
+        "--backends",
+        "1",
+        "--policy",
+        policy,
+        "--lost-after",
+        "1h",
+    ];
+    let program = Path::new(env!("CARGO_BIN_EXE_qsfs"));
+    skip_reason()
+        .is_none()
+        .then(|| DevCluster::start(program, DevOptions::with(&options)))
+}
+
+/// Pushes a new file while these agents are down, and reads it from the others.
+fn push_without(cluster: &DevCluster, agents: &[&str]) {
+    cluster.kill(agents);
+    shell(
+        cluster.base(),
+        "head -c 3M /dev/urandom > file; cp file mnt/",
+    );
+    cluster
+        .on_mount(&["sync"], &["--allow-degraded", "--timeout", "90"])
+        .ok();
+    read_from_backends(cluster);
+}
+
+fn read_from_backends(cluster: &DevCluster) {
+    cluster.evict();
+    shell(cluster.base(), "cmp file mnt/file");
+}
+
+fn geometry_of_file(cluster: &DevCluster) -> String {
+    let file = cluster.mount().join("file");
+    let info = cluster
+        .qsfs(&["info", "--json", file.to_str().unwrap()])
+        .ok()
+        .stdout;
+    let (_, rest) = info.split_once("\"geometry\"").unwrap();
+    rest.split('"').nth(1).unwrap().to_owned()
+}
+
+/// Starts the agents again, and waits until the data has the geometry of the policy and all its redundancy.
+fn heal(cluster: &DevCluster, agents: &[&str], policy: &str) {
+    cluster.start_again(agents);
+    wait_for("the policy", || {
+        let volume = cluster.volume()?;
+        holds(
+            volume.to_reencode + volume.below_policy == 0,
+            format!("{volume:?}"),
+        )
+    });
+    cluster.wait_healed(Duration::from_secs(120));
+    assert_eq!(geometry_of_file(cluster), policy);
+}
+
+/// With 2+1 on three disks and one of them down, nothing was pushed, and new volumes got 1+1 for good.
+#[test]
+fn three_disks_push_narrower_stripes_and_keep_the_policy_of_new_volumes() {
+    let Some(cluster) = start("3", "2+1") else {
+        return;
+    };
+    push_without(&cluster, &["agent-loc3-1"]);
+    assert_eq!(geometry_of_file(&cluster), "1+1");
+    let create = |name: &str| {
+        let kit = cluster.base().join(name);
+        cluster
+            .qsfs(&[
+                "volume",
+                "create",
+                name,
+                "--survive",
+                "location=1",
+                "--kit",
+                kit.to_str().unwrap(),
+            ])
+            .ok()
+    };
+    cluster.wait_finding("LOCATION_DOWN");
+    assert_has(&create("while-down").stdout, &["policy 2+1"]);
+    heal(&cluster, &["agent-loc3-1"], "2+1");
+
+    cluster.kill(&["agent-loc1-1"]);
+    read_from_backends(&cluster);
+    cluster.wait_finding("LOCATION_DOWN");
+    let backends = cluster.status().unwrap().backends;
+    let down = backends
+        .iter()
+        .find(|backend| backend.state == "down")
+        .unwrap();
+    cluster
+        .qsfs(&["backend", "give-up", &down.id.to_string(), "--apply"])
+        .ok();
+    assert_has(
+        &create("while-lost").stderr,
+        &["warning", "1+1", "--policy 2+1"],
+    );
+}
+
+#[test]
+fn the_last_disk_of_a_replicated_volume_takes_the_push() {
+    for (locations, policy, agents) in [
+        ("2", "1+1", &["agent-loc2-1"][..]),
+        ("3", "1+2", &["agent-loc2-1", "agent-loc3-1"]),
+    ] {
+        let Some(cluster) = start(locations, policy) else {
+            return;
+        };
+        push_without(&cluster, agents);
+        cluster.wait_finding("POLICY_BELOW");
+        heal(&cluster, agents, policy);
+        cluster.kill(&["agent-loc1-1"]);
+        read_from_backends(&cluster);
+    }
+}
