@@ -184,6 +184,14 @@ struct Rounds {
     failed: FailedRounds,
 }
 
+impl Rounds {
+    /// Whether a failure was logged, and no round has been confirmed since then.
+    fn has_failed_since_logged(&self) -> bool {
+        let confirmed = self.confirmed.map(|(began, _)| began);
+        self.failed.last_logged > confirmed
+    }
+}
+
 type Reader = oneshot::Sender<ReadIndexResult>;
 
 async fn handle_reads(raft: Raft, mut waiting: mpsc::Receiver<Reader>, rounds: Arc<Mutex<Rounds>>) {
@@ -209,8 +217,16 @@ async fn run_round(raft: Raft, readers: Vec<Reader>, rounds: Arc<Mutex<Rounds>>)
     match &answer {
         Ok(index) => rounds.confirmed = rounds.confirmed.max(Some((began, *index))),
         Err(CallError::Refused(reason @ MetadError::NoQuorum(_))) => {
-            if let Some(rounds) = rounds.failed.record(Instant::now()) {
-                tracing::error!(%reason, rounds, "reads are refused: no majority confirms that this metad leads");
+            let has_lasted = rounds.has_failed_since_logged();
+            match rounds.failed.record(Instant::now()) {
+                Some(rounds) if has_lasted => {
+                    tracing::error!(%reason, rounds, "reads are refused: no majority confirms that this metad leads");
+                }
+                // A stall of the followers for half a second is enough for this, and callers repeat their reads.
+                Some(rounds) => {
+                    tracing::warn!(%reason, rounds, "a read is refused: no majority has answered in time");
+                }
+                None => {}
             }
         }
         Err(_) => {}
@@ -258,6 +274,16 @@ async fn confirm_leadership(raft: &Raft) -> ReadIndexResult {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failure_has_lasted_only_if_no_round_was_confirmed_after_the_former_one() {
+        let (mut rounds, begin) = (Rounds::default(), Instant::now());
+        assert!(!rounds.has_failed_since_logged());
+        rounds.failed.record(begin);
+        assert!(rounds.has_failed_since_logged());
+        rounds.confirmed = Some((begin + Duration::from_secs(1), 7));
+        assert!(!rounds.has_failed_since_logged());
+    }
 
     #[test]
     fn failed_rounds_are_said_at_once_and_then_seldom_with_their_number() {
