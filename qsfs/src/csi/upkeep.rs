@@ -8,7 +8,7 @@ use super::requests::name;
 use super::volume_dir::VolumeDir;
 use anyhow::{Context as _, Result};
 use futures::future::join_all;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,9 +21,19 @@ pub(super) async fn run(calls: Arc<Calls<NodeDriver>>) {
     tokio::join!(keep_mounted(&calls), keep_clean(&calls));
 }
 
+/// When a staged volume whose mount does not run is mounted again.
+#[derive(Debug, Clone, Copy)]
+enum Remount {
+    /// The volume was staged before this driver started.
+    Always,
+    /// Without a pod and without changes, its lease would only hold up other nodes. The next pod here mounts it.
+    IfNeeded,
+    /// Another node has taken the volume. Its pods here are dead, and must not get the lease when it is free.
+    Never,
+}
+
 async fn keep_mounted(calls: &Calls<NodeDriver>) {
-    // The volumes that another node has taken. Their pods here are dead, and must not get the lease when it is free.
-    let mut refused = BTreeSet::new();
+    let (mut rules, mut usual) = (BTreeMap::new(), Remount::Always);
     loop {
         let mut dead = Vec::new();
         for volume in calls.service.mounts.staged() {
@@ -31,43 +41,44 @@ async fn keep_mounted(calls: &Calls<NodeDriver>) {
                 dead.extend(name(&volume.request.volume));
             }
         }
-        refused.retain(|name| dead.contains(name));
-        let restore = async |name: &String| {
-            let (own_name, is_refused) = (name.clone(), refused.contains(name));
-            let work =
-                async move |this: &NodeDriver| restore(&this.mounts, &own_name, is_refused).await;
+        let restore = async |name: String| {
+            let (own_name, rule) = (name.clone(), rules.get(&name).copied().unwrap_or(usual));
+            let work = async move |this: &NodeDriver| restore(&this.mounts, &own_name, rule).await;
             let outcome = calls.run(vec![name.clone()], work).await;
-            outcome
-                .is_ok_and(|is_refused| is_refused.into_inner())
-                .then(|| name.clone())
+            (name, outcome.map_or(rule, tonic::Response::into_inner))
         };
-        refused = join_all(dead.iter().map(restore))
-            .await
-            .into_iter()
-            .flatten()
-            .collect();
+        let next = join_all(dead.into_iter().map(restore)).await;
+        (rules, usual) = (next.into_iter().collect(), Remount::IfNeeded);
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 
-/// Looks after a staged volume whose mount does not run. Returns whether the cluster has refused the mount.
-async fn restore(mounts: &Mounts, name: &str, is_refused: bool) -> Result<bool> {
+/// Looks after a staged volume whose mount does not run. Returns the rule for the next time.
+async fn restore(mounts: &Mounts, name: &str, rule: Remount) -> Result<Remount> {
     let Some(volume) = mounts.find(name)? else {
-        return Ok(false);
+        return Ok(Remount::IfNeeded);
     };
     volume.dir.lock()?;
     if volume.dir.report().await?.is_some() {
-        return Ok(false);
+        return Ok(Remount::IfNeeded);
     }
     if !mounts.is_wanted(&volume) {
-        return mounts.unstage(&volume.location()).await.map(|()| false);
+        mounts.unstage(&volume.location()).await?;
+        return Ok(Remount::IfNeeded);
     }
-    if is_refused {
-        return Ok(true);
+    let is_due = match rule {
+        Remount::Always => true,
+        Remount::IfNeeded => !mounts.published(&volume).is_empty() || volume.dir.has_unpushed()?,
+        Remount::Never => false,
+    };
+    if !is_due {
+        return Ok(rule);
     }
     match mounts.stage(&volume.request).await {
-        Err(error) if is_refusal(&error) => volume.dir.report_stranded().await.map(|()| true),
-        staged => staged.map(|()| false),
+        Err(error) if is_refusal(&error) => {
+            volume.dir.report_stranded().await.map(|()| Remount::Never)
+        }
+        staged => staged.map(|()| Remount::IfNeeded),
     }
 }
 

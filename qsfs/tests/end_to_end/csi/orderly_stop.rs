@@ -96,6 +96,22 @@ fn changes_leave_a_node_before_their_pod_or_driver_has_ended() {
     assert_eq!(k8s.cluster.shell("find n3 -type f"), "");
 }
 
+/// The driver mounted such a volume again at once, and no other node could have it until it was unstaged.
+#[test]
+fn a_dead_mount_without_pods_does_not_keep_the_volume() {
+    let Some(mut k8s) = start("a_dead_mount_without_pods_does_not_keep_the_volume") else {
+        return;
+    };
+    k8s.cluster.run("metad settings --lease-ttl 10s").ok();
+    k8s.cluster.shell("echo precious > pod/file");
+    retried(|| k8s.unpublish("n1", "a", "pod-n1"));
+    signal_mount(&k8s, "n1-a", Signal::SIGKILL);
+    start_pod(&k8s, "n2");
+    k8s.cluster.shell("grep precious pod/file");
+    retried(|| k8s.unstage("n1", "a"));
+    wait_until_empty(&k8s, "n1");
+}
+
 #[test]
 fn what_a_node_has_kept_is_pushed_or_becomes_a_finding() {
     let Some(mut k8s) = start("what_a_node_has_kept_is_pushed_or_becomes_a_finding") else {
