@@ -44,7 +44,7 @@ fn the_disks_and_the_address_of_a_running_agent_can_be_changed() {
     assert_has(&plan, &["its disk has only", "are on one disk", "--apply"]);
     assert_eq!(test.shell("ls new").trim(), "lost+found");
     test.output(&format!("backend replace {own} ~/new=1G {AGENT} --apply"));
-    wait_for_backend(&test, own, |old| old.shards == 0);
+    wait_for_backend(&test, own, |old| old.shards == 0 && old.tails.is_empty());
     test.output(&format!("backend retire {own} --apply"));
     wait_for("the old disk to be closed", || {
         let open = test.shell(&format!("ls -l /proc/{}/fd || true", pid.unwrap()));

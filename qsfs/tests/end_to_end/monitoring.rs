@@ -94,6 +94,8 @@ fn prometheus_loads_the_rules_and_finds_every_metric() {
         .filter(|word| word.starts_with("qsfs_") && !word.ends_with('_'))
         .collect();
     assert!(queries.len() >= 30, "{queries:?}");
+    // Only the CSI driver has this metric, and `csi::orderly_stop` scrapes it.
+    assert!(queries.remove("qsfs_mount_up"));
     let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
     queries.extend(
         dashboard["panels"]
