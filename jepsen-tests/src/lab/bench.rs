@@ -39,6 +39,8 @@ pub enum BenchRow {
     Fsync,
     /// Copy 300 MB, lose the client and a site, and read everything on the second client
     Disaster,
+    /// Re-encode, store a backup, replace a metadata node, and recover from the backends
+    Admin,
 }
 
 /// What to measure with.

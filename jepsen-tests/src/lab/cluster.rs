@@ -22,6 +22,11 @@ const LOG_TAIL_LINES: usize = 15;
 /// Capacity of a backend.
 const CAPACITY: &str = "100GiB";
 
+/// The options that create the data directory of a daemon.
+fn node_options(host: LabHost, daemon: &str) -> String {
+    format!("--location {} --data {daemon} --no-serve", host.name())
+}
+
 /// Three metadata nodes, three agents with two disks each, and two clients. Dropping it kills all processes.
 pub struct LabCluster {
     /// The hosts and their links.
@@ -60,31 +65,22 @@ impl LabCluster {
 
     fn set_up(&self) {
         let first = LabHost::Ams;
-        let own = |host: LabHost, daemon: &str| {
-            format!("--location {} --data {daemon} --no-serve", host.name())
-        };
-        let bootstrap = format!("metad bootstrap {}", own(first, "metad"));
+        let bootstrap = format!("metad bootstrap {}", node_options(first, "metad"));
         self.qsfs(first, &bootstrap).ok();
         self.serve(first, "metad");
-        let join = |host, role: &str, options: &str| {
-            let token = self.wait("a join token", || {
-                let created = self.qsfs(first, &format!("token create --role {role}"));
-                holds(created.code == 0, created.stderr).map(|()| created.stdout)
-            });
-            self.qsfs(host, &format!("{role} join {token} {options}"))
-                .ok();
-        };
-        for site in [LabHost::Par, LabHost::Syd] {
-            join(site, "metad", &own(site, "metad"));
-            self.serve(site, "metad");
-        }
+        self.join_metad(LabHost::Par);
+        self.join_metad(LabHost::Syd);
         for site in LabHost::SITES {
             let disks = format!("--backend a={CAPACITY} --backend b={CAPACITY}");
-            join(site, "agent", &format!("{} {disks}", own(site, "agent")));
+            self.join(
+                site,
+                "agent",
+                &format!("{} {disks}", node_options(site, "agent")),
+            );
             self.serve(site, "agent");
         }
         for client in [LabHost::C1, LabHost::C2] {
-            join(client, "client", "");
+            self.join(client, "client", "");
         }
         self.wait("three voters and six backends", || {
             let status = self.status(first)?;
@@ -92,6 +88,63 @@ impl LabCluster {
             let is_ready = up.count() == 6 && status.quorum.healthy == 3;
             holds(is_ready, format!("{status:?}"))
         });
+    }
+
+    fn join(&self, host: LabHost, role: &str, options: &str) {
+        let token = self.wait("a join token", || {
+            let created = self.qsfs(LabHost::Ams, &format!("token create --role {role}"));
+            holds(created.code == 0, created.stderr).map(|()| created.stdout)
+        });
+        self.qsfs(host, &format!("{role} join {token} {options}"))
+            .ok();
+    }
+
+    fn join_metad(&self, site: LabHost) {
+        self.join(site, "metad", &node_options(site, "metad"));
+        self.serve(site, "metad");
+    }
+
+    fn destroy_metad(&self, site: LabHost) {
+        self.kill(&format!("{}-metad", site.name()));
+        fs::remove_dir_all(self.home(site).join("metad")).expect("a directory can be removed");
+    }
+
+    /// The metadata node of a site other than the first one is lost, and a new one joins until it votes.
+    pub fn replace_metad(&self, site: LabHost) {
+        self.destroy_metad(site);
+        self.wait("the removal of the node", || {
+            let removed = self.qsfs(
+                LabHost::Ams,
+                &format!("metad remove {} --apply", site.name()),
+            );
+            holds(removed.code == 0, removed.stderr)
+        });
+        self.join_metad(site);
+        self.wait("three voters", || {
+            let quorum = self.status(LabHost::Ams)?.quorum;
+            holds(
+                quorum.voters == 3 && quorum.healthy == 3,
+                format!("{quorum:?}"),
+            )
+        });
+    }
+
+    /// All metadata nodes are lost, and the first site makes a new one from the backends and the kits of these volumes.
+    pub fn recover(&self, volumes: &[&str]) {
+        LabHost::SITES
+            .into_iter()
+            .for_each(|site| self.destroy_metad(site));
+        let kits: Vec<_> = volumes
+            .iter()
+            .map(|name| format!("../{name}.kit"))
+            .collect();
+        let line = format!("recover --from-backends a --kit {}", kits.join(" "));
+        self.qsfs(
+            LabHost::Ams,
+            &format!("{line} --location ams --data metad --apply"),
+        )
+        .ok();
+        self.serve(LabHost::Ams, "metad");
     }
 
     /// Waits for a condition within [`Self::patience`].

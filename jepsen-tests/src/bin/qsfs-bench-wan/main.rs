@@ -12,7 +12,8 @@ use std::time::Duration;
 #[command(args_override_self = true)]
 struct Arguments {
     /// Profiles: metro, continental, home, far, or one with parameters, such as home,up=2,rtt=600,buffer=2000,loss=2.
-    /// Rows: bare, push, read, rebuild, fsck, idle, fsync, disaster [default: the four profiles; all rows but disaster]
+    /// Rows: bare, push, read, rebuild, fsck, idle, fsync, disaster, admin [default: the four profiles; all rows but
+    /// the last two]
     #[arg(value_name = "PROFILE|ROW")]
     words: Vec<String>,
     /// The `qsfs` to measure
@@ -46,7 +47,7 @@ fn main() -> anyhow::Result<()> {
     }
     if rows.is_empty() {
         let all = BenchRow::value_variants().iter();
-        rows.extend(all.filter(|row| **row != BenchRow::Disaster));
+        rows.extend(all.filter(|row| ![BenchRow::Disaster, BenchRow::Admin].contains(row)));
     }
     let profiles: Result<Vec<LinkProfile>, _> = names.iter().map(|name| name.parse()).collect();
     let profiles = profiles.context("a word is neither a row nor a profile; see --help")?;

@@ -4,9 +4,10 @@ use super::{
     BareLink, BenchOptions, BenchRow, FILE_BYTES_MAX, Figure, STORED_PER_BYTE, figure, mbit, ms,
     percentile,
 };
-use crate::lab::LabHost::{self, Ams, C1, C2, Par};
+use crate::lab::LabHost::{self, Ams, C1, C2, Par, Syd};
 use crate::lab::bare::ping_during;
 use crate::lab::{LabCluster, LabMount};
+use crate::wait::holds;
 use std::fs::File;
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
@@ -28,6 +29,8 @@ const UNSEALED_BYTES_MAX: u64 = 60_000_000;
 /// A lost shard is made from four others, of which one is at the same site.
 const REMOTE_SOURCES: u64 = 3;
 const DISASTER_BYTES: u64 = 300_000_000;
+/// Datafiles whose records a backup, a new metadata node and a recovery have to move.
+const MANY_DATAFILES: usize = 2_000;
 
 struct Bench<'a> {
     cluster: &'a LabCluster,
@@ -56,6 +59,7 @@ pub(super) fn measure(
         BenchRow::Idle => bench.idle(),
         BenchRow::Fsync => bench.fsync(),
         BenchRow::Disaster => bench.disaster(),
+        BenchRow::Admin => bench.admin(),
     }
 }
 
@@ -324,5 +328,72 @@ impl Bench<'_> {
                 transfer(bytes, read_time),
             ),
         ]
+    }
+
+    /// Makes a volume with many records. Its file compresses well, so that the push is short.
+    fn fill_metadata(&self, volume: &str) {
+        self.cluster.create_volume(volume, "--datafile-size 64KiB");
+        self.cluster.network.with_wide_links(|| {
+            let mount = self.cluster.mount(C2, volume, "--tail-rate off");
+            let mut file = File::create(mount.path_of("ones")).expect("a file can be created");
+            for _ in 0..MANY_DATAFILES {
+                file.write_all(&vec![1; 64 << 10])
+                    .expect("the file can be written");
+            }
+            drop(file);
+            mount.sync();
+            mount.unmount();
+        });
+    }
+
+    fn admin(&self) -> Vec<Figure> {
+        let cluster = self.cluster;
+        let source = self.fill(self.file_bytes(self.bare.from_last_site));
+        self.fill_metadata("many");
+        let measure = |what: &str, work: &dyn Fn()| {
+            let mut time = Duration::ZERO;
+            let sent = cluster.network.count_bytes(|| time = timed(work));
+            let megabytes = sent.between(&LabHost::SITES, &LabHost::SITES) as f64 / 1e6;
+            let value = format!("{:.0}, {megabytes:.1}", time.as_secs_f64());
+            figure(&format!("{what}: s, MB between sites"), value)
+        };
+        let backup_ms = || {
+            cluster
+                .status(Ams)
+                .map(|status| status.last_stored_backup_ms)
+        };
+        let former_ms = cluster.wait("the status", backup_ms);
+        let figures = vec![
+            measure("re-encode to 2+1", &|| {
+                cluster
+                    .qsfs(Ams, &format!("volume set {VOLUME} --policy 2+1 --apply"))
+                    .ok();
+                cluster.wait("the re-encoding", || {
+                    let volumes = cluster.status(Ams)?.volumes;
+                    holds(
+                        volumes.iter().all(|volume| volume.to_reencode == 0),
+                        format!("{volumes:?}"),
+                    )
+                });
+            }),
+            measure("then wait for a stored backup", &|| {
+                cluster.wait("a backup", || {
+                    holds(backup_ms()? > former_ms, "there is no new one")
+                });
+            }),
+            measure("replace a metadata node", &|| cluster.replace_metad(Syd)),
+            measure("`recover --from-backends`", &|| {
+                cluster.recover(&[VOLUME, "many"])
+            }),
+        ];
+        cluster.wait("the backends to return", || {
+            let backends = cluster.status(Ams)?.backends;
+            holds(
+                backends.iter().all(|backend| backend.state == "up"),
+                format!("{backends:?}"),
+            )
+        });
+        cluster.mount(C1, VOLUME, "").compare(&source);
+        figures
     }
 }
