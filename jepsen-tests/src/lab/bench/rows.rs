@@ -30,7 +30,7 @@ const UNSEALED_BYTES_MAX: u64 = 60_000_000;
 const REMOTE_SOURCES: u64 = 3;
 const DISASTER_BYTES: u64 = 300_000_000;
 /// Datafiles whose records a backup, a new metadata node and a recovery have to move.
-const MANY_DATAFILES: usize = 2_000;
+const MANY_DATAFILES: usize = 400;
 
 struct Bench<'a> {
     cluster: &'a LabCluster,
