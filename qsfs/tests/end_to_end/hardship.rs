@@ -160,7 +160,7 @@ fn damaged_local_files_are_reported() {
     eprintln!("-- while it is dead");
     damage_while_dead(&second, &kept);
     eprintln!("-- sealed, with no agent to push to");
-    damage_to_sealed(&second, &kept);
+    damage_to_sealed(&second);
     eprintln!("-- pushed");
     damage_to_pushed(&second, &kept);
     second.on(&["umount"], &[]).ok();
@@ -214,10 +214,13 @@ fn damage_while_dead(second: &SecondVolume<'_>, kept: &[u8]) {
 
 /// Damage to datafiles that wait to be pushed: damaged data is never pushed, and `sync` and `status` name the
 /// file.
-fn damage_to_sealed(second: &SecondVolume<'_>, kept: &[u8]) {
+fn damage_to_sealed(second: &SecondVolume<'_>) {
     let cluster = second.cluster;
+    // An upload that the kill interrupts continues from its encoded copy, and never reads the damaged file.
+    second.sync_in_full();
     cluster.kill(&AGENTS);
-    write_synced(&second.mount.join("late"), &random_bytes(2, 300_000));
+    let late = random_bytes(2, 300_000);
+    write_synced(&second.mount.join("late"), &late);
     second.on(&["sync"], &["--timeout", "2"]).fails_naming(&[]);
     let files =
         [".data.sealed", ".data.crc", ".meta.sealed"].map(|suffix| second.local(suffix).remove(0));
@@ -239,11 +242,11 @@ fn damage_to_sealed(second: &SecondVolume<'_>, kept: &[u8]) {
     second
         .on(&["sync"], &["--timeout", "3"])
         .fails_naming(&["damaged", "datafiles/"]);
-    let read = fs::read(second.mount.join("kept"));
-    assert!(read.is_err() || read.unwrap() == kept);
+    let read = fs::read(second.mount.join("late"));
+    assert!(read.is_err() || read.unwrap() == late);
     restores.into_iter().for_each(Restore::undo);
     second.sync_in_full();
-    assert!(fs::read(second.mount.join("kept")).unwrap() == kept);
+    assert!(fs::read(second.mount.join("late")).unwrap() == late);
 }
 
 /// Damage to committed datafiles: they are replaced from their shards, and readers notice nothing.
