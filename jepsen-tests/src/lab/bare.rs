@@ -1,10 +1,11 @@
 //! Measures the links of the lab without QSFS: rates with plain TCP, and round trips with UDP.
 
 use super::{LabHost, LabNetwork};
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::socket::{getsockopt, setsockopt, sockopt};
+use qsfs_link::TcpState;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream, UdpSocket};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
@@ -12,8 +13,7 @@ use std::time::{Duration, Instant};
 const STREAMS: usize = 4;
 /// Least time for the connections to reach their rate.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-/// Least time for which the rate is measured. Bytes behind a lost packet are counted late, so a short measurement can
-/// exceed what the link carries.
+/// Least time for which the rate is measured.
 const MEASURING_TIME: Duration = Duration::from_secs(10);
 /// On a long link, each of these times is at least this many round trips.
 const ROUND_TRIPS_MIN: u32 = 15;
@@ -43,6 +43,14 @@ fn connect(network: &LabNetwork, from: LabHost, to: LabHost) -> std::io::Result<
     Ok([sender, receiver])
 }
 
+/// The payload that has arrived over a connection whose packets are full. Packets are counted, because the bytes behind
+/// a lost packet can be read only later, which would give rates above that of the link.
+fn arrived_bytes([sender, receiver]: &[TcpStream; 2]) -> u64 {
+    let state = TcpState::of(receiver).expect("the connection is open");
+    let packet_bytes = getsockopt(sender, sockopt::TcpMaxSeg).expect("the connection is open");
+    u64::from(state.received_packets) * u64::from(packet_bytes)
+}
+
 /// The payload in bytes per second that TCP carries from all senders to all receivers together.
 ///
 /// # Panics
@@ -56,10 +64,11 @@ pub fn tcp_rate(network: &LabNetwork, senders: &[LabHost], receivers: &[LabHost]
             round_trip = round_trip.max(network.round_trip(*from, to));
         }
     }
-    let (received, stopped) = (&AtomicU64::new(0), &AtomicBool::new(false));
+    let received = || streams.iter().map(arrived_bytes).sum::<u64>();
+    let stopped = &AtomicBool::new(false);
     let rate = scope(|scope| {
         let _stop = Stop(stopped);
-        for [mut sender, mut receiver] in streams {
+        for [mut sender, mut receiver] in streams.iter().map(<[_; 2]>::each_ref) {
             scope.spawn(move || {
                 let buffer = vec![0; BUFFER_BYTES];
                 while !stopped.load(Ordering::Relaxed) {
@@ -69,16 +78,16 @@ pub fn tcp_rate(network: &LabNetwork, senders: &[LabHost], receivers: &[LabHost]
             scope.spawn(move || {
                 let mut buffer = vec![0; BUFFER_BYTES];
                 while !stopped.load(Ordering::Relaxed) {
-                    let bytes = receiver.read(&mut buffer).unwrap_or(0);
-                    received.fetch_add(bytes as u64, Ordering::Relaxed);
+                    let _ = receiver.read(&mut buffer);
                 }
             });
         }
         sleep(SETTLING_TIME.max(round_trip * ROUND_TRIPS_MIN));
-        let (before, start) = (received.load(Ordering::Relaxed), Instant::now());
+        let (before, start) = (received(), Instant::now());
         sleep(MEASURING_TIME.max(round_trip * ROUND_TRIPS_MIN));
-        (received.load(Ordering::Relaxed) - before) as f64 / start.elapsed().as_secs_f64()
+        (received() - before) as f64 / start.elapsed().as_secs_f64()
     });
+    drop(streams);
     sleep(EMPTYING_TIME);
     rate
 }
