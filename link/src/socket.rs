@@ -112,6 +112,16 @@ pub fn use_bbr(socket: &impl AsFd) {
     }
 }
 
+/// Makes BBR forget its measurements, if the connection uses it. The connection keeps its congestion window.
+pub(crate) fn restart_bbr(socket: &impl AsFd) {
+    let socket = SockRef::from(socket);
+    let name = socket.tcp_congestion().unwrap_or_default();
+    // The kernel ignores the choice of the algorithm that is in use. Every kernel has Reno.
+    if name.starts_with(b"bbr") && socket.set_tcp_congestion(b"reno").is_ok() {
+        let _ = socket.set_tcp_congestion(b"bbr");
+    }
+}
+
 /// True if this machine no longer has the local address of a connection. No answer can arrive there, but the kernel
 /// keeps such a connection open for many minutes.
 pub fn has_lost_address(mut local: SocketAddr) -> bool {
@@ -123,7 +133,8 @@ pub fn has_lost_address(mut local: SocketAddr) -> bool {
 mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
 
-    use super::{RawTcpInfo, TcpState, has_lost_address};
+    use super::{RawTcpInfo, TcpState, has_lost_address, restart_bbr};
+    use socket2::SockRef;
     use std::io::{Read, Write};
     use std::mem::offset_of;
     use std::net::{TcpListener, TcpStream};
@@ -149,5 +160,19 @@ mod tests {
         assert_eq!((before.received_packets, after.received_packets), (0, 1));
         assert_eq!((after.in_flight_bytes, after.unsent_bytes), (0, 0));
         assert!(!has_lost_address(client.local_addr().unwrap()));
+    }
+
+    #[test]
+    fn a_restart_of_bbr_keeps_the_congestion_control() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let socket = SockRef::from(&stream);
+        for name in ["reno", "cubic", "bbr"] {
+            // A kernel that lacks this algorithm keeps the last one.
+            let _ = socket.set_tcp_congestion(name.as_bytes());
+            let before = socket.tcp_congestion().unwrap();
+            restart_bbr(&stream);
+            assert_eq!(socket.tcp_congestion().unwrap(), before, "{name}");
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! A TCP stream that sends only as much as the scheduler allows.
 
-use crate::windows::{Decision, Observation, Sender};
+use crate::socket::restart_bbr;
+use crate::windows::{Decision, Observation, QUEUE_TARGET, Sender};
 use crate::{SharedClass, TcpState, scheduler, use_bbr};
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
@@ -14,6 +15,9 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// An allowance is valid for this long. Until then, small writes need no further question to the kernel.
 const ALLOWANCE_LIFE: Duration = Duration::from_millis(50);
+/// Ten seconds after its smallest round trip, BBR sends almost nothing for 200 ms and a round trip to measure the
+/// empty path. Our windows measure it at less cost, so BBR is restarted before that.
+const BBR_RESTART_AFTER: Duration = Duration::from_secs(7);
 
 /// A TCP stream whose writes wait while the window of its peer and class is full. Reads are not affected.
 #[derive(Debug)]
@@ -27,6 +31,7 @@ pub struct PacedStream {
     /// The kernel's count of acknowledged bytes at the last decision.
     acknowledged_bytes: Option<u64>,
     pause: Option<Pin<Box<Sleep>>>,
+    bbr_started_at: Instant,
 }
 
 impl PacedStream {
@@ -43,6 +48,7 @@ impl PacedStream {
             allowed_until: Instant::now(),
             acknowledged_bytes: None,
             pause: None,
+            bbr_started_at: Instant::now(),
         })
     }
 
@@ -69,6 +75,12 @@ impl PacedStream {
             // The write reports a broken connection. On an old kernel, only its own congestion control applies.
             return Decision::Send(usize::MAX);
         };
+        // Without a queue, the buffer may be too short for our windows, and only BBR limits the rate.
+        let has_queue = state.round_trip > state.round_trip_min + QUEUE_TARGET / 2;
+        if has_queue && self.bbr_started_at.elapsed() > BBR_RESTART_AFTER {
+            restart_bbr(&self.stream);
+            self.bbr_started_at = Instant::now();
+        }
         let acknowledged = self.acknowledged_bytes.replace(state.acknowledged_bytes);
         let has_new_sample = acknowledged != Some(state.acknowledged_bytes);
         let sender = Sender {

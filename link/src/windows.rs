@@ -17,6 +17,7 @@ mod window;
 
 use crate::Class;
 use baseline::Baseline;
+pub(crate) use baseline::QUEUE_TARGET;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use window::Window;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The time that our packets should spend in queues. It is long enough to bridge the jitter of a wireless network.
-pub(super) const QUEUE_TARGET: Duration = Duration::from_millis(25);
+pub(crate) const QUEUE_TARGET: Duration = Duration::from_millis(25);
 /// A shorter queue that does not drain may be our own: on a slow link, the smallest windows suffice for it.
 const FOREIGN_QUEUE_MIN: Duration = Duration::from_millis(100);
 const PERIOD_S: u64 = 10;
