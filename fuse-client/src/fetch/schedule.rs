@@ -9,12 +9,14 @@
 //! backlog that later choices of this step see, and the next step chooses again with newer measurements.
 //!
 //! Invariants: a piece is never requested while it is in memory or on its way; a row gets more than `k` pieces only by
-//! a hedge; each class has its own windows, so that a waiting program never waits for room behind read-ahead.
+//! a hedge; each class has its own windows, so that a program waits for room behind read-ahead only in rows that are
+//! read ahead.
 
 #[cfg(test)]
 mod simulation;
 
 use super::choice::{Offer, RowOffers, Supply};
+use super::sequential::NEAR_BYTES;
 use super::speeds::{Forecast, Observation, Speeds};
 use super::{FetchError, Object, PIECE_MEMORY_BYTES, READ_AHEAD_BYTES_MAX, ReaderPosition};
 use bytes::Bytes;
@@ -125,6 +127,8 @@ struct Slot {
 #[derive(Debug)]
 struct QueuedWant {
     want: Want,
+    /// The class with which it was added. Each step sets the class of `want` for its requests.
+    urgency: Class,
     /// Order within the class: the arrival of a waiter, or the distance from a reader.
     rank: u64,
     /// Whether it is near enough to be fetched.
@@ -227,6 +231,7 @@ impl Schedule {
         }
         self.numbers += 1;
         row.wants.push(QueuedWant {
+            urgency: want.class,
             want,
             rank: self.numbers,
             active: true,
@@ -340,6 +345,7 @@ impl Schedule {
         let (mut requests, mut hopeless) = (Vec::new(), Vec::new());
         for (row_index, want_index) in order {
             let row = &mut *rows[row_index];
+            row.wants[want_index].want.class = plan.class_of(row, want_index);
             let want = &row.wants[want_index].want;
             let is_waiter = matches!(want.need, Need::Waiter(_));
             if !is_waiter && plan.kept_bytes >= PIECE_MEMORY_BYTES {
@@ -414,7 +420,7 @@ fn order_wants(rows: &mut [&mut Row], now: Instant) -> Vec<(usize, usize)> {
         });
         for (want_index, queued) in row.wants.iter().enumerate() {
             let is_reader = matches!(queued.want.need, Need::Reader { .. });
-            let urgency = (queued.want.class, is_reader, queued.rank);
+            let urgency = (queued.urgency, is_reader, queued.rank);
             order.push((urgency, row_index, want_index));
         }
     }
@@ -605,6 +611,22 @@ impl Plan {
                     ..request
                 });
             }
+        }
+    }
+
+    /// The class of the requests for a want. A sequential reader that has caught up with its read-ahead only goes first
+    /// within that class: a more urgent connection would start with a small window, and all read-ahead would give way.
+    fn class_of(&self, row: &Row, want_index: usize) -> Class {
+        let QueuedWant { want, urgency, .. } = &row.wants[want_index];
+        let is_reader = |other: &&QueuedWant| matches!(other.want.need, Need::Reader { .. });
+        let mut ahead = row.wants.iter().filter(is_reader).peekable();
+        // The kernel sends several reads at once, so the reader may have passed this piece already.
+        let has_caught_up = *urgency == Class::Read
+            && ahead.peek().is_some()
+            && ahead.all(|other| other.want.piece != want.piece || other.rank <= NEAR_BYTES);
+        match has_caught_up && self.most_backends_read_ahead(want) {
+            true => Class::ReadAhead,
+            false => *urgency,
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 /// Distance from the last read within which a read counts as sequential. The kernel's own read-ahead sends several
 /// requests at once, in any order.
-const NEAR_BYTES: u64 = 8 << 20;
+pub(super) const NEAR_BYTES: u64 = 8 << 20;
 /// Bytes that must be read in sequence before anything is read ahead. From there on, the read-ahead grows with the
 /// square of the bytes read: a look at the beginning of a file costs little, and a long read soon uses all sites.
 const PROOF_BYTES: u64 = 512 << 10;

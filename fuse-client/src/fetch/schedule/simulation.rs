@@ -54,6 +54,8 @@ struct Outcome {
     link_use: f64,
     fetched_per_byte: f64,
     memory_bytes: usize,
+    /// Pieces that were requested in the class of reads.
+    urgent_pieces: usize,
 }
 
 struct Transfer {
@@ -75,6 +77,7 @@ struct World {
     schedule: Schedule,
     transfers: Vec<Transfer>,
     received: [f64; 6],
+    urgent_pieces: usize,
     payload: Bytes,
 }
 
@@ -158,6 +161,7 @@ impl World {
         };
         let observed = self.schedule.backends().into_iter().map(observe).collect();
         for request in self.schedule.step(&observed, None, now) {
+            self.urgent_pieces += usize::from(request.class == Class::Read);
             self.transfers.push(Transfer {
                 begins_s: now_s + round_trip(request.backend).as_secs_f64(),
                 left_bytes: request
@@ -249,6 +253,7 @@ impl Case {
             schedule: Schedule::default(),
             transfers: Vec::new(),
             received: [0.0; 6],
+            urgent_pieces: 0,
             payload: vec![0; PIECE_BYTES as usize].into(),
         };
         let reader = |file: &Range<u64>| Reader {
@@ -285,6 +290,7 @@ impl Case {
             link_use: best_s / now_s,
             fetched_per_byte: (world.received.iter().sum::<f64>() + under_way) / bytes,
             memory_bytes,
+            urgent_pieces: world.urgent_pieces,
         }
     }
 
@@ -311,6 +317,12 @@ fn equal_sites_fill_the_link_at_any_distance() {
     Case::new(1, 200.0, [site(200.0, 10); 3], FILE).check(0.95, 1.02);
     Case::new(2, 100.0, [site(100.0, 80); 3], FILE).check(0.95, 1.02);
     Case::new(3, 2.0, [site(100.0, 600); 3], FILE).check(0.95, 1.02);
+}
+
+#[test]
+fn a_reader_that_catches_up_does_not_displace_its_read_ahead() {
+    let outcome = Case::new(0, 100.0, [site(100.0, 80); 3], 0..4 * DATAFILE_BYTES).run();
+    assert!(outcome.urgent_pieces <= 32, "{outcome:?}");
 }
 
 #[test]
