@@ -87,6 +87,10 @@ pub trait PieceStore: Send + Sync + 'static {
             .await
             .map_err(late)?
     }
+    /// Opens a connection for this class, unless there is one.
+    async fn connect(&self, _class: Class) -> Result<(), ClientError> {
+        Ok(())
+    }
     /// What was measured on the connections to the backend.
     fn traffic(&self) -> Traffic {
         Traffic::default()
@@ -130,6 +134,10 @@ impl PieceStore for ZdbClient {
         request: &[u8],
     ) -> Result<Bytes, ClientError> {
         Self::tail(&self.with_request_timeout(silence), key, request).await
+    }
+
+    async fn connect(&self, class: Class) -> Result<(), ClientError> {
+        Self::connect(self, class).await
     }
 
     fn traffic(&self) -> Traffic {
@@ -340,6 +348,17 @@ impl Backends {
             .get(&id)
             .map(|known| known.client.traffic())
             .unwrap_or_default()
+    }
+
+    /// Begins to connect to backends that will soon get requests of this class. A handshake takes three round trips.
+    pub(crate) fn connect_ahead(&self, class: Class, ids: impl IntoIterator<Item = BackendId>) {
+        for id in ids.into_iter().filter(|id| !self.avoided(*id)) {
+            if let Some(known) = self.known.read().get(&id) {
+                let client = Arc::clone(&known.client);
+                // A request reports the failure.
+                tokio::spawn(async move { client.connect(class).await.ok() });
+            }
+        }
     }
 
     /// Whether to read from this backend only if nothing else is left.

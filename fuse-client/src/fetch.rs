@@ -38,7 +38,7 @@ pub use object::Object;
 use parking_lot::Mutex;
 use qsfs_link::Class;
 use qsfs_proto::api::MetadError;
-use qsfs_zstor::codec::{ChunkError, ObjectError, StripeError, TooFewShards};
+use qsfs_zstor::codec::{ChunkError, ObjectError, PIECE_BYTES, StripeError, TooFewShards};
 use qsfs_zstor::id::{DatafileId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
@@ -371,6 +371,11 @@ impl Fetcher {
 
     async fn load_object(self: &Arc<Self>, class: Class, record: EncodingRecord) -> ObjectResult {
         let id = record.datafile;
+        // If the read goes on, its read-ahead needs connections to all holders.
+        if class == Class::Read && record.plain_bytes > u64::from(PIECE_BYTES) {
+            let holders = record.shards.iter().map(|shard| shard.backend);
+            self.backends.connect_ahead(Class::ReadAhead, holders);
+        }
         let object = Arc::new(Object::without_header(record)?);
         let range = 0..object.stripe().object_header_bytes() as u64;
         let (object, bytes) = self.read_object(object, range.clone(), class).await?;

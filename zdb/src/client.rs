@@ -350,6 +350,11 @@ impl ZdbClient {
         }
     }
 
+    /// Open a connection for this class now, so that its first request need not wait for the handshake.
+    pub async fn connect(&self, class: Class) -> Result<(), ClientError> {
+        self.pool.connect(class).await
+    }
+
     /// Check that the server answers.
     pub async fn ping(&self) -> Result<(), ClientError> {
         let request = Request::new(&[b"PING"]);

@@ -391,6 +391,25 @@ async fn the_server_sends_in_the_class_of_the_connection() {
     engine.close();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_uses_the_connection_that_was_opened_ahead() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = engine(&dir);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = listener.local_addr().unwrap().to_string();
+    let stop = begin(listener, &engine, agent_server(None));
+    let client = ZdbClient::new(protected(endpoint));
+    client.connect(Class::Read).await.unwrap();
+    let handshake_bytes = client.traffic().received_bytes;
+    assert!(handshake_bytes > 0);
+    client.connect(Class::Read).await.unwrap();
+    assert_eq!(client.get(b"k").await.unwrap(), None);
+    let answer_bytes = client.traffic().received_bytes - handshake_bytes;
+    assert_eq!(answer_bytes, b"$-1\r\n".len() as u64);
+    stop.cancel();
+    engine.close();
+}
+
 /// All requests share the byte budget. Requests that do not fit wait, but not forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_byte_budget_is_enforced_and_waiting_for_it_ends() {

@@ -137,6 +137,12 @@ impl Pool {
         answer
     }
 
+    /// Open the first connection of a class, unless it is open.
+    pub(super) async fn connect(&self, class: Class) -> Result<(), ClientError> {
+        let lane = &self.lanes[class as usize];
+        self.connected(lane, &lane.slots[0], class).await.map(drop)
+    }
+
     fn is_remote(&self) -> bool {
         !self.config.endpoint.starts_with('/')
     }
