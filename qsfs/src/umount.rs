@@ -54,7 +54,7 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
     let client = Client::new(found.socket.clone());
     let timeout_ms = deadline.timeout_ms();
     match ask_with_progress("pushing", &client, &Request::Unmount { timeout_ms }).await {
-        Ok(_) => wait_until_ended(&mounted, &found.socket).await,
+        Ok(_) => wait_until_ended(&mounted, &found.socket, timeout_ms.is_none()).await,
         // A process opened the mount during the push.
         Err(ControlError::Refused { code, .. }) if code == BUSY => {
             check_not_in_use(&found.root)?;
@@ -68,7 +68,7 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
         }
         // After the unmount, the process may exit before it answers.
         Err(ControlError::Unreachable { .. }) if !mounted.is_there() => {
-            wait_until_ended(&mounted, &found.socket).await
+            wait_until_ended(&mounted, &found.socket, timeout_ms.is_none()).await
         }
         Err(error) => Err(control_error(error)),
     }
@@ -135,9 +135,21 @@ async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
 
 /// Waits until the mount is gone and its process has removed its socket. It does so after releasing the lease,
 /// so that the next mount, here or elsewhere, can acquire the volume.
-async fn wait_until_ended(mounted: &MountedVolume, socket: &Path) -> anyhow::Result<()> {
-    let deadline = Instant::now() + END_TIMEOUT;
+///
+/// The mount may first push a checkpoint or copies of compaction that it has made meanwhile. With `finish_slow_push`,
+/// the time for that is not limited while bytes move.
+async fn wait_until_ended(
+    mounted: &MountedVolume,
+    socket: &Path,
+    finish_slow_push: bool,
+) -> anyhow::Result<()> {
+    let client = Client::new(socket.to_owned());
+    let mut deadline = Instant::now() + END_TIMEOUT;
     while mounted.is_there() || socket.exists() {
+        let is_due = finish_slow_push && Instant::now() + END_TIMEOUT / 2 >= deadline;
+        if is_due && is_pushing(&client, deadline).await {
+            deadline = Instant::now() + END_TIMEOUT;
+        }
         if Instant::now() >= deadline {
             let text = format!(
                 "the mount at {0} has not ended: files may still be open there (`fuser -m {0}`), or the last push is waiting for the \
@@ -149,6 +161,11 @@ async fn wait_until_ended(mounted: &MountedVolume, socket: &Path) -> anyhow::Res
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(())
+}
+
+async fn is_pushing(client: &Client, deadline: Instant) -> bool {
+    let answer = tokio::time::timeout_at(deadline, client.ask(&Request::Report, |_| {})).await;
+    matches!(answer, Ok(Ok(Answer::Report(report))) if report.backlog.moving)
 }
 
 /// Pushes data at risk, accepting datafiles below policy if the running backends allow no better.

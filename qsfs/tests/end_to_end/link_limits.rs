@@ -1,11 +1,14 @@
 //! The limits of a mount's link. An upload limit also stands in for a slow link here.
 
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
+use qsfs_jepsen_tests::tree::files_below;
 use qsfs_jepsen_tests::{DevCluster, DevOptions};
+use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::{Value, json};
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
@@ -75,5 +78,45 @@ fn a_writer_that_is_faster_than_its_link_slows_down_and_stays_within_its_limits(
     run(&format!("cache evict {dir} --all")).ok();
     assert!(fs::read(mount.join("film")).unwrap() == contents);
     run(&format!("umount {dir}")).ok();
+    cluster.interrupt();
+}
+
+/// The journal that `umount` seals makes a checkpoint due. `umount` failed when its push took more than 30 seconds.
+#[test]
+fn umount_waits_for_a_checkpoint_that_is_pushed_slowly() {
+    if skip_reason().is_some() {
+        return;
+    }
+    let binary = Path::new(env!("CARGO_BIN_EXE_qsfs"));
+    let mut cluster = DevCluster::start(binary, DevOptions::with(&["--no-push"]));
+    let (kit, mount, state) = (
+        cluster.base().join("links.kit"),
+        cluster.scratch("links"),
+        cluster.base().join("links-state"),
+    );
+    let [kit, dir, state] = [&kit, &mount, &state].map(|path| path.to_str().unwrap());
+    let run = |line: String| cluster.qsfs(&line.split(' ').collect::<Vec<_>>()).ok();
+    run(format!("volume create links --policy 4+4 --kit {kit}"));
+    run(format!(
+        "mount links {dir} --kit {kit} --state-dir {state} --tail-rate off"
+    ));
+    let mut random = StdRng::seed_from_u64(2);
+    let mut link = |number: u64| {
+        let target = Alphanumeric.sample_string(&mut random, 4_000);
+        symlink(target, mount.join(number.to_string())).unwrap();
+    };
+    // Just below the 32 MiB of journals from which a checkpoint is taken, and then above.
+    (0..8_000).for_each(&mut link);
+    run(format!("sync {dir}"));
+    (8_000..8_600).for_each(&mut link);
+    run(format!("limit {dir} --upload-limit 1200kB"));
+    run(format!("umount {dir}"));
+    let local = files_below(&Path::new(state).join("datafiles")).unwrap();
+    assert!(
+        !local
+            .iter()
+            .any(|file| file.extension() == Some("sealed".as_ref())),
+        "{local:?}"
+    );
     cluster.interrupt();
 }
