@@ -229,11 +229,12 @@ impl Model {
     }
 
     pub(super) fn link(&mut self, ino: u64, parent: u64, name: &[u8]) -> Outcome {
-        self.refuse(ino, ANY)?;
-        self.refuse(parent, IMMUTABLE)?;
+        // Of several errors, this one comes first: the kernel returns it without asking the mount about flags.
         if self.links(ino) == 0 {
             return Err(Errno::ENOENT);
         }
+        self.refuse(ino, ANY)?;
+        self.refuse(parent, IMMUTABLE)?;
         if self.find(parent, name).is_some() {
             return Err(Errno::EEXIST);
         }
