@@ -9,7 +9,7 @@ use rand::{RngCore, SeedableRng};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
@@ -112,11 +112,13 @@ fn umount_waits_for_a_checkpoint_that_is_pushed_slowly() {
     run(format!("limit {dir} --upload-limit 1200kB"));
     run(format!("umount {dir}"));
     let local = files_below(&Path::new(state).join("datafiles")).unwrap();
-    assert!(
-        !local
-            .iter()
-            .any(|file| file.extension() == Some("sealed".as_ref())),
-        "{local:?}"
-    );
+    let (pushed, others): (Vec<_>, Vec<_>) = local
+        .iter()
+        .partition(|file| file.extension() == Some("pushed".as_ref()));
+    let is_sealed = |file: &&PathBuf| file.extension() == Some("sealed".as_ref());
+    assert!(!others.iter().any(is_sealed), "{local:?}");
+    // Journals are sealed at half this size.
+    let is_checkpoint = |file: &&PathBuf| file.metadata().unwrap().len() > 32 * MIB;
+    assert!(pushed.iter().any(is_checkpoint), "{local:?}");
     cluster.interrupt();
 }
