@@ -146,8 +146,9 @@ async fn wait_until_ended(
     let client = Client::new(socket.to_owned());
     let mut deadline = Instant::now() + END_TIMEOUT;
     while mounted.is_there() || socket.exists() {
-        let is_due = finish_slow_push && Instant::now() + END_TIMEOUT / 2 >= deadline;
-        if is_due && is_pushing(&client, deadline).await {
+        // Most mounts end at once, and need not be asked.
+        let is_half_over = Instant::now() + END_TIMEOUT / 2 >= deadline;
+        if finish_slow_push && is_half_over && is_pushing(&client, deadline).await {
             deadline = Instant::now() + END_TIMEOUT;
         }
         if Instant::now() >= deadline {
