@@ -5,6 +5,9 @@
 //! - [`status`]: the output of `qsfs status --json`
 
 pub mod api;
+mod error_kind;
 pub mod status;
 pub mod units;
 pub mod watch;
+
+pub use error_kind::ErrorKind;

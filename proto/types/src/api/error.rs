@@ -1,15 +1,16 @@
 //! Refused and unanswered calls.
 
+use crate::ErrorKind;
 use qsfs_zstor::id::Epoch;
 use serde::{Deserialize, Serialize};
 
 /// Why a call failed. Texts are for display.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum MetadError {
-    /// Exit code 10.
+    /// The cluster has no volume of this name or id.
     #[error("no such volume: {0}")]
     NoSuchVolume(String),
-    /// Exit code 11.
+    /// Another client holds the lease of the volume.
     #[error(
         "volume is held by {holder} (epoch {epoch}); stop it, wait for its lease to end, or take over with --takeover"
     )]
@@ -19,13 +20,13 @@ pub enum MetadError {
         /// Epoch of the holder.
         epoch: Epoch,
     },
-    /// Exit code 11.
+    /// The caller was the writer, but another client has taken over.
     #[error("fenced: another writer took over at epoch {current}")]
     Fenced {
         /// Epoch of the volume now.
         current: Epoch,
     },
-    /// Exit code 15.
+    /// The backends that are up cannot hold the shards as the policy demands.
     #[error("policy cannot be met: {0}")]
     PolicyUnmet(String),
     /// The record changed meanwhile.
@@ -49,7 +50,7 @@ pub enum MetadError {
     /// The request is invalid.
     #[error("invalid request: {0}")]
     Invalid(String),
-    /// Exit code 13. No majority of the metadata nodes answers. The request was not applied.
+    /// No majority of the metadata nodes answers. The request was not applied.
     #[error("no quorum: {0}")]
     NoQuorum(String),
     /// The answer was lost, so that it is unknown whether the request was applied.
@@ -72,23 +73,27 @@ pub enum MetadError {
 }
 
 impl MetadError {
-    /// The exit code of a command that ends with this error, as listed in `docs/commands.md`.
-    pub const fn exit_code(&self) -> u8 {
+    /// Returns the kind of this error.
+    pub const fn kind(&self) -> ErrorKind {
         match self {
-            Self::NoSuchVolume(_) => 10,
-            Self::Held { .. } | Self::Fenced { .. } => 11,
-            Self::NoQuorum(_) | Self::Unreachable(_) => 13,
-            Self::PolicyUnmet(_) => 15,
-            // Not 13 for an unknown outcome: a script may take that for "was not applied".
-            Self::VersionConflict { .. }
-            | Self::NotFound(_)
-            | Self::Exists(_)
-            | Self::Denied(_)
-            | Self::Token(_)
-            | Self::Invalid(_)
-            | Self::TooOld { .. }
-            | Self::Busy(_)
-            | Self::Unknown(_) => 1,
+            Self::NoSuchVolume(_) => ErrorKind::NoSuchVolume,
+            Self::Held { .. } | Self::Fenced { .. } => ErrorKind::Held,
+            Self::NoQuorum(_) | Self::Unreachable(_) => ErrorKind::NoQuorum,
+            Self::PolicyUnmet(_) => ErrorKind::PolicyUnmet,
+            Self::NotFound(_) => ErrorKind::NotFound,
+            Self::Exists(_) => ErrorKind::Exists,
+            Self::Denied(_) | Self::Token(_) => ErrorKind::AccessDenied,
+            Self::Invalid(_) => ErrorKind::InvalidInput,
+            Self::Busy(_) => ErrorKind::Busy,
+            // An unknown outcome is not `NoQuorum`, because a script may take that kind for "was not applied".
+            Self::Unknown(_) | Self::VersionConflict { .. } | Self::TooOld { .. } => {
+                ErrorKind::Other
+            }
         }
+    }
+
+    /// Returns the exit code of a command that ends with this error.
+    pub const fn exit_code(&self) -> u8 {
+        self.kind().exit_code()
     }
 }
