@@ -34,7 +34,7 @@ pub mod ticket;
 pub mod tls;
 pub mod token;
 
-pub use qsfs_types::{ErrorKind, api, status, units, watch};
+pub use qsfs_types::{ErrorKind, api, backoff, clock, status, units, watch};
 
 mod activity;
 mod call_stream;

@@ -5,6 +5,8 @@
 //! - [`status`]: the output of `qsfs status --json`
 
 pub mod api;
+pub mod backoff;
+pub mod clock;
 mod error_kind;
 pub mod status;
 pub mod units;
