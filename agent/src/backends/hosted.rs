@@ -19,6 +19,8 @@ use crate::backends::{BackendUsage, HealthProbe};
 use crate::config::{AgentConfig, HostedConfig, LOST_AND_FOUND};
 use async_trait::async_trait;
 use bytes::Bytes;
+use nix::fcntl::{AtFlags, OFlag, openat};
+use nix::sys::stat::fstatat;
 use parking_lot::{Mutex, RwLock};
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::media::DiskMedia;
@@ -146,6 +148,16 @@ pub(crate) fn create(
     Ok(())
 }
 
+/// Creates the probe file, but only beside the marker. Both are reached through one open directory, so that nothing is
+/// written to the bare mount point of a disk that is unmounted at this moment.
+fn create_probe_file(dir: &Path) -> io::Result<fs::File> {
+    let dir = fs::File::open(dir)?;
+    fstatat(&dir, MARKER_FILE, AtFlags::empty())?;
+    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_TRUNC | OFlag::O_CLOEXEC;
+    let mode = nix::sys::stat::Mode::from_bits_truncate(0o666);
+    Ok(openat(&dir, PROBE_FILE, flags, mode)?.into())
+}
+
 /// A hosted backend. Its namespace is open while the directory exists and the disk works, and is reopened when they return: a disk may be
 /// mounted after the agent has started, or unmounted while it is running.
 pub(crate) struct HostedBackend {
@@ -263,7 +275,7 @@ impl HostedBackend {
     /// Writes the probe file. A full disk is no error here, because the usage shows it.
     fn try_write(&self, sync: bool) -> Result<(), String> {
         let path = self.dir.join(PROBE_FILE);
-        let written = fs::File::create(&path).and_then(|mut file| {
+        let written = create_probe_file(&self.dir).and_then(|mut file| {
             file.write_all(b"Shows that this disk takes writes.\n")?;
             if sync { file.sync_all() } else { Ok(()) }
         });
@@ -467,5 +479,24 @@ impl HealthProbe for HostedProbe {
             Ok(usage) => usage,
             Err(error) => Err(error.to_string()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+
+    use super::*;
+
+    /// The marker was checked first and the probe file created later, so an unmount in between left the file in the
+    /// mount point.
+    #[test]
+    fn the_probe_file_is_created_only_beside_the_marker() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(create_probe_file(dir.path()).is_err());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+        fs::write(dir.path().join(MARKER_FILE), "").unwrap();
+        create_probe_file(dir.path()).unwrap();
+        assert!(dir.path().join(PROBE_FILE).exists());
     }
 }

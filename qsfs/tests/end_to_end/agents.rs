@@ -121,7 +121,8 @@ fn a_backend_is_used_again_when_its_disk_is_mounted() {
     cluster.wait_state("n1", "up");
     // The disk disappears while the agent is running.
     unmount();
-    cluster.wait_state("n1", "down");
+    // The backend is "down" for two seconds only, which a busy machine can miss.
+    cluster.wait_state("n1", "lost");
     mount();
     cluster.wait("all backends to be up", |status| {
         status
