@@ -46,7 +46,7 @@ use serde::{Deserialize, Serialize};
 pub struct Freshness {
     /// Index of the last log entry that the answer includes.
     pub applied: u64,
-    /// Upper bound of the answer's age in ms, by the clock of the node that answered: everything committed before that is included. 0 for
-    /// linearizable reads; `None` when the node has not been up to date since it was started.
+    /// Upper bound of the answer's age in ms, by the clock of the node that answered: everything committed before that
+    /// is included. 0 for linearizable reads; `None` when the node has not been up to date since it was started.
     pub age_ms: Option<u64>,
 }

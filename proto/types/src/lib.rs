@@ -2,7 +2,8 @@
 //!
 //! - [`api`]: requests to metad and their answers
 //! - [`watch`]: streams of changes
-//! - [`status`]: the output of `qsfs status --json`
+//! - [`status`]: the output of `qsfs status --json`, and the table of findings
+//! - [`ErrorKind`], [`backoff`], [`clock`], [`units`]: small helpers that all processes share
 
 pub mod api;
 pub mod backoff;
@@ -13,3 +14,8 @@ pub mod units;
 pub mod watch;
 
 pub use error_kind::ErrorKind;
+
+/// Reads a text field in which the empty string means "none". The released formats have no `Option` there.
+fn non_empty(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}

@@ -1,6 +1,16 @@
 //! The output of `qsfs status --json` as types. Scripts rely on it: fields and values must not change.
+//!
+//! The name of a finding and the state of a backend are stored as text, so that an older client can show values that
+//! only a newer metad knows. Code creates and compares them through [`FindingKind`] and [`BackendState`].
+
+mod backend_state;
+mod finding_kind;
+
+pub use backend_state::BackendState;
+pub use finding_kind::{FindingKind, UnknownFinding};
 
 use crate::api::{Drills, FollowerReport, RepairControls, TailReport, UploadReport};
+use crate::non_empty;
 use serde::{Deserialize, Serialize};
 
 /// Version of the JSON format.
@@ -19,7 +29,7 @@ pub enum StatusVerdict {
 }
 
 impl StatusVerdict {
-    /// The word for it, as in JSON.
+    /// Returns the word that stands for this severity in JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -32,20 +42,47 @@ impl StatusVerdict {
 /// A problem. `qsfs explain NAME` describes it and what to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// Code such as `LOCATION_DOWN` or `AT_RISK_AGE`.
+    /// The name of a [`FindingKind`], such as `LOCATION_DOWN`.
     pub name: String,
     /// The affected location, node, backend, volume or process.
     pub subject: String,
     /// Description in one sentence.
     pub text: String,
-    /// Severity.
+    /// How urgent the problem is.
     pub severity: StatusVerdict,
+}
+
+impl Finding {
+    /// Creates a finding about `subject`.
+    pub fn new(
+        kind: FindingKind,
+        subject: impl ToString,
+        severity: StatusVerdict,
+        text: impl Into<String>,
+    ) -> Self {
+        Self {
+            name: kind.name().to_owned(),
+            subject: subject.to_string(),
+            text: text.into(),
+            severity,
+        }
+    }
+
+    /// Returns the kind of the finding, or `None` if only a newer version knows it.
+    pub fn kind(&self) -> Option<FindingKind> {
+        self.name.parse().ok()
+    }
+
+    /// Returns whether the finding is of this kind.
+    pub fn is(&self, kind: FindingKind) -> bool {
+        self.name == kind.name()
+    }
 }
 
 /// State of the metad nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QuorumStatus {
-    /// Name of the leader.
+    /// Name of the leader; empty if none is known.
     pub leader: String,
     /// Number of voters.
     pub voters: u32,
@@ -57,7 +94,14 @@ pub struct QuorumStatus {
     pub applied: u64,
 }
 
-/// Further failures that all data survives, each kind on its own.
+impl QuorumStatus {
+    /// Returns the name of the leader, or `None` if the answering node knows no leader.
+    pub fn leader(&self) -> Option<&str> {
+        non_empty(&self.leader)
+    }
+}
+
+/// Further failures that all data survives. The three numbers are alternatives and do not add up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct LossBudget {
     /// Number of locations, whichever they are.
@@ -83,9 +127,9 @@ pub struct VolumeStatus {
     pub head: u64,
     /// Number of committed datafiles.
     pub datafiles: u64,
-    /// Number of them that do not survive the losses that the policy requires.
+    /// Number of datafiles that do not survive the losses that the policy requires.
     pub below_policy: u64,
-    /// Number of them with fewer than `k` reachable shards.
+    /// Number of datafiles with fewer than `k` reachable shards.
     pub unreadable: u64,
     /// Committed bytes before compression and encryption.
     pub bytes: u64,
@@ -93,7 +137,7 @@ pub struct VolumeStatus {
     pub at_risk_bytes: u64,
     /// Age of the oldest of these bytes in seconds.
     pub at_risk_age_s: u64,
-    /// The answering metad node has no report of the writer yet, so both numbers may be higher.
+    /// The answering metad node has no report of the writer yet, so the amount and the age may be higher.
     #[serde(default)]
     pub at_risk_unknown: bool,
     /// Further failures that the data of the volume survives.
@@ -129,7 +173,7 @@ pub struct ResilverStatus {
     pub bytes_per_s: u64,
     /// Estimated time to completion in seconds at that rate.
     pub eta_s: Option<u64>,
-    /// Why there is no progress.
+    /// What repairs wait for; null if nothing holds them up.
     pub waiting_for: Option<String>,
     /// Pauses and limits; null if there are none.
     #[serde(default)]
@@ -159,7 +203,7 @@ pub struct BackendStatus {
     pub location: String,
     /// Node of the backend.
     pub node: String,
-    /// `up | suspect | down | lost | draining | retired`.
+    /// The word for a [`BackendState`], such as `up`.
     pub state: String,
     /// Used bytes.
     pub used_bytes: u64,
@@ -169,15 +213,35 @@ pub struct BackendStatus {
     pub shards: u64,
     /// End of the last complete scrub in RFC 3339 format; null is never.
     pub last_scrub: Option<String>,
-    /// Bytes that it can still store; 0 if it takes no shards now.
+    /// Bytes that the backend can still store; 0 if it takes no shards now.
     #[serde(default)]
     pub free_bytes: u64,
-    /// Names of the volumes that have a part of their tail on it.
+    /// Names of the volumes that have a part of their tail on the backend.
     #[serde(default)]
     pub tails: Vec<String>,
 }
 
-/// Says that a backend holds the tails of these volumes, and how it gets rid of them.
+impl BackendStatus {
+    /// Creates a status with this state and default values in all other fields.
+    pub fn in_state(state: BackendState) -> Self {
+        Self {
+            state: state.as_str().to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the state of the backend, or `None` if only a newer version knows it.
+    pub fn state(&self) -> Option<BackendState> {
+        BackendState::from_word(&self.state)
+    }
+
+    /// Returns whether the backend is in this state.
+    pub fn is(&self, state: BackendState) -> bool {
+        self.state == state.as_str()
+    }
+}
+
+/// Returns a message which says that a backend holds the tails of these volumes, and how to remove the tails.
 pub fn holds_tails(backend: u64, volumes: &[String]) -> String {
     let volumes = volumes.join(" and of ");
     format!(
@@ -190,7 +254,7 @@ pub fn holds_tails(backend: u64, volumes: &[String]) -> String {
 /// Status of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// [`SCHEMA_VERSION`].
+    /// The [`SCHEMA_VERSION`] of the program that made the status.
     pub schema_version: u32,
     /// Highest severity of the findings.
     pub verdict: StatusVerdict,
@@ -209,7 +273,7 @@ pub struct Status {
     /// Time of the newest backup of the metadata in ms since the epoch; 0 if none is known.
     #[serde(default)]
     pub last_backup_ms: u64,
-    /// The same for the newest backup on the backends.
+    /// Time of the newest backup on the backends in ms since the epoch; 0 if none is known.
     #[serde(default)]
     pub last_stored_backup_ms: u64,
 }

@@ -5,9 +5,10 @@
 //!                             ^ TooOld: list again
 //! ```
 //!
-//! Invariants: changes arrive in ascending order of their index, and all changes of one index together; no change that the request covers
-//! is skipped or repeated. An object that changed several times within one index appears once, in its final state. Any node serves a watch
-//! from what it has applied. Indexes are the same on all nodes, so that a watch can continue at another node.
+//! Invariants: changes arrive in ascending order of their index, and all changes of one index together; no change that
+//! the request covers is skipped or repeated. An object that changed several times within one index appears once, in
+//! its final state. Any node serves a watch from what it has applied. Indexes are the same on all nodes, so that a
+//! watch can continue at another node.
 
 use crate::api::{Backend, ClusterSettings, Volume};
 use qsfs_zstor::id::{DatafileId, VolumeId};
@@ -90,7 +91,8 @@ pub enum WatchEvent {
         /// The changes; there is at least one.
         changes: Vec<Change>,
     },
-    /// All changes up to this index were sent, so that a watch can resume from it. Sent every few seconds when there is no other event.
+    /// All changes up to this index were sent, so that a watch can resume from it. Sent every few seconds when there is
+    /// no other event.
     Progress(u64),
 }
 

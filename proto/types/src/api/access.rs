@@ -93,7 +93,8 @@ pub struct JoinRequest {
     pub name: String,
     /// Location; empty for clients.
     pub location: String,
-    /// `host:port` on which a new metadata node or agent listens; empty for clients and for the renewal of a certificate.
+    /// `host:port` on which a new metadata node or agent listens; empty for clients and for the renewal of a
+    /// certificate.
     pub address: String,
 }
 
@@ -110,7 +111,8 @@ pub struct JoinGrant {
     pub endpoints: Vec<String>,
     /// Raft id of the new node; for metadata nodes only.
     pub metad_id: Option<MetadId>,
-    /// Key of the CA, for metadata nodes only: every one of them has a copy, so that it is never lost with a single node.
+    /// Key of the CA, for metadata nodes only: every one of them has a copy, so that it is never lost with a single
+    /// node.
     pub ca_key_pem: Option<Secret>,
 }
 

@@ -36,7 +36,8 @@ pub struct RebuildJob {
 /// Order to an agent, sent on its session stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AgentOrder {
-    /// Rebuild a shard. The agent commits [`Mutation::SwapShard`](super::Mutation::SwapShard), then reports [`AgentReport::RebuildDone`].
+    /// Rebuild a shard. The agent commits [`Mutation::SwapShard`](super::Mutation::SwapShard), then reports
+    /// [`AgentReport::RebuildDone`].
     Rebuild(RebuildJob),
     /// Delete all pieces of a shard from `backend`, because its datafile was released or the shard was moved.
     DeleteShard {
@@ -54,7 +55,8 @@ pub enum AgentOrder {
     },
     /// Settings of the cluster: sent first on every session, and when they change.
     Settings(ClusterSettings),
-    /// All backends of the cluster, from which the agent fetches surviving shards: sent first on every session, and when they change.
+    /// All backends of the cluster, from which the agent fetches surviving shards: sent first on every session, and
+    /// when they change.
     Backends(Vec<Backend>),
     /// Encode an object in another geometry, and store the shards that belong on the agent's backends. The answer is
     /// [`AgentReport::Reencoded`].

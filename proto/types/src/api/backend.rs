@@ -1,6 +1,7 @@
 //! Backends and the agents that host them.
 
 use super::Secret;
+use crate::non_empty;
 use qsfs_zstor::id::{AgentId, BackendId, LocationName, NodeName};
 use serde::{Deserialize, Serialize};
 
@@ -18,13 +19,25 @@ pub enum Verdict {
     Lost,
 }
 
+impl Verdict {
+    /// Returns the word that stands for this verdict in JSON.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Suspect => "suspect",
+            Self::Down => "down",
+            Self::Lost => "lost",
+        }
+    }
+}
+
 /// What an operator wants a backend to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Intent {
     /// Store shards.
     Serve,
-    /// Take no new shards; move the present ones to other backends.
+    /// Take no new shards; move the present shards to other backends.
     Drain,
     /// The backend was removed for good.
     Retire,
@@ -48,13 +61,13 @@ pub struct BackendAddress {
 pub struct Backend {
     /// Id of the backend.
     pub id: BackendId,
-    /// Agent that hosts or attached it.
+    /// Agent that hosts or attached the backend.
     pub agent: AgentId,
     /// Location of the agent.
     pub location: LocationName,
     /// Node of the agent.
     pub node: NodeName,
-    /// How to reach it.
+    /// How to reach the backend.
     pub address: BackendAddress,
     /// Capacity in bytes.
     pub capacity_bytes: u64,
@@ -62,14 +75,15 @@ pub struct Backend {
     pub verdict: Verdict,
     /// Time of the newest state change, by the leader's clock, in ms since the epoch.
     pub verdict_since_ms: u64,
-    /// What the operator wants it to do.
+    /// What the operator wants the backend to do.
     pub intent: Intent,
 }
 
-/// What an agent reports of a backend with every heartbeat, and what metad adds when it is asked. This is not replicated.
+/// What an agent reports of a backend with every heartbeat, and what metad adds when it is asked. This is not
+/// replicated.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct BackendFacts {
-    /// The backend.
+    /// The backend that these facts describe.
     pub backend: BackendId,
     /// False when the directory is missing or the disk fails; `problem` has the reason.
     pub healthy: bool,
@@ -91,11 +105,18 @@ pub struct BackendFacts {
     pub age_ms: Option<u64>,
     /// The 0-db may acknowledge a piece before it is durable, so that a power cut can lose it.
     pub unsynced: bool,
-    /// Bytes of released shards that are still to be deleted. metad knows them, not the agent. 0 from older versions, and while a new
-    /// leader is still counting.
+    /// Bytes of released shards that are still to be deleted. metad adds this number, because the agent does not know
+    /// it. It is 0 from older versions, and while a new leader is still counting.
     pub deleting_bytes: u64,
     /// Bytes of shards that belong to no record, as the last complete scrub found. Older agents do not report them.
     pub orphaned_bytes: u64,
+}
+
+impl BackendFacts {
+    /// Returns why the backend is not healthy, if the agent has given a reason.
+    pub fn problem(&self) -> Option<&str> {
+        non_empty(&self.problem)
+    }
 }
 
 /// Result of an agent's attempt to connect to another agent's address.
@@ -105,9 +126,16 @@ pub struct AddressCheck {
     pub agent: AgentId,
     /// `host:port` that was checked.
     pub endpoint: String,
-    /// Why the address has been unreachable for at least [`ClusterSettings::down_after_ms`](super::ClusterSettings); empty when it is
-    /// reachable.
+    /// Why the address has been unreachable for at least [`ClusterSettings::down_after_ms`](super::ClusterSettings);
+    /// empty when it is reachable.
     pub problem: String,
+}
+
+impl AddressCheck {
+    /// Returns why the address is unreachable, or `None` if it is reachable.
+    pub fn problem(&self) -> Option<&str> {
+        non_empty(&self.problem)
+    }
 }
 
 /// An agent as metad stores it.
@@ -115,8 +143,8 @@ pub struct AddressCheck {
 pub struct Agent {
     /// Id of the agent.
     pub id: AgentId,
-    /// Its location.
+    /// Location of the machine on which the agent runs.
     pub location: LocationName,
-    /// Its node.
+    /// Name of that machine.
     pub node: NodeName,
 }

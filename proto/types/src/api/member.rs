@@ -84,7 +84,8 @@ mod tests {
             let left = VotersLeft::without(&members(healthy, learners), MetadId(removed));
             (left.have_quorum(), left.spare())
         };
-        let (up, down) = (true, false);
+        let up = true;
+        let down = false;
         assert_eq!(left(&[up, up, up], 0, 2), (true, 0));
         assert_eq!(left(&[up, up, down], 0, 3), (true, 0));
         assert_eq!(left(&[up, up, down], 0, 2), (false, 0));

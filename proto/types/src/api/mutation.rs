@@ -43,7 +43,8 @@ pub enum Mutation {
         /// Id of the volume.
         volume: VolumeId,
     },
-    /// Client: acquire the lease of a volume under a new epoch. Refused while another client holds it, unless `takeover` is set.
+    /// Client: acquire the lease of a volume under a new epoch. Refused while another client holds it, unless
+    /// `takeover` is set.
     AcquireLease {
         /// Volume.
         volume: VolumeId,
@@ -91,7 +92,8 @@ pub enum Mutation {
         /// Ids of the datafiles; unknown ones are ignored.
         datafiles: Vec<DatafileId>,
     },
-    /// Agent: record that a shard was stored on another backend, or rebuilt in place. Refused when the record has changed since.
+    /// Agent: record that a shard was stored on another backend, or rebuilt in place. Refused when the record has
+    /// changed since.
     SwapShard {
         /// Volume.
         volume: VolumeId,
@@ -150,7 +152,8 @@ pub enum Mutation {
         /// First 8 hexadecimal digits of the hash, as listed.
         prefix: String,
     },
-    /// Admin: set the lifetime of new certificates. It is not part of [`ClusterSettings`], whose format in logs is fixed.
+    /// Admin: set the lifetime of new certificates. It is not part of [`ClusterSettings`], whose format in logs is
+    /// fixed.
     SetCertificateLife {
         /// Lifetime in ms.
         life_ms: u64,
@@ -172,8 +175,8 @@ pub enum Mutation {
         /// Id of the volume.
         volume: VolumeId,
     },
-    /// Admin: set the grace of volumes that are removed from now on. Like the lifetime of certificates, it is not part of
-    /// [`ClusterSettings`].
+    /// Admin: set the grace of volumes that are removed from now on. Like the lifetime of certificates, it is not part
+    /// of [`ClusterSettings`].
     SetVolumeGrace {
         /// Grace in ms.
         grace_ms: u64,

@@ -1,26 +1,27 @@
 //! What running processes report about themselves. It is shown to operators and is not replicated.
 
+use crate::non_empty;
 use serde::{Deserialize, Serialize};
 
 /// The report of a metadata node, an agent or a mount. Texts that do not apply are empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProcessReport {
-    /// `metad`, `agent` or `mount`. metad takes it from the certificate.
+    /// `metad`, `agent` or `mount`. metad takes this from the certificate.
     pub role: String,
-    /// Name of the node, agent or client. metad takes it from the certificate.
+    /// Name of the node, agent or client. metad takes this from the certificate.
     pub name: String,
-    /// Host name of its machine.
+    /// Host name of the machine.
     pub host: String,
     /// Process id.
     pub pid: u32,
     /// Version of the program.
     pub version: String,
-    /// Its clock when it reported, in ms since the epoch.
+    /// The clock of the process when it reported, in ms since the epoch.
     pub clock_ms: u64,
     /// The leader's clock when the report arrived.
     pub received_ms: u64,
-    /// `host:port` of its metrics.
+    /// `host:port` at which the process serves metrics.
     pub metrics_address: String,
     /// `host:port` of the web page of a metadata node.
     pub web_address: String,
@@ -32,12 +33,34 @@ pub struct ProcessReport {
     pub kit: String,
     /// Number of fenced clients that an agent refuses.
     pub fenced_clients: u64,
-    /// Problems of its setup, each with what to do.
+    /// Problems of the setup of the process, each with what to do.
     pub warnings: Vec<String>,
     /// Requests of programs to a mount, or the repair traffic of an agent, since the process began.
     pub operations: Vec<OperationTotal>,
     /// Set if the mount follows another writer.
     pub follower: Option<super::FollowerReport>,
+}
+
+impl ProcessReport {
+    /// Returns `host:port` of the metrics, or `None` if the process serves none.
+    pub fn metrics_address(&self) -> Option<&str> {
+        non_empty(&self.metrics_address)
+    }
+
+    /// Returns `host:port` of the web page, or `None` if the process serves none.
+    pub fn web_address(&self) -> Option<&str> {
+        non_empty(&self.web_address)
+    }
+
+    /// Returns the name of the mounted volume, or `None` if the process is not a mount.
+    pub fn volume(&self) -> Option<&str> {
+        non_empty(&self.volume)
+    }
+
+    /// Returns the name of the certificate in the recovery kit, or `None` if the process uses no kit.
+    pub fn kit(&self) -> Option<&str> {
+        non_empty(&self.kit)
+    }
 }
 
 /// Sums over all requests of one kind.
@@ -47,8 +70,8 @@ pub struct OperationTotal {
     pub operation: String,
     /// Number of requests.
     pub count: u64,
-    /// Bytes that they read or wrote.
+    /// Bytes that the requests read or wrote.
     pub bytes: u64,
-    /// Time that they took, in microseconds.
+    /// Time that the requests took, in microseconds.
     pub time_us: u64,
 }

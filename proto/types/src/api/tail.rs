@@ -1,5 +1,6 @@
 //! The tail of a volume: what was written after the head, and which backends have copies of it.
 
+use crate::non_empty;
 use qsfs_zstor::id::{BackendId, ClientId, Epoch, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -46,7 +47,7 @@ pub struct TailSegment {
     pub id: SegmentId,
     /// Each of these backends has every acknowledged entry.
     pub members: Vec<BackendId>,
-    /// Whether a remote `fsync` may rely on it.
+    /// Whether a remote `fsync` may rely on the segment.
     pub required: bool,
     /// Number of acknowledged entries, once its writer has moved on.
     pub acknowledged: Option<u64>,
@@ -63,7 +64,7 @@ pub struct TailLog {
     pub version: u64,
     /// The client that made the change. Its state directory has everything that the segments have.
     pub writer: Option<ClientId>,
-    /// The oldest first.
+    /// The segments, the oldest first.
     pub segments: Vec<TailSegment>,
 }
 
@@ -72,7 +73,7 @@ pub struct TailLog {
 pub struct Handover {
     /// Epoch of that writer. The request ends with it.
     pub epoch: Epoch,
-    /// The standby.
+    /// The standby that shall become the writer.
     pub to: ClientId,
 }
 
@@ -106,6 +107,13 @@ pub struct TailReport {
     pub problem: String,
 }
 
+impl TailReport {
+    /// Returns why the tail makes no progress or has too few copies, or `None` if all is well.
+    pub fn problem(&self) -> Option<&str> {
+        non_empty(&self.problem)
+    }
+}
+
 /// What a read-only mount reports about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FollowerReport {
@@ -115,19 +123,24 @@ pub struct FollowerReport {
     pub client: String,
     /// `host:pid` of the mount.
     pub holder: String,
-    /// Whether it takes over when the lease of the writer ends.
+    /// Whether the mount takes over when the lease of the writer ends.
     pub standby: bool,
-    /// Time since it last had everything that the cluster had.
+    /// Time since the mount last had everything that the cluster had.
     pub age_ms: u64,
-    /// Why it cannot follow or take over; empty if it can.
+    /// Why the mount cannot follow or take over; empty if it can.
     pub problem: String,
-    /// Whether it has seen a request to hand the volume over to it, and can take over. Older versions do not say.
+    /// Whether the mount has seen the request for a handover and can take over. Older versions do not report this.
     #[serde(default)]
     pub accepts_handover: Option<bool>,
 }
 
 impl FollowerReport {
-    /// Whether it follows this volume.
+    /// Returns why the mount cannot follow or take over, or `None` if it can.
+    pub fn problem(&self) -> Option<&str> {
+        non_empty(&self.problem)
+    }
+
+    /// Returns whether the mount follows this volume.
     pub fn follows(&self, volume: VolumeId) -> bool {
         self.volume_id == volume.to_string()
     }
@@ -136,8 +149,8 @@ impl FollowerReport {
 /// A snapshot that the writer is asked to make or to remove.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRequest {
-    /// Its name, with the limits of a volume's name.
+    /// Name of the snapshot. It has the same limits as the name of a volume.
     pub name: qsfs_zstor::id::VolumeName,
-    /// Remove it.
+    /// True to remove the snapshot, false to make it.
     pub remove: bool,
 }

@@ -1,6 +1,7 @@
 //! Volumes, their leases, and the placement of their stripes.
 
 use super::VolumeSettings;
+use crate::non_empty;
 use crate::units;
 use qsfs_zstor::id::{BackendId, ClientId, DatafileId, Epoch, KeyId, VolumeId, VolumeName};
 use qsfs_zstor::policy::Policy;
@@ -12,8 +13,8 @@ use std::fmt;
 pub struct Head {
     /// Newest committed journal datafile; `DatafileId(0)` before the first push. It only rises.
     pub datafile: DatafileId,
-    /// First datafile of the meta stream that recovery has to read: the start of the newest complete checkpoint, or the volume's first
-    /// journal datafile.
+    /// First datafile of the meta stream that recovery has to read: the start of the newest complete checkpoint, or the
+    /// volume's first journal datafile.
     pub recover_from: DatafileId,
 }
 
@@ -58,18 +59,18 @@ pub struct RemovedVolume {
     pub volume: Volume,
     /// Plaintext bytes of its datafiles.
     pub bytes: u64,
-    /// When it was removed, by the leader's clock, in ms since the epoch.
+    /// When the volume was removed, by the leader's clock, in ms since the epoch.
     pub removed_ms: u64,
-    /// When it is deleted for good.
+    /// When the volume is deleted for good.
     pub delete_ms: u64,
 }
 
 /// The removed volumes, and the grace of volumes that are removed now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemovedVolumes {
-    /// By id.
+    /// The removed volumes, ordered by id.
     pub volumes: Vec<RemovedVolume>,
-    /// Grace in ms.
+    /// Time in ms for which a volume that is removed now can be brought back.
     pub grace_ms: u64,
 }
 
@@ -84,8 +85,8 @@ pub struct ClientReport {
     pub local_bytes: u64,
     /// Why pushing is blocked, as text; empty when it is not.
     pub push_blocked: String,
-    /// Why writes fail for lack of local disk space, with the path; empty when they do not. Not part of logged mutations, whose
-    /// format is fixed.
+    /// Why writes fail for lack of local disk space, with the path; empty when they do not. Not part of logged
+    /// mutations, whose format is fixed.
     #[serde(skip)]
     pub disk_full: String,
     /// `None` if the mount has no tail. Not part of logged mutations either.
@@ -99,13 +100,32 @@ pub struct ClientReport {
     pub overdue_snapshot: Option<OverdueSnapshot>,
 }
 
+impl ClientReport {
+    /// Returns why the writer cannot push, or `None` if it can.
+    pub fn push_blocked(&self) -> Option<&str> {
+        non_empty(&self.push_blocked)
+    }
+
+    /// Returns why writes fail for lack of local disk space, or `None` if they do not.
+    pub fn disk_full(&self) -> Option<&str> {
+        non_empty(&self.disk_full)
+    }
+}
+
 /// A scheduled snapshot that was not made in time.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OverdueSnapshot {
-    /// Seconds since it was due. This is not a time of day, because the clock of the writer may be wrong.
+    /// Seconds since the snapshot was due. This is not a time of day, because the clock of the writer may be wrong.
     pub late_s: u64,
-    /// Why it was not made; empty if that is not known.
+    /// Why the snapshot was not made; empty if that is not known.
     pub problem: String,
+}
+
+impl OverdueSnapshot {
+    /// Returns why the snapshot was not made, if the writer knows the reason.
+    pub fn problem(&self) -> Option<&str> {
+        non_empty(&self.problem)
+    }
 }
 
 /// Progress of the push of a mount. All sizes count written bytes, before compression and parity.
