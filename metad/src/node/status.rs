@@ -9,7 +9,6 @@ mod record_scan;
 mod recovery;
 mod stranded;
 mod tails;
-mod time;
 pub mod unreachable;
 
 use super::consensus::Consensus;
@@ -31,13 +30,14 @@ use crate::stored_backup::writer::StoredBackupState;
 use certificates::Certificates;
 use findings::{StatusInputs, VolumeInputs};
 use qsfs_proto::api::Drills;
-use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict, Volume};
+use qsfs_proto::api::{Backend, BackendFacts, Member, Volume};
 use qsfs_proto::api::{FollowerReport, OverdueSnapshot};
 use qsfs_proto::api::{RepairControls, Role};
+use qsfs_proto::clock;
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::status::{
-    BackendStatus, LossBudget, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
-    StatusVerdict, VolumeStatus,
+    BackendState, BackendStatus, LossBudget, QuorumStatus, ResilverStatus, RotStatus,
+    SCHEMA_VERSION, Status, StatusVerdict, VolumeStatus,
 };
 use qsfs_zstor::id::BackendId;
 pub(super) use record_scan::RecordScans;
@@ -384,29 +384,23 @@ fn backend_status(
     facts: Option<&BackendFacts>,
     tails: &[Volume],
 ) -> BackendStatus {
-    let state = match (backend.intent, backend.verdict) {
-        (Intent::Retire, _) => "retired",
-        (_, Verdict::Lost) => "lost",
-        (_, Verdict::Down) => "down",
-        (Intent::Drain, _) => "draining",
-        (_, Verdict::Suspect) => "suspect",
-        (_, Verdict::Up) => "up",
-    };
+    let state = BackendState::new(backend.intent, backend.verdict);
+    let takes_shards = matches!(state, BackendState::Up | BackendState::Suspect);
     let scrubbed = facts.map(|facts| facts.last_scrub_ms).filter(|at| *at > 0);
     BackendStatus {
         id: backend.id.0,
         location: backend.location.to_string(),
         node: backend.node.to_string(),
-        state: state.to_owned(),
         used_bytes: facts.map_or(load.bytes, |facts| facts.used_bytes),
         capacity_bytes: backend.capacity_bytes,
         shards: load.shards,
-        free_bytes: match (state, facts) {
-            ("up" | "suspect", Some(facts)) => facts.free_bytes,
-            ("up" | "suspect", None) => backend.capacity_bytes.saturating_sub(load.bytes),
-            _ => 0,
+        free_bytes: match facts {
+            _ if !takes_shards => 0,
+            Some(facts) => facts.free_bytes,
+            None => backend.capacity_bytes.saturating_sub(load.bytes),
         },
-        last_scrub: scrubbed.map(time::rfc3339),
+        last_scrub: scrubbed.map(clock::format_rfc3339),
         tails: tails::names(tails.iter()),
+        ..BackendStatus::in_state(state)
     }
 }

@@ -1,7 +1,6 @@
 //! Findings about certificates. They are renewed automatically when a third of their lifetime is left, so a finding means that this failed.
 
-use super::findings::finding;
-use qsfs_proto::status::{Finding, StatusVerdict};
+use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use std::time::Duration;
 
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -57,7 +56,12 @@ pub(super) fn check_expiry(
             "the certificate of {whose} {}, and its renewal has failed. Without a valid certificate, nobody can connect to this process; {advice}",
             remaining(left_ms)
         );
-        found.push(finding("CERTIFICATE_EXPIRES", subject, severity, text));
+        found.push(Finding::new(
+            FindingKind::CertificateExpires,
+            subject,
+            severity,
+            text,
+        ));
     }
 }
 
@@ -81,7 +85,12 @@ pub(super) fn find(certificates: &Certificates, now_ms: u64, found: &mut Vec<Fin
             "the certificate authority of the cluster {}, and all certificates become invalid with it; plan the move to a new cluster (qsfs explain AUTHORITY_EXPIRES)",
             remaining(left_ms)
         );
-        found.push(finding("AUTHORITY_EXPIRES", "cluster", severity, text));
+        found.push(Finding::new(
+            FindingKind::AuthorityExpires,
+            "cluster",
+            severity,
+            text,
+        ));
     }
 }
 

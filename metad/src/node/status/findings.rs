@@ -6,7 +6,7 @@ use super::{metads, outages};
 use crate::node::peers::node_info::NodeInfo;
 use crate::state::backends::BackendLoad;
 use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, OverdueSnapshot, Volume};
-use qsfs_proto::status::{Finding, ResilverStatus, StatusVerdict, VolumeStatus};
+use qsfs_proto::status::{Finding, FindingKind, ResilverStatus, StatusVerdict, VolumeStatus};
 use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
 use std::collections::BTreeMap;
@@ -71,20 +71,6 @@ pub struct StatusInputs<'a> {
     pub resilver: &'a ResilverStatus,
 }
 
-pub(super) fn finding(
-    name: &str,
-    subject: impl ToString,
-    severity: StatusVerdict,
-    text: String,
-) -> Finding {
-    Finding {
-        name: name.to_owned(),
-        subject: subject.to_string(),
-        text,
-        severity,
-    }
-}
-
 /// Derives all findings.
 pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -102,11 +88,11 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
         } else {
             "this metad does not lead and is still scanning records; the counts of missing shards and datafiles are minimums"
         };
-        found.push(finding(
-            "STILL_COUNTING",
+        found.push(Finding::new(
+            FindingKind::StillCounting,
             "records",
             StatusVerdict::Warning,
-            text.to_owned(),
+            text,
         ));
     }
     if inputs.bad_shards > 0 {
@@ -114,8 +100,8 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
             "{} must be rebuilt, because reads or scrubs found damage or missing pieces",
             units::counted(inputs.bad_shards, "shard")
         );
-        found.push(finding(
-            "SHARDS_BAD",
+        found.push(Finding::new(
+            FindingKind::ShardsBad,
             "shards",
             StatusVerdict::Warning,
             text,
@@ -125,8 +111,8 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
         || inputs.volumes.iter().any(|v| v.status.below_policy > 0);
     if let (true, true, Some(waiting)) = (unwell, inputs.leads, &inputs.resilver.waiting_for) {
         let text = format!("repairs are waiting for {waiting}");
-        found.push(finding(
-            "RESILVER_WAITING",
+        found.push(Finding::new(
+            FindingKind::ResilverWaiting,
             "resilver",
             StatusVerdict::Warning,
             text,
@@ -140,13 +126,17 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
 /// The finding for a scheduled snapshot that the writer has not made.
 pub(super) fn snapshot_overdue(volume: &Volume, overdue: &OverdueSnapshot) -> Finding {
     let name = &volume.name;
-    let why = match overdue.problem.as_str() {
-        "" => "see the log and the clock of its writer",
-        known => known,
-    };
+    let why = overdue
+        .problem()
+        .unwrap_or("see the log and the clock of its writer");
     let late = units::seconds(overdue.late_s);
     let text = format!("the scheduled snapshot of {name} is {late} late: {why}");
-    finding("SNAPSHOT_OVERDUE", name, StatusVerdict::Warning, text)
+    Finding::new(
+        FindingKind::SnapshotOverdue,
+        name,
+        StatusVerdict::Warning,
+        text,
+    )
 }
 
 fn check_backends(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
@@ -160,8 +150,8 @@ fn check_backends(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
                  with --sync, and tell its agent",
                 backend.id, backend.location, backend.node, backend.address.endpoint
             );
-            found.push(finding(
-                "BACKEND_UNSYNCED",
+            found.push(Finding::new(
+                FindingKind::BackendUnsynced,
                 backend.id,
                 StatusVerdict::Warning,
                 text,
@@ -177,8 +167,8 @@ fn check_backends(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
                 units::bytes(facts.free_bytes),
                 units::bytes(least)
             );
-            found.push(finding(
-                "BACKEND_FULL",
+            found.push(Finding::new(
+                FindingKind::BackendFull,
                 backend.id,
                 StatusVerdict::Warning,
                 text,
@@ -195,8 +185,8 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
             "{} of {} datafiles of {name} have too few available shards: reading them fails until backends return",
             status.unreadable, status.datafiles
         );
-        found.push(finding(
-            "DATA_UNREADABLE",
+        found.push(Finding::new(
+            FindingKind::DataUnreadable,
             name,
             StatusVerdict::Critical,
             text,
@@ -218,7 +208,7 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
             "{} of {} datafiles of {name} are below the policy {}: {what}",
             status.below_policy, status.datafiles, status.policy
         );
-        found.push(finding("POLICY_BELOW", name, severity, text));
+        found.push(Finding::new(FindingKind::PolicyBelow, name, severity, text));
     }
     let late_s = volume.push_interval_ms / 1_000 + PUSH_TIME_S;
     if status.at_risk_age_s > late_s {
@@ -232,19 +222,29 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
                 units::bytes(status.at_risk_bytes)
             ),
         };
-        found.push(finding("AT_RISK_AGE", name, StatusVerdict::Warning, text));
+        found.push(Finding::new(
+            FindingKind::AtRiskAge,
+            name,
+            StatusVerdict::Warning,
+            text,
+        ));
     }
     if !volume.push_blocked.is_empty() {
         let text = format!("{name} is not stored completely: {}", volume.push_blocked);
-        found.push(finding("PUSH_BLOCKED", name, StatusVerdict::Warning, text));
+        found.push(Finding::new(
+            FindingKind::PushBlocked,
+            name,
+            StatusVerdict::Warning,
+            text,
+        ));
     }
     if !volume.disk_full.is_empty() {
         let text = format!(
             "changes to {name} fail: {}; make room on the client's disk, or find out why data is not pushed",
             volume.disk_full
         );
-        found.push(finding(
-            "CLIENT_DISK_FULL",
+        found.push(Finding::new(
+            FindingKind::ClientDiskFull,
             name,
             StatusVerdict::Warning,
             text,
@@ -257,8 +257,8 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
         let text = format!(
             "the writer of {name} has not reported {since}: the amount of data at risk is unknown"
         );
-        found.push(finding(
-            "AT_RISK_UNKNOWN",
+        found.push(Finding::new(
+            FindingKind::AtRiskUnknown,
             name,
             StatusVerdict::Warning,
             text,

@@ -1,13 +1,14 @@
 //! Findings about the metads themselves. Every text ends with what to do.
 
 use super::certificates;
-use super::findings::{StatusInputs, finding};
+use super::findings::StatusInputs;
 use crate::backup;
 use crate::node::membership::members::UNKNOWN_LOCATION;
 use crate::node::peers::node_info::NodeInfo;
 use qsfs_proto::api::Member;
 use qsfs_proto::ca::LEAF_VALIDITY;
-use qsfs_proto::status::{Finding, StatusVerdict};
+use qsfs_proto::clock::millis;
+use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -39,10 +40,6 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     check_versions(inputs, found);
 }
 
-fn ms(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// With three or more voters, no location should have a majority of them.
 fn check_locations(members: &[Member], found: &mut Vec<Finding>) {
     let mut voters: BTreeMap<&str, usize> = BTreeMap::new();
@@ -55,8 +52,8 @@ fn check_locations(members: &[Member], found: &mut Vec<Finding>) {
             let text = format!(
                 "{count} of {all} voting metads are at {location}: without that location nothing can be committed; move one elsewhere (qsfs metad join there, qsfs metad remove here)"
             );
-            found.push(finding(
-                "METAD_MAJORITY",
+            found.push(Finding::new(
+                FindingKind::MetadMajority,
                 location,
                 StatusVerdict::Warning,
                 text,
@@ -78,7 +75,12 @@ fn check_count(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
         _ => return,
     };
     let text = format!("{text} (qsfs token create --role metad, qsfs metad join)");
-    found.push(finding("METAD_FEW", "metad", StatusVerdict::Warning, text));
+    found.push(Finding::new(
+        FindingKind::MetadFew,
+        "metad",
+        StatusVerdict::Warning,
+        text,
+    ));
 }
 
 fn check_reachability(member: &Member, found: &mut Vec<Finding>) {
@@ -87,13 +89,18 @@ fn check_reachability(member: &Member, found: &mut Vec<Finding>) {
         let text = format!(
             "metad {name} at {location} does not answer; start it again (qsfs metad serve), or check its log: it may be damaged and waiting for its peers"
         );
-        found.push(finding("METAD_DOWN", name, StatusVerdict::Warning, text));
+        found.push(Finding::new(
+            FindingKind::MetadDown,
+            name,
+            StatusVerdict::Warning,
+            text,
+        ));
     } else if !member.voter {
         let text = format!(
             "metad {name} at {location} does not vote yet: it is new, or was damaged and is copying everything from its peers; it starts to vote by itself"
         );
-        found.push(finding(
-            "METAD_RENEWING",
+        found.push(Finding::new(
+            FindingKind::MetadRenewing,
             name,
             StatusVerdict::Warning,
             text,
@@ -108,8 +115,8 @@ fn check_backups(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut Vec<
             "metad {name} cannot write a backup of the metadata: {}; solve that, then run qsfs metad backup",
             state.problem
         );
-        found.push(finding(
-            "BACKUP_FAILING",
+        found.push(Finding::new(
+            FindingKind::BackupFailing,
             name,
             StatusVerdict::Warning,
             text,
@@ -119,16 +126,26 @@ fn check_backups(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut Vec<
         let text = format!(
             "the newest backup of metad {name} has {now} rows, and the previous one had {before}: unless you have deleted that much, keep the older backups and find the reason (qsfs metad verify FILE)"
         );
-        found.push(finding("BACKUP_SHRUNK", name, StatusVerdict::Warning, text));
+        found.push(Finding::new(
+            FindingKind::BackupShrunk,
+            name,
+            StatusVerdict::Warning,
+            text,
+        ));
     }
     let since_ms = now_ms.saturating_sub(state.newest_ms.max(info.started_ms));
     let late = backup::INTERVAL * BACKUP_LATE_INTERVALS;
-    if info.started_ms > 0 && since_ms > ms(late) {
+    if info.started_ms > 0 && since_ms > millis(late) {
         let text = format!(
             "metad {name} has not written a backup of the metadata for {} h; check its log and its disk, then run qsfs metad backup",
             since_ms / 3_600_000
         );
-        found.push(finding("BACKUP_OLD", name, StatusVerdict::Warning, text));
+        found.push(Finding::new(
+            FindingKind::BackupOld,
+            name,
+            StatusVerdict::Warning,
+            text,
+        ));
     }
 }
 
@@ -147,7 +164,12 @@ fn check_disk(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
         free >> 20,
         all >> 20
     );
-    found.push(finding("METAD_DISK_FULL", &member.name, severity, text));
+    found.push(Finding::new(
+        FindingKind::MetadDiskFull,
+        &member.name,
+        severity,
+        text,
+    ));
 }
 
 fn check_certificate(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut Vec<Finding>) {
@@ -157,7 +179,7 @@ fn check_certificate(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut 
     }
     // Older programs do not report the lifetime, which was the same for all certificates.
     let life_ms = match info.certificate_life_ms {
-        0 => ms(LEAF_VALIDITY),
+        0 => millis(LEAF_VALIDITY),
         life_ms => life_ms,
     };
     let whose = format!("metad {}", member.name);
@@ -170,7 +192,7 @@ fn check_certificate(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut 
 /// periods early.
 fn check_clock(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
     let off_ms = info.clock_ahead_ms.unsigned_abs();
-    if off_ms < ms(CLOCK_OFF) {
+    if off_ms < millis(CLOCK_OFF) {
         return;
     }
     let side = match info.clock_ahead_ms {
@@ -182,8 +204,8 @@ fn check_clock(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
         member.name,
         off_ms / 1_000
     );
-    found.push(finding(
-        "METAD_CLOCK",
+    found.push(Finding::new(
+        FindingKind::MetadClock,
         &member.name,
         StatusVerdict::Warning,
         text,
@@ -200,8 +222,8 @@ fn check_versions(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
             "the metads run different versions ({}): new features stay off until all are upgraded, one at a time",
             programs.join(", ")
         );
-        found.push(finding(
-            "METAD_VERSIONS",
+        found.push(Finding::new(
+            FindingKind::MetadVersions,
             "metad",
             StatusVerdict::Warning,
             text,

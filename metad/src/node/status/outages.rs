@@ -3,10 +3,10 @@
 //! Such a finding stays even when all shards are rebuilt: the cluster has less room and fewer places to rebuild, and
 //! only a person can change that. It ends when the backends return, or are replaced, drained or retired.
 
-use super::findings::{StatusInputs, finding};
+use super::findings::StatusInputs;
 use crate::state::backends::BackendLoad;
 use qsfs_proto::api::{Backend, Intent, Verdict};
-use qsfs_proto::status::{Finding, StatusVerdict};
+use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_proto::units;
 use std::collections::BTreeMap;
 
@@ -22,8 +22,8 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
             nodes.entry(&backend.node).or_default().push(entry);
         }
     }
-    let mut warn = |name, subject: String, text| {
-        found.push(finding(name, subject, StatusVerdict::Warning, text))
+    let mut warn = |kind, subject: String, text| {
+        found.push(Finding::new(kind, subject, StatusVerdict::Warning, text))
     };
     for (location, nodes) in locations {
         let all: Vec<_> = nodes.values().flatten().copied().collect();
@@ -36,7 +36,7 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
             let advice = advice(&all, "Start its agents");
             let text =
                 format!("location {location} is down: none of its backends answers. {advice}");
-            warn("LOCATION_DOWN", location.to_string(), text);
+            warn(FindingKind::LocationDown, location.to_string(), text);
             continue;
         }
         for (node, backends) in nodes {
@@ -51,12 +51,12 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
             {
                 let advice = advice(&silent, "Start its agent, or repair the machine");
                 let text = format!("node {node} at {location} does not answer. {advice}");
-                warn("NODE_DOWN", format!("{location}/{node}"), text);
+                warn(FindingKind::NodeDown, format!("{location}/{node}"), text);
                 continue;
             }
             for entry in silent {
                 warn(
-                    "BACKEND_DOWN",
+                    FindingKind::BackendDown,
                     entry.0.id.to_string(),
                     backend_text(inputs, entry),
                 );

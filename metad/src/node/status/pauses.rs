@@ -1,8 +1,7 @@
 //! What the status says about paused repairs and scrubs.
 
-use super::findings::finding;
 use qsfs_proto::api::RepairControls;
-use qsfs_proto::status::{Finding, ResilverStatus, StatusVerdict};
+use qsfs_proto::status::{Finding, FindingKind, ResilverStatus, StatusVerdict};
 use qsfs_proto::units;
 
 /// Adds the controls to the progress of re-silvering.
@@ -26,8 +25,8 @@ pub(super) fn find(controls: &RepairControls, now_ms: u64, found: &mut Vec<Findi
             "repairs have been paused for {}: no lost shard is rebuilt until `qsfs heal resume`",
             age(since_ms)
         );
-        found.push(finding(
-            "HEAL_PAUSED",
+        found.push(Finding::new(
+            FindingKind::HealPaused,
             "resilver",
             StatusVerdict::Warning,
             text,
@@ -38,8 +37,8 @@ pub(super) fn find(controls: &RepairControls, now_ms: u64, found: &mut Vec<Findi
             "scrubs have been paused for {}: only reads find damage until `qsfs scrub resume`",
             age(since_ms)
         );
-        found.push(finding(
-            "SCRUB_PAUSED",
+        found.push(Finding::new(
+            FindingKind::ScrubPaused,
             "scrub",
             StatusVerdict::Warning,
             text,

@@ -1,8 +1,9 @@
 //! Findings about drills and about the backups on the backends.
 
-use super::findings::{StatusInputs, finding};
+use super::findings::StatusInputs;
 use crate::stored_backup::writer::StoredBackupState;
-use qsfs_proto::status::{Finding, StatusVerdict};
+use qsfs_proto::api::DrillResult;
+use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_proto::units;
 use std::time::Duration;
 
@@ -16,14 +17,14 @@ pub(super) fn find(
     backups: &StoredBackupState,
     found: &mut Vec<Finding>,
 ) {
-    let mut warn = |name, subject: &str, text| {
-        found.push(finding(name, subject, StatusVerdict::Warning, text))
+    let mut warn = |kind, subject: &str, text| {
+        found.push(Finding::new(kind, subject, StatusVerdict::Warning, text))
     };
     if let Some((since, why)) = &backups.failing
         && since.elapsed() > FAILING_MAX
     {
         warn(
-            "BACKUP_NOT_STORED",
+            FindingKind::BackupNotStored,
             "metad",
             format!("no backup of the metadata can be stored on the backends: {why}"),
         );
@@ -32,11 +33,11 @@ pub(super) fn find(
         let (name, Some(drills)) = (&volume.status.name, &volume.status.drills) else {
             continue;
         };
-        if let Some(last) = drills.last.as_ref().filter(|last| !last.problem.is_empty()) {
+        if let Some(problem) = drills.last.as_ref().and_then(DrillResult::problem) {
             warn(
-                "DRILL_FAILED",
+                FindingKind::DrillFailed,
                 name,
-                format!("the last recovery drill of {name} failed: {}", last.problem),
+                format!("the last recovery drill of {name} failed: {problem}"),
             );
         }
         let late_ms = drills
@@ -44,7 +45,7 @@ pub(super) fn find(
             .map_or(0, |due_ms| inputs.now_ms.saturating_sub(due_ms));
         if late_ms > drills.every_ms.min(LATE_MAX_MS) {
             warn(
-                "DRILL_OVERDUE",
+                FindingKind::DrillOverdue,
                 name,
                 format!(
                     "the recovery drill of {name} is {} late; mount the volume, or run `qsfs drill {name}`",

@@ -1,9 +1,8 @@
 //! The finding about changes that a former writer has, and the volume may lack.
 
-use super::findings::finding;
 use crate::state::stranded::StrandedReport;
 use qsfs_proto::api::Volume;
-use qsfs_proto::status::{Finding, StatusVerdict};
+use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_proto::units;
 
 pub(super) fn find(volume: &Volume, report: &StrandedReport, now_ms: u64) -> Option<Finding> {
@@ -19,6 +18,11 @@ pub(super) fn find(volume: &Volume, report: &StrandedReport, now_ms: u64) -> Opt
         data.state_dir.escape_debug(),
         report.client
     );
-    let found = finding("DATA_STRANDED", name, StatusVerdict::Warning, text);
+    let found = Finding::new(
+        FindingKind::DataStranded,
+        name,
+        StatusVerdict::Warning,
+        text,
+    );
     report.is_stranded(volume).then_some(found)
 }

@@ -1,8 +1,8 @@
 //! Findings about the tails and the followers of volumes.
 
-use super::findings::{StatusInputs, finding};
+use super::findings::StatusInputs;
 use qsfs_proto::api::{FollowerReport, Intent, ProcessReport, Volume};
-use qsfs_proto::status::{Finding, StatusVerdict, VolumeStatus, holds_tails};
+use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus, holds_tails};
 use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
 use std::collections::BTreeMap;
@@ -27,13 +27,10 @@ pub(super) fn followers<'a>(
 
 pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
     let name = &volume.name;
-    let mut warn = |code, text: String, problem: &str| {
-        let why = match problem {
-            "" => "more is written than the connection or --tail-rate carries",
-            known => known,
-        };
-        found.push(finding(
-            code,
+    let mut warn = |kind, text: String, problem: Option<&str>| {
+        let why = problem.unwrap_or("more is written than the connection or --tail-rate carries");
+        found.push(Finding::new(
+            kind,
             name,
             StatusVerdict::Warning,
             format!("{text}: {why}"),
@@ -43,34 +40,34 @@ pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
         if tail.window_ms > WINDOW_MAX_MS {
             let window = units::seconds(tail.window_ms / 1_000);
             warn(
-                "TAIL_BEHIND",
+                FindingKind::TailBehind,
                 format!("the last {window} of changes to {name} exist only on the client"),
-                &tail.problem,
+                tail.problem(),
             );
         }
         if tail.degraded {
             warn(
-                "FSYNC_DEGRADED",
+                FindingKind::FsyncDegraded,
                 format!("fsync on {name} waits only for the client's disk"),
-                &tail.problem,
+                tail.problem(),
             );
         }
     }
     for follower in &volume.followers {
         let holder = &follower.holder;
-        if follower.standby && !follower.problem.is_empty() {
+        if follower.standby && follower.problem().is_some() {
             warn(
-                "STANDBY_NOT_READY",
+                FindingKind::StandbyNotReady,
                 format!("standby {holder} cannot take over volume {name}"),
-                &follower.problem,
+                follower.problem(),
             );
         }
         if follower.age_ms > FOLLOWER_AGE_MAX_MS {
             let age = units::seconds(follower.age_ms / 1_000);
             warn(
-                "FOLLOWER_BEHIND",
+                FindingKind::FollowerBehind,
                 format!("follower {holder} of volume {name} is {age} behind the writer"),
-                &follower.problem,
+                follower.problem(),
             );
         }
     }
@@ -95,8 +92,8 @@ pub(super) fn find_blocked_drains(
         let abandoned = names(held.filter(has_no_writer));
         if backend.intent == Intent::Drain && !abandoned.is_empty() {
             let text = holds_tails(backend.id.0, &abandoned);
-            found.push(finding(
-                "DRAIN_BLOCKED",
+            found.push(Finding::new(
+                FindingKind::DrainBlocked,
                 backend.id,
                 StatusVerdict::Warning,
                 text,

@@ -1,9 +1,9 @@
 //! Findings about addresses at which agents cannot be reached.
 
-use super::findings::{StatusInputs, finding};
+use super::findings::StatusInputs;
 use crate::plan::unreachable::UnreachableAddress;
 use qsfs_proto::api::{Backend, Intent};
-use qsfs_proto::status::{Finding, StatusVerdict};
+use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_proto::units;
 use qsfs_zstor::id::AgentId;
 
@@ -52,8 +52,8 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
                  So they cannot read from {backends} there for rebuilds. Open that port for them"
             )
         };
-        found.push(finding(
-            "AGENT_UNREACHABLE",
+        found.push(Finding::new(
+            FindingKind::AgentUnreachable,
             place,
             StatusVerdict::Warning,
             text,

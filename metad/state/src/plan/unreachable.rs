@@ -43,7 +43,7 @@ impl Facts {
         let before = self.unreachable.len();
         self.unreachable.retain(|unreachable| {
             let reached = |check: &AddressCheck| {
-                check.problem.is_empty() && unreachable.is_at(check.agent, &check.endpoint)
+                check.problem().is_none() && unreachable.is_at(check.agent, &check.endpoint)
             };
             !checks.iter().any(reached)
         });
@@ -66,7 +66,7 @@ impl Facts {
                         problem: check.problem.clone(),
                     })
                 });
-            if check.problem.is_empty() {
+            if check.problem().is_none() {
                 *accused = None;
             }
         }
