@@ -1,7 +1,6 @@
 //! The HTML of the web page. It has no scripts, and the templates escape every text.
 
 use super::history::{ChartSample, DAY_MS, SAMPLE_INTERVAL};
-use crate::explain::FINDINGS;
 use crate::{status, units};
 use maud::{DOCTYPE, Markup, html};
 use qsfs_proto::status::{BackendStatus, Status, StatusVerdict};
@@ -79,8 +78,8 @@ fn health(status: &Status) -> Markup {
             .card.finding {
                 h3 { span.(finding.severity.as_str()) { (finding.name) } small { (finding.subject) } }
                 p { (message(&finding.text)) }
-                @if let Some((.., advice)) = FINDINGS.iter().find(|(name, ..)| *name == finding.name) {
-                    p { b { "What to do: " } (message(advice)) }
+                @if let Some(kind) = finding.kind() {
+                    p { b { "What to do: " } (message(kind.advice())) }
                 }
             }
         }
