@@ -34,18 +34,20 @@ mod waits;
 pub mod workers;
 mod write_retry;
 
+#[doc(hidden)]
+pub use crate::compat::fuse::*;
 pub use more_flags::MoreMountFlags;
 pub use mount_table::mounts_of;
 pub use mounted::MountedVolume;
 pub use mountpoint::{MountPoint, check_mount_point, detach_dead_mount, is_mount_point};
+pub use qsfs_volume::error::FuseError;
 
-use crate::filesystem::{Caller, FileSystem};
-use crate::namespace::Time;
 use adapter::Adapter;
 use fuser::{Config, INodeNo, MountOption, Notifier, SessionACL};
 use futures::FutureExt;
 use invalidator::{Invalidator, RemoteReads};
 use opened::OpenedInodes;
+use qsfs_fs::filesystem::FileSystem;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -59,7 +61,7 @@ const READ_AHEAD_KIB: u32 = 4096;
 /// Time for which the kernel caches names and attributes if the mount is the only writer.
 const WRITER_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The same for a follower, because the writer changes its files.
-pub(crate) const FOLLOWER_TTL: Duration = Duration::from_millis(500);
+const FOLLOWER_TTL: Duration = qsfs_volume::session::FOLLOWER_CACHE_MAX;
 
 /// Pause between checks whether the worker threads have ended.
 const JOIN_LOOK_EVERY: Duration = Duration::from_millis(5);
@@ -120,51 +122,6 @@ impl Default for MountFlags {
     }
 }
 
-/// Why mounting or unmounting failed.
-#[derive(Debug, thiserror::Error)]
-pub enum FuseError {
-    /// The mount point cannot be used.
-    #[error("cannot mount at {path}: {reason}")]
-    MountPoint {
-        /// Path of the mount point.
-        path: PathBuf,
-        /// What is wrong with it, and what to do.
-        reason: String,
-    },
-    /// Something that FUSE needs is missing on this machine.
-    #[error("cannot mount at {path}: {missing} is missing; {advice}")]
-    Missing {
-        /// Path of the mount point.
-        path: PathBuf,
-        /// What is missing.
-        missing: &'static str,
-        /// How to get it.
-        advice: &'static str,
-    },
-    /// The kernel or `fusermount3` refused.
-    #[error("{step} {path}: {source}")]
-    Io {
-        /// What was attempted, as a verb phrase.
-        step: &'static str,
-        /// Path of the mount point.
-        path: PathBuf,
-        /// Error of the operating system.
-        #[source]
-        source: std::io::Error,
-    },
-    /// A process uses the mount.
-    #[error(
-        "{0} is in use: close the files that are open there (`fuser -vm {0}` or `lsof {0}` lists them) or unmount lazily"
-    )]
-    Busy(PathBuf),
-}
-
-/// Former name of [`FuseOptions`].
-pub type MountOptions = FuseOptions;
-
-/// Former name of [`FuseError`].
-pub type MountError = FuseError;
-
 /// A mounted filesystem. Dropping the handle unmounts it lazily.
 #[derive(Debug)]
 pub struct MountHandle {
@@ -175,20 +132,6 @@ pub struct MountHandle {
     opened: Arc<OpenedInodes>,
     filesystem: Arc<FileSystem>,
     ended: watch::Receiver<bool>,
-}
-
-/// User and group of this process, with the current time.
-pub fn own_caller() -> Caller {
-    Caller {
-        uid: nix::unistd::geteuid().as_raw(),
-        gid: nix::unistd::getegid().as_raw(),
-        now: convert::now(),
-    }
-}
-
-/// The current time.
-pub fn now() -> Time {
-    convert::now()
 }
 
 /// Mounts the filesystem and returns when it accepts requests.

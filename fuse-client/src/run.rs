@@ -5,28 +5,31 @@
 //! end:   unmount -> push what is at risk while time permits -> release the lease
 //! ```
 
+#![expect(clippy::result_large_err, reason = "a mount fails once")]
+
 mod control_handler;
 mod report;
 
-use crate::backends::ZdbConnector;
-use crate::backlog::WaitLimit;
-use crate::certificate::{self, KitIdentityStore};
-use crate::cluster::Cluster;
-use crate::control::{LimitsChange, Progress, server};
-use crate::error::MountError;
 use crate::fuse::{self, MoreMountFlags, MountFlags, MountHandle};
-use crate::kit::{KitError, RecoveryKit};
-use crate::session::{Session, SessionParts};
-use crate::state::{ClientFile, StateLock, lock, set_aside_deleted};
-use crate::store::layout::StateDir;
-use crate::tail::TailOptions;
 use control_handler::ControlHandler;
 use qsfs_disk::media::DiskMedia;
+use qsfs_fs::filesystem::Caller;
 use qsfs_proto::api::{MetadError, Volume};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::LiveIdentity;
-use qsfs_proto::renewal::{ClusterFile, Home, Renewal};
+use qsfs_proto::renewal::{ClusterFile, IdentityStore, Renewal};
+use qsfs_volume::backends::ZdbConnector;
+use qsfs_volume::backlog::WaitLimit;
+use qsfs_volume::certificate::{self, KitIdentityStore};
+use qsfs_volume::cluster::Cluster;
+use qsfs_volume::control::{LimitsChange, Progress, server};
+use qsfs_volume::error::MountError;
+use qsfs_volume::kit::{KitError, RecoveryKit};
+use qsfs_volume::session::{Session, SessionParts};
+use qsfs_volume::state::{ClientFile, StateLock, lock, set_aside_deleted};
+use qsfs_volume::store::layout::StateDir;
+use qsfs_volume::tail::TailOptions;
 use qsfs_zstor::id::{ClientId, Epoch, VolumeName};
 use report::MountReporter;
 use std::path::{Path, PathBuf};
@@ -307,7 +310,7 @@ async fn prepare(
     }
     let tls = qsfs_proto::tls::client_config(&identity)
         .map_err(|error| MountError::Identity(error.to_string()))?;
-    let home: Arc<dyn Home> = match &options.cluster_file {
+    let home: Arc<dyn IdentityStore> = match &options.cluster_file {
         Some(file) => Arc::new(ClusterFile(file.clone())),
         None => Arc::new(KitIdentityStore(dir.kit())),
     };
@@ -324,7 +327,7 @@ async fn prepare(
         takeover: options.takeover,
         read_only: options.read_only,
         cache_limit_bytes: options.cache_limit_bytes,
-        founder: fuse::own_caller(),
+        founder: Caller::current(),
         snapshot: options.snapshot.clone(),
         hide_snapshots: options.hide_snapshots,
     };

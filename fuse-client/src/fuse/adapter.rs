@@ -8,9 +8,7 @@ mod setgid;
 mod writes;
 
 use super::caller_identity::readable_xattrs;
-use super::convert::{
-    answer, birth_time, caller, creator, file_type, ino, nothing, now, time_change,
-};
+use super::convert::{answer, birth_time, caller, creator, file_type, ino, nothing, time_change};
 use super::holes::{HoleSeeker, MappableFiles, SeekRequest, reply_offset};
 use super::invalidator::RemoteReads;
 use super::opened::OpenedInodes;
@@ -20,8 +18,6 @@ use super::waits::{SharedReply, Waits};
 use super::workers::{BusyWorker, Workers};
 use super::write_retry::WriteRetry;
 use super::{MoreMountFlags, MountFlags};
-use crate::filesystem::{AttributeChange, FileSystem, NewMode, Seek, is_acl};
-use crate::namespace::{RenameMode, XattrMode};
 use answers::{forget_attributes, reply_empty, reply_xattr};
 use flags::FlagsRequest;
 use fuser::{
@@ -31,6 +27,9 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
     ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
+use qsfs_fs::filesystem::{AttributeChange, FileSystem, NewMode, Seek, is_acl};
+use qsfs_fs::namespace::Time;
+use qsfs_fs::namespace::{RenameMode, XattrMode};
 use qsfs_metrics::{Histogram, HistogramTimer};
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -589,7 +588,11 @@ impl Filesystem for Adapter {
         if self.mappable.released(file.0, flags.0) {
             self.forget_blocks(file);
         }
-        reply_empty("release", self.filesystem.release(ino(file), now()), reply);
+        reply_empty(
+            "release",
+            self.filesystem.release(ino(file), Time::now()),
+            reply,
+        );
     }
 
     fn fsync(

@@ -5,8 +5,8 @@
 //! `/proc`. Few requests need this.
 
 use super::convert::caller;
-use crate::filesystem::Caller;
 use fuser::Request;
+use qsfs_fs::filesystem::Caller;
 use std::path::Path;
 
 /// Inode number of the initial user namespace (`USER_NS_INIT_INO` of `linux/nsfs.h`).

@@ -1,9 +1,9 @@
 //! Conversions between the types of fuser and those of the filesystem.
 
-use crate::errno::errno;
-use crate::filesystem::{Caller, FsError, TimeChange};
-use crate::namespace::{Attributes, Ino, Time};
 use fuser::{Errno, FileAttr, FileType, INodeNo, Owner, Request, TimeOrNow};
+use qsfs_fs::errno::errno;
+use qsfs_fs::filesystem::{Caller, FsError, TimeChange};
+use qsfs_fs::namespace::{Attributes, Ino, Time};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Preferred size of reads and writes, which stdio uses as its buffer size.
@@ -11,38 +11,10 @@ const BLOCK_BYTES: u32 = 64 << 10;
 /// User and group of a caller whom the kernel does not name. Nobody has this id, so the caller is not taken for root.
 const UNKNOWN_ID: u32 = u32::MAX;
 
-pub(super) fn now() -> Time {
-    time_of(SystemTime::now())
-}
-
-/// Seconds, rounded down, and nanoseconds.
-fn time_of(time: SystemTime) -> Time {
-    match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => Time {
-            seconds: i64::try_from(after.as_secs()).unwrap_or(i64::MAX),
-            nanos: after.subsec_nanos(),
-        },
-        Err(before) => {
-            let before = before.duration();
-            let seconds = i64::try_from(before.as_secs()).unwrap_or(i64::MAX);
-            match before.subsec_nanos() {
-                0 => Time {
-                    seconds: -seconds,
-                    nanos: 0,
-                },
-                nanos => Time {
-                    seconds: -seconds - 1,
-                    nanos: 1_000_000_000 - nanos,
-                },
-            }
-        }
-    }
-}
-
 pub(super) fn time_change(time: TimeOrNow) -> TimeChange {
     match time {
         TimeOrNow::Now => TimeChange::Now,
-        TimeOrNow::SpecificTime(time) => TimeChange::At(time_of(time)),
+        TimeOrNow::SpecificTime(time) => TimeChange::At(Time::from(time)),
     }
 }
 
@@ -62,7 +34,7 @@ pub(super) fn caller(request: &Request) -> Caller {
     Caller {
         uid: request.uid().unwrap_or(UNKNOWN_ID),
         gid: request.gid().unwrap_or(UNKNOWN_ID),
-        now: now(),
+        now: Time::now(),
     }
 }
 
@@ -71,7 +43,7 @@ pub(super) fn creator(Owner { uid, gid }: Owner) -> Caller {
     Caller {
         uid,
         gid,
-        now: now(),
+        now: Time::now(),
     }
 }
 
@@ -164,6 +136,6 @@ mod tests {
             seconds: -2,
             nanos: 800_000_000,
         };
-        assert_eq!(time_of(system_time(time)), time);
+        assert_eq!(Time::from(system_time(time)), time);
     }
 }

@@ -8,10 +8,10 @@
 
 use super::convert::answer;
 use super::waits::SharedReply;
-use crate::filesystem::{FileSystem, FsError, Seek};
-use crate::namespace::Ino;
 use fuser::{Errno, INodeNo, Notifier, ReplyLseek};
 use parking_lot::Mutex;
+use qsfs_fs::filesystem::{FileSystem, FsError, Seek};
+use qsfs_fs::namespace::Ino;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::mpsc::{Receiver, Sender, channel};

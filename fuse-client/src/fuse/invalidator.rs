@@ -6,11 +6,11 @@
 //! Dropping a page waits for a read of that page, and no signal ends this wait. So pages that are being fetched from
 //! the backends are dropped when they have arrived, and a slow fetch holds up nothing else.
 
-use crate::filesystem::{FileSystem, Following, OutdatedFile};
-use crate::namespace::Ino;
 use fuser::{INodeNo, Notifier};
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
+use qsfs_fs::filesystem::{FileSystem, Following, OutdatedFile};
+use qsfs_fs::namespace::Ino;
 use std::collections::HashMap;
 use std::io;
 use std::ops::Range;

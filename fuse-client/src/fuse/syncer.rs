@@ -3,10 +3,10 @@
 //! at once, while its sync goes on.
 
 use super::waits::SharedReply;
-use crate::filesystem::FileSystem;
 use crate::fuse::convert::answer;
 use fuser::ReplyEmpty;
 use parking_lot::Mutex;
+use qsfs_fs::filesystem::FileSystem;
 use qsfs_metrics::HistogramTimer;
 use tracing::Span;
 

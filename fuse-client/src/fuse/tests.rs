@@ -6,10 +6,11 @@ mod interrupts;
 mod unnamed;
 
 use super::workers::WORKER_THREADS;
-use super::{FuseOptions, MountFlags, MountHandle, check_mount_point, mount, own_caller};
-use crate::filesystem::testing::MemoryStore;
-use crate::filesystem::{FileSystem, FileSystemOptions};
-use crate::namespace::Namespace;
+use super::{FuseOptions, MountFlags, MountHandle, check_mount_point, mount};
+use qsfs_fs::filesystem::Caller;
+use qsfs_fs::filesystem::testing::MemoryStore;
+use qsfs_fs::filesystem::{FileSystem, FileSystemOptions};
+use qsfs_fs::namespace::Namespace;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -50,8 +51,13 @@ impl Mounted {
             control_socket: Some("/run/control.sock".into()),
             hide_snapshots: false,
         };
-        let filesystem =
-            FileSystem::new(namespace, Arc::clone(&store) as _, options, own_caller()).unwrap();
+        let filesystem = FileSystem::new(
+            namespace,
+            Arc::clone(&store) as _,
+            options,
+            Caller::current(),
+        )
+        .unwrap();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -401,8 +407,13 @@ fn an_ended_mount_leaves_what_is_mounted_there_next() {
     let dir = tempfile::tempdir().unwrap();
     let namespace = Arc::new(Namespace::open(&dir.path().join("names")).unwrap());
     let store = Arc::new(MemoryStore::new(1 << 20));
-    let filesystem =
-        FileSystem::new(namespace, store, FileSystemOptions::default(), own_caller()).unwrap();
+    let filesystem = FileSystem::new(
+        namespace,
+        store,
+        FileSystemOptions::default(),
+        Caller::current(),
+    )
+    .unwrap();
     let options = FuseOptions {
         mount_point: first.path.clone(),
         volume: "next".into(),
@@ -510,7 +521,7 @@ fn a_mount_that_waits_to_be_killed() {
     let namespace = Arc::new(Namespace::open(&dir.path().join("names")).unwrap());
     let store = Arc::new(MemoryStore::new(1 << 20));
     let options = FileSystemOptions::default();
-    let filesystem = FileSystem::new(namespace, store, options, own_caller()).unwrap();
+    let filesystem = FileSystem::new(namespace, store, options, Caller::current()).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let options = FuseOptions {
         mount_point: path.into(),

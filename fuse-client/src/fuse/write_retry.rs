@@ -8,9 +8,9 @@
 //! `ls` and `stat`.
 
 use super::waits::Wait;
-use crate::filesystem::FsError;
-use crate::store::WRITER_WAIT_MAX;
-use crate::store_api::{Store, StoreError};
+use qsfs_fs::filesystem::FsError;
+use qsfs_fs::store_api::{Store, StoreError};
+use qsfs_volume::store::WRITER_WAIT_MAX;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;

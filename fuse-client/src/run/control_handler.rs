@@ -1,15 +1,15 @@
 //! Answers the requests of the control socket.
 
-use crate::backlog::WaitLimit;
-use crate::control::server::{Handler, Refusal};
-use crate::control::{Answer, BUSY, Progress, Request};
-use crate::error::MountError;
-use crate::filesystem::FsError;
 use crate::fuse::{FuseError, MountHandle};
-use crate::namespace::ApplyError;
-use crate::push::SettleError;
-use crate::session::{Session, SyncError, snapshot_error};
 use async_trait::async_trait;
+use qsfs_fs::filesystem::FsError;
+use qsfs_fs::namespace::ApplyError;
+use qsfs_volume::backlog::WaitLimit;
+use qsfs_volume::control::server::{Handler, Refusal};
+use qsfs_volume::control::{Answer, BUSY, Progress, Request};
+use qsfs_volume::error::MountError;
+use qsfs_volume::push::SettleError;
+use qsfs_volume::session::{Session, SyncError, snapshot_error};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,10 +1,10 @@
 //! Sets the gauges of the mount, and reports its requests to metad for `qsfs top`.
 
-use crate::session::{Session, reported_reads};
 use qsfs_metrics::gauges;
 use qsfs_proto::api::{OperationTotal, ProcessReport};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::process::{self, REPORT_INTERVAL};
+use qsfs_volume::session::{Session, reported_reads};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

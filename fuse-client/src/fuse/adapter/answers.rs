@@ -1,16 +1,17 @@
 //! Answers to requests, and what they tell the kernel about its caches.
 
 use super::{Adapter, GENERATION};
-use crate::filesystem::{Caller, ContentsRead, FsError};
 use crate::fuse::caller_identity::resolve_caller;
-use crate::fuse::convert::{answer, caller, file_attr, ino, now};
+use crate::fuse::convert::{answer, caller, file_attr, ino};
 use crate::fuse::signals::WaitKind;
 use crate::fuse::waits::{SharedReply, Wait};
-use crate::namespace::Attributes;
 use fuser::{
     Errno, FileAttr, INodeNo, Notifier, OpenFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty,
     ReplyEntry, ReplyXattr, Request,
 };
+use qsfs_fs::filesystem::{Caller, ContentsRead, FsError};
+use qsfs_fs::namespace::Attributes;
+use qsfs_fs::namespace::Time;
 use qsfs_metrics::HistogramTimer;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -38,7 +39,10 @@ impl Adapter {
             return;
         }
         let strict = self.more_flags.strictatime;
-        match self.filesystem.update_access_time(ino(file), now(), strict) {
+        match self
+            .filesystem
+            .update_access_time(ino(file), Time::now(), strict)
+        {
             Ok(true) => forget_attributes(&self.notifier, file),
             Ok(false) => {}
             // Opening the file succeeds without it.

@@ -1,7 +1,7 @@
 //! The ioctls of `chattr` and `lsattr`. The kernel checks the caller's permissions and the size of the value.
 
-use crate::filesystem::{Caller, FileSystem, FsError};
-use crate::namespace::Ino;
+use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
+use qsfs_fs::namespace::Ino;
 
 // From `linux/fs.h`; libc does not define the last two.
 const GETFLAGS: u32 = 0x8008_6601;

@@ -1,10 +1,10 @@
 //! What the kernel is told about this filesystem: its capabilities, and what may be cached for how long.
 
 use super::{Adapter, handles};
-use crate::filesystem::FsError;
 use crate::fuse::FOLLOWER_TTL;
 use crate::fuse::convert::ino;
 use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig};
+use qsfs_fs::filesystem::FsError;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;

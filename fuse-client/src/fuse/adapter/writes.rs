@@ -2,12 +2,13 @@
 
 use super::Adapter;
 use super::answers::forget_attributes;
-use crate::filesystem::{Caller, FileSystem, FsError};
-use crate::fuse::convert::{answer, ino, now};
+use crate::fuse::convert::{answer, ino};
 use crate::fuse::signals::WaitKind;
 use crate::fuse::waits::Wait;
 use crate::fuse::write_retry::wait_for_space;
 use fuser::{Errno, INodeNo, Notifier, ReplyWrite, Request};
+use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
+use qsfs_fs::namespace::Time;
 use qsfs_metrics::HistogramTimer;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -102,7 +103,7 @@ impl WriteRequest {
             data,
             self.clear_privileges,
             Caller {
-                now: now(),
+                now: Time::now(),
                 ..self.caller
             },
         )

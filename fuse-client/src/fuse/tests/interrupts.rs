@@ -2,9 +2,9 @@
 //! interrupted.
 
 use super::{Mounted, WORKER_THREADS, run, until};
-use crate::filesystem::testing::MemoryStore;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use qsfs_fs::filesystem::testing::MemoryStore;
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, ExitStatus};

@@ -1,6 +1,7 @@
 //! `O_TMPFILE` and birth times.
 
 use super::{Mounted, python, until};
+use qsfs_fs::namespace::Time;
 use std::fs;
 use std::time::SystemTime;
 
@@ -85,7 +86,7 @@ fn the_birth_time_is_that_of_the_creation_also_in_snapshots() {
     fs::rename(mounted.path.join("file"), mounted.path.join("moved")).unwrap();
     mounted
         .filesystem
-        .create_snapshot(b"s", false, crate::fuse::now())
+        .create_snapshot(b"s", false, Time::now())
         .unwrap();
     assert!((before_mount..=before).contains(&born("")));
     assert!((before..=after).contains(&born("moved")));

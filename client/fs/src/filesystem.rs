@@ -1,0 +1,390 @@
+//! The filesystem: POSIX operations, independent of FUSE.
+//!
+//! ```text
+//! fuse --calls--> FileSystem --Operation--> Namespace (rows)
+//!                     \--bytes, records--> Store (datafiles, journal)
+//! ```
+//!
+//! A write first appends its data to the store without a lock. Then, in the namespace's lock, its operation is planned,
+//! checked, appended to the journal and made visible. The journal therefore has the order in which changes became
+//! visible, and the state after a crash is always a prefix of the operations. The kernel checks permissions
+//! (`default_permissions`) with the modes and ACLs stored here; everything else is checked here.
+
+mod access_time;
+mod acl;
+mod attributes;
+mod contents;
+mod copy;
+mod flags;
+mod following;
+mod names;
+mod open_files;
+mod quota_moves;
+mod quotas;
+mod removed_inodes;
+mod role;
+pub mod snapshots;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+mod unnamed;
+
+pub use acl::is_acl;
+pub use attributes::{AttributeChange, TimeChange, XATTR_VALUE_BYTES_MAX};
+pub use contents::{ContentsRead, Missing, Seek};
+pub use following::{Following, OutdatedFile, OutdatedFiles};
+pub use names::{DirectoryEntry, NewMode};
+
+use crate::namespace::{
+    Action, ActionGroup, ApplyError, Attributes, FileRange, FormerExtent, Ino, Namespace,
+    NamespaceError, Owner, PlanContext, Time,
+};
+use crate::store_api::{Capacity, DataExtent, Store, StoreError};
+use open_files::OpenFiles;
+use parking_lot::RwLock;
+use qsfs_zstor::id::DatafileId;
+use quota_moves::QuotaMoves;
+use removed_inodes::RemovedInodes;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// Longest name of a directory entry.
+pub const NAME_BYTES_MAX: usize = 255;
+/// Longest symlink target.
+pub const TARGET_BYTES_MAX: usize = 4095;
+
+/// Extended attribute of the root directory that contains the path of the control socket. It is never listed.
+pub const CONTROL_XATTR: &[u8] = b"user.qsfs.control";
+
+/// Why an operation failed. [`crate::errno`] maps it to an errno.
+#[derive(Debug, thiserror::Error)]
+pub enum FsError {
+    /// The inode or name does not exist.
+    #[error("no such file or directory")]
+    NotFound,
+    /// The writer has removed the inode, and this follower has not retained it. The kernel looks its path up again.
+    #[error("the writer has removed the file")]
+    Stale,
+    /// The operation needs a directory.
+    #[error("not a directory")]
+    NotDirectory,
+    /// The operation does not work on directories.
+    #[error("is a directory")]
+    IsDirectory,
+    /// A name or symlink target is too long.
+    #[error("name too long")]
+    NameTooLong,
+    /// An argument is invalid.
+    #[error("invalid argument: {0}")]
+    Invalid(&'static str),
+    /// The operation works only on regular files.
+    #[error("not a regular file")]
+    NotRegular,
+    /// The offset exceeds the largest file size.
+    #[error("file too big")]
+    TooBig,
+    /// `lseek` found neither data nor a hole.
+    #[error("no data there")]
+    NoDataThere,
+    /// The extended attribute does not exist.
+    #[error("no such extended attribute")]
+    NoXattr,
+    /// Not implemented; see `docs/semantics.md`.
+    #[error("not supported: {0}")]
+    NotSupported(&'static str),
+    /// Not allowed for anybody.
+    #[error("not permitted: {0}")]
+    NotPermitted(&'static str),
+    /// Not possible for this type of file.
+    #[error("no access: {0}")]
+    NoAccess(&'static str),
+    /// The mount is a follower, or another writer took over.
+    #[error("read-only: {0}")]
+    ReadOnly(&'static str),
+    /// The operation does not fit the state of the namespace.
+    #[error(transparent)]
+    Apply(#[from] ApplyError),
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The namespace cannot be read.
+    #[error(transparent)]
+    Namespace(#[from] NamespaceError),
+}
+
+/// User and time of a request.
+#[derive(Debug, Clone, Copy)]
+pub struct Caller {
+    /// Effective user.
+    pub uid: u32,
+    /// Effective group.
+    pub gid: u32,
+    /// Time of the request.
+    pub now: Time,
+}
+
+impl Caller {
+    /// Returns the user and group of this process, with the current time.
+    pub fn current() -> Self {
+        Self {
+            uid: nix::unistd::geteuid().as_raw(),
+            gid: nix::unistd::getegid().as_raw(),
+            now: Time::now(),
+        }
+    }
+}
+
+/// Options of [`FileSystem::new`].
+#[derive(Debug, Clone, Default)]
+pub struct FileSystemOptions {
+    /// Every change fails with EROFS, as on a follower.
+    pub read_only: bool,
+    /// Value of [`CONTROL_XATTR`].
+    pub control_socket: Option<PathBuf>,
+    /// Directories have no hidden entry `.snapshots`.
+    pub hide_snapshots: bool,
+}
+
+/// Data that compaction has copied, with the fields of [`Action::Relocate`].
+#[derive(Debug, Clone, Default)]
+pub struct Relocation {
+    /// The copies.
+    pub copies: Vec<DataExtent>,
+    /// Where the bytes of each copy were before.
+    pub sources: Vec<(DatafileId, u64)>,
+    /// The parts of files that used these bytes.
+    pub files: Vec<FileRange>,
+    /// The extents of snapshots that used them.
+    pub former: Vec<FormerExtent>,
+}
+
+impl Relocation {
+    /// Adds a copy with its former place, datafile and offset, and those who used it there.
+    pub fn add(&mut self, source: (DatafileId, u64), copy: DataExtent, owners: &[Owner]) {
+        self.sources.push(source);
+        self.copies.push(copy);
+        for owner in owners {
+            match owner {
+                Owner::File(range) => self.files.push(*range),
+                Owner::Snapshot(former) => self.former.push(*former),
+            }
+        }
+    }
+
+    /// Number of extents that it may change.
+    pub fn owners(&self) -> usize {
+        self.files.len() + self.former.len()
+    }
+}
+
+/// A volume's files, stored in a namespace and a store.
+pub struct FileSystem {
+    namespace: Arc<Namespace>,
+    store: Arc<dyn Store>,
+    options: FileSystemOptions,
+    open_files: Arc<OpenFiles>,
+    removed: RemovedInodes,
+    /// Set when a follower or standby is mounted.
+    following: OnceLock<Arc<Following>>,
+    quota_moves: QuotaMoves,
+    fenced: AtomicBool,
+    role: role::WriteRole,
+    snapshot_state: snapshots::SnapshotState,
+    /// Locked for reading from storing data until the journal names it.
+    writes: RwLock<()>,
+}
+
+impl std::fmt::Debug for FileSystem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FileSystem")
+            .field("namespace", &self.namespace)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
+impl FileSystem {
+    /// Uses a recovered namespace. Unless read-only, this also removes files that were unlinked but open when the last
+    /// mount ended, and makes `founder` the owner of a new volume's root.
+    pub fn new(
+        namespace: Arc<Namespace>,
+        store: Arc<dyn Store>,
+        options: FileSystemOptions,
+        founder: Caller,
+    ) -> Result<Self, FsError> {
+        let filesystem = Self {
+            role: role::WriteRole::default(),
+            snapshot_state: snapshots::SnapshotState::default(),
+            namespace,
+            store,
+            options,
+            open_files: Arc::default(),
+            following: OnceLock::new(),
+            quota_moves: QuotaMoves::default(),
+            removed: RemovedInodes::default(),
+            fenced: AtomicBool::new(false),
+            writes: RwLock::default(),
+        };
+        if !filesystem.options.read_only {
+            filesystem.start_writing(founder)?;
+        }
+        Ok(filesystem)
+    }
+
+    fn init_root(&self, founder: Caller) -> Result<(), FsError> {
+        self.execute(founder.now, |_| {
+            Ok(Action::SetAttr {
+                ino: Ino::ROOT,
+                mode: None,
+                uid: Some(founder.uid),
+                gid: Some(founder.gid),
+                size: None,
+                atime: Some(founder.now),
+                mtime: Some(founder.now),
+                clear_privileges: false,
+            })
+        })
+    }
+
+    /// The namespace.
+    pub fn namespace(&self) -> &Arc<Namespace> {
+        &self.namespace
+    }
+
+    /// The store.
+    pub fn store(&self) -> &Arc<dyn Store> {
+        &self.store
+    }
+
+    /// Makes every further change fail with EROFS, because another writer took over. Reads still work.
+    pub fn fence(&self) {
+        self.fenced.store(true, Ordering::Release);
+    }
+
+    /// Capacity and number of inodes for `statfs`. Never waits for the network.
+    pub fn statfs(&self) -> (Capacity, u64) {
+        (self.store.capacity(), self.namespace.inodes())
+    }
+
+    /// Blocks until all changes so far are durable.
+    pub fn sync(&self) -> Result<(), FsError> {
+        if self.is_read_only() {
+            return Ok(());
+        }
+        Ok(self.store.sync()?)
+    }
+
+    /// Returns attributes, also of removed files and directories that are still in use.
+    pub fn getattr(&self, ino: Ino) -> Result<Attributes, FsError> {
+        if ino.is_snapshot_list() {
+            return self.snapshot_list(ino)?.ok_or(FsError::NotFound);
+        }
+        self.attributes(ino)?
+            .or_else(|| self.removed.get(ino))
+            .ok_or_else(|| self.stale_or(ino, FsError::NotFound))
+    }
+
+    /// Attributes of an inode that exists or is retained.
+    fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, FsError> {
+        let found = self.namespace.attributes(ino)?;
+        Ok(self.retained(ino).map(|file| file.attributes()).or(found))
+    }
+
+    /// The kernel has forgotten this inode.
+    pub fn forget(&self, ino: Ino) {
+        self.removed.forget(ino);
+    }
+
+    /// Removes datafiles that the store has deleted from the list of dead ones.
+    pub fn datafiles_released(&self, datafiles: Vec<DatafileId>, now: Time) -> Result<(), FsError> {
+        self.execute(now, |_| Ok(Action::Released { datafiles }))
+    }
+
+    /// Points files to data that compaction has copied.
+    pub fn relocate(&self, relocation: Relocation, now: Time) -> Result<(), FsError> {
+        self.execute(now, |_| {
+            Ok(Action::Relocate {
+                copies: relocation.copies,
+                sources: relocation.sources,
+                files: relocation.files,
+                former: relocation.former,
+            })
+        })
+    }
+
+    /// Waits until the journal names all data that was stored before the call. Returns false after this time.
+    pub fn wait_for_writes(&self, at_most: Duration) -> bool {
+        self.writes.try_write_for(at_most).is_some()
+    }
+
+    fn writable(&self) -> Result<(), FsError> {
+        if self.write_period().is_none() {
+            Err(FsError::ReadOnly("mounted as a follower"))
+        } else if self.fenced.load(Ordering::Acquire) {
+            Err(FsError::ReadOnly("another writer took over"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Plans an operation, appends it to the journal and applies it. Operations run one after the other.
+    fn execute<A: Into<ActionGroup>>(
+        &self,
+        now: Time,
+        plan: impl FnOnce(&PlanContext<'_, '_>) -> Result<A, FsError>,
+    ) -> Result<(), FsError> {
+        self.writable()?;
+        self.namespace.execute(
+            now,
+            |found| {
+                // Once more in the lock, because a handover may have begun.
+                self.writable()?;
+                let together: ActionGroup = plan(found)?.into();
+                for action in std::iter::once(&together.0).chain(&together.1) {
+                    flags::check(found, action)?;
+                    self.check_restore(action)?;
+                }
+                Ok(together)
+            },
+            |record| self.store.append_journal(record).map_err(FsError::from),
+        )
+    }
+
+    /// Removes the rest of a large file that lost its last name. The removal itself is already in the journal: if this
+    /// fails, the next mount continues.
+    fn reap_rest(&self, rest: Option<Ino>, now: Time) {
+        if let Some(ino) = rest
+            && let Err(error) = self.reap(ino, now)
+        {
+            tracing::warn!(ino = ino.0, %error, "cannot free the space of a removed file; the next mount tries again");
+        }
+    }
+
+    /// Removes an inode without names, in steps of limited size.
+    fn reap(&self, ino: Ino, now: Time) -> Result<(), FsError> {
+        // The lock is needed because the unlink that left this removal to the last close may not be applied yet.
+        while self
+            .namespace
+            .while_locked(|| self.namespace.is_orphan(ino))?
+        {
+            let mut opened_again = false;
+            let step = self.execute(now, |_| {
+                // A process that looked the file up before the unlink may have opened it since. Then closing it removes
+                // the file.
+                opened_again = !self.open_files.orphan(ino);
+                if opened_again {
+                    return Err(FsError::NotFound);
+                }
+                Ok(Action::Reap { ino })
+            });
+            if opened_again {
+                return Ok(());
+            }
+            step?;
+        }
+        Ok(())
+    }
+}

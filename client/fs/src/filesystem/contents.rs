@@ -1,0 +1,383 @@
+//! File contents: reading, writing, holes and seeking.
+
+use super::{Caller, FileSystem, FsError};
+use crate::namespace::{Action, FILE_BYTES_MAX, FileExtent, Ino};
+use crate::store_api::StoreError;
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt, try_join_all};
+use qsfs_zstor::id::DatafileId;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Most extents in one step of read-ahead. Scattered data beyond them is fetched when it is read.
+const READ_AHEAD_EXTENTS_MAX: usize = 4096;
+/// Longest single fetch. Longer ranges are fetched in parallel parts.
+const FETCH_BYTES_MAX: u32 = 1 << 20;
+/// Longest wait for the new place of data that was moved.
+const MOVE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Time between looks for it.
+const MOVE_LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Extents read in one step of `lseek`.
+const SEEK_EXTENTS: usize = 1024;
+
+/// A part of a read that is not local.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Missing {
+    /// Position in the buffer.
+    pub at: usize,
+    /// Datafile that contains the bytes.
+    pub datafile: DatafileId,
+    /// Offset in the datafile.
+    pub offset: u64,
+    /// Length.
+    pub bytes: u32,
+}
+
+/// Result of a read from local data.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ContentsRead {
+    /// Valid length of the buffer; shorter than requested at the end of the file.
+    pub bytes: usize,
+    /// Parts that [`FileSystem::complete`] must fetch; empty if everything was local.
+    pub missing: Vec<Missing>,
+}
+
+/// Target of `lseek`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Seek {
+    /// `SEEK_DATA`.
+    Data,
+    /// `SEEK_HOLE`.
+    Hole,
+}
+
+fn to_usize(bytes: u64) -> usize {
+    usize::try_from(bytes).expect("lengths within a buffer fit usize")
+}
+
+impl FileSystem {
+    /// Writes data, which is visible at once and durable after [`FileSystem::sync`]. Returns whether set-user-id or
+    /// set-group-id was cleared, which the kernel of the writer cannot know.
+    pub fn write(
+        &self,
+        ino: Ino,
+        offset: u64,
+        data: &[u8],
+        clear_privileges: bool,
+        caller: Caller,
+    ) -> Result<bool, FsError> {
+        let _naming = self.writes.read();
+        self.writable()?;
+        if data.is_empty() {
+            return Ok(false);
+        }
+        offset
+            .checked_add(data.len() as u64)
+            .filter(|&end| end <= FILE_BYTES_MAX)
+            .ok_or(FsError::TooBig)?;
+        self.check_quota((ino, offset), data.len() as u64, None)?;
+        let extents = self.store.append_data(data)?;
+        debug_assert_eq!(
+            extents
+                .iter()
+                .map(|extent| u64::from(extent.bytes))
+                .sum::<u64>(),
+            data.len() as u64,
+            "the store appends all or fails"
+        );
+        let mut cleared = false;
+        self.execute(caller.now, |plan| {
+            cleared = clear_privileges
+                && plan
+                    .attributes(ino)?
+                    .is_some_and(|file| file.mode & (libc::S_ISUID | libc::S_ISGID) != 0);
+            Ok(Action::Write {
+                ino,
+                offset,
+                extents,
+                clear_privileges: cleared,
+            })
+        })?;
+        Ok(cleared)
+    }
+
+    /// Refuses a change that would exceed the quota of the volume or of a directory. The change adds `bytes` from `offset` on, or, with
+    /// `source`, as many as that range has outside of holes. Overwriting is always possible. Concurrent changes are
+    /// checked separately and can together exceed the quota once.
+    pub(super) fn check_quota(
+        &self,
+        (ino, offset): (Ino, u64),
+        bytes: u64,
+        source: Option<(Ino, u64)>,
+    ) -> Result<(), FsError> {
+        let added = || -> Result<u64, FsError> {
+            let new = match source {
+                Some((from, at)) => self.data_bytes(from, at, bytes)?,
+                None => bytes,
+            };
+            Ok(new.saturating_sub(self.data_bytes(ino, offset, bytes)?))
+        };
+        self.check_directory_quota(ino, added, bytes)?;
+        let Some(quota) = self.store.quota().filter(|quota| bytes > quota.left_bytes) else {
+            return Ok(());
+        };
+        if added()? > quota.left_bytes {
+            return Err(StoreError::OverQuota(quota.limit_bytes).into());
+        }
+        Ok(())
+    }
+
+    /// Size of a regular file that exists or is retained, and its extents in `start..end`.
+    fn contents(&self, ino: Ino, start: u64, end: u64) -> Result<(u64, Vec<FileExtent>), FsError> {
+        let found = self.namespace.contents(ino, start, end)?;
+        match self.retained(ino) {
+            Some(file) => Ok((file.attributes().size, file.extents(start, end, usize::MAX))),
+            None => found.ok_or_else(|| self.stale_or(ino, FsError::NotRegular)),
+        }
+    }
+
+    /// At most `limit` extents in `start..end` of a file that exists or is retained.
+    fn extents(
+        &self,
+        ino: Ino,
+        start: u64,
+        end: u64,
+        limit: usize,
+    ) -> Result<Vec<FileExtent>, FsError> {
+        let found = self.namespace.extents(ino, start, end, limit)?;
+        let retained = self.retained(ino);
+        Ok(retained.map_or(found, |file| file.extents(start, end, limit)))
+    }
+
+    /// Bytes of a range that are not in holes.
+    fn data_bytes(&self, ino: Ino, offset: u64, bytes: u64) -> Result<u64, FsError> {
+        let end = offset.saturating_add(bytes);
+        let (_, extents) = self.contents(ino, offset, end)?;
+        let runs = runs(&extents, offset, end);
+        Ok(runs.iter().map(|run| run.bytes).sum())
+    }
+
+    /// Reads local data into `buffer`, fills holes with zeroes, and returns the parts that are not local.
+    pub fn read(&self, ino: Ino, offset: u64, buffer: &mut [u8]) -> Result<ContentsRead, FsError> {
+        let end = offset.saturating_add(buffer.len() as u64);
+        let (size, extents) = self.contents(ino, offset, end)?;
+        let end = end.min(size);
+        let bytes = to_usize(end.saturating_sub(offset));
+        let mut missing = Vec::new();
+        let retained = self.retained(ino);
+        if retained.is_some_and(|file| file.read_copy(offset, &mut buffer[..bytes])) {
+            return Ok(ContentsRead { bytes, missing });
+        }
+        let mut filled = offset;
+        for run in runs(&extents, offset, end) {
+            buffer[to_usize(filled - offset)..to_usize(run.start - offset)].fill(0);
+            let at = to_usize(run.start - offset);
+            let part = &mut buffer[at..at + to_usize(run.bytes)];
+            if !self.store.read_local(run.datafile, run.offset, part)? {
+                missing.push(Missing {
+                    at,
+                    datafile: run.datafile,
+                    offset: run.offset,
+                    bytes: u32::try_from(run.bytes).expect("a run is within one buffer"),
+                });
+            }
+            filled = run.end();
+        }
+        if filled < end {
+            buffer[to_usize(filled - offset)..bytes].fill(0);
+        }
+        if !missing.is_empty() {
+            self.read_ahead(ino, offset, end, size)?;
+        }
+        Ok(ContentsRead { bytes, missing })
+    }
+
+    /// Reads one byte, which does not count as a read of a program. Returns `None` if the byte has changed meanwhile,
+    /// or the file ends before it.
+    pub async fn read_byte(&self, ino: Ino, offset: u64) -> Result<Option<u8>, FsError> {
+        let find = || -> Result<_, FsError> {
+            let (size, extents) = self.contents(ino, offset, offset + 1)?;
+            Ok((offset < size, runs(&extents, offset, offset + 1).pop()))
+        };
+        let (exists, run) = find()?;
+        let mut byte = [0];
+        if let Some(run) = run
+            && !self.store.read_local(run.datafile, run.offset, &mut byte)?
+        {
+            let fetched = self.store.fetch(run.datafile, run.offset, 1).await?;
+            byte.copy_from_slice(&fetched);
+        }
+        Ok((exists && find()? == (true, run)).then_some(byte[0]))
+    }
+
+    /// Lets the store prefetch data for a sequential reader.
+    fn read_ahead(&self, ino: Ino, start: u64, end: u64, size: u64) -> Result<(), FsError> {
+        let Some((reader, ahead)) = self.open_files.read_ahead(ino, start..end) else {
+            return Ok(());
+        };
+        let (from, to) = (ahead.start, ahead.end.min(size));
+        if from < to {
+            let extents = self.extents(ino, from, to, READ_AHEAD_EXTENTS_MAX)?;
+            self.store.prefetch_for(&reader, &runs(&extents, from, to));
+        }
+        Ok(())
+    }
+
+    /// Completes a read from this offset. If its data was moved by compaction and released since, reads it at its new
+    /// place. A follower learns the new place a little later than the data is released.
+    pub async fn complete_read(
+        self: Arc<Self>,
+        ino: Ino,
+        offset: u64,
+        mut buffer: Vec<u8>,
+        mut read: ContentsRead,
+    ) -> Result<Vec<u8>, FsError> {
+        buffer.truncate(read.bytes);
+        let (size, begun) = (buffer.len(), Instant::now());
+        loop {
+            match self.complete(buffer, read.missing).await {
+                Err(FsError::Store(StoreError::Released(_))) if begun.elapsed() < MOVE_WAIT_MAX => {
+                    tokio::time::sleep(MOVE_LOOK_EVERY).await;
+                }
+                done => return done,
+            }
+            buffer = vec![0; size];
+            read = self.read(ino, offset, &mut buffer)?;
+            buffer.truncate(read.bytes);
+        }
+    }
+
+    /// Fetches the missing parts of a read into its buffer, in parallel.
+    pub fn complete(
+        self: &Arc<Self>,
+        mut buffer: Vec<u8>,
+        missing: Vec<Missing>,
+    ) -> BoxFuture<'static, Result<Vec<u8>, FsError>> {
+        let parts: Vec<Missing> = missing.into_iter().flat_map(split).collect();
+        let fetches: Vec<_> = parts
+            .iter()
+            .map(|part| self.store.fetch(part.datafile, part.offset, part.bytes))
+            .collect();
+        async move {
+            let fetched: Vec<Bytes> = try_join_all(fetches).await?;
+            for (part, bytes) in parts.iter().zip(fetched) {
+                let place = &mut buffer[part.at..part.at + part.bytes as usize];
+                if bytes.len() != place.len() {
+                    return Err(FsError::Store(StoreError::Unavailable {
+                        datafile: part.datafile,
+                        reason: format!(
+                            "a fetch returned {} bytes instead of {}",
+                            bytes.len(),
+                            place.len()
+                        ),
+                    }));
+                }
+                place.copy_from_slice(&bytes);
+            }
+            Ok(buffer)
+        }
+        .boxed()
+    }
+
+    /// Implements `fallocate`: punches holes, zeroes ranges and extends files. Does not reserve space.
+    pub fn fallocate(
+        &self,
+        ino: Ino,
+        offset: u64,
+        bytes: u64,
+        mode: i32,
+        clear_privileges: bool,
+        caller: Caller,
+    ) -> Result<(), FsError> {
+        const KNOWN: i32 =
+            libc::FALLOC_FL_KEEP_SIZE | libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE;
+        if mode & !KNOWN != 0 {
+            return Err(FsError::NotSupported("this mode of fallocate"));
+        }
+        let end = offset
+            .checked_add(bytes)
+            .filter(|&end| end <= FILE_BYTES_MAX)
+            .ok_or(FsError::TooBig)?;
+        let keep_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
+        let zero = mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0;
+        if bytes == 0 || (mode & libc::FALLOC_FL_PUNCH_HOLE != 0 && !keep_size) {
+            return Err(FsError::Invalid("fallocate"));
+        }
+        self.execute(caller.now, |_| {
+            Ok(Action::Punch {
+                ino,
+                offset,
+                bytes: if zero { bytes } else { 0 },
+                extend_to: if keep_size { 0 } else { end },
+                clear_privileges,
+            })
+        })
+    }
+
+    /// Implements `SEEK_DATA` and `SEEK_HOLE`.
+    pub fn seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
+        let (size, _) = self.contents(ino, offset, offset)?;
+        if offset >= size {
+            return Err(FsError::NoDataThere);
+        }
+        let mut at = offset;
+        loop {
+            let extents = self.extents(ino, at, size, SEEK_EXTENTS)?;
+            if what == Seek::Data {
+                return match extents.first() {
+                    Some(extent) => Ok(extent.start.max(offset)),
+                    None => Err(FsError::NoDataThere),
+                };
+            }
+            for extent in &extents {
+                if extent.start > at {
+                    return Ok(at);
+                }
+                at = extent.end();
+            }
+            if extents.len() < SEEK_EXTENTS || at >= size {
+                return Ok(at.min(size));
+            }
+        }
+    }
+}
+
+/// Cuts the extents to `start..end` and joins those that are contiguous in the file and the datafile.
+fn runs(extents: &[FileExtent], start: u64, end: u64) -> Vec<FileExtent> {
+    let mut runs = Vec::<FileExtent>::with_capacity(extents.len());
+    for extent in extents {
+        let (from, to) = (extent.start.max(start), extent.end().min(end));
+        if from >= to {
+            continue;
+        }
+        let cut = FileExtent {
+            start: from,
+            datafile: extent.datafile,
+            offset: extent.offset + (from - extent.start),
+            bytes: to - from,
+        };
+        match runs.last_mut() {
+            Some(last)
+                if last.end() == cut.start
+                    && last.datafile == cut.datafile
+                    && last.offset + last.bytes == cut.offset =>
+            {
+                last.bytes += cut.bytes;
+            }
+            _ => runs.push(cut),
+        }
+    }
+    runs
+}
+
+/// Splits a range into parts of at most [`FETCH_BYTES_MAX`].
+fn split(missing: Missing) -> impl Iterator<Item = Missing> {
+    (0..missing.bytes)
+        .step_by(FETCH_BYTES_MAX as usize)
+        .map(move |from| Missing {
+            at: missing.at + from as usize,
+            offset: missing.offset + u64::from(from),
+            bytes: FETCH_BYTES_MAX.min(missing.bytes - from),
+            ..missing
+        })
+}

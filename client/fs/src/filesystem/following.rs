@@ -1,0 +1,301 @@
+//! What a mounted follower does so that the writer's changes break none of its programs.
+//!
+//! The writer knows neither what is open here nor what this machine's kernel has cached. So the follower watches the
+//! replay of each change:
+//!
+//! | the writer | the follower |
+//! | --- | --- |
+//! | removes or replaces a file | keeps the file in [`retained`], and its contents in a [`local_copy`] |
+//! | points a path elsewhere, and empties the old directory | still finds the [`removed_names`] for a moment |
+//! | changes an open file | notes which of the kernel's pages are [`outdated`] |
+
+mod local_copy;
+mod outdated;
+mod removed_names;
+mod retained;
+
+use super::open_files::OpenFiles;
+use super::{FileSystem, FsError, acl};
+use crate::namespace::{
+    Action, Attributes, Ino, Namespace, NamespaceError, RenameMode, ReplayObserver, ReplayStep,
+};
+pub use outdated::OutdatedFile;
+pub use outdated::OutdatedFiles;
+use removed_names::RemovedNames;
+use retained::{RetainedFile, RetainedFiles};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::block_in_place;
+
+/// Time between looks for retained files that must be copied or can be dropped.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The range of a whole file.
+const EVERYTHING: Range<u64> = 0..u64::MAX;
+
+/// See the module.
+#[derive(Debug)]
+pub struct Following {
+    open_files: Arc<OpenFiles>,
+    retained: RetainedFiles,
+    removed_names: RemovedNames,
+    /// The files whose pages a front end must drop from its cache.
+    pub outdated: OutdatedFiles,
+}
+
+impl ReplayObserver for Following {
+    fn before(&self, namespace: &Namespace, step: ReplayStep<'_>) -> Result<(), NamespaceError> {
+        match step {
+            ReplayStep::Operation(operation) => operation
+                .actions()
+                .try_for_each(|action| self.before_action(namespace, action)),
+            ReplayStep::Checkpoint => self.retain_open_files(namespace),
+        }
+    }
+
+    fn after(&self, namespace: &Namespace, step: ReplayStep<'_>) -> Result<(), NamespaceError> {
+        match step {
+            ReplayStep::Operation(operation) => operation
+                .actions()
+                .try_for_each(|action| self.after_action(namespace, action)),
+            ReplayStep::Checkpoint => self.settle(namespace),
+        }
+    }
+}
+
+impl Following {
+    fn before_action(&self, namespace: &Namespace, action: &Action) -> Result<(), NamespaceError> {
+        let (lost_name, reap) = match action {
+            Action::Unlink { parent, name, reap } => {
+                (self.remove_name(namespace, *parent, name)?, *reap)
+            }
+            Action::Rmdir { parent, name } => (self.remove_name(namespace, *parent, name)?, true),
+            Action::Rename {
+                parent,
+                name,
+                new_parent,
+                new_name,
+                mode,
+                reap,
+            } => {
+                let moved = namespace.lookup(*parent, name)?;
+                let replaced = namespace.lookup(*new_parent, new_name)?;
+                for file in moved.iter().chain(&replaced) {
+                    self.removed_names.redirect(file.ino, Instant::now());
+                }
+                let is_removed = *mode == RenameMode::Replace && moved != replaced;
+                (replaced.filter(|_| is_removed), *reap)
+            }
+            Action::Reap { ino } => (namespace.attributes(*ino)?, true),
+            Action::BeginRestore { .. } => return self.retain_open_files(namespace),
+            _ => return Ok(()),
+        };
+        match lost_name {
+            Some(file) if file.kind() == libc::S_IFDIR || (reap && file.nlink <= 1) => {
+                let is_open = self.open_files.is_open(file.ino);
+                self.retained.retain_removed(namespace, file, is_open)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Notes a name that is about to be removed, and returns its file.
+    fn remove_name(
+        &self,
+        namespace: &Namespace,
+        parent: Ino,
+        name: &[u8],
+    ) -> Result<Option<Attributes>, NamespaceError> {
+        let found = namespace.lookup(parent, name)?;
+        if let Some(file) = &found {
+            let now = Instant::now();
+            self.removed_names.add(parent, name, file.ino, now);
+            if file.kind() == libc::S_IFLNK {
+                self.removed_names.redirect(file.ino, now);
+            }
+        }
+        Ok(found)
+    }
+
+    fn after_action(&self, namespace: &Namespace, action: &Action) -> Result<(), NamespaceError> {
+        let from = |offset: u64, bytes: u64| offset..offset.saturating_add(bytes);
+        let (ino, changed) = match action {
+            Action::Write {
+                ino,
+                offset,
+                extents,
+                ..
+            } => {
+                let bytes = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
+                (ino, from(*offset, bytes))
+            }
+            Action::Punch {
+                ino,
+                offset,
+                bytes,
+                extend_to,
+                ..
+            } => (ino, *offset..offset.saturating_add(*bytes).max(*extend_to)),
+            Action::Share {
+                to,
+                to_offset,
+                bytes,
+                ..
+            } => (to, from(*to_offset, *bytes)),
+            Action::SetAttr {
+                ino,
+                size: Some(size),
+                ..
+            } => (ino, *size..u64::MAX),
+            // The kernel caches ACLs without a time limit of their own.
+            Action::SetXattr { ino, name, .. } | Action::RemoveXattr { ino, name }
+                if acl::is_acl(name) =>
+            {
+                self.outdated.add_attributes(*ino);
+                return Ok(());
+            }
+            Action::ContinueRestore => return self.settle(namespace),
+            _ => return Ok(()),
+        };
+        self.outdate(namespace, *ino, changed)
+    }
+
+    /// Only open files matter, because the kernel drops the pages of a file whenever it is opened.
+    fn outdate(
+        &self,
+        namespace: &Namespace,
+        ino: Ino,
+        changed: Range<u64>,
+    ) -> Result<(), NamespaceError> {
+        if self.open_files.is_open(ino)
+            && let Some(file) = namespace.attributes(ino)?
+        {
+            self.outdated.add(ino, changed, file.size);
+        }
+        Ok(())
+    }
+
+    /// Prepares for a checkpoint or a return to a snapshot, which may remove any file without naming it.
+    fn retain_open_files(&self, namespace: &Namespace) -> Result<(), NamespaceError> {
+        for ino in self.open_files.inodes() {
+            if ino.snapshot() == 0
+                && let Some(file) = namespace.attributes(ino)?
+            {
+                self.retained.retain_until_settled(namespace, file)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends what [`Self::retain_open_files`] has begun, unless a return to a snapshot goes on.
+    fn settle(&self, namespace: &Namespace) -> Result<(), NamespaceError> {
+        if namespace.is_restoring()? {
+            return Ok(());
+        }
+        self.retained.settle(namespace)?;
+        for ino in self.open_files.inodes() {
+            if self.retained.get(ino).is_none() {
+                self.outdate(namespace, ino, EVERYTHING)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl FileSystem {
+    /// Begins to watch the replay for a kernel that caches names for `name_ttl`. Returns `None` if no replay changes
+    /// what this filesystem shows. The caller must run [`Self::keep_retained_files`].
+    pub fn watch_replay(&self, name_ttl: Duration) -> Option<Arc<Following>> {
+        if self.is_exclusive() || self.namespace.shows_snapshot() {
+            return None;
+        }
+        let following = self.following.get_or_init(|| {
+            Arc::new(Following {
+                open_files: Arc::clone(&self.open_files),
+                retained: RetainedFiles::default(),
+                removed_names: RemovedNames::new(name_ttl),
+                outdated: OutdatedFiles::default(),
+            })
+        });
+        self.namespace.observe_replay(Arc::clone(following) as _);
+        Some(Arc::clone(following))
+    }
+
+    /// Copies the retained files that are open, and drops those that nobody needs. Runs until it is dropped.
+    pub async fn keep_retained_files(&self, following: &Following) {
+        let dropping = async {
+            loop {
+                tokio::time::sleep(LOOK_EVERY).await;
+                following.removed_names.expire(Instant::now());
+                if !following.retained.is_empty() {
+                    block_in_place(|| following.retained.expire(&self.namespace, &self.open_files));
+                }
+            }
+        };
+        let copying = async {
+            let mut copier = local_copy::Copier::new(self.store.as_ref());
+            loop {
+                if !copier
+                    .take_turns(&following.retained, &self.open_files)
+                    .await
+                {
+                    tokio::time::sleep(LOOK_EVERY).await;
+                }
+            }
+        };
+        tokio::join!(dropping, copying);
+    }
+
+    /// For a standby that has taken over, and has perhaps finished a return to a snapshot.
+    pub(super) fn settle_retained_files(&self) -> Result<(), FsError> {
+        match self.following.get() {
+            Some(following) if following.retained.is_unsettled() => {
+                Ok(following.settle(&self.namespace)?)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The retained file with this number. Ask after reading the namespace, and prefer this answer: the namespace
+    /// removes a large file in several steps, and the file is retained before the first.
+    pub(super) fn retained(&self, ino: Ino) -> Option<Arc<RetainedFile>> {
+        self.following.get()?.retained.get(ino)
+    }
+
+    /// Fails with [`FsError::Stale`] if this is a follower and the inode does not exist any more.
+    pub(super) fn check_not_stale(&self, ino: Ino) -> Result<(), FsError> {
+        let is_stale = self.following.get().is_some()
+            && ino.snapshot() == 0
+            && self.namespace.attributes(ino)?.is_none()
+            && self.retained(ino).is_none()
+            && self.removed.get(ino).is_none();
+        if is_stale {
+            Err(FsError::Stale)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The error for something that the inode does not have: `error`, unless the inode is stale.
+    pub(super) fn stale_or(&self, ino: Ino, error: FsError) -> FsError {
+        self.check_not_stale(ino).err().unwrap_or(error)
+    }
+
+    /// Notes that the kernel gets these attributes, and may cache the name of their file.
+    pub fn note_shown(&self, file: &Attributes) {
+        if let Some(following) = self.following.get()
+            && matches!(file.kind(), libc::S_IFDIR | libc::S_IFLNK)
+        {
+            following.removed_names.note_shown(file.ino, Instant::now());
+        }
+    }
+
+    /// Finds a name that does not exist any more, for a caller that may have come by an outdated path. The kernel must
+    /// not cache the result.
+    pub fn lookup_removed(&self, parent: Ino, name: &[u8]) -> Option<Attributes> {
+        let following = self.following.get()?;
+        let ino = following.removed_names.find(parent, name, Instant::now())?;
+        let follows = self.write_period().is_none();
+        self.getattr(ino).ok().filter(|_| follows)
+    }
+}

@@ -1,0 +1,121 @@
+//! State of open files and directories.
+//!
+//! Contains the number of handles per inode, because an unlinked file exists until its last close, the position of
+//! sequential readers, and how far an open directory is listed. Like the kernel's handles, it is lost when the process
+//! ends.
+
+use crate::namespace::Ino;
+use crate::read_ahead::ReaderPosition;
+use crate::read_ahead::SequentialReads;
+use parking_lot::Mutex;
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+#[derive(Debug, Default)]
+struct OpenFile {
+    /// The file began without a name, and may get one.
+    unnamed: bool,
+    count: u64,
+    /// The file lost its last name while it was open.
+    orphan: bool,
+    reads: SequentialReads,
+}
+
+/// Open files by inode, open directories by handle.
+#[derive(Debug, Default)]
+pub(super) struct OpenFiles {
+    files: Mutex<HashMap<Ino, OpenFile>>,
+    /// The directory of each handle, and the greatest cookie that the handle lists.
+    directories: Mutex<HashMap<u64, (Ino, u64)>>,
+    next_directory: AtomicU64,
+}
+
+impl OpenFiles {
+    pub(super) fn open(&self, ino: Ino) {
+        self.files.lock().entry(ino).or_default().count += 1;
+    }
+
+    /// Whether this is an open file. Directories do not count.
+    pub(super) fn is_open(&self, ino: Ino) -> bool {
+        self.files.lock().contains_key(&ino)
+    }
+
+    /// All open files and directories.
+    pub(super) fn inodes(&self) -> HashSet<Ino> {
+        let mut inodes: HashSet<Ino> = self.files.lock().keys().copied().collect();
+        inodes.extend(self.directories.lock().values().map(|(ino, _)| *ino));
+        inodes
+    }
+
+    /// Marks an open file that was created without a name.
+    pub(super) fn mark_unnamed(&self, ino: Ino) {
+        if let Some(file) = self.files.lock().get_mut(&ino) {
+            (file.orphan, file.unnamed) = (true, true);
+        }
+    }
+
+    /// Whether the file is open, was created without a name, and has not lost one since.
+    pub(super) fn is_unnamed(&self, ino: Ino) -> bool {
+        self.files.lock().get(&ino).is_some_and(|file| file.unnamed)
+    }
+
+    /// Closes a handle. Returns true if it was the last one of a file without names.
+    pub(super) fn close(&self, ino: Ino) -> bool {
+        let mut files = self.files.lock();
+        let Some(file) = files.get_mut(&ino) else {
+            return false;
+        };
+        file.count = file.count.saturating_sub(1);
+        if file.count > 0 {
+            return false;
+        }
+        files.remove(&ino).is_some_and(|file| file.orphan)
+    }
+
+    /// Marks a file that loses its last name. Returns true if it is not open and can be removed at once.
+    pub(super) fn orphan(&self, ino: Ino) -> bool {
+        match self.files.lock().get_mut(&ino) {
+            Some(file) => {
+                (file.orphan, file.unnamed) = (true, false);
+                false
+            }
+            None => true,
+        }
+    }
+
+    /// Records a read of data that was not local. Returns the range to read ahead if the file is read sequentially.
+    pub(super) fn read_ahead(
+        &self,
+        ino: Ino,
+        read: Range<u64>,
+    ) -> Option<(Arc<ReaderPosition>, Range<u64>)> {
+        let mut files = self.files.lock();
+        files.get_mut(&ino)?.reads.note(read, Instant::now())
+    }
+
+    pub(super) fn open_directory(&self, ino: Ino, limit: u64) -> u64 {
+        let handle = self.next_directory.fetch_add(1, Ordering::Relaxed);
+        self.directories.lock().insert(handle, (ino, limit));
+        handle
+    }
+
+    pub(super) fn close_directory(&self, handle: u64) {
+        self.directories.lock().remove(&handle);
+    }
+
+    /// Returns the greatest cookie that the handle lists. Rewinding the directory updates it.
+    pub(super) fn directory_limit(&self, handle: u64, offset: u64, newest: u64) -> u64 {
+        match self.directories.lock().get_mut(&handle) {
+            Some((_, limit)) => {
+                if offset == 0 {
+                    *limit = newest;
+                }
+                *limit
+            }
+            None => newest,
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Whether the filesystem may be changed. A standby is writable for some periods, and follows another writer in between.
+
+use super::{Caller, FileSystem, FsError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+#[derive(Debug, Default)]
+pub(super) struct WriteRole {
+    standby: AtomicBool,
+    writes: AtomicBool,
+    /// How often it has become the writer.
+    periods: AtomicU64,
+}
+
+impl FileSystem {
+    /// Whether the filesystem never was writable and never will be.
+    pub fn is_read_only(&self) -> bool {
+        !self.is_standby() && self.role.periods.load(Ordering::Acquire) == 0
+    }
+
+    /// Announces that its role will change. Must be called before it is mounted.
+    pub fn set_standby(&self) {
+        self.role.standby.store(true, Ordering::Release);
+    }
+
+    pub(super) fn is_standby(&self) -> bool {
+        self.role.standby.load(Ordering::Acquire)
+    }
+
+    /// Whether all changes pass through the kernel of this machine, which may then cache everything.
+    pub fn is_exclusive(&self) -> bool {
+        !self.is_standby() && !self.is_read_only()
+    }
+
+    /// The number of the period in which it is writable now.
+    pub fn write_period(&self) -> Option<u64> {
+        self.role
+            .writes
+            .load(Ordering::Acquire)
+            .then(|| self.role.periods.load(Ordering::Acquire))
+    }
+
+    /// Refuses a file that was opened before another client wrote the volume: its program, and the kernel, have outdated sizes and contents.
+    pub fn check_period(&self, opened_in: u64) -> Result<(), FsError> {
+        match self.write_period() == Some(opened_in) {
+            true => Ok(()),
+            false => Err(FsError::ReadOnly("the file was opened before a handover")),
+        }
+    }
+
+    /// Makes it writable, and finishes what the last writer had begun. `founder` gets the root of a new volume.
+    pub fn start_writing(&self, founder: Caller) -> Result<(), FsError> {
+        self.note_restore()?;
+        self.role.periods.fetch_add(1, Ordering::AcqRel);
+        self.resume_writing();
+        if self.namespace.applied_sequence() == 0 {
+            self.init_root(founder)?;
+        }
+        self.finish_restore(founder.now)?;
+        self.settle_retained_files()
+    }
+
+    /// Refuses further changes, and blocks until those that have begun are done.
+    pub fn stop_writing(&self) {
+        let _no_writes = self.writes.write();
+        self.namespace
+            .while_locked(|| self.role.writes.store(false, Ordering::Release));
+    }
+
+    /// Undoes [`Self::stop_writing`] if nobody else has written since.
+    pub fn resume_writing(&self) {
+        self.role.writes.store(true, Ordering::Release);
+    }
+}

@@ -1,0 +1,235 @@
+//! Snapshots: making, holding, removing and restoring them. `directory` shows them.
+
+mod directory;
+mod reads;
+
+pub use directory::SNAPSHOTS_NAME;
+
+use super::names::check_name;
+use super::{FileSystem, FsError};
+use crate::namespace::{Action, ApplyError, Ino, KeepRule, SnapshotInfo, Time};
+use reads::SnapshotReads;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
+
+/// Why the volume is read-only during a restore.
+pub const RESTORING: &str =
+    "the volume is being returned to a snapshot; try again when that is finished";
+
+/// What a filesystem knows about snapshots besides the rows.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotState {
+    reads: SnapshotReads,
+    /// Whether a restore is not finished. It changes only in the lock of the namespace.
+    restoring: AtomicBool,
+    /// The highest inode number of a directory whose hidden entry was looked up.
+    listed_up_to: AtomicU64,
+}
+
+impl FileSystem {
+    /// Makes a snapshot of the whole volume as it is now.
+    pub fn create_snapshot(
+        &self,
+        name: &[u8],
+        scheduled: bool,
+        now: Time,
+    ) -> Result<SnapshotInfo, FsError> {
+        check_name(name)?;
+        self.execute(now, |_| {
+            Ok(Action::CreateSnapshot {
+                name: name.to_vec(),
+                scheduled,
+            })
+        })?;
+        self.snapshot(name)
+    }
+
+    /// All snapshots, from the oldest to the newest.
+    pub fn snapshots(&self) -> Result<Vec<SnapshotInfo>, FsError> {
+        let mut snapshots = self.namespace.snapshots()?;
+        snapshots.retain(|snapshot| !snapshot.removed);
+        Ok(snapshots)
+    }
+
+    /// The snapshot with this name.
+    pub fn snapshot(&self, name: &[u8]) -> Result<SnapshotInfo, FsError> {
+        let found = self.namespace.snapshot_named(name)?;
+        found.ok_or(FsError::NotFound)
+    }
+
+    /// Removes a snapshot. [`Self::prune_snapshots`] removes its rows.
+    pub fn remove_snapshot(&self, name: &[u8], now: Time) -> Result<(), FsError> {
+        let number = self.snapshot(name)?.number;
+        self.execute(now, |_| Ok(Action::RemoveSnapshot { number }))
+    }
+
+    /// Removes a snapshot, unless it has a hold or a program of this machine is reading it. Returns whether it did.
+    pub fn remove_unused_snapshot(&self, number: u64, now: Time) -> Result<bool, FsError> {
+        let removed = self.execute(now, |_| {
+            match self.snapshots_being_read().contains(&number) {
+                true => Err(FsError::NotFound),
+                false => Ok(Action::RemoveSnapshot { number }),
+            }
+        });
+        match removed {
+            Err(
+                FsError::NotFound | FsError::Apply(ApplyError::NotFound | ApplyError::SnapshotHeld),
+            ) => Ok(false),
+            removed => removed.map(|()| true),
+        }
+    }
+
+    /// Puts a hold on a snapshot, or releases the hold. Nothing removes a snapshot that has one.
+    pub fn hold_snapshot(&self, name: &[u8], held: bool, now: Time) -> Result<(), FsError> {
+        let number = self.snapshot(name)?.number;
+        // A needless record would raise the version of the volume.
+        if self.namespace.is_held(number)? == held {
+            return self.writable();
+        }
+        self.execute(now, |_| Ok(Action::HoldSnapshot { number, held }))
+    }
+
+    /// The numbers of the snapshots that programs of this machine are reading, or that this filesystem shows.
+    pub fn snapshots_being_read(&self) -> BTreeSet<u64> {
+        let mut numbers = self.snapshot_state.reads.current(Instant::now());
+        numbers.extend(self.namespace.shown_snapshot());
+        numbers
+    }
+
+    /// Notes a new handle of an inode, which may be in a snapshot. A directory gives its handle.
+    pub(super) fn snapshot_opened(&self, ino: Ino, directory: Option<u64>) {
+        let (number, reads) = (ino.snapshot(), &self.snapshot_state.reads);
+        if number == 0 || ino.is_snapshot_list() {
+            return;
+        }
+        // The name is missing only if the snapshot was removed this moment. The reader then fails with this handle.
+        let name = self.namespace.snapshot_name(number).ok().flatten();
+        reads.open(number, name.unwrap_or_default(), Instant::now());
+        if let Some(handle) = directory {
+            reads.add_directory(handle, number);
+        }
+    }
+
+    pub(super) fn snapshot_file_closed(&self, ino: Ino) {
+        if ino.snapshot() != 0 {
+            self.snapshot_state
+                .reads
+                .close(ino.snapshot(), Instant::now());
+        }
+    }
+
+    pub(super) fn snapshot_directory_closed(&self, handle: u64) {
+        self.snapshot_state
+            .reads
+            .close_directory(handle, Instant::now());
+    }
+
+    /// Runs `read`, during which the snapshot counts as being read.
+    pub fn reading_snapshot<T>(&self, number: u64, read: impl FnOnce() -> T) -> T {
+        let root = Ino::ROOT.in_snapshot(number);
+        self.snapshot_opened(root, None);
+        let outcome = read();
+        self.snapshot_file_closed(root);
+        outcome
+    }
+
+    /// Removes the rows that only removed snapshots needed, in steps between which other operations run. Ends early if
+    /// `cancelled` returns true.
+    pub fn prune_snapshots(&self, now: Time, cancelled: &dyn Fn() -> bool) -> Result<(), FsError> {
+        for snapshot in self.namespace.snapshots()? {
+            let number = snapshot.number;
+            while snapshot.removed && self.namespace.has_snapshot(number)? {
+                if cancelled() {
+                    return Ok(());
+                }
+                self.execute(now, |_| Ok(Action::PruneSnapshot { number }))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the whole volume to a snapshot. The newest snapshot must have just been made: it keeps the present state.
+    /// Other changes are refused in the meantime. If this is interrupted, the next writer finishes it.
+    pub fn restore_snapshot(&self, name: &[u8], now: Time) -> Result<(), FsError> {
+        self.begin_restore(self.snapshot(name)?.number, now)?;
+        self.finish_restore(now)
+    }
+
+    pub(super) fn begin_restore(&self, number: u64, now: Time) -> Result<(), FsError> {
+        let begun = self.execute(now, |_| Ok(Action::BeginRestore { number }));
+        // `check_restore` has shut out other changes, also if the restore could not begin after all.
+        self.note_restore()?;
+        begun
+    }
+
+    /// Whether a restore is not finished, so that other changes are refused.
+    pub fn is_restoring(&self) -> bool {
+        self.snapshot_state.restoring.load(Ordering::Acquire)
+    }
+
+    /// Reads from the rows whether a restore is not finished.
+    pub(super) fn note_restore(&self) -> Result<(), FsError> {
+        self.namespace.while_locked(|| {
+            let restoring = self.namespace.is_restoring()?;
+            self.snapshot_state
+                .restoring
+                .store(restoring, Ordering::Release);
+            Ok(())
+        })
+    }
+
+    /// Refuses an action that would disturb a restore or keep its half-restored tree. Must be called in the lock of the
+    /// namespace.
+    pub(super) fn check_restore(&self, action: &Action) -> Result<(), FsError> {
+        match action {
+            Action::ContinueRestore
+            | Action::RestartRestore
+            | Action::Relocate { .. }
+            | Action::Released { .. } => {}
+            _ if self.is_restoring() => return Err(FsError::ReadOnly(RESTORING)),
+            Action::BeginRestore { .. } => {
+                self.snapshot_state.restoring.store(true, Ordering::Release)
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Finishes a return to a snapshot that was begun, and removes files that were open when the snapshot was made.
+    pub(super) fn finish_restore(&self, now: Time) -> Result<(), FsError> {
+        if self.namespace.is_restore_disturbed()? {
+            self.restart_restore(now)?;
+        }
+        while self.namespace.is_restoring()? {
+            self.execute(now, |_| Ok(Action::ContinueRestore))?;
+        }
+        self.note_restore()?;
+        for orphan in self.namespace.orphans()? {
+            self.reap(orphan, now)?;
+        }
+        Ok(())
+    }
+
+    fn restart_restore(&self, now: Time) -> Result<(), FsError> {
+        let wanted = self.namespace.restore_source()?;
+        self.execute(now, |_| Ok(Action::RestartRestore))?;
+        if let Some(number) = self
+            .namespace
+            .restore_source()?
+            .filter(|number| Some(*number) != wanted)
+        {
+            let name = self.namespace.snapshot_name(number)?.unwrap_or_default();
+            tracing::warn!(
+                snapshot = %String::from_utf8_lossy(&name),
+                "a restore cannot be finished because its snapshot was removed; the volume returns to its state from before the restore"
+            );
+        }
+        Ok(())
+    }
+
+    /// Sets which snapshots are made and kept by themselves.
+    pub fn set_keep_rule(&self, rule: KeepRule, now: Time) -> Result<(), FsError> {
+        self.execute(now, |_| Ok(Action::SetKeepRule { rule }))
+    }
+}

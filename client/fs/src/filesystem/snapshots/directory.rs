@@ -1,0 +1,171 @@
+//! The hidden directory that shows the snapshots.
+//!
+//! It has one directory per snapshot, which shows its parent directory as it was. These inodes have numbers of their
+//! own, see [`Ino::in_snapshot`], and otherwise work like all others, except that they give no privileges.
+
+use crate::filesystem::names::{DirectoryEntry, check_name};
+use crate::filesystem::{FileSystem, FsError};
+use crate::namespace::{Action, Attributes, Ino, NamespaceEntry, NamespaceError, TableError, Time};
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+/// Name of the hidden directory, unless the volume has chosen another one.
+pub const SNAPSHOTS_NAME: &[u8] = b".snapshots";
+
+/// The kernel adds this bit to the flags of `open` when it opens a program to run it (`__FMODE_EXEC`).
+const OPEN_TO_RUN: i32 = 0x20;
+/// The extended attribute with the capabilities of a program.
+const CAPABILITIES: &[u8] = b"security.capability";
+
+impl FileSystem {
+    /// The name of the hidden directory.
+    pub fn snapshot_directory(&self) -> Result<Vec<u8>, FsError> {
+        let chosen = self.namespace.snapshot_directory()?;
+        Ok(chosen.unwrap_or_else(|| SNAPSHOTS_NAME.to_vec()))
+    }
+
+    /// Gives the hidden directory another name, on all mounts of the volume.
+    pub fn set_snapshot_directory(&self, name: &[u8], now: Time) -> Result<(), FsError> {
+        check_name(name)?;
+        if !name.starts_with(b".") {
+            return Err(FsError::Invalid(
+                "the name must begin with a dot, such as .qsfs-snapshots",
+            ));
+        }
+        // A needless record would raise the version of the volume.
+        if self.snapshot_directory()? == name {
+            return self.writable();
+        }
+        self.execute(now, |_| {
+            Ok(Action::SetSnapshotDirectory {
+                name: name.to_vec(),
+            })
+        })
+    }
+
+    /// Whether the hidden entry of this directory has this name, or will have. Directories of snapshots have none.
+    pub fn is_hidden_entry(&self, directory: Ino, name: &[u8]) -> Result<bool, FsError> {
+        // The dot spares most lookups the read of a row.
+        let may_be =
+            name.starts_with(b".") && directory.snapshot() == 0 && !self.options.hide_snapshots;
+        Ok(may_be && self.snapshot_directory()? == name)
+    }
+
+    /// Looks up a name that no file has, which may be that of the hidden entry.
+    ///
+    /// The kernel creates no name that it can look up. So a new directory, which has no snapshots to show, has no
+    /// hidden entry yet, and a tree with this name in it can be copied there.
+    pub(in crate::filesystem) fn lookup_hidden(
+        &self,
+        directory: Ino,
+        name: &[u8],
+    ) -> Result<Option<Attributes>, FsError> {
+        if !self.is_hidden_entry(directory, name)? {
+            return Ok(None);
+        }
+        // The entry must not vanish under a reader when the last snapshot is removed.
+        let listed_up_to = &self.snapshot_state.listed_up_to;
+        let is_known =
+            directory == Ino::ROOT || directory.0 <= listed_up_to.load(Ordering::Relaxed);
+        if !is_known && !self.namespace.predates_snapshot(directory)? {
+            return Ok(None);
+        }
+        listed_up_to.fetch_max(directory.0, Ordering::Relaxed);
+        self.snapshot_list(directory)
+    }
+
+    /// Parent of a directory. That of a list of snapshots is the directory itself.
+    pub(in crate::filesystem) fn parent_of(&self, directory: Ino) -> Result<Option<Ino>, FsError> {
+        if directory.is_snapshot_list() {
+            return Ok(Some(directory.today()));
+        }
+        Ok(self.namespace.parent(directory)?)
+    }
+
+    /// The attributes of the list of snapshots of a directory. It is open to everybody, because the only way to it
+    /// leads through the directory, whose present mode and ACL the kernel checks.
+    pub(in crate::filesystem) fn snapshot_list(
+        &self,
+        directory: Ino,
+    ) -> Result<Option<Attributes>, FsError> {
+        let found = self.namespace.attributes(directory.today())?;
+        let is_directory = |found: &Attributes| found.kind() == libc::S_IFDIR;
+        Ok(found.filter(is_directory).map(|found| Attributes {
+            ino: directory.in_snapshot_list(),
+            mode: libc::S_IFDIR | 0o555,
+            nlink: 2,
+            ..found
+        }))
+    }
+
+    /// Finds a snapshot in the list of snapshots of a directory.
+    pub(in crate::filesystem) fn lookup_snapshot(
+        &self,
+        list: Ino,
+        name: &[u8],
+    ) -> Result<Option<Attributes>, FsError> {
+        match self.namespace.snapshot_named(name)? {
+            Some(snapshot) => Ok(self
+                .namespace
+                .attributes(list.in_snapshot(snapshot.number))?),
+            // Backup programs take ENOENT for a file that was deleted meanwhile, and report success.
+            None if self.snapshot_state.reads.remembers(name, Instant::now()) => {
+                Err(NamespaceError::from(TableError::SnapshotRemoved).into())
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Passes the snapshots that have this directory to `visit`, until it breaks.
+    pub(in crate::filesystem) fn list_snapshots(
+        &self,
+        list: Ino,
+        after: u64,
+        visit: &mut dyn FnMut(DirectoryEntry) -> ControlFlow<()>,
+    ) -> Result<(), FsError> {
+        for snapshot in self.snapshots()? {
+            // The first cookies are those of `.` and `..`.
+            let cookie = snapshot.number + 2;
+            if cookie <= after {
+                continue;
+            }
+            let ino = list.in_snapshot(snapshot.number);
+            let attributes = match self.namespace.attributes(ino) {
+                Ok(None) | Err(NamespaceError::Table(TableError::SnapshotRemoved)) => continue,
+                found => found?,
+            };
+            let entry = NamespaceEntry {
+                name: snapshot.name,
+                ino,
+                kind: libc::S_IFDIR,
+                cookie,
+            };
+            if visit(DirectoryEntry { entry, attributes }).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to run a program of a snapshot that would get privileges, because nobody can remove or repair it there.
+    /// Hiding its bits instead would silently take them from every copy and backup.
+    pub(in crate::filesystem) fn check_privileges(
+        &self,
+        ino: Ino,
+        flags: i32,
+    ) -> Result<(), FsError> {
+        if ino.snapshot() == 0 || flags & OPEN_TO_RUN == 0 {
+            return Ok(());
+        }
+        let mode = self.getattr(ino)?.mode;
+        let sets_group = libc::S_ISGID | libc::S_IXGRP;
+        let sets_id = mode & libc::S_ISUID != 0 || mode & sets_group == sets_group;
+        if sets_id || self.namespace.xattr(ino, CAPABILITIES)?.is_some() {
+            return Err(FsError::NoAccess(
+                "a program with privileges cannot be run from a snapshot",
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,13 @@
+//! The filesystem of a volume, without FUSE and without a network.
+//!
+//! [`filesystem::FileSystem`] offers the operations of POSIX. It keeps names, attributes and extents in a
+//! [`namespace::Namespace`], and gives file contents and journal records to a [`store_api::Store`].
+
+mod compat;
+pub mod errno;
+pub mod filesystem;
+pub mod namespace;
+pub mod read_ahead;
+pub mod reserve;
+pub mod store_api;
+pub mod tree_copy;

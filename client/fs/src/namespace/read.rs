@@ -1,0 +1,208 @@
+//! Reads files, directories and datafiles of a namespace.
+
+use super::extents::{self, FileExtent};
+use super::references::live_datafiles;
+use super::rows::{
+    self, CookieEntry, Dirent, Inode, cookie_key, dirent_key, held_key, inode_key, live_key,
+    number_in, orphan_key, xattr_end, xattr_key,
+};
+use super::table::{ReadRows, TableError};
+use super::{Attributes, Ino, Namespace, NamespaceEntry, NamespaceError};
+use qsfs_zstor::id::DatafileId;
+use std::ops::ControlFlow;
+use std::path::Path;
+
+impl Namespace {
+    /// Bytes of the datafile that files and snapshots refer to.
+    pub fn live_bytes(&self, datafile: DatafileId) -> Result<u64, NamespaceError> {
+        let view = self.table.view();
+        let bytes = |key| Ok::<u64, TableError>(view.get_as(key)?.unwrap_or_default());
+        Ok(bytes(&live_key(datafile))?.saturating_add(bytes(&held_key(datafile))?))
+    }
+
+    /// Data datafiles with their live bytes. Includes those without live bytes that were not released yet.
+    pub fn live_datafiles(&self) -> Result<Vec<(DatafileId, u64)>, NamespaceError> {
+        Ok(live_datafiles(|| self.table.view())?.into_iter().collect())
+    }
+
+    /// Data datafiles that nothing refers to and that were not released yet.
+    pub fn dead_datafiles(&self) -> Result<Vec<DatafileId>, NamespaceError> {
+        let datafiles = self.live_datafiles()?;
+        Ok(datafiles
+            .into_iter()
+            .filter_map(|(datafile, live)| (live == 0).then_some(datafile))
+            .collect())
+    }
+
+    /// Attributes of an inode.
+    pub fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, NamespaceError> {
+        let view = self.attributes_at(ino)?;
+        let inode = view.get_as::<Inode>(&inode_key(ino.today()))?;
+        Ok(inode.map(|inode| Attributes::new(ino, &inode)))
+    }
+
+    /// Finds a name in a directory.
+    pub fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>, NamespaceError> {
+        let view = self.view_at(parent)?;
+        let Some(entry) = view.get_as::<Dirent>(&dirent_key(parent.today(), name))? else {
+            return Ok(None);
+        };
+        let ino = Ino(entry.ino);
+        let inode = view.get_as::<Inode>(&inode_key(ino))?;
+        let ino = ino.in_snapshot(parent.snapshot());
+        Ok(inode.map(|inode| Attributes::new(ino, &inode)))
+    }
+
+    /// Finds a path relative to the root. Symlinks are not followed and `..` is not supported.
+    pub fn lookup_path(&self, path: &Path) -> Result<Option<Attributes>, NamespaceError> {
+        let mut found = self.attributes(Ino::ROOT)?;
+        for component in path.components() {
+            if let (std::path::Component::Normal(name), Some(parent)) = (component, found) {
+                found = self.lookup(parent.ino, name.as_encoded_bytes())?;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Parent of a directory; the root is its own parent.
+    pub fn parent(&self, directory: Ino) -> Result<Option<Ino>, NamespaceError> {
+        let view = self.view_at(directory)?;
+        let inode = view.get_as::<Inode>(&inode_key(directory.today()))?;
+        let parent = |inode: Inode| Ino(inode.parent).in_snapshot(directory.snapshot());
+        Ok(inode.filter(Inode::is_dir).map(parent))
+    }
+
+    /// Target of a symlink.
+    pub fn target(&self, ino: Ino) -> Result<Option<Vec<u8>>, NamespaceError> {
+        let view = self.view_at(ino)?;
+        let inode = view.get_as::<Inode>(&inode_key(ino.today()))?;
+        Ok(inode
+            .filter(|inode| inode.kind() == libc::S_IFLNK)
+            .map(|inode| inode.target))
+    }
+
+    /// Passes the entries with a cookie greater than `after` to `visit`, in the order of their cookies, until it
+    /// breaks. Their attributes are included on request.
+    pub fn entries(
+        &self,
+        directory: Ino,
+        after: u64,
+        with_attributes: bool,
+        visit: &mut dyn FnMut(NamespaceEntry, Option<Attributes>) -> ControlFlow<()>,
+    ) -> Result<(), NamespaceError> {
+        let view = self.view_at(directory)?;
+        let (snapshot, directory) = (directory.snapshot(), directory.today());
+        let (from, to) = (
+            cookie_key(directory, after.saturating_add(1)),
+            cookie_key(directory, u64::MAX),
+        );
+        view.scan(&from, &to, &mut |key, value| {
+            let row: CookieEntry = rows::decode(key, value)?;
+            let ino = Ino(row.ino).in_snapshot(snapshot);
+            let attributes = if with_attributes {
+                view.get_as::<Inode>(&inode_key(ino.today()))?
+                    .map(|inode| Attributes::new(ino, &inode))
+            } else {
+                None
+            };
+            let entry = NamespaceEntry {
+                name: row.name,
+                ino,
+                kind: row.kind,
+                cookie: number_in(key, 9)?,
+            };
+            Ok(visit(entry, attributes))
+        })?;
+        Ok(())
+    }
+
+    /// Greatest cookie assigned so far.
+    pub(crate) fn newest_cookie(&self) -> u64 {
+        rows::newest_cookie(self.applied_sequence())
+    }
+
+    /// Extents that overlap `start..end`, in order, at most `limit`.
+    pub fn extents(
+        &self,
+        ino: Ino,
+        start: u64,
+        end: u64,
+        limit: usize,
+    ) -> Result<Vec<FileExtent>, NamespaceError> {
+        Ok(extents::overlapping(
+            &self.view_at(ino)?,
+            ino.today(),
+            start,
+            end,
+            limit,
+        )?)
+    }
+
+    /// All extents of a file, in order.
+    pub fn extents_of(&self, ino: Ino) -> Result<Vec<FileExtent>, NamespaceError> {
+        self.extents(ino, 0, u64::MAX, usize::MAX)
+    }
+
+    /// Size of a regular file and its extents in `start..end`, read consistently.
+    pub(crate) fn contents(
+        &self,
+        ino: Ino,
+        start: u64,
+        end: u64,
+    ) -> Result<Option<(u64, Vec<FileExtent>)>, NamespaceError> {
+        let view = self.view_at(ino)?;
+        let ino = ino.today();
+        let Some(inode) = view
+            .get_as::<Inode>(&inode_key(ino))?
+            .filter(Inode::is_file)
+        else {
+            return Ok(None);
+        };
+        if inode.allocated == 0 || start >= inode.size {
+            return Ok(Some((inode.size, Vec::new())));
+        }
+        let extents = extents::overlapping(&view, ino, start, end.min(inode.size), usize::MAX)?;
+        Ok(Some((inode.size, extents)))
+    }
+
+    /// Value of an extended attribute.
+    pub fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>, NamespaceError> {
+        let value = self
+            .attributes_at(ino)?
+            .get(&xattr_key(ino.today(), name))?;
+        Ok(value.map(|value| value.to_vec()))
+    }
+
+    /// Names of all extended attributes.
+    pub fn xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, NamespaceError> {
+        let (view, ino, mut names) = (self.view_at(ino)?, ino.today(), Vec::new());
+        view.scan(&xattr_key(ino, b""), &xattr_end(ino), &mut |key, _| {
+            names.push(key[9..].to_vec());
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(names)
+    }
+
+    /// Inodes without a name that still exist because they are open, or were when the last mount ended.
+    pub fn orphans(&self) -> Result<Vec<Ino>, NamespaceError> {
+        let mut found = Vec::new();
+        self.table.view().scan(b"o", b"p", &mut |key, _| {
+            found.push(Ino(number_in(key, 1)?));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
+    }
+
+    pub(crate) fn is_orphan(&self, ino: Ino) -> Result<bool, NamespaceError> {
+        Ok(self.table.view().get(&orphan_key(ino))?.is_some())
+    }
+
+    /// Visits all inode numbers.
+    pub fn all_inodes(&self, visit: &mut dyn FnMut(Ino)) -> Result<(), NamespaceError> {
+        self.table.view().scan(b"i", b"j", &mut |key, _| {
+            visit(Ino(number_in(key, 1)?));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(())
+    }
+}

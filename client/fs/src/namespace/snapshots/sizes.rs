@@ -1,0 +1,198 @@
+//! Measures the snapshots. Only what is newer than the oldest snapshot, or has changed since, is read.
+
+use super::scan_snapshots;
+use crate::namespace::extents::FileExtent;
+use crate::namespace::history::{self, RowsAt};
+use crate::namespace::rows::{self, Inode, SnapshotLimit, extent_key, inode_key, number_in};
+use crate::namespace::table::{FrozenRows, ReadRows, TableError};
+use crate::namespace::{Ino, Namespace, NamespaceError};
+use fjall::Slice;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow::Continue;
+use std::ops::Range;
+
+/// The sizes of a snapshot, without holes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SnapshotSize {
+    /// Bytes of all its files.
+    pub bytes: u64,
+    /// Bytes that these files have in no other snapshot, nor today. Copies in other files are not looked for.
+    pub unique_bytes: u64,
+}
+
+/// Called with the key of a kept row, its former value, and the indexes of the snapshots that show this value.
+type VisitKept<'v> = dyn FnMut(&[u8], Option<Slice>, Range<usize>) -> Result<(), TableError> + 'v;
+
+/// Finds extents in one state, for ranges that are asked for in ascending order. It never searches a part of a file
+/// twice, because a hole may have any number of kept rows that say that there was no extent.
+struct ExtentCursor<'a> {
+    state: RowsAt<&'a FrozenRows>,
+    /// The file and the offset that were last asked for.
+    position: (Ino, u64),
+    /// The last extent that begins before that offset.
+    before: Option<FileExtent>,
+}
+
+impl ExtentCursor<'_> {
+    fn overlapping(&mut self, ino: Ino, range: Range<u64>) -> Result<Vec<FileExtent>, TableError> {
+        if self.position.0 != ino {
+            (self.position, self.before) = ((ino, 0), None);
+        }
+        let start = extent_key(ino, range.start);
+        if let Some((key, row)) = self.state.last(&extent_key(ino, self.position.1), &start)? {
+            self.before = Some(FileExtent::decode(&key, &row)?);
+        }
+        self.position.1 = range.start;
+        let reaching = self.before.filter(|extent| extent.end() > range.start);
+        let mut found: Vec<FileExtent> = reaching.into_iter().collect();
+        self.state
+            .scan(&start, &extent_key(ino, range.end), &mut |key, row| {
+                found.push(FileExtent::decode(key, row)?);
+                Ok(Continue(()))
+            })?;
+        Ok(found)
+    }
+}
+
+struct Measurement {
+    rows: FrozenRows,
+    /// From the oldest to the newest, without removed ones.
+    snapshots: Vec<SnapshotLimit>,
+}
+
+impl Namespace {
+    /// The sizes of all snapshots by their numbers. Operations continue in the meantime.
+    pub fn snapshot_sizes(&self) -> Result<BTreeMap<u64, SnapshotSize>, NamespaceError> {
+        let (rows, mut snapshots) = (self.frozen_rows()?, Vec::new());
+        scan_snapshots(&rows, &mut |number, row| {
+            snapshots.extend((!row.removed).then(|| row.limit(number)));
+            Continue(())
+        })?;
+        let measurement = Measurement { rows, snapshots };
+        let sizes = measurement
+            .bytes()?
+            .into_iter()
+            .zip(measurement.unique_bytes()?);
+        let sizes = sizes.map(|(bytes, unique_bytes)| SnapshotSize {
+            bytes,
+            unique_bytes,
+        });
+        let numbers = measurement.snapshots.iter().map(|snapshot| snapshot.number);
+        Ok(numbers.zip(sizes).collect())
+    }
+}
+
+impl Measurement {
+    /// Index of the first snapshot that was made after the inode.
+    fn first_with(&self, ino: u64) -> usize {
+        self.snapshots
+            .partition_point(|snapshot| snapshot.next_ino <= ino)
+    }
+
+    /// Visits the kept rows of one type.
+    fn scan_kept(&self, kind: u8, visit: &mut VisitKept<'_>) -> Result<(), TableError> {
+        let (mut last_key, mut last_end) = (Vec::new(), 0);
+        self.rows
+            .scan(&[b'h', kind], &[b'h', kind + 1], &mut |whole, kept| {
+                let damaged = || rows::undecodable(whole, "no former row".into());
+                let (key, number) = history::split(whole).ok_or_else(damaged)?;
+                let mut start = self.first_with(number_in(key, 1)?);
+                if key == last_key {
+                    start = start.max(last_end);
+                }
+                let end = self
+                    .snapshots
+                    .partition_point(|snapshot| snapshot.number <= number);
+                (last_key, last_end) = (key.to_vec(), end);
+                if start < end {
+                    visit(key, history::decode(kept), start..end)?;
+                }
+                Ok(Continue(()))
+            })
+    }
+
+    /// Begins with the bytes of today, takes away the newer files, and takes back the changes of the others.
+    fn bytes(&self) -> Result<Vec<u64>, TableError> {
+        let Some(oldest) = self.snapshots.first() else {
+            return Ok(Vec::new());
+        };
+        // By how much each snapshot is larger than the one before it.
+        let mut growth = vec![0_i128; self.snapshots.len() + 1];
+        let mut add = |snapshots: Range<usize>, bytes: i128| {
+            growth[snapshots.start] += bytes;
+            growth[snapshots.end] -= bytes;
+        };
+        let allocated = |key: &[u8], row: Option<&Slice>| -> Result<i128, TableError> {
+            let inode: Option<Inode> = row.map(|row| rows::decode(key, row)).transpose()?;
+            Ok(inode.map_or(0, |inode| inode.allocated.into()))
+        };
+        self.rows.scan(b"l", b"m", &mut |key, live| {
+            add(
+                0..self.snapshots.len(),
+                rows::decode::<u64>(key, live)?.into(),
+            );
+            Ok(Continue(()))
+        })?;
+        self.rows
+            .scan(&inode_key(Ino(oldest.next_ino)), b"j", &mut |key, row| {
+                add(
+                    0..self.first_with(number_in(key, 1)?),
+                    -allocated(key, Some(row))?,
+                );
+                Ok(Continue(()))
+            })?;
+        self.scan_kept(b'i', &mut |key, former, snapshots| {
+            let today = self.rows.get(key)?;
+            add(
+                snapshots,
+                allocated(key, former.as_ref())? - allocated(key, today.as_ref())?,
+            );
+            Ok(())
+        })?;
+        let sums = growth.into_iter().scan(0_i128, |sum, bytes| {
+            *sum += bytes;
+            Some(u64::try_from(*sum).unwrap_or_default())
+        });
+        Ok(sums.take(self.snapshots.len()).collect())
+    }
+
+    fn unique_bytes(&self) -> Result<Vec<u64>, TableError> {
+        let mut unique = vec![0_u64; self.snapshots.len()];
+        // One for each snapshot, and one for today.
+        let mut cursors: Vec<ExtentCursor<'_>> = (0..=self.snapshots.len())
+            .map(|index| ExtentCursor {
+                state: RowsAt::new(&self.rows, self.snapshots.get(index).copied()),
+                position: (Ino::ROOT, 0),
+                before: None,
+            })
+            .collect();
+        self.scan_kept(b'e', &mut |key, former, snapshots| {
+            let (Some(row), 1) = (former, snapshots.len()) else {
+                return Ok(());
+            };
+            let (ino, index) = (Ino(number_in(key, 1)?), snapshots.start);
+            let extent = FileExtent::decode(key, &row)?;
+            let mut others = cursors[index + 1].overlapping(ino, extent.start..extent.end())?;
+            if index > 0 {
+                others.extend(cursors[index - 1].overlapping(ino, extent.start..extent.end())?);
+            }
+            unique[index] = unique[index].saturating_add(unshared_bytes(&extent, others));
+            Ok(())
+        })?;
+        Ok(unique)
+    }
+}
+
+/// The bytes of an extent that these extents of the same file, from the states before and after it, do not have too. A
+/// write into an extent replaces its row, although the file keeps the rest of the bytes.
+fn unshared_bytes(extent: &FileExtent, mut others: Vec<FileExtent>) -> u64 {
+    let place = |extent: &FileExtent| (extent.datafile, extent.offset.wrapping_sub(extent.start));
+    others.retain(|other| place(other) == place(extent));
+    others.sort_by_key(|other| other.start);
+    let (mut unshared, mut at) = (0_u64, extent.start);
+    for other in others {
+        unshared += other.start.saturating_sub(at);
+        at = at.max(other.end());
+    }
+    unshared + extent.end().saturating_sub(at)
+}

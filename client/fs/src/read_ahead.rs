@@ -1,0 +1,94 @@
+//! Recognises a sequential reader of a file, and decides how far to read ahead of it.
+
+mod position;
+
+pub use position::ReaderPosition;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// Most bytes of a file that are read ahead. Shards are contiguous parts of a datafile, so all sites can send at once
+/// only if this covers a datafile of the default size.
+pub const READ_AHEAD_BYTES_MAX: u64 = 72 << 20;
+/// Distance from the last read within which a read counts as sequential. The kernel's own read-ahead sends several
+/// requests at once, in any order.
+pub const NEAR_BYTES: u64 = 8 << 20;
+/// Bytes that must be read in sequence before anything is read ahead. From there on, the read-ahead grows with the
+/// square of the bytes read: a look at the beginning of a file costs little, and a long read soon uses all sites.
+const PROOF_BYTES: u64 = 512 << 10;
+/// Read-ahead is extended in steps of half its size, but at most of this size.
+const STEP_BYTES_MAX: u64 = 2 << 20;
+
+/// The reads of an open file that needed data from the backends.
+#[derive(Debug, Default)]
+pub struct SequentialReads {
+    /// End of the furthest read.
+    read_end: u64,
+    /// Bytes that were read in sequence.
+    read_bytes: u64,
+    /// End of the range that was already requested as read-ahead.
+    ahead_end: u64,
+    position: Option<Arc<ReaderPosition>>,
+}
+
+impl SequentialReads {
+    /// Records a read. Returns the next range to read ahead, and for whom.
+    pub fn note(
+        &mut self,
+        read: Range<u64>,
+        now: Instant,
+    ) -> Option<(Arc<ReaderPosition>, Range<u64>)> {
+        if read.start > self.read_end.saturating_add(NEAR_BYTES)
+            || read.end.saturating_add(NEAR_BYTES) < self.read_end
+        {
+            *self = Self::default();
+        }
+        self.read_end = self.read_end.max(read.end);
+        self.read_bytes += read.end - read.start;
+        // One read proves nothing, however large it is.
+        let Some(position) = &self.position else {
+            self.position = Some(Arc::new(ReaderPosition::new(read.start, now)));
+            return None;
+        };
+        position.advance(read.start, now);
+        let window = (self.read_bytes / PROOF_BYTES).saturating_mul(self.read_bytes);
+        let window = window.min(READ_AHEAD_BYTES_MAX);
+        let ahead = self.read_end.max(self.ahead_end)..self.read_end.saturating_add(window);
+        if ahead.end <= ahead.start.saturating_add((window / 2).min(STEP_BYTES_MAX)) {
+            return None;
+        }
+        self.ahead_end = ahead.end;
+        Some((Arc::clone(position), ahead))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const READ: u64 = 128 << 10;
+
+    #[test]
+    fn read_ahead_grows_to_its_limit_and_names_every_byte_once() {
+        let (mut reads, mut requested) = (SequentialReads::default(), None::<u64>);
+        for start in (0..1_000).map(|index| index * READ) {
+            if let Some((_, ahead)) = reads.note(start..start + READ, Instant::now()) {
+                assert!(start + READ >= PROOF_BYTES);
+                assert_eq!(ahead.start, requested.unwrap_or(start + READ));
+                assert!(ahead.end - (start + READ) <= READ_AHEAD_BYTES_MAX);
+                requested = Some(ahead.end);
+            }
+        }
+        assert!(requested > Some(1_000 * READ + READ_AHEAD_BYTES_MAX - 2 * STEP_BYTES_MAX));
+    }
+
+    #[test]
+    fn a_seek_ends_the_read_ahead() {
+        let mut reads = SequentialReads::default();
+        let mut read = |start| reads.note(start..start + READ, Instant::now());
+        let last = (0..20).filter_map(|index| read(index * READ)).last();
+        let reader = last.map(|(reader, _)| Arc::downgrade(&reader));
+        assert!(read(1 << 30).is_none());
+        assert_eq!(reader.map(|reader| reader.strong_count()), Some(0));
+    }
+}

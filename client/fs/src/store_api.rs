@@ -1,0 +1,216 @@
+//! The interface between the filesystem (which files exist) and the store (where their bytes are).
+//!
+//! The filesystem calls [`Store`]; `VolumeStore` of the crate `qsfs-volume` implements it.
+
+use crate::namespace::FileExtent;
+use crate::read_ahead::ReaderPosition;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use qsfs_zstor::id::{DatafileId, Epoch};
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A contiguous part of a file's contents in one data datafile.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataExtent {
+    /// Datafile of the `data` stream.
+    pub datafile: DatafileId,
+    /// First byte within it.
+    pub offset: u64,
+    /// Length in bytes, never 0.
+    pub bytes: u32,
+    /// CRC-32 of the bytes as appended. Recovery ends the journal before a write whose data never reached the disk.
+    pub crc: u32,
+}
+
+/// Space of the volume as `statfs` shows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Capacity {
+    /// Bytes of the volume's files plus `free_bytes`.
+    pub total_bytes: u64,
+    /// Bytes that can still be written: limited by the backends' newest known free space, at the volume's geometry, and
+    /// by the quota.
+    pub free_bytes: u64,
+}
+
+/// Quota of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Quota {
+    /// Most bytes that all files together may have.
+    pub limit_bytes: u64,
+    /// Unused part of the limit.
+    pub left_bytes: u64,
+}
+
+/// Longest time until a write that was refused for lack of local disk space is tried again.
+pub const ROOM_LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// Error of the store. Each variant names the errno it becomes.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    /// The local disk, or the part of it that the cache may use, is full of data that is not committed yet. ENOSPC.
+    #[error("no space: {0}")]
+    NoSpace(String),
+    /// The backends have no space for the data. ENOSPC.
+    #[error("no space: {0}")]
+    VolumeFull(&'static str),
+    /// The backends have no space yet, but the space of deleted data is being freed. ENOSPC if that takes too long.
+    #[error("no space: {0}")]
+    SpaceReturns(&'static str),
+    /// The files would exceed the volume's quota. EDQUOT.
+    #[error(
+        "the volume's quota of {0} bytes is used up: remove files or raise it with `qsfs volume set`"
+    )]
+    OverQuota(u64),
+    /// The files would exceed the quota of their directory. EDQUOT.
+    #[error(
+        "the directory's quota of {0} bytes is used up: remove files or raise it with `qsfs quota set`"
+    )]
+    OverDirectoryQuota(u64),
+    /// Another writer took over. Data that was not pushed is kept in the state directory. EROFS.
+    #[error("fenced: another writer took over at epoch {0}")]
+    Fenced(Epoch),
+    /// Too few shards could be read, or a deadline passed. EIO.
+    #[error("datafile {datafile} cannot be read now: {reason}")]
+    Unavailable {
+        /// Datafile that was read.
+        datafile: DatafileId,
+        /// Attempts and their errors.
+        reason: String,
+    },
+    /// metad has no record of the datafile: it was released, or it was never committed. EIO.
+    #[error("metad has no record of datafile {0}")]
+    Released(DatafileId),
+    /// A local file is damaged and no committed copy can replace it. EIO.
+    #[error("local file {path} is damaged at byte {offset}: {advice}")]
+    Damaged {
+        /// Path of the file.
+        path: String,
+        /// Offset of the damage.
+        offset: u64,
+        /// Advice for the user.
+        advice: String,
+    },
+    /// The local disk failed. After the first failed fsync the file is not used any more. EIO.
+    #[error("{step} {path}: {source}")]
+    Io {
+        /// What was attempted, as a verb phrase.
+        step: &'static str,
+        /// File concerned.
+        path: String,
+        /// Error of the operating system.
+        #[source]
+        source: std::io::Error,
+    },
+    /// The mount is read-only. EROFS.
+    #[error("this mount is read-only")]
+    ReadOnly,
+}
+
+/// File contents in datafiles, and the journal. All methods may be called from many threads.
+///
+/// No method waits for disk space: without it, [`StoreError::NoSpace`] is returned at once and the store starts to free
+/// some.
+pub trait Store: Send + Sync + 'static {
+    /// Appends to the active data datafile without waiting for the disk. Data that crosses the end of a datafile
+    /// becomes several extents.
+    fn append_data(&self, data: &[u8]) -> Result<Vec<DataExtent>, StoreError>;
+
+    /// Appends one journal record (an encoded `namespace::Operation`) to the active meta datafile. The operating system
+    /// has the record when this returns, so that a killed process loses nothing; it is durable after [`Store::sync`].
+    /// The caller must call this in the order of the operations.
+    fn append_journal(&self, record: &[u8]) -> Result<(), StoreError>;
+
+    /// Blocks until everything appended before the call is durable: data first, then the journal. Concurrent callers
+    /// share one fdatasync (group commit).
+    fn sync(&self) -> Result<(), StoreError>;
+
+    /// Fills `buf` from the datafile if its bytes are local and valid. `Ok(false)` means that they must be read with
+    /// [`Store::fetch`].
+    fn read_local(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        buf: &mut [u8],
+    ) -> Result<bool, StoreError>;
+
+    /// Reads bytes from the backends, reconstructing missing shards. Waits as long as bytes arrive.
+    fn fetch(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> BoxFuture<'static, Result<Bytes, StoreError>>;
+
+    /// Newest known space of the volume. Never waits for the network.
+    fn capacity(&self) -> Capacity;
+
+    /// The volume's quota, if it has one. Called for every write, so it must be cheap.
+    fn quota(&self) -> Option<Quota> {
+        None
+    }
+
+    /// Whether [`Store::append_data`] would be refused now for lack of local disk space. Must be cheap.
+    fn may_wait(&self) -> bool {
+        false
+    }
+
+    /// Counts bytes that a program has just written, and returns how long its answer is to be delayed so that it does
+    /// not outrun the push. Zero unless much data waits to be pushed. Must be cheap.
+    fn write_delay(&self, bytes: u64) -> Duration {
+        let _ = bytes;
+        Duration::ZERO
+    }
+
+    /// Completes after a delay from [`Store::write_delay`], or earlier if the reason for it is gone.
+    fn delay_over(&self, delay: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(tokio::time::sleep(delay))
+    }
+
+    /// Whether the push moves bytes, so that a write that was refused for lack of space should keep waiting.
+    fn room_is_coming(&self) -> bool {
+        false
+    }
+
+    /// Completes when local disk space was freed, or after [`ROOM_LOOK_EVERY`], because other programs may have freed
+    /// some.
+    fn room_made(&self) -> BoxFuture<'static, ()> {
+        Box::pin(tokio::time::sleep(ROOM_LOOK_EVERY))
+    }
+
+    /// A directory on the local disk for files that need not outlive the mount.
+    fn scratch_dir(&self) -> Option<&Path> {
+        None
+    }
+
+    /// Notes that a program uses the mount, so that work in the background slows down. Must be cheap.
+    fn note_request(&self) {}
+
+    /// Hints that these bytes will be read soon and are not local. Returns at once; the store limits how much it reads
+    /// ahead.
+    fn prefetch(&self, datafile: DatafileId, offset: u64, bytes: u32) {
+        let _ = (datafile, offset, bytes);
+    }
+
+    /// Hints that a sequential reader will get to these extents of its file. Returns at once. The hint ends when the
+    /// reader has passed them or is dropped.
+    fn prefetch_for(&self, reader: &Arc<ReaderPosition>, extents: &[FileExtent]) {
+        let _ = reader;
+        for extent in extents {
+            let bytes = u32::try_from(extent.bytes).unwrap_or(u32::MAX);
+            self.prefetch(extent.datafile, extent.offset, bytes);
+        }
+    }
+
+    /// Like [`Store::fetch`] for work that no program waits for, so that it gives way to all other traffic.
+    fn fetch_in_background(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
+        self.fetch(datafile, offset, bytes)
+    }
+}

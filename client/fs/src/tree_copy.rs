@@ -1,0 +1,123 @@
+//! Copies all files of one volume to an empty one, without mounts.
+
+use crate::filesystem::Caller;
+use crate::filesystem::{AttributeChange, FileSystem, FsError, Seek, TimeChange};
+use crate::namespace::Attributes;
+use crate::namespace::operation::{Ino, XattrMode};
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use tokio::runtime::Handle;
+
+const PART_BYTES: u64 = 1 << 20;
+
+/// Keeps owners, modes, times, flags, extended attributes, holes and hard links. `from` must not change. Blocking, within a Tokio runtime.
+pub fn copy_tree(from: &Arc<FileSystem>, to: &FileSystem) -> Result<(), FsError> {
+    let mut directories = vec![(from.getattr(Ino::ROOT)?, Ino::ROOT)];
+    let mut linked = HashMap::new();
+    while let Some((directory, parent)) = directories.pop() {
+        for (name, file) in entries(from, directory.ino)? {
+            let (kind, caller) = (file.mode & libc::S_IFMT, Caller::current());
+            if let Some((_, copy)) = linked.get(&file.ino) {
+                to.link(*copy, parent, &name, caller)?;
+                continue;
+            }
+            let copy = match kind {
+                libc::S_IFDIR => to.mkdir(parent, &name, file.mode, caller)?.ino,
+                libc::S_IFLNK => {
+                    to.symlink(parent, &name, &from.readlink(file.ino)?, caller)?
+                        .ino
+                }
+                _ => to.mknod(parent, &name, file.mode, file.rdev, caller)?.ino,
+            };
+            if kind == libc::S_IFREG {
+                copy_contents(from, to, &file, copy)?;
+            }
+            // Attributes come last: new entries would inherit them, and flags can forbid links.
+            if kind == libc::S_IFDIR {
+                directories.push((file, copy));
+            } else if file.nlink > 1 {
+                linked.insert(file.ino, (file, copy));
+            } else {
+                copy_attributes(from, to, &file, copy)?;
+            }
+        }
+        copy_attributes(from, to, &directory, parent)?;
+    }
+    linked
+        .values()
+        .try_for_each(|(file, copy)| copy_attributes(from, to, file, *copy))
+}
+
+fn entries(from: &FileSystem, directory: Ino) -> Result<Vec<(Vec<u8>, Attributes)>, FsError> {
+    let (handle, mut entries) = (from.opendir(directory)?, Vec::new());
+    let listed = from.readdir(directory, handle, 0, true, &mut |found| {
+        entries.extend(
+            found
+                .attributes
+                .map(|attributes| (found.entry.name, attributes)),
+        );
+        ControlFlow::Continue(())
+    });
+    from.releasedir(handle);
+    listed.map(|()| entries)
+}
+
+fn copy_contents(
+    from: &Arc<FileSystem>,
+    to: &FileSystem,
+    file: &Attributes,
+    copy: Ino,
+) -> Result<(), FsError> {
+    let mut end = 0;
+    loop {
+        let mut at = match from.seek(file.ino, end, Seek::Data) {
+            Err(FsError::NoDataThere) => return Ok(()),
+            found => found?,
+        };
+        end = from.seek(file.ino, at, Seek::Hole)?;
+        while at < end {
+            let mut buffer = vec![0; (end - at).min(PART_BYTES) as usize];
+            let read = from.read(file.ino, at, &mut buffer)?;
+            let data = Handle::current()
+                .block_on(Arc::clone(from).complete_read(file.ino, at, buffer, read))?;
+            to.write(copy, at, &data, false, Caller::current())?;
+            at += PART_BYTES;
+        }
+    }
+}
+
+fn copy_attributes(
+    from: &FileSystem,
+    to: &FileSystem,
+    file: &Attributes,
+    copy: Ino,
+) -> Result<(), FsError> {
+    let (kind, caller) = (file.mode & libc::S_IFMT, Caller::current());
+    let change = AttributeChange {
+        mode: (kind != libc::S_IFLNK).then_some(file.mode),
+        uid: Some(file.uid),
+        gid: Some(file.gid),
+        size: (kind == libc::S_IFREG).then_some(file.size),
+        atime: Some(TimeChange::At(file.atime)),
+        mtime: Some(TimeChange::At(file.mtime)),
+    };
+    to.setattr(copy, change, caller)?;
+    for name in from
+        .listxattr(file.ino)?
+        .split(|byte| *byte == 0)
+        .filter(|name| !name.is_empty())
+    {
+        to.setxattr(
+            copy,
+            name,
+            &from.getxattr(file.ino, name)?,
+            XattrMode::Any,
+            caller,
+        )?;
+    }
+    if file.flags != 0 {
+        to.set_flags(copy, file.flags, caller)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,173 @@
+//! The backlog: data that is written and not pushed yet. This module keeps it small by slowing down writers.
+//!
+//! ```text
+//! push task --sample--> [ gauge: rate, signs of life ] --> [ throttle: limit, delay ] <--bytes-- every write
+//! ```
+//!
+//! `gauge` and `throttle` are pure, and `simulation` runs them against many links. [`Backlog`] adds a lock and a clock.
+//!
+//! Invariants, while the push moves bytes:
+//! - The backlog stays below [`MaxAtRisk`] and below the local space, so no write is refused.
+//! - Writers are slowed down, never stopped.
+//!
+//! When the push moves nothing, writers are not slowed down, and only the local space limits the backlog.
+
+mod gauge;
+#[cfg(test)]
+mod simulation;
+mod throttle;
+
+pub(crate) use gauge::PushSample;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::time::{Duration, Instant};
+pub use throttle::LIMIT_BYTES_MIN;
+use throttle::WriteThrottle;
+use tokio::sync::watch;
+
+/// Default of [`MaxAtRisk`]: the age of the oldest change that the loss of the client may take with it.
+const AT_RISK_TIME: Duration = Duration::from_secs(20 * 60);
+
+/// How much may wait to be pushed while the link works.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MaxAtRisk {
+    /// What the link carries in so many seconds.
+    Seconds(u64),
+    /// So many bytes.
+    Bytes(u64),
+    /// As much as the cache holds.
+    Off,
+}
+
+impl Default for MaxAtRisk {
+    fn default() -> Self {
+        Self::Seconds(AT_RISK_TIME.as_secs())
+    }
+}
+
+/// What is left to push, and how fast that goes. All bytes are counted before compression and erasure coding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct BacklogStatus {
+    /// Bytes whose shards are not stored yet.
+    pub left_bytes: u64,
+    /// Rate of the push; 0 if it is idle, stalled or not measured yet.
+    pub bytes_per_s: u64,
+    /// Seconds until nothing is left at this rate.
+    pub eta_s: Option<u64>,
+    /// Whether datafiles wait and the push has moved bytes lately.
+    pub moving: bool,
+    /// Whether writes are delayed because the backlog is near its limit.
+    pub writers_slowed: bool,
+}
+
+/// How long to wait for a push.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WaitLimit {
+    /// Until this time, however well the push goes.
+    Until(Instant),
+    /// Until the push has moved nothing for so long.
+    NoProgressFor(Duration),
+}
+
+impl WaitLimit {
+    /// When the wait ends if there is no more progress after `progressed`.
+    pub fn deadline(self, progressed: Instant) -> Instant {
+        match self {
+            Self::Until(deadline) => deadline,
+            Self::NoProgressFor(time) => progressed + time,
+        }
+    }
+}
+
+/// The backlog of one mount. See the module.
+#[derive(Debug)]
+pub struct Backlog {
+    throttle: Mutex<WriteThrottle>,
+    /// Changes when writers need not wait for the rest of their delays.
+    delays_ended: watch::Sender<()>,
+    /// The pure parts count time from here.
+    started: Instant,
+}
+
+impl Default for Backlog {
+    fn default() -> Self {
+        Self {
+            throttle: Mutex::default(),
+            delays_ended: watch::Sender::default(),
+            started: Instant::now(),
+        }
+    }
+}
+
+impl Backlog {
+    /// The state as of the last sample.
+    pub fn status(&self) -> BacklogStatus {
+        self.throttle.lock().status()
+    }
+
+    /// Bytes whose shards are stored and whose datafile is not committed yet.
+    pub(crate) fn uncommitted_stored_bytes(&self) -> u64 {
+        self.throttle.lock().gauge.sample.uncommitted_stored_bytes
+    }
+
+    /// The owner's limit.
+    pub fn max_at_risk(&self) -> MaxAtRisk {
+        self.throttle.lock().max_at_risk
+    }
+
+    /// Changes the owner's limit at once.
+    pub fn set_max_at_risk(&self, limit: MaxAtRisk) {
+        self.throttle.lock().max_at_risk = limit;
+    }
+
+    /// Sets how many bytes of the backlog the cache and the local disk can hold.
+    pub(crate) fn set_room(&self, bytes: u64) {
+        self.throttle.lock().room_bytes = Some(bytes);
+    }
+
+    /// Takes in the state of the push.
+    pub(crate) fn observe(&self, sample: PushSample) {
+        if self.throttle.lock().observe(self.started.elapsed(), sample) {
+            self.delays_ended.send_replace(());
+        }
+    }
+
+    /// See [`qsfs_fs::store_api::Store::write_delay`].
+    pub(crate) fn write_delay(&self, bytes: u64) -> Duration {
+        self.throttle.lock().write(self.started.elapsed(), bytes)
+    }
+
+    /// See [`qsfs_fs::store_api::Store::delay_over`].
+    pub(crate) fn delay_over(&self, delay: Duration) -> impl Future<Output = ()> + Send + use<> {
+        let mut ended = self.delays_ended.subscribe();
+        async move {
+            let _ = tokio::time::timeout(delay, ended.changed()).await;
+        }
+    }
+
+    /// See [`qsfs_fs::store_api::Store::room_is_coming`].
+    pub(crate) fn room_is_coming(&self) -> bool {
+        self.throttle.lock().gauge.frees_room()
+    }
+
+    /// When the push last moved bytes or committed a datafile, but not before `since`.
+    pub fn progressed(&self, since: Instant) -> Instant {
+        since.max(self.started + self.throttle.lock().gauge.moved_at())
+    }
+
+    /// Size of the largest datafile that fits the limit of the backlog several times.
+    pub(crate) fn datafile_bytes_max(&self) -> u64 {
+        self.throttle.lock().datafile_bytes_max()
+    }
+
+    /// Whether a journal of this age must be sealed now to be committed in time.
+    pub(crate) fn seal_is_due(&self, age: Duration, push_interval: Duration) -> bool {
+        self.throttle.lock().seal_is_due(age, push_interval)
+    }
+
+    /// Whether a transfer with so many bytes left should share the link with the next one.
+    pub(crate) fn may_overlap(&self, left_bytes: u64) -> bool {
+        self.throttle.lock().gauge.may_overlap(left_bytes)
+    }
+}

@@ -1,0 +1,429 @@
+//! Compaction: gives back the space of overwritten and deleted data.
+//!
+//! ```text
+//! choose datafiles with many dead bytes -> scan all files for what refers to them -> copy and push the live bytes
+//!     -> Relocate in the journal: the files refer to the copies -> a second scan finds the old datafiles unused
+//!     -> the next journal that is committed releases them
+//! ```
+//!
+//! A datafile never changes once it is sealed, so dead bytes stay in it until all of it is released. [`mod@choose`] decides
+//! what is rewritten, and [`copies`] in which order. The counters of the namespace count shared bytes several times, so
+//! [`mod@audit`] looks for the dead bytes that they hide.
+//!
+//! Invariants:
+//! - A copy is closed before the journal names it, so it is sealed and committed before the journal is.
+//! - A datafile is released only if the namespace's own count and a scan of all files agree that nothing refers to it.
+//! - An interrupted compaction leaves unused copies, which are released like other dead datafiles.
+//!
+//! A scan reads the extents of all files. It may take a fixed part of the time, so on large volumes dead data waits a
+//! little longer.
+
+pub mod audit;
+pub mod choose;
+mod ranges;
+mod rewrite;
+
+use crate::push::committed_data::CommittedData;
+use crate::space_check::VolumeSpace;
+use crate::store::LocalStore;
+use crate::store::layout::Stage;
+use crate::volume_store::VolumeStore;
+use choose::{DatafileUse, IGNORED_PART, Pressure, choose};
+use copies::References;
+use parking_lot::Mutex;
+use qsfs_fs::filesystem::{FileSystem, FsError};
+pub use qsfs_fs::namespace::copies;
+use qsfs_fs::namespace::{LiveBytes, NamespaceError};
+use qsfs_fs::store_api::StoreError;
+use qsfs_zstor::id::{DatafileId, Stream};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+/// A pause is this many times as long as the step before it.
+const PAUSE_FACTOR: u32 = 8;
+/// Longest pause. A step that takes longer has waited for the network.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Scans for a rewrite or a release may take one part in so many of the time.
+const SCAN_SHARE: u32 = 20;
+/// The same for audits, which often find nothing new.
+const AUDIT_SHARE: u32 = 100;
+/// The same for both on a volume that is nearly full.
+const URGENT_SHARE: u32 = 2;
+/// With more datafiles than this, reading their counters is paced like an audit.
+const MANY_DATAFILES: usize = 10_000;
+/// After this time a rewrite ends, so that what it has freed is released. It goes on for longer if scans are slow.
+const REWRITE_TIME: Duration = Duration::from_secs(15);
+/// Time for which a datafile is left alone that could not be read or copied.
+const LEFT_ALONE_FOR: Duration = Duration::from_secs(600);
+/// A scan that is expected to take longer does not run while a caller waits.
+const QUICK: Duration = Duration::from_millis(100);
+/// Expected duration of the first scan, per inode.
+const SCAN_PER_INODE: Duration = Duration::from_micros(2);
+/// The volume counts as being written to if this part of its files' bytes was written within [`WRITING_TIME`].
+const WRITING_PART: u64 = 500;
+/// See [`WRITING_PART`].
+const WRITING_TIME: Duration = Duration::from_secs(10);
+/// Longest wait for writes whose data is stored and not yet in the journal.
+const WRITES_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Why a compaction ended early. The next one continues.
+#[derive(Debug, thiserror::Error)]
+pub enum CompactionError {
+    /// The files cannot be read.
+    #[error("read the files of the volume: {0}")]
+    Namespace(#[from] NamespaceError),
+    /// Data cannot be read or written.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The journal does not accept the new places.
+    #[error("note the new places in the journal: {0}")]
+    Journal(#[from] FsError),
+    /// The mount ends.
+    #[error("the mount ends")]
+    Cancelled,
+}
+
+#[derive(Debug, Default)]
+struct Pace {
+    /// When the last scan ended and how long it took.
+    last_scan: Option<(Instant, Duration)>,
+    /// The same for the last audit.
+    last_audit: Option<(Instant, Duration)>,
+    /// The same for the last look at the counters of all datafiles.
+    last_look: Option<(Instant, Duration)>,
+    /// The newest operation and the number of committed datafiles at the last complete audit.
+    audited: Option<(u64, usize)>,
+    /// The datafile with which the next audit begins.
+    audit_from: DatafileId,
+    /// When programs were last found to have written much, and all bytes that they had written by then.
+    last_writing: Option<(Instant, u64)>,
+}
+
+/// See the module.
+pub struct Compaction {
+    filesystem: Arc<FileSystem>,
+    local: Arc<LocalStore>,
+    committed: Arc<CommittedData>,
+    volume_store: Arc<VolumeStore>,
+    runtime: Handle,
+    /// Held during a compaction: two at once would share `copying_after`.
+    running: Mutex<()>,
+    pace: Mutex<Pace>,
+    /// Copies above this id may not be named by the journal yet.
+    copying_after: Mutex<Option<DatafileId>>,
+    /// Datafiles that could not be read or copied, and when.
+    left_alone: Mutex<BTreeMap<DatafileId, Instant>>,
+    /// Datafiles that are rewritten however little of them is dead.
+    required: Mutex<BTreeSet<DatafileId>>,
+    copied_bytes: AtomicU64,
+}
+
+impl std::fmt::Debug for Compaction {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Compaction")
+            .field("copied_bytes", &self.copied_bytes)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Compaction {
+    /// Must be called within a Tokio runtime.
+    pub fn new(
+        filesystem: Arc<FileSystem>,
+        volume_store: Arc<VolumeStore>,
+        committed: Arc<CommittedData>,
+    ) -> Self {
+        Self {
+            filesystem,
+            local: Arc::clone(volume_store.local()),
+            volume_store,
+            committed,
+            runtime: Handle::current(),
+            running: Mutex::default(),
+            pace: Mutex::default(),
+            copying_after: Mutex::default(),
+            left_alone: Mutex::default(),
+            required: Mutex::default(),
+            copied_bytes: AtomicU64::default(),
+        }
+    }
+
+    /// Bytes that compaction has copied since the mount began.
+    pub fn copied_bytes(&self) -> u64 {
+        self.copied_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Rewrites these datafiles whenever no others are due.
+    pub(crate) fn require(&self, datafiles: BTreeSet<DatafileId>) {
+        *self.required.lock() = datafiles;
+    }
+
+    /// Confirms with a scan which datafiles are unused, if that is quick. Blocking.
+    pub fn confirm_unused(&self) -> Result<(), CompactionError> {
+        if self.expected_scan() <= QUICK && !self.committed.unconfirmed()?.is_empty() {
+            self.scan(Vec::new(), &CancellationToken::new())?;
+        }
+        Ok(())
+    }
+
+    /// Rewrites datafiles if that is due, and confirms which are unused. Returns whether enough can be released to seal
+    /// the journal for it. Blocking.
+    pub fn run(&self, cancelled: &CancellationToken) -> Result<bool, CompactionError> {
+        let _running = self.running.lock();
+        // With very many datafiles, even finding out that nothing is due takes long.
+        let last_look = self.pace.lock().last_look;
+        if self.committed.count() > MANY_DATAFILES && !self.may_scan(last_look, AUDIT_SHARE) {
+            return Ok(false);
+        }
+        let pressure = self.pressure();
+        self.audit_if_due(cancelled)?;
+        let begun = Instant::now();
+        let copy_bytes_max = self.volume_store.copy_bytes_max();
+        let chosen = match self.local.copies_must_wait() {
+            true => Vec::new(),
+            false => self.choose(pressure, copy_bytes_max)?,
+        };
+        let last_scan = self.pace.lock().last_scan;
+        let none_dead = self.committed.unconfirmed()?.is_empty();
+        self.pace.lock().last_look = Some((Instant::now(), begun.elapsed()));
+        if (chosen.is_empty() && none_dead) || !self.may_scan(last_scan, SCAN_SHARE) {
+            return Ok(false);
+        }
+        let (references, unused_bytes) = self.scan(chosen, cancelled)?;
+        let copies = references.into_copies();
+        let bytes = copy_bytes_max.min(copies.iter().map(|copy| copy.bytes).sum());
+        let claim = self.volume_store.claim_for_copies(bytes);
+        let Some(claim) = claim.filter(|_| !copies.is_empty()) else {
+            return Ok(self.is_worth_a_journal(unused_bytes));
+        };
+        let time = REWRITE_TIME.max(self.expected_scan() * self.share(SCAN_SHARE));
+        self.rewrite(copies, claim, Instant::now() + time, cancelled)?;
+        self.confirm_unused()?;
+        Ok(true)
+    }
+
+    /// Looks for dead bytes in datafiles whose other bytes are shared.
+    fn audit_if_due(&self, cancelled: &CancellationToken) -> Result<(), CompactionError> {
+        let namespace = self.filesystem.namespace();
+        let Pace {
+            last_audit,
+            audited,
+            audit_from,
+            ..
+        } = *self.pace.lock();
+        // Before the scan: other datafiles may still get more data.
+        let committed = self.committed.all();
+        let state = Some((namespace.applied_sequence(), committed.len()));
+        if state == audited || !self.may_scan(last_audit, AUDIT_SHARE) {
+            return Ok(());
+        }
+        let begun = Instant::now();
+        let found = audit::audit_from(namespace, audit_from, cancelled)?;
+        for (id, used) in found.used {
+            if committed.contains_key(&id) {
+                self.committed.found_used(id, used.all);
+            }
+        }
+        let mut pace = self.pace.lock();
+        pace.last_audit = Some((Instant::now(), begun.elapsed()));
+        pace.audit_from = found.next.unwrap_or_default();
+        pace.audited = state.filter(|_| found.next.is_none());
+        Ok(())
+    }
+
+    fn counted(&self) -> Result<LiveBytes, NamespaceError> {
+        let counted = self.filesystem.namespace().live_datafiles()?;
+        Ok(counted.into_iter().collect())
+    }
+
+    fn choose(
+        &self,
+        pressure: Pressure,
+        copy_bytes_max: u64,
+    ) -> Result<Vec<DatafileId>, CompactionError> {
+        let (committed, live) = (self.committed.all(), self.counted()?);
+        let mut left_alone = self.left_alone.lock();
+        left_alone.retain(|_, failed| failed.elapsed() < LEFT_ALONE_FOR);
+        let uses: Vec<DatafileUse> = committed
+            .iter()
+            .filter(|(id, _)| !left_alone.contains_key(id))
+            .map(|(id, size)| DatafileUse {
+                id: *id,
+                bytes: size.plain,
+                live_bytes: live
+                    .get(id)
+                    .map_or(0, |counted| (size.plain - size.dead).min(*counted)),
+            })
+            // What is dead as a whole needs no copying.
+            .filter(|datafile| datafile.live_bytes > 0)
+            .collect();
+        let datafile_bytes = self.local.datafile_bytes();
+        let mut chosen = choose(&uses, datafile_bytes, copy_bytes_max, pressure);
+        if chosen.is_empty() {
+            let (required, mut room) = (self.required.lock(), copy_bytes_max);
+            for datafile in uses
+                .iter()
+                .filter(|datafile| required.contains(&datafile.id))
+            {
+                if let Some(left) = room.checked_sub(datafile.live_bytes) {
+                    room = left;
+                    chosen.push(datafile.id);
+                }
+            }
+        }
+        Ok(chosen)
+    }
+
+    /// Whether to seal a journal only to release this many bytes.
+    pub fn is_worth_a_journal(&self, bytes: u64) -> bool {
+        let ignored_bytes = self.local.settings().datafile_bytes / IGNORED_PART;
+        bytes > ignored_bytes || (bytes > 0 && self.is_nearly_full())
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        self.volume_store
+            .space()
+            .is_some_and(VolumeSpace::is_nearly_full)
+    }
+
+    /// Whether the volume is nearly full even when all dead data is gone that can be freed. Blocking.
+    pub fn stays_nearly_full(&self) -> Result<bool, CompactionError> {
+        if !self.is_nearly_full() || self.local.copies_must_wait() {
+            return Ok(false);
+        }
+        // In the order in which datafiles move on, so that none is missed.
+        let sealed = self.local.catalog().at(Stream::Data, Stage::Sealed);
+        let (committed, counted) = (self.committed.all(), self.counted()?);
+        let live = |id| counted.get(&id).copied().unwrap_or_default();
+        let unpushed = sealed
+            .iter()
+            .map(|file| file.bytes.saturating_sub(live(file.name.id)));
+        let unused = committed
+            .iter()
+            .filter(|(id, _)| live(**id) == 0)
+            .map(|(_, size)| size.object);
+        let space = self
+            .volume_store
+            .space_after_deletions(unpushed.chain(unused).sum());
+        let Some(space) = space.filter(|space| space.is_nearly_full()) else {
+            return Ok(false);
+        };
+        // Compaction may only be waiting for the space of its last rewrite.
+        let copy_bytes_max = self.volume_store.copy_bytes_max() + space.left_bytes;
+        Ok(self
+            .choose(Pressure::ShortOfSpace, copy_bytes_max)?
+            .is_empty())
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.local.counters().written_bytes.load(Ordering::Relaxed)
+    }
+
+    fn is_written_to(&self) -> bool {
+        let (written, much) = (
+            self.written_bytes(),
+            self.filesystem.namespace().file_bytes() / WRITING_PART,
+        );
+        let last = &mut self.pace.lock().last_writing;
+        if written - last.map_or(0, |(_, before)| before) > much {
+            *last = Some((Instant::now(), written));
+        }
+        last.is_some_and(|(at, _)| at.elapsed() < WRITING_TIME)
+    }
+
+    fn pressure(&self) -> Pressure {
+        match self.volume_store.space() {
+            Some(space) if space.is_nearly_full() => Pressure::ShortOfSpace,
+            Some(space) if !space.is_low() && self.is_written_to() => Pressure::Writing,
+            _ => Pressure::AtRest,
+        }
+    }
+
+    fn expected_scan(&self) -> Duration {
+        let inodes = u32::try_from(self.filesystem.namespace().inodes()).unwrap_or(u32::MAX);
+        let last = self.pace.lock().last_scan;
+        last.map_or(SCAN_PER_INODE * inodes, |(_, took)| took)
+    }
+
+    fn share(&self, usual: u32) -> u32 {
+        if self.is_nearly_full() {
+            URGENT_SHARE
+        } else {
+            usual
+        }
+    }
+
+    fn may_scan(&self, last: Option<(Instant, Duration)>, share: u32) -> bool {
+        last.is_none_or(|(ended, took)| ended.elapsed() >= took * self.share(share))
+    }
+
+    /// Reads the extents of all files. Returns what refers to the chosen datafiles, and the bytes of datafiles that are
+    /// now confirmed to be unused.
+    fn scan(
+        &self,
+        chosen: Vec<DatafileId>,
+        cancelled: &CancellationToken,
+    ) -> Result<(References, u64), CompactionError> {
+        // In this order: a datafile that is committed now, and not being copied to, gets no new references from writes
+        // that began before. See `CommittedData::found_unused`.
+        let committed = self.committed.all();
+        let copying_after = *self.copying_after.lock();
+        let settled = self.filesystem.wait_for_writes(WRITES_WAIT_MAX);
+        let begun = Instant::now();
+        let mut references = References::to(chosen);
+        let mut found = LiveBytes::new();
+        let namespace = self.filesystem.namespace();
+        let counted = namespace.references(&mut |owner, extent| {
+            if cancelled.is_cancelled() {
+                return ControlFlow::Break(());
+            }
+            *found.entry(extent.datafile).or_default() += extent.bytes;
+            references.add(owner, extent);
+            ControlFlow::Continue(())
+        })?;
+        self.pace.lock().last_scan = Some((Instant::now(), begun.elapsed()));
+        let counted = counted.ok_or(CompactionError::Cancelled)?;
+        let mut unused_bytes = 0;
+        if settled {
+            let copied = |id: &DatafileId| copying_after.is_some_and(|last| *id > last);
+            let candidates = committed.into_keys().filter(|id| !copied(id));
+            unused_bytes = self
+                .committed
+                .found_unused(unused(candidates, &counted, &found));
+        }
+        Ok((references, unused_bytes))
+    }
+}
+
+/// How long to leave processor and disk to programs after a step of copying or of pushing copies.
+pub(crate) fn pause_after(step_begun: Instant) -> Duration {
+    (step_begun.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)
+}
+
+/// Of these datafiles, those without a live byte by both calculations.
+fn unused(
+    datafiles: impl Iterator<Item = DatafileId>,
+    counted: &LiveBytes,
+    found: &LiveBytes,
+) -> Vec<DatafileId> {
+    let bytes = |of: &LiveBytes, id| of.get(&id).copied().unwrap_or_default();
+    let mut unused = Vec::new();
+    for id in datafiles {
+        match (bytes(counted, id), bytes(found, id)) {
+            (0, 0) => unused.push(id),
+            (counted, found) if counted != found => {
+                tracing::error!(
+                    datafile = %id, counted, found,
+                    "the live bytes of a datafile are counted wrongly; it is kept if either number is not 0"
+                );
+            }
+            _ => {}
+        }
+    }
+    unused
+}

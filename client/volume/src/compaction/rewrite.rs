@@ -1,0 +1,226 @@
+//! Copies live data to new datafiles, and lets the files refer to the copies.
+//!
+//! Programs go first. While they use the mount, copying pauses after every part, unless they write faster than it copies
+//! or space is low. Copies never fill the push queue, where they would keep new data at risk.
+
+use super::copies::PlannedCopy;
+use super::{Compaction, CompactionError, pause_after};
+use crate::space_check::{SpaceClaim, VolumeSpace};
+use crate::store::copies::CopyWriter;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use qsfs_fs::filesystem::Relocation;
+use qsfs_fs::namespace::Time;
+use qsfs_fs::store_api::{DataExtent, StoreError};
+use qsfs_zstor::id::DatafileId;
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+/// Bytes that are read and written at once. A sync of a program may wait behind them.
+const PART_BYTES: u64 = 256 << 10;
+/// Extents that one journal record changes. No other operation runs in the meantime.
+const OWNERS_PER_RECORD: usize = 64;
+/// Longest wait for the push of copies while it moves nothing.
+const PUSH_STALL_MAX: Duration = Duration::from_secs(20);
+/// Time between looks at the push queue.
+const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
+
+/// The state of one rewrite.
+struct Rewrite<'a> {
+    cancelled: &'a CancellationToken,
+    claim: SpaceClaim<'a>,
+    /// Bytes that programs had written when it began, and those that it has copied since.
+    keeps_up_with_bytes: u64,
+    /// End of the last pause.
+    working_since: Instant,
+}
+
+impl Rewrite<'_> {
+    fn pause(&mut self) {
+        std::thread::sleep(pause_after(self.working_since));
+        self.working_since = Instant::now();
+    }
+}
+
+impl Compaction {
+    /// Makes these copies, or as many as it can begin before the deadline.
+    pub(super) fn rewrite(
+        &self,
+        mut copies: Vec<PlannedCopy>,
+        claim: SpaceClaim<'_>,
+        deadline: Instant,
+        cancelled: &CancellationToken,
+    ) -> Result<(), CompactionError> {
+        let datafile_bytes = self.local.datafile_bytes();
+        self.leave_out_oversized(&mut copies, datafile_bytes);
+        let mut rewrite = Rewrite {
+            cancelled,
+            claim,
+            keeps_up_with_bytes: self.written_bytes(),
+            working_since: Instant::now(),
+        };
+        let mut copies = copies.into_iter().peekable();
+        while copies.peek().is_some() && Instant::now() < deadline {
+            *self.copying_after.lock() = Some(self.local.last_id());
+            let _journaled = Journaled(&self.copying_after);
+            let mut target = self.local.write_copies()?;
+            let mut done = Vec::new();
+            rewrite.working_since = Instant::now();
+            while let Some(copy) = copies.next_if(|copy| {
+                target.bytes() == 0 || target.bytes() + copy.bytes <= datafile_bytes
+            }) {
+                match self.copy(&copy, &mut target, &mut rewrite)? {
+                    Some(extent) => done.push((copy, extent)),
+                    // If the backends cannot be reached, every other datafile would wait for them, too.
+                    None => copies.by_ref().for_each(drop),
+                }
+            }
+            if done.is_empty() {
+                break;
+            }
+            let bytes = target.bytes();
+            target.close()?;
+            // First, because the tail would have to carry the copies if the journal named them before their commit.
+            let pushed = self.wait_for_push(cancelled)?;
+            self.relocate(&done, &mut rewrite)?;
+            self.copied_bytes.fetch_add(bytes, Ordering::Relaxed);
+            if !pushed {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves out the datafiles with an extent that is larger than a new datafile, and would leave programs too little
+    /// of the local disk.
+    fn leave_out_oversized(&self, copies: &mut Vec<PlannedCopy>, datafile_bytes: u64) {
+        let room = self.local.disk_room().unwrap_or(u64::MAX);
+        let bytes_max = datafile_bytes.max(room / 2);
+        let oversized = copies.iter().filter(|copy| copy.bytes > bytes_max);
+        let datafiles: BTreeSet<DatafileId> = oversized.map(|copy| copy.datafile).collect();
+        if datafiles.is_empty() {
+            return;
+        }
+        tracing::warn!(
+            ?datafiles,
+            "datafiles are not compacted, because the disk of the state directory has too little room for their copies"
+        );
+        copies.retain(|copy| !datafiles.contains(&copy.datafile));
+        let since = datafiles.into_iter().map(|id| (id, Instant::now()));
+        self.left_alone.lock().extend(since);
+    }
+
+    /// Waits until more may be copied. Returns false if the push is stalled.
+    fn wait_for_push(&self, cancelled: &CancellationToken) -> Result<bool, CompactionError> {
+        let begun = Instant::now();
+        while self.local.copies_must_wait() {
+            if cancelled.is_cancelled() {
+                return Err(CompactionError::Cancelled);
+            }
+            let backlog = self.local.backlog();
+            let is_stalled =
+                backlog.progressed(begun).elapsed() > PUSH_STALL_MAX && !backlog.status().moving;
+            if is_stalled || self.local.failure().is_some() {
+                return Ok(false);
+            }
+            std::thread::sleep(PUSH_LOOK_EVERY);
+        }
+        Ok(true)
+    }
+
+    fn may_pause(&self, rewrite: &Rewrite<'_>) -> bool {
+        self.local.is_in_use()
+            && self.written_bytes() <= rewrite.keeps_up_with_bytes
+            && !self.volume_store.space().is_some_and(VolumeSpace::is_low)
+    }
+
+    /// Copies data. Returns `None` if it cannot be read.
+    fn copy(
+        &self,
+        copy: &PlannedCopy,
+        target: &mut CopyWriter,
+        rewrite: &mut Rewrite<'_>,
+    ) -> Result<Option<DataExtent>, CompactionError> {
+        let mut whole: Option<DataExtent> = None;
+        let mut crc = crc32fast::Hasher::new();
+        let end = copy.offset + copy.bytes;
+        let mut at = copy.offset;
+        while at < end {
+            if rewrite.cancelled.is_cancelled() {
+                return Err(CompactionError::Cancelled);
+            }
+            let bytes = u32::try_from((end - at).min(PART_BYTES)).unwrap_or(u32::MAX);
+            let data = match self.read(copy.datafile, at, bytes) {
+                Ok(data) => data,
+                Err(error) => {
+                    tracing::warn!(datafile = %copy.datafile, %error, "a datafile cannot be compacted now, because it cannot be read");
+                    self.left_alone.lock().insert(copy.datafile, Instant::now());
+                    return Ok(None);
+                }
+            };
+            let written = target.append(&data)?;
+            rewrite.claim.used(u64::from(bytes));
+            crc.update(&data);
+            whole
+                .get_or_insert(DataExtent {
+                    bytes: 0,
+                    ..written
+                })
+                .bytes += written.bytes;
+            at += u64::from(bytes);
+            rewrite.keeps_up_with_bytes += u64::from(bytes);
+            let part_is_full = target.bytes() / PART_BYTES > written.offset / PART_BYTES;
+            if part_is_full && self.may_pause(rewrite) {
+                target.write_out()?;
+                rewrite.pause();
+            }
+        }
+        Ok(whole.map(|whole| DataExtent {
+            crc: crc.finalize(),
+            ..whole
+        }))
+    }
+
+    fn read(&self, datafile: DatafileId, offset: u64, bytes: u32) -> Result<Bytes, StoreError> {
+        let store = self.filesystem.store();
+        let mut buffer = vec![0; bytes as usize];
+        if store.read_local(datafile, offset, &mut buffer)? {
+            return Ok(buffer.into());
+        }
+        self.runtime
+            .block_on(store.fetch_in_background(datafile, offset, bytes))
+    }
+
+    /// Notes the new places in the journal, in records of limited size.
+    fn relocate(
+        &self,
+        done: &[(PlannedCopy, DataExtent)],
+        rewrite: &mut Rewrite<'_>,
+    ) -> Result<(), CompactionError> {
+        let mut relocation = Relocation::default();
+        for (copy, extent) in done {
+            for owners in copy.owners.chunks(OWNERS_PER_RECORD) {
+                if relocation.owners() + owners.len() > OWNERS_PER_RECORD {
+                    let full = std::mem::take(&mut relocation);
+                    self.filesystem.relocate(full, Time::now())?;
+                    if self.may_pause(rewrite) {
+                        rewrite.pause();
+                    }
+                }
+                relocation.add((copy.datafile, copy.offset), *extent, owners);
+            }
+        }
+        Ok(self.filesystem.relocate(relocation, Time::now())?)
+    }
+}
+
+/// Ends the time in which copies may not be named by the journal yet.
+struct Journaled<'a>(&'a Mutex<Option<DatafileId>>);
+
+impl Drop for Journaled<'_> {
+    fn drop(&mut self) {
+        *self.0.lock() = None;
+    }
+}

@@ -1,0 +1,173 @@
+//! Client of the control socket, for commands.
+
+use super::{Answer, LINE_BYTES_MAX, Line, Progress, Request, short_path};
+use qsfs_fs::filesystem::CONTROL_XATTR;
+use std::ffi::CString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+
+/// Error of a request to a mount.
+#[derive(Debug, thiserror::Error)]
+pub enum ControlError {
+    /// The path is not inside a mounted volume.
+    #[error("{} is not inside a mounted QSFS volume", .0.display())]
+    NotMounted(PathBuf),
+    /// The socket cannot be reached or was closed without an answer.
+    #[error("the mount does not answer on {}: {reason}", path.display())]
+    Unreachable {
+        /// Socket.
+        path: PathBuf,
+        /// Error of the operating system.
+        reason: std::io::Error,
+    },
+    /// The answer cannot be parsed.
+    #[error("cannot understand the answer of the mount: {0}")]
+    Answer(String),
+    /// The mount refused the request or failed to carry it out.
+    #[error("{text}")]
+    Refused {
+        /// As in [`Line::Error`].
+        code: String,
+        /// Error text for users.
+        text: String,
+        /// Exit code for the command.
+        exit_code: u8,
+    },
+}
+
+impl ControlError {
+    /// Exit code for the command.
+    pub const fn exit_code(&self) -> u8 {
+        match self {
+            Self::Refused { exit_code, .. } => *exit_code,
+            _ => 1,
+        }
+    }
+}
+
+/// The mount that a path is in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MountLocation {
+    /// Root of the mount.
+    pub root: PathBuf,
+    /// Its control socket.
+    pub socket: PathBuf,
+    /// The path, relative to the root.
+    pub below: PathBuf,
+}
+
+/// Former name of [`MountLocation`].
+pub type Found = MountLocation;
+
+/// Finds the mount that a path is in.
+pub fn find(path: &Path) -> Result<MountLocation, ControlError> {
+    let not_mounted = || ControlError::NotMounted(path.to_owned());
+    let real = path.canonicalize().map_err(|_| not_mounted())?;
+    for root in real.ancestors() {
+        if let Some(socket) = control_xattr(root) {
+            let below = real.strip_prefix(root).unwrap_or(Path::new("")).to_owned();
+            return Ok(MountLocation {
+                root: root.to_owned(),
+                socket,
+                below,
+            });
+        }
+    }
+    Err(not_mounted())
+}
+
+#[expect(unsafe_code, reason = "neither std nor nix has getxattr")]
+fn control_xattr(dir: &Path) -> Option<PathBuf> {
+    let path = CString::new(dir.as_os_str().as_bytes()).ok()?;
+    let name = CString::new(CONTROL_XATTR).ok()?;
+    let mut value = vec![0_u8; 4096];
+    // SAFETY: both strings end with NUL and outlive the call; the length passed is that of the buffer.
+    let bytes = unsafe {
+        libc::getxattr(
+            path.as_ptr(),
+            name.as_ptr(),
+            value.as_mut_ptr().cast(),
+            value.len(),
+        )
+    };
+    value.truncate(usize::try_from(bytes).ok()?);
+    Some(PathBuf::from(std::ffi::OsStr::from_bytes(&value)))
+}
+
+/// Sends requests to one mount.
+#[derive(Debug, Clone)]
+pub struct Client {
+    socket: PathBuf,
+}
+
+impl Client {
+    /// Uses this control socket.
+    pub fn new(socket: impl Into<PathBuf>) -> Self {
+        Self {
+            socket: socket.into(),
+        }
+    }
+
+    /// Uses the control socket of the mount that a path is in.
+    pub fn find(path: &Path) -> Result<Self, ControlError> {
+        Ok(Self::new(find(path)?.socket))
+    }
+
+    /// Sends a request and waits for the answer. `progress` is called for every progress line.
+    pub async fn ask(
+        &self,
+        request: &Request,
+        mut progress: impl FnMut(Progress),
+    ) -> Result<Answer, ControlError> {
+        let unreachable = |reason| ControlError::Unreachable {
+            path: self.socket.clone(),
+            reason,
+        };
+        let (_dir, short) = short_path(&self.socket).map_err(unreachable)?;
+        let mut stream = UnixStream::connect(&short).await.map_err(unreachable)?;
+        let mut line =
+            serde_json::to_vec(request).map_err(|error| ControlError::Answer(error.to_string()))?;
+        line.push(b'\n');
+        stream.write_all(&line).await.map_err(unreachable)?;
+        let mut reader = BufReader::new(stream);
+        let mut earlier_changes = Vec::new();
+        loop {
+            let mut text = Vec::new();
+            let limit = LINE_BYTES_MAX as u64;
+            (&mut reader)
+                .take(limit)
+                .read_until(b'\n', &mut text)
+                .await
+                .map_err(unreachable)?;
+            if text.is_empty() {
+                return Err(unreachable(std::io::ErrorKind::UnexpectedEof.into()));
+            }
+            let line = serde_json::from_slice(&text)
+                .map_err(|error| ControlError::Answer(error.to_string()))?;
+            match line {
+                Line::Progress(step) => progress(step),
+                Line::Changes { changes } => earlier_changes.extend(changes),
+                Line::Done { mut answer } => {
+                    if let Answer::Changes { changes } = &mut answer {
+                        earlier_changes.append(changes);
+                        *changes = earlier_changes;
+                    }
+                    return Ok(answer);
+                }
+                Line::Error {
+                    code,
+                    text,
+                    exit_code,
+                } => {
+                    return Err(ControlError::Refused {
+                        code,
+                        text,
+                        exit_code,
+                    });
+                }
+            }
+        }
+    }
+}

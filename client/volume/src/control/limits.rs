@@ -1,0 +1,77 @@
+//! The limits that the owner of a mount chooses: its rates, and how much may wait to be pushed.
+
+use crate::backlog::MaxAtRisk;
+use qsfs_link::{Limit, scheduler};
+use serde::{Deserialize, Serialize};
+
+/// The limits of a mount. In JSON, a rate is the text that its option takes.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Limits {
+    /// Of all that is sent to backends.
+    #[serde(with = "text")]
+    pub upload: Limit,
+    /// Of all that is fetched from backends.
+    #[serde(with = "text")]
+    pub download: Limit,
+    /// Of the data that waits to be pushed.
+    pub max_at_risk: MaxAtRisk,
+}
+
+/// New values of [`Limits`]. What is absent stays as it is.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LimitsChange {
+    /// See [`Limits::upload`].
+    #[serde(with = "optional_text")]
+    pub upload: Option<Limit>,
+    /// See [`Limits::download`].
+    #[serde(with = "optional_text")]
+    pub download: Option<Limit>,
+    /// See [`Limits::max_at_risk`].
+    pub max_at_risk: Option<MaxAtRisk>,
+}
+
+impl LimitsChange {
+    /// Applies the limits of the rates, which hold for the whole process.
+    pub fn set_rates(&self) {
+        if let Some(limit) = &self.upload {
+            scheduler().upload().set_limit(limit.clone());
+        }
+        if let Some(limit) = &self.download {
+            scheduler().download().set_limit(limit.clone());
+        }
+    }
+}
+
+mod text {
+    use qsfs_link::Limit;
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<S: Serializer>(limit: &Limit, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(limit)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Limit, D::Error> {
+        String::deserialize(from)?.parse().map_err(Error::custom)
+    }
+}
+
+mod optional_text {
+    use qsfs_link::Limit;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+
+    pub(super) fn serialize<S: Serializer>(
+        limit: &Option<Limit>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        limit.as_ref().map(Limit::to_string).serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<Limit>, D::Error> {
+        let text = Option::<String>::deserialize(from)?;
+        text.map(|text| text.parse().map_err(Error::custom))
+            .transpose()
+    }
+}

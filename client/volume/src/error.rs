@@ -1,0 +1,182 @@
+//! Errors of a mount, with their exit codes.
+
+mod fuse;
+
+pub use fuse::FuseError;
+
+use crate::fetch::FetchError;
+use crate::kit::KitError;
+use crate::push::SettleError;
+use crate::store::open::OpenError;
+use qsfs_fs::namespace::NamespaceError;
+use qsfs_fs::store_api::StoreError;
+use qsfs_proto::api::MetadError;
+use qsfs_tail::TailError;
+use std::path::PathBuf;
+
+/// See the module.
+#[derive(Debug, thiserror::Error)]
+pub enum MountError {
+    /// Some data still has a former key.
+    #[error("re-encryption is not complete: {0}; `qsfs key reencrypt` continues it")]
+    Reencrypt(String),
+    /// metad refused a call or did not answer.
+    #[error("{step}: {reason}")]
+    Metad {
+        /// Verb phrase.
+        step: &'static str,
+        /// Why.
+        reason: MetadError,
+    },
+    /// The recovery kit cannot be used.
+    #[error(transparent)]
+    Kit(#[from] KitError),
+    /// The volume has no snapshot of this name, as far as it was pushed.
+    #[error(
+        "volume {volume} has no snapshot {snapshot}: `qsfs snapshot list` shows all; a new one is available elsewhere \
+         after `qsfs sync`"
+    )]
+    NoSnapshot {
+        /// Name of the volume.
+        volume: String,
+        /// Name of the snapshot.
+        snapshot: String,
+    },
+    /// The state directory has no key, and no kit was given.
+    #[error(
+        "{state_dir} holds no key of volume {volume}: give its recovery kit with --kit FILE",
+        state_dir = state_dir.display()
+    )]
+    NoKey {
+        /// Name of the volume.
+        volume: String,
+        /// The state directory.
+        state_dir: PathBuf,
+    },
+    /// The key does not decrypt the volume.
+    #[error(
+        "wrong key for volume {volume}: {reason}; use the recovery kit that was written for this volume"
+    )]
+    WrongKey {
+        /// Name of the volume.
+        volume: String,
+        /// What failed.
+        reason: String,
+    },
+    /// Another mount uses the state directory.
+    #[error("state directory {} is in use by another mount; unmount that one or choose another --state-dir", .0.display())]
+    StateDirBusy(PathBuf),
+    /// The state directory belongs to another volume or cluster.
+    #[error("state directory {} belongs to {what} {found}, not to {wanted}: choose another --state-dir", path.display())]
+    Foreign {
+        /// The state directory.
+        path: PathBuf,
+        /// `cluster` or `volume`.
+        what: &'static str,
+        /// What it belongs to.
+        found: String,
+        /// What is being mounted.
+        wanted: String,
+    },
+    /// A file of the state directory cannot be used.
+    #[error("{step} {}: {reason}", path.display())]
+    StateFile {
+        /// Verb phrase.
+        step: &'static str,
+        /// Path of the file.
+        path: PathBuf,
+        /// Why, and what to do.
+        reason: String,
+    },
+    /// The local store cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The local store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The namespace cannot be opened or rebuilt.
+    #[error("namespace: {0}")]
+    Namespace(#[from] NamespaceError),
+    /// A meta datafile cannot be fetched.
+    #[error("recover datafile {datafile}: {reason}")]
+    Fetch {
+        /// Its id.
+        datafile: u64,
+        /// Why.
+        reason: FetchError,
+    },
+    /// A meta datafile cannot be replayed.
+    #[error("recover the namespace from datafile {datafile}: {reason}")]
+    Meta {
+        /// Its id.
+        datafile: u64,
+        /// Why.
+        reason: String,
+    },
+    /// The tail cannot be followed or adopted.
+    #[error("tail: {0}")]
+    Tail(#[from] TailError),
+    /// A takeover would lose changes of the former writer.
+    #[error(
+        "the last changes of the former writer cannot be read from its tail ({0}); start the agents that have it, or mount with --discard-tail to continue without these changes"
+    )]
+    TailUnreadable(TailError),
+    /// A standby cannot become the writer.
+    #[error("{0}; unmount this standby and mount it again")]
+    StandbyOutdated(&'static str),
+    /// The kernel refused the mount.
+    #[error(transparent)]
+    Fuse(#[from] FuseError),
+    /// The filesystem could not be set up.
+    #[error("set up the filesystem: {0}")]
+    FileSystem(#[from] qsfs_fs::filesystem::FsError),
+    /// Not everything was pushed before the mount ended.
+    #[error(
+        "not everything could be pushed before the mount ended: {0}; the rest stays in the state directory, and the next mount pushes it"
+    )]
+    Settle(#[from] SettleError),
+    /// The client's certificate or key cannot be used.
+    #[error("identity: {0}")]
+    Identity(String),
+    /// A task panicked or was cancelled.
+    #[error("a task of the mount ended early: {0}")]
+    Task(String),
+}
+
+impl MountError {
+    /// Adds what was asked of metad to its error.
+    pub fn metad(step: &'static str) -> impl FnOnce(MetadError) -> Self {
+        move |reason| Self::Metad { step, reason }
+    }
+
+    /// The exit code of a mount that ends with this error, as listed in `docs/commands.md`.
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::TailUnreadable(_) => 14,
+            Self::Metad { reason, .. } | Self::Tail(TailError::Metad(reason)) => {
+                metad_exit_code(reason)
+            }
+            Self::WrongKey { .. } => 12,
+            Self::Settle(SettleError::Fenced(_)) | Self::Store(StoreError::Fenced(_)) => 11,
+            Self::Fetch { reason, .. } => match reason {
+                FetchError::TooFewShards(..) | FetchError::Deadline => 14,
+                FetchError::Metad(error) => metad_exit_code(error),
+                FetchError::Header(_) | FetchError::Chunk(_) => 12,
+                FetchError::NoRecord(_)
+                | FetchError::Stripe(_)
+                | FetchError::PastEnd(_)
+                | FetchError::Lost => 1,
+            },
+            _ => 1,
+        }
+    }
+}
+
+/// Exit code of a mount that metad refused or did not answer.
+pub const fn metad_exit_code(error: &MetadError) -> u8 {
+    match error {
+        // No majority confirmed the lease in time. Unlike after other commands, trying again is always safe.
+        MetadError::Unknown(_) => 13,
+        _ => error.exit_code(),
+    }
+}

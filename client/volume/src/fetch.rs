@@ -1,0 +1,428 @@
+//! Reads bytes of committed datafiles from their shards on the backends.
+//!
+//! ```text
+//! bytes -> chunks -> [chunk cache] -> object range -> wanted pieces -> [schedule] -> backends
+//!                        ^ decrypt, decompress                           ^ chooses the piece itself or k others of
+//!                                                                          its row, by the speed of their backends
+//! ```
+//!
+//! Invariants: only authenticated bytes are returned; a read fails for its duration only if no bytes arrive; concurrent
+//! requests for the same piece or chunk share one fetch; memory is bounded by the chunk cache, the pieces of the
+//! schedule and the reads in progress.
+//!
+//! Every read from the backends runs in a tracing span `fetch`, within the span of the request that started it.
+
+mod ahead;
+pub mod byte_cache;
+mod choice;
+pub mod flights;
+mod object;
+mod pieces;
+mod range;
+mod report;
+mod schedule;
+pub(crate) mod search;
+mod speeds;
+#[cfg(test)]
+mod tests;
+
+use crate::backends::Backends;
+use crate::cluster::{Cluster, may_lack_records};
+use byte_cache::ByteCache;
+use bytes::Bytes;
+use flights::Flights;
+pub use object::Object;
+use parking_lot::Mutex;
+pub use qsfs_fs::read_ahead::{READ_AHEAD_BYTES_MAX, ReaderPosition};
+use qsfs_fs::store_api::StoreError;
+use qsfs_link::Class;
+use qsfs_proto::api::MetadError;
+use qsfs_zstor::codec::{ChunkError, ObjectError, PIECE_BYTES, StripeError, TooFewShards};
+use qsfs_zstor::id::{DatafileId, VolumeId};
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::record::EncodingRecord;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::{Duration, Instant};
+
+/// Size of the cache of plaintext chunks.
+pub const CHUNK_CACHE_BYTES: usize = 96 << 20;
+/// Size of the former cache of pieces.
+#[deprecated(note = "pieces are limited by `PIECE_MEMORY_BYTES`")]
+pub const PIECE_CACHE_BYTES: usize = 24 << 20;
+/// Most bytes of pieces in memory: those that were read ahead, and those from which the rest of their row can be
+/// reconstructed.
+pub const PIECE_MEMORY_BYTES: usize = 104 << 20;
+/// Most object headers kept in memory.
+pub const OBJECTS_MAX: usize = 512;
+/// Longest time for which a read waits while no bytes arrive from any backend.
+pub const FETCH_DEADLINE: Duration = Duration::from_secs(30);
+/// Time after its first failure during which a read is repeated while too few shards can be read.
+pub const TRY_AGAIN_FOR: Duration = Duration::from_secs(8);
+/// Time for which a backend may send nothing, beyond what the link explains, before its pieces are reconstructed from
+/// others.
+pub const HEDGE_AFTER: Duration = Duration::from_millis(1_500);
+/// The former time limit of a piece.
+#[deprecated(note = "a piece fails only when its connection moves no bytes")]
+pub const PIECE_DEADLINE: Duration = Duration::from_secs(10);
+/// Most chunks that are decrypted ahead of a sequential reader.
+pub const READ_AHEAD_CHUNKS: u32 = 6;
+/// Most chunks being decrypted ahead, or fetched for that, at the same time, for all readers together.
+pub const READ_AHEAD_MAX: usize = 12;
+
+/// Why bytes cannot be read now.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum FetchError {
+    /// metad has no record of the datafile.
+    #[error("metad has no record of datafile {0}")]
+    NoRecord(DatafileId),
+    /// metad did not answer the request for the record.
+    #[error("request the encoding record from metad: {0}")]
+    Metad(#[from] MetadError),
+    /// Too few shards could be read.
+    #[error("{0}; {1}")]
+    TooFewShards(TooFewShards, String),
+    /// The encoding record is invalid.
+    #[error("record: {0}")]
+    Stripe(#[from] StripeError),
+    /// The header does not authenticate.
+    #[error("object header: {0}")]
+    Header(#[from] ObjectError),
+    /// A chunk does not authenticate.
+    #[error("chunk: {0}")]
+    Chunk(#[from] ChunkError),
+    /// No bytes arrived for [`FETCH_DEADLINE`].
+    #[error("no answer within {} s", FETCH_DEADLINE.as_secs())]
+    Deadline,
+    /// The range exceeds the datafile.
+    #[error("the range exceeds the datafile, which has {0} bytes")]
+    PastEnd(u64),
+    /// The task that fetched the bytes panicked or was cancelled.
+    #[error("the fetch was interrupted")]
+    Lost,
+}
+
+/// Counters since the start of the process.
+#[derive(Debug, Default)]
+pub struct FetchCounters {
+    /// Pieces read from backends.
+    pub pieces: AtomicU64,
+    /// Reads that needed reconstruction because a piece failed or was late.
+    pub reconstructed: AtomicU64,
+    /// Shards reported as corrupt or missing.
+    pub reported: AtomicU64,
+}
+
+#[derive(Debug, Clone)]
+enum PieceFailure {
+    Missing,
+    Corrupt(String),
+    Unreachable(String),
+}
+
+type ChunkResult = Result<Bytes, FetchError>;
+type ObjectResult = Result<Arc<Object>, FetchError>;
+
+#[derive(Debug, Default)]
+struct Objects {
+    tick: u64,
+    known: HashMap<DatafileId, (u64, Arc<Object>)>,
+}
+
+/// Reads the datafiles of one volume from the backends.
+pub struct Fetcher {
+    cluster: Arc<dyn Cluster>,
+    backends: Arc<Backends>,
+    volume: VolumeId,
+    key: Mutex<VolumeKey>,
+    objects: Mutex<Objects>,
+    object_flights: Flights<(DatafileId, Class), ObjectResult>,
+    record_flights: Flights<DatafileId, Result<EncodingRecord, FetchError>>,
+    chunks: Mutex<ByteCache<(DatafileId, u32)>>,
+    chunk_flights: Flights<(DatafileId, u32), ChunkResult>,
+    pieces: pieces::Pieces,
+    ahead: Arc<tokio::sync::Semaphore>,
+    reporter: report::Reporter,
+    counters: FetchCounters,
+}
+
+impl std::fmt::Debug for Fetcher {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Fetcher")
+            .field("volume", &self.volume)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Fetcher {
+    /// Must be called within a Tokio runtime, because it starts tasks that fetch pieces and report bad shards.
+    pub fn new(
+        cluster: Arc<dyn Cluster>,
+        backends: Arc<Backends>,
+        volume: VolumeId,
+        key: VolumeKey,
+    ) -> Arc<Self> {
+        let fetcher = Arc::new(Self {
+            reporter: report::Reporter::start(Arc::clone(&cluster)),
+            cluster,
+            backends,
+            volume,
+            key: Mutex::new(key),
+            objects: Mutex::default(),
+            object_flights: Flights::default(),
+            record_flights: Flights::default(),
+            chunks: Mutex::new(ByteCache::new(CHUNK_CACHE_BYTES)),
+            chunk_flights: Flights::default(),
+            pieces: pieces::Pieces::new(),
+            ahead: Arc::new(tokio::sync::Semaphore::new(READ_AHEAD_MAX)),
+            counters: FetchCounters::default(),
+        });
+        fetcher.pieces.start(Arc::downgrade(&fetcher));
+        fetcher
+    }
+
+    /// Replaces the key by a rotation of it.
+    pub(crate) fn set_key(&self, key: VolumeKey) {
+        *self.key.lock() = key;
+    }
+
+    /// Returns the counters.
+    pub const fn counters(&self) -> &FetchCounters {
+        &self.counters
+    }
+
+    /// Empties the caches of chunks and pieces.
+    pub fn clear(&self) {
+        self.chunks.lock().clear();
+        self.pieces.schedule.lock().clear();
+        self.objects.lock().known.clear();
+    }
+
+    /// Size of the cached chunks and pieces.
+    pub fn cached_bytes(&self) -> usize {
+        self.chunks.lock().bytes() + self.pieces.schedule.lock().bytes()
+    }
+
+    /// Reads bytes of a committed datafile.
+    pub async fn read(
+        self: &Arc<Self>,
+        id: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> Result<Bytes, StoreError> {
+        self.read_as(Class::Read, id, offset, bytes).await
+    }
+
+    /// Like [`Fetcher::read`], in a class of traffic.
+    pub async fn read_as(
+        self: &Arc<Self>,
+        class: Class,
+        id: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> Result<Bytes, StoreError> {
+        let read = self.read_chunks(class, id, offset, bytes);
+        let outcome = self.while_bytes_arrive(read).await;
+        outcome.map_err(|error| match error {
+            FetchError::NoRecord(id) => StoreError::Released(id),
+            error => StoreError::Unavailable {
+                datafile: id,
+                reason: error.to_string(),
+            },
+        })
+    }
+
+    /// Gives up a read when no backend has sent anything for [`FETCH_DEADLINE`].
+    async fn while_bytes_arrive(&self, read: impl Future<Output = ChunkResult>) -> ChunkResult {
+        let (mut read, mut since) = (std::pin::pin!(read), Instant::now());
+        loop {
+            let deadline = (since + FETCH_DEADLINE).into();
+            if let Ok(outcome) = tokio::time::timeout_at(deadline, &mut read).await {
+                return outcome;
+            }
+            let progress = self.pieces.schedule.lock().progress();
+            since = progress
+                .filter(|at| *at > since)
+                .ok_or(FetchError::Deadline)?;
+        }
+    }
+
+    async fn read_chunks(
+        self: &Arc<Self>,
+        class: Class,
+        id: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> Result<Bytes, FetchError> {
+        let object = self.object_as(class, id).await?;
+        let plain_bytes = object.header().plain_bytes();
+        let end = offset.saturating_add(u64::from(bytes));
+        if end > plain_bytes {
+            return Err(FetchError::PastEnd(plain_bytes));
+        }
+        let covering = object.header().chunks_covering(offset..end);
+        self.read_ahead(class, &object, covering.clone());
+        let chunks = covering
+            .clone()
+            .map(|chunk| self.chunk(class, &object, chunk));
+        let chunks = futures::future::join_all(chunks).await;
+        let chunk_bytes = u64::from(object.header().chunk_bytes());
+        let first = u64::from(covering.start) * chunk_bytes;
+        let index = |at: u64| usize::try_from(at).unwrap_or(usize::MAX);
+        if let [only] = &chunks[..] {
+            return Ok(only
+                .clone()?
+                .slice(index(offset - first)..index(end - first)));
+        }
+        let mut out = Vec::with_capacity(bytes as usize);
+        for (chunk, start) in chunks
+            .into_iter()
+            .zip((first..).step_by(index(chunk_bytes)))
+        {
+            let chunk = chunk?;
+            let from = index(offset.saturating_sub(start)).min(chunk.len());
+            let to = index(end - start).min(chunk.len());
+            out.extend_from_slice(&chunk[from..to]);
+        }
+        Ok(Bytes::from(out))
+    }
+
+    /// Reads one plaintext chunk from the cache or the backends.
+    async fn chunk(
+        self: &Arc<Self>,
+        class: Class,
+        object: &Arc<Object>,
+        chunk: u32,
+    ) -> ChunkResult {
+        let key = (object.record().datafile, chunk);
+        if let Some(cached) = self.chunks.lock().get(&key) {
+            return Ok(cached);
+        }
+        let has_joined = self.chunk_flights.contains(&key);
+        let flight = self.chunk_flights.join(&key, Err(FetchError::Lost), || {
+            let (fetcher, object) = (Arc::clone(self), Arc::clone(object));
+            async move {
+                let plain = fetcher.fetch_chunk(class, object, chunk).await?;
+                fetcher.chunks.lock().put(key, plain.clone());
+                Ok(plain)
+            }
+        });
+        // The fetch in progress may be of a less urgent class. Wanting its pieces too moves them to the front.
+        let range = object.header().object_range(chunk..chunk + 1);
+        let _urged = has_joined.then(|| self.await_range(object, range, class, &[]));
+        flight.await
+    }
+
+    async fn fetch_chunk(
+        self: &Arc<Self>,
+        class: Class,
+        object: Arc<Object>,
+        chunk: u32,
+    ) -> ChunkResult {
+        let range = object.header().object_range(chunk..chunk + 1);
+        let (object, cipher) = self.read_object(object, range.clone(), class).await?;
+        match open_chunk(&object, chunk, cipher).await {
+            Err(FetchError::Chunk(error)) => {
+                let id = object.record().datafile;
+                tracing::error!(datafile = %id, chunk, %error, "a chunk does not authenticate; reading it from other shards");
+                let open = |cipher| open_chunk(&object, chunk, cipher);
+                let opened = self.read_around_forgery(&object, range, class, open).await;
+                opened.ok_or(FetchError::Chunk(error))
+            }
+            opened => opened,
+        }
+    }
+
+    /// Returns a datafile's record and object header, from memory if they are known.
+    pub async fn object(self: &Arc<Self>, id: DatafileId) -> ObjectResult {
+        self.object_as(Class::Read, id).await
+    }
+
+    async fn object_as(self: &Arc<Self>, class: Class, id: DatafileId) -> ObjectResult {
+        {
+            let mut objects = self.objects.lock();
+            objects.tick += 1;
+            let tick = objects.tick;
+            if let Some((used, object)) = objects.known.get_mut(&id) {
+                *used = tick;
+                return Ok(Arc::clone(object));
+            }
+        }
+        let fetcher = Arc::clone(self);
+        let start = move || async move {
+            let record = fetcher.record(id).await?;
+            fetcher.load_object(class, record).await
+        };
+        // Each class has a flight of its own, so that none waits for a less urgent one. They share the piece.
+        let lost = Err(FetchError::Lost);
+        self.object_flights.join(&(id, class), lost, start).await
+    }
+
+    /// Reads the header of the object that a record describes, and keeps it in memory.
+    pub async fn load_object_of(self: &Arc<Self>, record: EncodingRecord) -> ObjectResult {
+        self.load_object(Class::Read, record).await
+    }
+
+    async fn load_object(self: &Arc<Self>, class: Class, record: EncodingRecord) -> ObjectResult {
+        let id = record.datafile;
+        // If the read goes on, its read-ahead needs connections to all holders.
+        if class == Class::Read && record.plain_bytes > u64::from(PIECE_BYTES) {
+            let holders = record.shards.iter().map(|shard| shard.backend);
+            self.backends.connect_ahead(Class::ReadAhead, holders);
+        }
+        let object = Arc::new(Object::without_header(record)?);
+        let range = 0..object.stripe().object_header_bytes() as u64;
+        let (object, bytes) = self.read_object(object, range.clone(), class).await?;
+        let key = self.key.lock().clone();
+        let open = |bytes: Vec<u8>| {
+            std::future::ready(object.open_header(&key, &bytes).map_err(FetchError::Header))
+        };
+        let opened = match open(bytes).await {
+            Ok(opened) => opened,
+            // The key is wrong, or a piece is forged.
+            Err(first) => {
+                let second = self.read_around_forgery(&object, range, class, open).await;
+                second.ok_or(first)?
+            }
+        };
+        let object = Arc::new(opened);
+        self.keep(id, &object);
+        Ok(object)
+    }
+
+    fn keep(&self, id: DatafileId, object: &Arc<Object>) {
+        let mut objects = self.objects.lock();
+        objects.tick += 1;
+        let tick = objects.tick;
+        objects.known.insert(id, (tick, Arc::clone(object)));
+        if objects.known.len() > OBJECTS_MAX {
+            let oldest = objects
+                .known
+                .iter()
+                .min_by_key(|(_, (used, _))| *used)
+                .map(|(id, _)| *id);
+            oldest.and_then(|id| objects.known.remove(&id));
+        }
+    }
+
+    async fn record(&self, id: DatafileId) -> Result<EncodingRecord, FetchError> {
+        let records = self.cluster.records(self.volume, &[id]).await?;
+        let mut found = records.into_iter().find(|record| record.datafile == id);
+        if found.is_none() && !may_lack_records(self.cluster.as_ref()) {
+            // A follower that is behind still needs what the writer has released. An older metad refuses this request.
+            let released = self.cluster.released_record(self.volume, id).await;
+            found = released.unwrap_or_default();
+        }
+        found.ok_or(FetchError::NoRecord(id))
+    }
+}
+
+async fn open_chunk(object: &Arc<Object>, chunk: u32, cipher: Vec<u8>) -> ChunkResult {
+    let object = Arc::clone(object);
+    let open = move || object.open_chunk(chunk, cipher);
+    let opened = tokio::task::spawn_blocking(open)
+        .await
+        .map_err(|_| FetchError::Lost)?;
+    Ok(Bytes::from(opened?))
+}

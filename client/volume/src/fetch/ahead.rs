@@ -1,0 +1,196 @@
+//! Read-ahead. It has two sources:
+//!
+//! - The filesystem names the extents that a sequential reader of a file will get to. Their pieces are fetched far
+//!   ahead, from all sites at once.
+//! - Reads that go through a datafile in order, such as `tar` over many small files, get the next few chunks.
+//!
+//! In both cases a few chunks are decrypted ahead.
+
+use super::range::pieces_of;
+use super::schedule::{Need, Want};
+use super::{Fetcher, Object, READ_AHEAD_CHUNKS, ReaderPosition};
+use qsfs_fs::namespace::FileExtent;
+use qsfs_link::Class;
+use qsfs_zstor::codec::PieceRef;
+use qsfs_zstor::id::DatafileId;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use tracing::Instrument;
+
+/// Chunks by which reads may be out of order and still count as sequential. The kernel sends several reads at once.
+const DISORDER_CHUNKS: u32 = 4;
+/// Signs of order that the beginning of one large file gives. They must not cause chunks of other files to be fetched.
+const SIGNS_OF_ONE_FILE: u32 = 2;
+
+/// Recognises reads that go through a datafile in order, beyond what the read-ahead of one file covers.
+#[derive(Debug, Default)]
+pub(super) struct Streak {
+    /// Index after the furthest chunk that was read.
+    next: u32,
+    /// Counts the chunks that were reached without the read-ahead of a file, and the files that had one.
+    signs: u32,
+    had_reader: bool,
+}
+
+impl Streak {
+    /// Records a read. If it reaches a new chunk in order, returns how many further chunks should be fetched.
+    fn note(&mut self, reading: &Range<u32>, has_reader: impl FnOnce() -> bool) -> Option<u32> {
+        if reading.start > self.next + DISORDER_CHUNKS || reading.end + DISORDER_CHUNKS < self.next
+        {
+            *self = Self {
+                next: reading.end,
+                ..Self::default()
+            };
+        }
+        let new_chunks = reading.end.checked_sub(self.next).filter(|new| *new > 0)?;
+        let has_reader = has_reader();
+        self.signs += match has_reader {
+            true => u32::from(!self.had_reader),
+            false => new_chunks.min(reading.end - reading.start),
+        };
+        self.next = reading.end;
+        self.had_reader = has_reader;
+        Some(self.signs.saturating_sub(SIGNS_OF_ONE_FILE))
+    }
+}
+
+impl Fetcher {
+    /// Fetches and decrypts the next chunks if the datafile is read sequentially.
+    pub(super) fn read_ahead(
+        self: &Arc<Self>,
+        class: Class,
+        object: &Arc<Object>,
+        reading: Range<u32>,
+    ) {
+        let has_reader = || self.pieces.schedule.lock().has_reader(object);
+        let Some(fetched_chunks) = object.streak().lock().note(&reading, has_reader) else {
+            return;
+        };
+        let following = reading.end..object.header().chunks();
+        for (distance, chunk) in (0..READ_AHEAD_CHUNKS).zip(following) {
+            let is_in_memory = || {
+                let schedule = self.pieces.schedule.lock();
+                let range = object.header().object_range(chunk..chunk + 1);
+                pieces_of(object, range).all(|piece| schedule.has(object, piece))
+            };
+            if distance < fetched_chunks || is_in_memory() {
+                self.decrypt_ahead(class.max(Class::ReadAhead), object, chunk);
+            }
+        }
+    }
+
+    fn decrypt_ahead(self: &Arc<Self>, class: Class, object: &Arc<Object>, chunk: u32) {
+        let key = (object.record().datafile, chunk);
+        if self.chunks.lock().contains(&key) || self.chunk_flights.contains(&key) {
+            return;
+        }
+        let Ok(permit) = Arc::clone(&self.ahead).try_acquire_owned() else {
+            return;
+        };
+        let (fetcher, object) = (Arc::clone(self), Arc::clone(object));
+        let fetching = async move {
+            // A read that needs the chunk fetches it again and reports the failure.
+            let _ = fetcher.chunk(class, &object, chunk).await;
+            drop(permit);
+        };
+        tokio::spawn(fetching.in_current_span());
+    }
+
+    /// Hints that these bytes will be read soon. Must be called within a Tokio runtime.
+    pub fn prefetch(self: &Arc<Self>, id: DatafileId, offset: u64, bytes: u32) {
+        let fetcher = Arc::clone(self);
+        if self.ahead.available_permits() == 0 {
+            return;
+        }
+        let fetching = async move {
+            let Ok(object) = fetcher.object_as(Class::ReadAhead, id).await else {
+                return;
+            };
+            let range = offset..offset.saturating_add(u64::from(bytes));
+            for chunk in object.header().chunks_covering(range) {
+                fetcher.decrypt_ahead(Class::ReadAhead, &object, chunk);
+            }
+        };
+        tokio::spawn(fetching.in_current_span());
+    }
+
+    /// Fetches the pieces of these extents of a file, and keeps them until the reader has passed them or is dropped.
+    /// Must be called within a Tokio runtime.
+    pub fn prefetch_for(self: &Arc<Self>, reader: &Arc<ReaderPosition>, extents: &[FileExtent]) {
+        let mut datafiles = BTreeMap::<DatafileId, Vec<FileExtent>>::new();
+        for extent in extents {
+            datafiles.entry(extent.datafile).or_default().push(*extent);
+        }
+        for (id, extents) in datafiles {
+            let (fetcher, position) = (Arc::clone(self), Arc::downgrade(reader));
+            let fetching = async move {
+                // The read that needs the datafile reports a failure.
+                let Ok(object) = fetcher.object_as(Class::ReadAhead, id).await else {
+                    return;
+                };
+                let span = fetcher.span(&object);
+                let wants = fetcher.pieces_ahead(&object, &extents).into_iter();
+                fetcher.pieces.want(wants.map(|(piece, end)| Want {
+                    object: Arc::clone(&object),
+                    piece,
+                    class: Class::ReadAhead,
+                    need: Need::Reader {
+                        position: position.clone(),
+                        end,
+                    },
+                    failed: Vec::new(),
+                    span: span.clone(),
+                }));
+            };
+            tokio::spawn(fetching.in_current_span());
+        }
+    }
+
+    /// The pieces that are needed to read these extents, each with the offset in the file up to which it is needed.
+    fn pieces_ahead(&self, object: &Object, extents: &[FileExtent]) -> BTreeMap<PieceRef, u64> {
+        let (header, mut pieces) = (object.header(), BTreeMap::new());
+        for extent in extents {
+            for chunk in header.chunks_covering(extent.offset..extent.offset + extent.bytes) {
+                if self.chunks.lock().contains(&(extent.datafile, chunk)) {
+                    continue;
+                }
+                let chunk_end = u64::from(chunk + 1) * u64::from(header.chunk_bytes());
+                let end = extent.start + extent.bytes.min(chunk_end - extent.offset);
+                let range = header.object_range(chunk..chunk + 1);
+                pieces.extend(pieces_of(object, range).map(|piece| (piece, end)));
+            }
+        }
+        pieces
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ahead_after(reads: impl IntoIterator<Item = (u32, bool)>) -> u32 {
+        let mut streak = Streak::default();
+        let note = |(chunk, has_reader)| streak.note(&(chunk..chunk + 1), || has_reader);
+        reads.into_iter().filter_map(note).last().unwrap_or(0)
+    }
+
+    #[test]
+    fn one_large_file_causes_no_chunks_of_other_files_to_be_fetched() {
+        assert_eq!(ahead_after((0..30).map(|chunk| (chunk, chunk > 0))), 0);
+    }
+
+    #[test]
+    fn many_files_in_order_get_the_next_chunks() {
+        assert!(ahead_after((0..10).map(|chunk| (chunk, false))) >= READ_AHEAD_CHUNKS);
+        assert!(ahead_after((0..16).map(|chunk| (chunk, chunk % 3 > 0))) >= READ_AHEAD_CHUNKS);
+    }
+
+    #[test]
+    fn random_reads_get_nothing_ahead() {
+        assert_eq!(
+            ahead_after([9, 40, 41, 3, 60, 22].map(|chunk| (chunk, false))),
+            0
+        );
+    }
+}

@@ -1,0 +1,707 @@
+//! Decides which pieces are requested next, and which ones stay in memory. No I/O and no clock.
+//!
+//! ```text
+//! want(piece) -> step() -> requests -> complete(request) -> step() ... -> the waiter gets its pieces
+//! ```
+//!
+//! Each step goes through all wanted pieces, the most urgent one first, and lets [`super::choice`] choose their
+//! sources. A chosen piece is requested only if the window of its backend has room. Otherwise it just adds to the
+//! backlog that later choices of this step see, and the next step chooses again with newer measurements.
+//!
+//! Invariants: a piece is never requested while it is in memory or on its way; a row gets more than `k` pieces only by
+//! a hedge; each class has its own windows, so that a program waits for room behind read-ahead only in rows that are
+//! read ahead.
+
+#[cfg(test)]
+mod simulation;
+
+use super::choice::{Offer, RowOffers, Supply};
+use super::speeds::{Forecast, Observation, Speeds};
+use super::{FetchError, Object, PIECE_MEMORY_BYTES, READ_AHEAD_BYTES_MAX, ReaderPosition};
+use bytes::Bytes;
+use qsfs_fs::read_ahead::NEAR_BYTES;
+use qsfs_link::Class;
+use qsfs_zstor::codec::{PIECE_BYTES, PieceRef, TooFewShards};
+use qsfs_zstor::id::{BackendId, DatafileId, Salt};
+use qsfs_zstor::record::ShardState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+use tokio::sync::oneshot;
+
+/// Round trips that the window of a backend covers. More than one, so that the measured rate can grow.
+const WINDOW_ROUND_TRIPS: f64 = 2.0;
+/// Time that the window of a backend covers besides, for its disk and for our own delays.
+const WINDOW_SLACK_S: f64 = 0.02;
+/// Time of the whole link that requests for which no program waits may occupy, besides their round trips.
+const LINK_WINDOW_S: f64 = 0.5;
+/// Pieces that they may occupy besides, so that several sites send at once on the slowest link too.
+const LINK_WINDOW_PIECES: f64 = 3.0;
+/// Part of the fetched bytes that may be fetched again because a backend is slow.
+const HEDGED_PART: f64 = 0.04;
+/// Most bytes that hedges may use in a burst.
+const HEDGE_BURST_BYTES: f64 = 6.0 * 1024.0 * 1024.0;
+/// A piece counts as at least this large, which limits the number of small ones.
+const COUNTED_BYTES_MIN: usize = 64 << 10;
+/// Most wanted bytes for which pieces are requested ahead, for all readers together.
+const AHEAD_BYTES_MAX: u64 = READ_AHEAD_BYTES_MAX + (8 << 20);
+
+type RowId = (DatafileId, Salt, u32);
+
+/// The wanted piece, or `k` others of its row.
+#[derive(Debug)]
+pub(super) struct Delivery {
+    pub(super) pieces: Vec<(PieceRef, Bytes)>,
+    /// The wanted piece must be reconstructed because a piece has failed or was late.
+    pub(super) degraded: bool,
+}
+
+/// Who wants a piece.
+#[derive(Debug)]
+pub(super) enum Need {
+    /// A read that is in progress. Dropping the receiver ends the need.
+    Waiter(oneshot::Sender<Result<Delivery, FetchError>>),
+    /// A sequential reader, until it has passed the offset `end` of its file.
+    Reader {
+        position: Weak<ReaderPosition>,
+        end: u64,
+    },
+}
+
+/// A wanted data piece.
+#[derive(Debug)]
+pub(super) struct Want {
+    pub(super) object: Arc<Object>,
+    pub(super) piece: PieceRef,
+    pub(super) class: Class,
+    pub(super) need: Need,
+    /// The shards that must not be used, or have failed, each with the reason.
+    pub(super) failed: Vec<(usize, String)>,
+    /// The span in which its requests run.
+    pub(super) span: tracing::Span,
+}
+
+impl Want {
+    fn may_use(&self, shard: usize) -> bool {
+        self.failed.iter().all(|(failed, _)| *failed != shard)
+    }
+
+    fn piece_bytes(&self) -> usize {
+        self.object.stripe().layout().piece_len(self.piece.piece)
+    }
+}
+
+/// A piece to fetch. It must be given back to [`Schedule::complete`].
+#[derive(Debug)]
+pub(super) struct PieceRequest {
+    pub(super) object: Arc<Object>,
+    pub(super) piece: PieceRef,
+    pub(super) backend: BackendId,
+    pub(super) class: Class,
+    pub(super) span: tracing::Span,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct InFlight {
+    backend: BackendId,
+    class: Class,
+    bytes: f64,
+    /// Requests are numbered in the order in which they are made.
+    number: u64,
+    /// Other pieces are requested in its place.
+    hedged: bool,
+}
+
+#[derive(Debug, Default)]
+struct Slot {
+    payload: Option<Bytes>,
+    request: Option<InFlight>,
+    /// The last step in which the piece arrived or was delivered.
+    used_in: u64,
+    /// The last step in which it was chosen.
+    chosen_in: u64,
+    /// The last step in which it had to stay in memory.
+    kept_in: u64,
+}
+
+#[derive(Debug)]
+struct QueuedWant {
+    want: Want,
+    /// The class with which it was added. Each step sets the class of `want` for its requests.
+    urgency: Class,
+    /// Order within the class: the arrival of a waiter, or the distance from a reader.
+    rank: u64,
+    /// Whether it is near enough to be fetched.
+    active: bool,
+}
+
+#[derive(Debug, Default)]
+struct Row {
+    /// By shard.
+    slots: Vec<Slot>,
+    wants: Vec<QueuedWant>,
+    degraded: bool,
+}
+
+impl Row {
+    fn is_satisfied(&self, want: &Want) -> bool {
+        self.is_here(want, want.piece.shard)
+            || self.here(want).count() >= want.object.record().geometry.data()
+    }
+
+    fn is_here(&self, want: &Want, shard: usize) -> bool {
+        self.slots[shard].payload.is_some() && want.may_use(shard)
+    }
+
+    fn here(&self, want: &Want) -> impl Iterator<Item = usize> {
+        (0..self.slots.len()).filter(move |shard| self.is_here(want, *shard))
+    }
+
+    fn deliver(&mut self, want: Want, step: u64) {
+        let is_direct = self.is_here(&want, want.piece.shard);
+        let shards: Vec<usize> = match is_direct {
+            true => vec![want.piece.shard],
+            false => self.here(&want).collect(),
+        };
+        let pieces = shards.into_iter().filter_map(|shard| {
+            let slot = &mut self.slots[shard];
+            slot.used_in = step;
+            let piece = want.piece.piece;
+            Some((PieceRef { shard, piece }, slot.payload.clone()?))
+        });
+        let delivery = Delivery {
+            pieces: pieces.collect(),
+            degraded: self.degraded && !is_direct,
+        };
+        if let Need::Waiter(waiter) = want.need {
+            // The read may have been given up.
+            let _ = waiter.send(Ok(delivery));
+        }
+    }
+}
+
+/// The wanted pieces, the requests in progress and the pieces in memory.
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    rows: BTreeMap<RowId, Row>,
+    speeds: Speeds,
+    steps: u64,
+    /// Numbers waiters and requests.
+    numbers: u64,
+    /// Bytes of hedges that the fetched bytes have not paid for yet.
+    hedge_debt_bytes: f64,
+}
+
+fn row_id(object: &Object, row: u32) -> RowId {
+    (object.record().datafile, object.record().salt, row)
+}
+
+fn counted_bytes(bytes: usize) -> usize {
+    bytes.max(COUNTED_BYTES_MIN)
+}
+
+impl Schedule {
+    /// Adds a wanted piece. Returns false if it was delivered from memory, so that no step is needed.
+    pub(super) fn want(&mut self, want: Want) -> bool {
+        let id = row_id(&want.object, want.piece.piece);
+        let row = self.rows.entry(id).or_default();
+        let shards = want.object.record().shards.len().max(row.slots.len());
+        row.slots.resize_with(shards, Slot::default);
+        match &want.need {
+            Need::Waiter(_) if row.is_satisfied(&want) => {
+                row.deliver(want, self.steps);
+                return false;
+            }
+            Need::Waiter(_) => {}
+            // A file with small extents has many of them in one piece.
+            Need::Reader { position, end } => {
+                for known in &mut row.wants {
+                    if let Need::Reader {
+                        position: other,
+                        end: known_end,
+                    } = &mut known.want.need
+                        && other.ptr_eq(position)
+                        && known.want.piece == want.piece
+                    {
+                        *known_end = (*known_end).max(*end);
+                        return true;
+                    }
+                }
+            }
+        }
+        self.numbers += 1;
+        row.wants.push(QueuedWant {
+            urgency: want.class,
+            want,
+            rank: self.numbers,
+            active: true,
+        });
+        true
+    }
+
+    /// Takes the verified payload of a request, or the reason why there is none.
+    pub(super) fn complete(&mut self, request: &PieceRequest, outcome: Result<Bytes, String>) {
+        let bytes = outcome.as_ref().map_or(0, Bytes::len);
+        self.speeds.completed(request.backend, bytes as u64);
+        self.hedge_debt_bytes = (self.hedge_debt_bytes - bytes as f64 * HEDGED_PART).max(0.0);
+        let id = row_id(&request.object, request.piece.piece);
+        let row = self.rows.get_mut(&id).expect("rows with a request stay");
+        let shard = request.piece.shard;
+        row.slots[shard].request = None;
+        match outcome {
+            Ok(payload) => {
+                row.slots[shard].payload = Some(payload);
+                row.slots[shard].used_in = self.steps;
+                while let Some(at) = row.wants.iter().position(|queued| {
+                    matches!(queued.want.need, Need::Waiter(_)) && row.is_satisfied(&queued.want)
+                }) {
+                    let queued = row.wants.swap_remove(at);
+                    row.deliver(queued.want, self.steps);
+                }
+            }
+            Err(reason) => {
+                row.degraded = true;
+                for QueuedWant { want, .. } in &mut row.wants {
+                    // A newer record may know the shard on another backend.
+                    let place = want.object.record().shards.get(shard);
+                    if place.is_some_and(|place| place.backend == request.backend) {
+                        want.failed.push((shard, reason.clone()));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Whether a data piece is in memory or can be reconstructed from there.
+    pub(super) fn has(&self, object: &Object, piece: PieceRef) -> bool {
+        let row = self.rows.get(&row_id(object, piece.piece));
+        let slots = row.map_or(&[][..], |row| &row.slots);
+        let is_here = |slot: &&Slot| slot.payload.is_some();
+        slots.get(piece.shard).filter(is_here).is_some()
+            || slots.iter().filter(is_here).count() >= object.record().geometry.data()
+    }
+
+    /// Whether a sequential reader of a file will read more of this object.
+    pub(super) fn has_reader(&self, object: &Object) -> bool {
+        let rows = self
+            .rows
+            .range(row_id(object, 0)..=row_id(object, u32::MAX));
+        rows.flat_map(|(_, row)| &row.wants).any(|queued| {
+            matches!(&queued.want.need, Need::Reader { position, .. } if position.strong_count() > 0)
+        })
+    }
+
+    /// The backends that the next step must know about.
+    pub(super) fn backends(&self) -> BTreeSet<BackendId> {
+        let mut backends: BTreeSet<_> = self.speeds.busy().collect();
+        let mut last = None;
+        for queued in self.rows.values().flat_map(|row| &row.wants) {
+            let object = &queued.want.object;
+            if last.replace(Arc::as_ptr(object)) != Some(Arc::as_ptr(object)) {
+                backends.extend(object.record().shards.iter().map(|shard| shard.backend));
+            }
+        }
+        backends
+    }
+
+    /// Whether requests are in progress, whose speed has to be watched.
+    pub(super) fn is_busy(&self) -> bool {
+        self.speeds.busy().next().is_some()
+    }
+
+    /// When requested bytes last arrived.
+    pub(super) const fn progress(&self) -> Option<Instant> {
+        self.speeds.progress()
+    }
+
+    /// Size of the pieces in memory.
+    pub(super) fn bytes(&self) -> usize {
+        let slots = self.rows.values().flat_map(|row| &row.slots);
+        slots.flat_map(|slot| &slot.payload).map(Bytes::len).sum()
+    }
+
+    /// Drops the pieces in memory and the read-ahead.
+    pub(super) fn clear(&mut self) {
+        for row in self.rows.values_mut() {
+            row.degraded = false;
+            row.slots.iter_mut().for_each(|slot| slot.payload = None);
+            row.wants
+                .retain(|queued| matches!(queued.want.need, Need::Waiter(_)));
+        }
+    }
+
+    /// Returns the pieces to request now. `observed` describes the [`Schedule::backends`].
+    pub(super) fn step(
+        &mut self,
+        observed: &BTreeMap<BackendId, Observation>,
+        limit_bytes_per_s: Option<u64>,
+        now: Instant,
+    ) -> Vec<PieceRequest> {
+        self.steps += 1;
+        let forecast = self.speeds.forecast(observed, limit_bytes_per_s, now);
+        let mut rows: Vec<&mut Row> = self.rows.values_mut().collect();
+        let order = order_wants(&mut rows, now);
+        let mut plan = Plan::new(forecast, &rows, self.steps);
+        let (mut requests, mut hopeless) = (Vec::new(), Vec::new());
+        for (row_index, want_index) in order {
+            let row = &mut *rows[row_index];
+            row.wants[want_index].want.class = plan.class_of(row, want_index);
+            let want = &row.wants[want_index].want;
+            let is_waiter = matches!(want.need, Need::Waiter(_));
+            if !is_waiter && plan.kept_bytes >= PIECE_MEMORY_BYTES {
+                continue;
+            }
+            if !row.is_satisfied(want) {
+                if is_waiter {
+                    plan.hedge(row, want_index, &mut self.hedge_debt_bytes);
+                }
+                match plan.choose(row, want_index) {
+                    Some(shards) => requests.extend(shards.into_iter().filter_map(|shard| {
+                        plan.request(row, want_index, shard, &mut self.numbers)
+                    })),
+                    None if is_waiter => hopeless.push((row_index, want_index)),
+                    // The read that needs the piece tries again, and reports the failure.
+                    None => {}
+                }
+            }
+            plan.keep(row, want_index);
+        }
+        hopeless.sort_unstable();
+        for (row_index, want_index) in hopeless.into_iter().rev() {
+            refuse(rows[row_index].wants.swap_remove(want_index).want);
+        }
+        for request in &requests {
+            self.speeds.requested(request.backend);
+        }
+        self.evict();
+        requests
+    }
+
+    /// Drops pieces beyond the limit: first those of rows that nobody wants, last those that a reader will get to.
+    fn evict(&mut self) {
+        let (mut bytes, mut evictable) = (0, Vec::new());
+        for Row { slots, wants, .. } in self.rows.values_mut() {
+            for (shard, slot) in slots.iter_mut().enumerate() {
+                let Some(payload) = &slot.payload else {
+                    continue;
+                };
+                bytes += counted_bytes(payload.len());
+                if slot.kept_in != self.steps {
+                    let is_wanted = wants.iter().any(|queued| queued.want.piece.shard == shard);
+                    evictable.push(((is_wanted, !wants.is_empty(), slot.used_in), slot));
+                }
+            }
+        }
+        if bytes > PIECE_MEMORY_BYTES {
+            evictable.sort_by_key(|(order, _)| *order);
+        }
+        for (_, slot) in evictable {
+            if bytes <= PIECE_MEMORY_BYTES {
+                break;
+            }
+            bytes -= counted_bytes(slot.payload.take().map_or(0, |payload| payload.len()));
+        }
+        let is_used = |slot: &Slot| slot.payload.is_some() || slot.request.is_some();
+        self.rows
+            .retain(|_, row| !row.wants.is_empty() || row.slots.iter().any(is_used));
+    }
+}
+
+/// Drops the wants that have ended, and returns the active ones as indices of row and want, the most urgent one first.
+fn order_wants(rows: &mut [&mut Row], now: Instant) -> Vec<(usize, usize)> {
+    let mut order = Vec::new();
+    for (row_index, row) in rows.iter_mut().enumerate() {
+        row.wants.retain_mut(|queued| match &queued.want.need {
+            Need::Waiter(waiter) => !waiter.is_closed(),
+            Need::Reader { position, end } => {
+                let distance = position.upgrade().and_then(|at| at.distance(*end, now));
+                distance.inspect(|bytes| queued.rank = *bytes).is_some()
+            }
+        });
+        for (want_index, queued) in row.wants.iter().enumerate() {
+            let is_reader = matches!(queued.want.need, Need::Reader { .. });
+            let urgency = (queued.urgency, is_reader, queued.rank);
+            order.push((urgency, row_index, want_index));
+        }
+    }
+    order.sort_unstable();
+    let (mut active, mut ahead_bytes) = (Vec::with_capacity(order.len()), 0);
+    for ((_, is_reader, _), row_index, want_index) in order {
+        let queued = &mut rows[row_index].wants[want_index];
+        if is_reader {
+            ahead_bytes += counted_bytes(queued.want.piece_bytes()) as u64;
+            queued.active = ahead_bytes <= AHEAD_BYTES_MAX;
+        }
+        active.extend(queued.active.then_some((row_index, want_index)));
+    }
+    active
+}
+
+/// Tells a waiter that too few shards are left.
+fn refuse(want: Want) {
+    let geometry = want.object.record().geometry;
+    let failed: Vec<_> = (0..geometry.total())
+        .filter(|shard| !want.may_use(*shard))
+        .collect();
+    let few = TooFewShards {
+        row: want.piece.piece,
+        usable: geometry.total() - failed.len(),
+        needed: geometry.data(),
+        failed,
+    };
+    let reasons: Vec<_> = want.failed.into_iter().map(|(_, reason)| reason).collect();
+    if let Need::Waiter(waiter) = want.need {
+        // The read may have been given up.
+        let _ = waiter.send(Err(FetchError::TooFewShards(few, reasons.join("; "))));
+    }
+}
+
+/// What one backend has to deliver.
+#[derive(Debug, Default)]
+struct Load {
+    /// Requested bytes, by class.
+    requested: [f64; Class::ALL.len()],
+    /// Bytes that this step has chosen and not requested.
+    waiting: f64,
+}
+
+/// The state of one step.
+struct Plan {
+    step: u64,
+    forecast: Forecast,
+    in_flight: Vec<InFlight>,
+    loads: BTreeMap<BackendId, Load>,
+    /// Requested bytes by class, without those of silent backends.
+    link_load: [f64; Class::ALL.len()],
+    /// Bytes of the pieces that must stay in memory, or will have to.
+    kept_bytes: usize,
+    /// Most bytes that each class may request, except [`Class::Read`].
+    link_window: f64,
+}
+
+impl Plan {
+    fn new(forecast: Forecast, rows: &[&mut Row], step: u64) -> Self {
+        let round_trips = forecast.backends.values().map(|speed| speed.round_trip_s);
+        let round_trips_s = WINDOW_ROUND_TRIPS * round_trips.fold(0.0, f64::max);
+        let link_window = forecast.link_bytes_per_s * (round_trips_s + LINK_WINDOW_S)
+            + LINK_WINDOW_PIECES * f64::from(PIECE_BYTES);
+        let mut plan = Self {
+            step,
+            forecast,
+            in_flight: Vec::new(),
+            loads: BTreeMap::new(),
+            link_load: Default::default(),
+            kept_bytes: 0,
+            link_window,
+        };
+        let slots = rows.iter().flat_map(|row| &row.slots);
+        for request in slots.filter_map(|slot| slot.request) {
+            plan.count(request);
+        }
+        plan
+    }
+
+    fn count(&mut self, request: InFlight) {
+        self.in_flight.push(request);
+        let load = self.loads.entry(request.backend).or_default();
+        load.requested[request.class as usize] += request.bytes;
+        if !self.forecast.backends[&request.backend].silent {
+            self.link_load[request.class as usize] += request.bytes;
+        }
+    }
+
+    /// Describes one piece of the row from the view of a want.
+    fn offer(&self, row: &Row, want: &Want, shard: usize) -> Offer {
+        let (place, slot) = (&want.object.record().shards[shard], &row.slots[shard]);
+        let backend = slot
+            .request
+            .map_or(place.backend, |request| request.backend);
+        let speed = self.forecast.backends[&backend];
+        let is_waiter = matches!(want.need, Need::Waiter(_));
+        let supply = match slot.request {
+            _ if !want.may_use(shard) => Supply::Failed,
+            _ if slot.payload.is_some() => Supply::Here,
+            Some(request) if request.hedged || (is_waiter && speed.silent) => Supply::Late,
+            Some(_) => Supply::Coming,
+            None if slot.chosen_in == self.step => Supply::Coming,
+            None => Supply::Available,
+        };
+        let backlog_bytes = self.loads.get(&backend).map_or(0.0, |load| {
+            let before: f64 = load.requested[..=want.class as usize].iter().sum();
+            (before - speed.partial_bytes).max(0.0) + load.waiting
+        });
+        Offer {
+            supply,
+            speed,
+            backlog_bytes,
+            last_resort: speed.silent || speed.avoided || place.state != ShardState::Stored,
+        }
+    }
+
+    /// Describes the whole row from the view of a want.
+    fn offers(&self, row: &Row, want: &Want) -> RowOffers {
+        let shards = 0..want.object.record().shards.len();
+        let offers: Vec<_> = shards.map(|shard| self.offer(row, want, shard)).collect();
+        let data_shards = want.object.record().geometry.data();
+        let is_open = |shard: &usize| {
+            let mut wants = row.wants.iter();
+            !matches!(offers[*shard].supply, Supply::Here | Supply::Coming)
+                && wants.any(|other| other.active && other.want.piece.shard == *shard)
+        };
+        RowOffers {
+            open_wants: (0..data_shards).filter(is_open).count(),
+            offers,
+            data_shards,
+            piece_bytes: want.piece_bytes() as f64,
+            link_bytes_per_s: self.forecast.link_bytes_per_s,
+        }
+    }
+
+    fn link_has_room(&self, class: Class) -> bool {
+        class == Class::Read || self.link_load[class as usize] < self.link_window
+    }
+
+    /// The shards to request for a want; `None` if too few are left.
+    fn choose(&self, row: &mut Row, want_index: usize) -> Option<Vec<usize>> {
+        let want = &row.wants[want_index].want;
+        let shard = want.piece.shard;
+        let own = self.offer(row, want, shard);
+        row.degraded |= own.supply == Supply::Late;
+        // Most wants of most steps end here, which keeps a step cheap.
+        if own.supply == Supply::Coming || !self.link_has_room(want.class) {
+            return Some(Vec::new());
+        }
+        match own.is_obvious() {
+            true => Some(vec![shard]),
+            false => self.offers(row, want).choose(shard),
+        }
+    }
+
+    /// Stops waiting for the requests that keep a program waiting although other backends are far faster.
+    fn hedge(&self, row: &mut Row, want_index: usize, debt_bytes: &mut f64) {
+        let want = &row.wants[want_index].want;
+        if want.class != Class::Read {
+            return;
+        }
+        let direct = row.slots[want.piece.shard].request;
+        let awaited = match direct {
+            Some(request) if !request.hedged => want.piece.shard..want.piece.shard + 1,
+            _ => 0..want.object.record().shards.len(),
+        };
+        for shard in awaited {
+            let Some(request) = row.slots[shard].request.filter(|request| !request.hedged) else {
+                continue;
+            };
+            if request.class == Class::ReadAhead && self.most_backends_read_ahead(want) {
+                continue;
+            }
+            let speed = self.forecast.backends[&request.backend];
+            let before = self
+                .in_flight
+                .iter()
+                .filter(|other| other.backend == request.backend && other.number <= request.number);
+            let left_bytes = before.map(|other| other.bytes).sum::<f64>() - speed.partial_bytes;
+            let offers = self.offers(row, want);
+            let expected = offers.count(Supply::Here) + offers.count(Supply::Coming);
+            let cost = (offers.data_shards + 1).saturating_sub(expected) as f64 * request.bytes;
+            if *debt_bytes < HEDGE_BURST_BYTES && offers.is_outpaced(shard, 0.0, left_bytes) {
+                *debt_bytes += cost;
+                row.slots[shard].request = Some(InFlight {
+                    hedged: true,
+                    ..request
+                });
+            }
+        }
+    }
+
+    /// The class of the requests for a want. A sequential reader that has caught up with its read-ahead only goes first
+    /// within that class: a more urgent connection would start with a small window, and all read-ahead would give way.
+    fn class_of(&self, row: &Row, want_index: usize) -> Class {
+        let QueuedWant { want, urgency, .. } = &row.wants[want_index];
+        let is_reader = |other: &&QueuedWant| matches!(other.want.need, Need::Reader { .. });
+        let mut ahead = row.wants.iter().filter(is_reader).peekable();
+        // The kernel sends several reads at once, so the reader may have passed this piece already.
+        let has_caught_up = *urgency == Class::Read
+            && ahead.peek().is_some()
+            && ahead.all(|other| other.want.piece != want.piece || other.rank <= NEAR_BYTES);
+        match has_caught_up && self.most_backends_read_ahead(want) {
+            true => Class::ReadAhead,
+            false => *urgency,
+        }
+    }
+
+    /// Whether more than half of the backends of a want are busy with read-ahead. The link is then in use while a
+    /// sequential reader waits, and a hedge would only add bytes.
+    fn most_backends_read_ahead(&self, want: &Want) -> bool {
+        let shards = &want.object.record().shards;
+        let loads = shards
+            .iter()
+            .filter_map(|place| self.loads.get(&place.backend));
+        let busy = loads.filter(|load| load.requested[Class::ReadAhead as usize] > 0.0);
+        2 * busy.count() > shards.len()
+    }
+
+    /// Marks a piece as chosen, and returns its request if the windows have room for it.
+    fn request(
+        &mut self,
+        row: &mut Row,
+        want_index: usize,
+        shard: usize,
+        numbers: &mut u64,
+    ) -> Option<PieceRequest> {
+        let want = &row.wants[want_index].want;
+        let backend = want.object.record().shards[shard].backend;
+        let (class, bytes) = (want.class, want.piece_bytes() as f64);
+        let speed = self.forecast.backends[&backend];
+        let round_trips_s = WINDOW_ROUND_TRIPS * speed.round_trip_s;
+        let window = speed.pace * (round_trips_s + WINDOW_SLACK_S) + f64::from(PIECE_BYTES);
+        let link_has_room = self.link_has_room(class);
+        let load = self.loads.entry(backend).or_default();
+        row.slots[shard].chosen_in = self.step;
+        if load.requested[class as usize] >= window || !link_has_room {
+            load.waiting += bytes;
+            return None;
+        }
+        *numbers += 1;
+        let request = InFlight {
+            backend,
+            class,
+            bytes,
+            number: *numbers,
+            hedged: false,
+        };
+        row.slots[shard].request = Some(request);
+        self.count(request);
+        Some(PieceRequest {
+            object: Arc::clone(&want.object),
+            piece: PieceRef {
+                shard,
+                ..want.piece
+            },
+            backend,
+            class,
+            span: want.span.clone(),
+        })
+    }
+
+    /// Keeps in memory what a want will be served from: its own piece, or else the whole row.
+    fn keep(&mut self, row: &mut Row, want_index: usize) {
+        let (want, step) = (&row.wants[want_index].want, self.step);
+        let is_expected = |slot: &Slot| {
+            slot.payload.is_some() || slot.request.is_some() || slot.chosen_in == step
+        };
+        let own = &row.slots[want.piece.shard];
+        let is_direct = want.may_use(want.piece.shard)
+            && is_expected(own)
+            && (own.payload.is_some() || matches!(want.need, Need::Reader { .. }));
+        for (shard, slot) in row.slots.iter_mut().enumerate() {
+            if (shard == want.piece.shard || !is_direct)
+                && is_expected(slot)
+                && slot.kept_in != step
+            {
+                slot.kept_in = step;
+                self.kept_bytes += counted_bytes(want.piece_bytes());
+            }
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Checks a whole volume with a read-only session of its own, so that the writer goes on undisturbed.
+//!
+//! ```text
+//! all records: shards, hashes, placement [-> repair] -> journals: one history -> newest namespace: consistency, and which files use what is lost
+//! ```
+
+pub(crate) mod history;
+mod stripes;
+
+use crate::cluster::all_records;
+use crate::compaction::audit::audit;
+use crate::error::MountError;
+use crate::salvage::checksum;
+use crate::session::Session;
+use qsfs_fs::namespace::{Ino, Owner};
+use qsfs_fs::store_api::DataExtent;
+use qsfs_proto::identity::Identity;
+use qsfs_zstor::id::DatafileId;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use stripes::{BadStripe, StripeChecker};
+
+/// Most looks at the newest namespace. The writer may release a datafile between reading the namespace and listing the records.
+const LOOKS_MAX: usize = 4;
+/// Older versions counted ids from 1, and could use one twice. Higher ids are unique, and not worth the traffic of a
+/// comparison.
+const COUNTED_ID_MAX: DatafileId = DatafileId(1 << 28);
+
+/// What to check.
+pub struct FsckOptions<'a> {
+    /// The certificate for the backends.
+    pub identity: &'a Identity,
+    /// Percentage of the datafiles that is read and decrypted.
+    pub read_percent: f64,
+    /// Have bad shards rebuilt, and wait for it.
+    pub repair: bool,
+    /// Gets the bytes of the datafiles that are checked, and of all.
+    pub progress: &'a dyn Fn(u64, u64),
+}
+
+/// What was found.
+#[derive(Debug, Default, Serialize)]
+pub struct FsckReport {
+    /// Number of files and directories.
+    pub inodes: u64,
+    /// Number of datafiles that were checked.
+    pub datafiles: u64,
+    /// Bytes that were read and decrypted.
+    pub read_bytes: u64,
+    /// Number of datafiles that were repaired.
+    pub repaired: u64,
+    /// What is wrong, one sentence each.
+    pub problems: Vec<String>,
+    /// The files of which some bytes cannot be read.
+    pub unreadable_files: Vec<String>,
+    /// The snapshots with earlier versions of files that cannot be read.
+    pub unreadable_snapshots: Vec<String>,
+}
+
+/// Who uses bytes that cannot be read.
+#[derive(Default)]
+struct Affected {
+    files: BTreeSet<Ino>,
+    snapshots: BTreeSet<u64>,
+    /// Datafiles that have no record, or a shorter one than is used.
+    unrecorded: BTreeSet<DatafileId>,
+}
+
+/// Blocks while it scans the namespace.
+pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckReport, MountError> {
+    let (mut report, namespace) = (FsckReport::default(), session.filesystem.namespace());
+    session.stop_following().await;
+    let context = &session.context;
+    let checker = StripeChecker { context, options };
+    let bad = checker.run(&mut report).await?;
+    // Not through the fetcher of the session, which would have bad shards rebuilt.
+    let (clients, key) = (checker.clients().await?, context.key.lock().clone());
+    let stored_crc = async |extent: DataExtent| {
+        if extent.datafile > COUNTED_ID_MAX {
+            return None;
+        }
+        let ids = [extent.datafile];
+        let record = context
+            .cluster
+            .records(context.volume, &ids)
+            .await
+            .ok()?
+            .pop()?;
+        if extent.offset + u64::from(extent.bytes) > record.plain_bytes {
+            return None;
+        }
+        checksum(&clients, &key, &record, extent).await.ok()
+    };
+    let foreign = history::check(
+        session,
+        options.read_percent,
+        stored_crc,
+        &mut report.problems,
+    )
+    .await?;
+    let (mut affected, mut followed) = (Affected::default(), Ok(()));
+    for _ in 0..LOOKS_MAX {
+        followed = session.follow_now().await;
+        let before =
+            std::mem::replace(&mut affected, find_affected(session, &bad, &foreign).await?);
+        if followed.is_ok() && affected.unrecorded.is_subset(&before.unrecorded) {
+            break;
+        }
+    }
+    let problems = &mut report.problems;
+    problems.extend(
+        followed
+            .err()
+            .map(|error| format!("the newest changes cannot be read: {error}")),
+    );
+    problems.extend(session.recovery.gap.map(|gap| {
+        format!(
+            "operations {} to {} of the journal are missing",
+            gap.after + 1,
+            gap.before - 1
+        )
+    }));
+    problems.extend(
+        affected
+            .unrecorded
+            .iter()
+            .map(|id| format!("datafile {id}: files use bytes of which metad has no record")),
+    );
+    problems.extend(
+        audit(namespace)?
+            .miscounted
+            .iter()
+            .map(|id| format!("datafile {id}: its live bytes are counted wrongly")),
+    );
+    let contradictions = namespace.contradictions()?;
+    let paths: BTreeMap<_, _> = namespace
+        .paths(&contradictions.keys().copied().collect())?
+        .into_iter()
+        .map(|(path, ino)| (ino, path))
+        .collect();
+    problems.extend(contradictions.iter().map(|(ino, what)| {
+        format!(
+            "inode {} (/{}): {what}",
+            ino.0,
+            paths.get(ino).cloned().unwrap_or_default().display()
+        )
+    }));
+    report.unreadable_files = namespace
+        .paths(&affected.files)?
+        .keys()
+        .map(|path| path.display().to_string())
+        .collect();
+    let snapshots = session
+        .filesystem
+        .snapshots()?
+        .into_iter()
+        .filter(|snapshot| affected.snapshots.contains(&snapshot.number));
+    report.unreadable_snapshots = snapshots
+        .map(|snapshot| String::from_utf8_lossy(&snapshot.name).into_owned())
+        .collect();
+    report.inodes = namespace.inodes();
+    Ok(report)
+}
+
+async fn find_affected(
+    session: &Session,
+    bad: &BTreeMap<DatafileId, BadStripe>,
+    foreign: &BTreeSet<DatafileId>,
+) -> Result<Affected, MountError> {
+    let records = all_records(
+        session.context.cluster.as_ref(),
+        session.context.volume,
+        None,
+    )
+    .await;
+    let records = records.map_err(MountError::metad("list the volume's records"))?;
+    let sizes: BTreeMap<_, _> = records
+        .iter()
+        .map(|record| (record.datafile, record.plain_bytes))
+        .collect();
+    let mut affected = Affected::default();
+    session
+        .filesystem
+        .namespace()
+        .references(&mut |owner, extent| {
+            let (datafile, end) = (extent.datafile, extent.offset + extent.bytes);
+            let in_tail = || {
+                session.local().has_received(&DataExtent {
+                    datafile,
+                    offset: end,
+                    bytes: 0,
+                    crc: 0,
+                })
+            };
+            let is_unrecorded = sizes
+                .get(&datafile)
+                .map_or_else(|| !in_tail(), |bytes| *bytes < end);
+            affected
+                .unrecorded
+                .extend(is_unrecorded.then_some(datafile));
+            if is_unrecorded
+                || foreign.contains(&datafile)
+                || bad
+                    .get(&datafile)
+                    .is_some_and(|stripe| stripe.has_lost(extent.offset..end))
+            {
+                match owner {
+                    Owner::File(range) => affected.files.insert(range.ino),
+                    Owner::Snapshot(former) => affected.snapshots.insert(former.snapshot),
+                };
+            }
+            ControlFlow::Continue(())
+        })?;
+    Ok(affected)
+}

@@ -1,0 +1,87 @@
+//! Looks for two histories that were mixed, as writers of older versions could leave them after a fork.
+//!
+//! The shards of such a volume are whole. But its journals hold an operation twice, or a datafile does not have the
+//! bytes that the journal has named.
+
+use crate::error::MountError;
+use crate::recover::replay::{MetaDatafile, visit};
+use crate::session::Session;
+use crate::store::append::KIND_RECORD;
+use crate::store::layout::Stage;
+use qsfs_fs::namespace::Operation;
+use qsfs_fs::store_api::DataExtent;
+use qsfs_zstor::id::{DatafileId, Stream};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The first and the last extent of a datafile in the newest journal that names it. Older journals may mean a released
+/// datafile whose id an older version has used again.
+type ExtentSamples = BTreeMap<DatafileId, [DataExtent; 2]>;
+
+/// Adds what contradicts itself in the journals since the checkpoint to `problems`, and returns the datafiles that have
+/// other bytes than the journal says. Of `read_percent` percent of the datafiles, two extents are read with
+/// `stored_crc`, which returns `None` for bytes that it does not read.
+pub(crate) async fn check(
+    session: &Session,
+    read_percent: f64,
+    stored_crc: impl AsyncFn(DataExtent) -> Option<u32>,
+    problems: &mut Vec<String>,
+) -> Result<BTreeSet<DatafileId>, MountError> {
+    let mut foreign = BTreeSet::new();
+    for (id, extents) in scan_journals(session, problems)? {
+        let is_live = session.filesystem.namespace().live_bytes(id)? > 0;
+        if !is_live || rand::random_range(0.0..100.0) >= read_percent {
+            continue;
+        }
+        let [first, last] = extents;
+        for extent in [first].into_iter().chain((last != first).then_some(last)) {
+            if stored_crc(extent)
+                .await
+                .is_some_and(|crc| crc != extent.crc)
+            {
+                foreign.insert(id);
+            }
+        }
+    }
+    problems.extend(foreign.iter().map(|id| {
+        format!("datafile {id}: it has other bytes than were written to the files that use it")
+    }));
+    Ok(foreign)
+}
+
+fn scan_journals(
+    session: &Session,
+    problems: &mut Vec<String>,
+) -> Result<ExtentSamples, MountError> {
+    let store = session.local();
+    let (mut samples, mut last) = (ExtentSamples::new(), 0);
+    for file in store.catalog().at(Stream::Meta, Stage::Pushed) {
+        let journal = MetaDatafile {
+            id: file.name.id,
+            path: store.path_of(&file),
+        };
+        let (mut named, mut repeated) = (ExtentSamples::new(), None);
+        visit(store.media(), &journal, |frame| {
+            if frame.kind != KIND_RECORD {
+                return Ok(());
+            }
+            let operation = Operation::decode(frame.payload)?;
+            if operation.sequence <= last {
+                repeated.get_or_insert(operation.sequence);
+            }
+            last = last.max(operation.sequence);
+            for extent in operation.extents() {
+                named.entry(extent.datafile).or_insert([*extent; 2])[1] = *extent;
+            }
+            Ok(())
+        })?;
+        samples.extend(named);
+        problems.extend(repeated.map(|sequence| {
+            format!(
+                "journal {} repeats operation {sequence} of an earlier journal: two writers have continued the same state, and files \
+                 that were written since may be wrong",
+                journal.id
+            )
+        }));
+    }
+    Ok(samples)
+}

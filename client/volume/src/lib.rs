@@ -1,0 +1,30 @@
+//! A volume on a client: session, local store, push, fetch, compaction and tail. It has no FUSE.
+//!
+//! `docs/architecture.md` shows how a write and a read pass through the modules.
+
+pub mod backends;
+pub mod backlog;
+pub mod cache;
+pub mod certificate;
+pub mod cluster;
+pub mod compaction;
+pub mod control;
+pub mod error;
+pub mod fetch;
+mod former_names;
+pub mod fsck;
+pub mod kit;
+pub mod lease;
+pub mod push;
+pub mod recover;
+pub mod salvage;
+pub mod session;
+pub mod space_check;
+pub mod state;
+pub mod store;
+pub mod stranded;
+pub mod tail;
+#[cfg(test)]
+pub(crate) mod testing;
+pub mod unpushed;
+pub mod volume_store;

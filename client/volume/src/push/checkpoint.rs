@@ -1,0 +1,114 @@
+//! Checkpoints: dumps of the namespace in the meta stream, so that recovery does not read the journal from its beginning.
+//!
+//! ```text
+//! rotate (journal J closes, id C is reserved) -> dump of the rows at sequence s >= end of J -> write C -> rotate data -> close C
+//! recovery:  load C, then replay every journal with a higher id; records up to s are skipped
+//! ```
+//!
+//! A checkpoint is a meta datafile with the frames begin(sequence), rows, end(number of row frames). Like any meta datafile it is committed
+//! after all data it names. The head's `recover_from` then moves to it.
+
+use crate::store::LocalStore;
+use crate::store::append::{KIND_CHECKPOINT_BEGIN, KIND_CHECKPOINT_END, KIND_CHECKPOINT_ROWS};
+use qsfs_disk::datafile::{Datafile, DatafileError};
+use qsfs_fs::namespace::{Namespace, NamespaceError, RowDump};
+use qsfs_fs::store_api::StoreError;
+use qsfs_zstor::id::DatafileId;
+
+/// A checkpoint is due when the journals since the last one hold so many bytes ...
+pub const JOURNAL_BYTES_MIN: u64 = 32 << 20;
+/// ... and so many times the bytes of the last checkpoint.
+pub const CHECKPOINT_FACTOR: u64 = 4;
+/// Beyond this size, journals may grow only to that fraction of the checkpoint: a takeover replays them, which is slower than loading it.
+const LONG_JOURNAL_BYTES: u64 = 256 << 20;
+
+/// Why no checkpoint was taken. The next seal tries again.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckpointError {
+    /// The namespace cannot be dumped.
+    #[error("dump the namespace: {0}")]
+    Namespace(#[from] NamespaceError),
+    /// The file cannot be created.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The file cannot be written.
+    #[error("write the checkpoint: {0}")]
+    Write(#[from] DatafileError),
+}
+
+/// Whether a checkpoint is due.
+pub const fn due(journal_bytes: u64, last_checkpoint_bytes: u64) -> bool {
+    if journal_bytes >= LONG_JOURNAL_BYTES {
+        return journal_bytes >= last_checkpoint_bytes / CHECKPOINT_FACTOR;
+    }
+    journal_bytes >= JOURNAL_BYTES_MIN
+        && journal_bytes >= last_checkpoint_bytes.saturating_mul(CHECKPOINT_FACTOR)
+}
+
+/// Opens the checkpoint gate again if no checkpoint was handed over, also after a panic: while it is closed, no journal is sealed.
+struct Abandon<'a>(Option<&'a LocalStore>);
+
+impl Drop for Abandon<'_> {
+    fn drop(&mut self) {
+        if let Some(store) = self.0 {
+            store.abandon_checkpoint();
+        }
+    }
+}
+
+/// Takes a checkpoint. Blocking. Does not block writes, but no journal is closed meanwhile.
+pub fn take(store: &LocalStore, namespace: &Namespace) -> Result<DatafileId, CheckpointError> {
+    let id = store.rotate_for_checkpoint();
+    let mut unfinished = Abandon(Some(store));
+    let file = dump(store, namespace, id)?;
+    let barrier = store.rotate_data();
+    unfinished.0 = None;
+    store.close_checkpoint(id, file, barrier);
+    Ok(id)
+}
+
+fn dump(
+    store: &LocalStore,
+    namespace: &Namespace,
+    id: DatafileId,
+) -> Result<Datafile, CheckpointError> {
+    let rows = namespace.dump()?;
+    let mut file = store.create_meta(id)?;
+    if let Err(error) = write(&mut file, rows) {
+        let path = file.path().to_owned();
+        drop(file);
+        if let Err(error) = store.media().remove(&path) {
+            tracing::warn!(path = %path.display(), %error, "cannot remove an unfinished checkpoint");
+        }
+        return Err(error);
+    }
+    Ok(file)
+}
+
+fn write(file: &mut Datafile, rows: RowDump) -> Result<(), CheckpointError> {
+    file.append(KIND_CHECKPOINT_BEGIN, &[&rows.sequence().to_le_bytes()])?;
+    let mut batches = 0_u64;
+    for batch in rows {
+        file.append(KIND_CHECKPOINT_ROWS, &[&batch?])?;
+        batches += 1;
+    }
+    file.append(KIND_CHECKPOINT_END, &[&batches.to_le_bytes()])?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_is_due_by_bytes_and_by_share() {
+        assert!(!due(JOURNAL_BYTES_MIN - 1, 0));
+        assert!(due(
+            JOURNAL_BYTES_MIN,
+            JOURNAL_BYTES_MIN / CHECKPOINT_FACTOR
+        ));
+        assert!(!due(JOURNAL_BYTES_MIN, JOURNAL_BYTES_MIN));
+        assert!(due(LONG_JOURNAL_BYTES, 4 * LONG_JOURNAL_BYTES));
+        assert!(!due(LONG_JOURNAL_BYTES, 5 * LONG_JOURNAL_BYTES));
+    }
+}

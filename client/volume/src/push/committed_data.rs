@@ -1,0 +1,168 @@
+//! Which data datafiles are committed, and which of them no file uses any more.
+//!
+//! A datafile is released only if two calculations agree that nothing refers to it: the live bytes that the namespace
+//! counts with every operation, and a scan of all files ([`crate::compaction`]). What both found dead stays dead,
+//! because new references are only made to bytes that were just written or that a file still uses.
+
+use parking_lot::Mutex;
+use qsfs_fs::namespace::{Namespace, NamespaceError, RECORD_BYTES_MAX};
+use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::record::EncodingRecord;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Released datafiles in one journal record. An id takes up to 10 bytes.
+const RELEASED_PER_RECORD: usize = RECORD_BYTES_MAX / 16;
+
+/// Size of a committed datafile.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct DatafileSize {
+    /// Its bytes.
+    pub plain: u64,
+    /// Bytes of its object, which is compressed and encrypted.
+    pub object: u64,
+    /// At least so many of its bytes are dead, as a scan has found. The counters of the namespace miss them if other bytes are shared.
+    pub dead: u64,
+}
+
+/// See the module. Shared by the push queue, which commits and releases, the session, which seals, and compaction.
+#[derive(Debug)]
+pub struct CommittedData {
+    namespace: Arc<Namespace>,
+    datafiles: Mutex<BTreeMap<DatafileId, DatafileSize>>,
+    /// Those that a scan of all files found unused.
+    unused: Mutex<BTreeSet<DatafileId>>,
+    /// Released, and not yet noted in the journal.
+    released: Mutex<Vec<DatafileId>>,
+}
+
+impl CommittedData {
+    /// The data datafiles among these records.
+    pub fn new<'a>(
+        namespace: Arc<Namespace>,
+        records: impl IntoIterator<Item = &'a EncodingRecord>,
+    ) -> Self {
+        Self {
+            namespace,
+            datafiles: Mutex::new(data_of(records).collect()),
+            unused: Mutex::default(),
+            released: Mutex::default(),
+        }
+    }
+
+    /// Replaces all by the data datafiles among these records.
+    pub fn replace<'a>(&self, records: impl IntoIterator<Item = &'a EncodingRecord>) {
+        *self.datafiles.lock() = data_of(records).collect();
+    }
+
+    /// Adds what was committed.
+    pub(crate) fn add<'a>(&self, records: impl IntoIterator<Item = &'a EncodingRecord>) {
+        self.datafiles.lock().extend(data_of(records));
+    }
+
+    /// All with their sizes.
+    pub fn all(&self) -> BTreeMap<DatafileId, DatafileSize> {
+        self.datafiles.lock().clone()
+    }
+
+    /// Their number.
+    pub(crate) fn count(&self) -> usize {
+        self.datafiles.lock().len()
+    }
+
+    /// All sizes together.
+    pub fn total(&self) -> DatafileSize {
+        let datafiles = self.datafiles.lock();
+        let add = |sum: DatafileSize, size: &DatafileSize| DatafileSize {
+            plain: sum.plain.saturating_add(size.plain),
+            object: sum.object.saturating_add(size.object),
+            dead: sum.dead.saturating_add(size.dead),
+        };
+        datafiles.values().fold(DatafileSize::default(), add)
+    }
+
+    /// Notes how many bytes of a datafile a scan found in use. This guides compaction, and never leads to a release.
+    pub fn found_used(&self, datafile: DatafileId, bytes: u64) {
+        if let Some(size) = self.datafiles.lock().get_mut(&datafile) {
+            size.dead = size.plain.saturating_sub(bytes);
+        }
+    }
+
+    /// Notes what a scan of all files found unused, and returns the bytes of what is new among it. The scan must have
+    /// begun after every write to these datafiles was in the journal.
+    pub fn found_unused(&self, datafiles: impl IntoIterator<Item = DatafileId>) -> u64 {
+        let (committed, mut unused) = (self.datafiles.lock(), self.unused.lock());
+        let new = datafiles.into_iter().filter(|id| unused.insert(*id));
+        new.filter_map(|id| Some(committed.get(&id)?.plain)).sum()
+    }
+
+    /// Those without a live byte of which no scan has confirmed it yet, with their sizes.
+    pub fn unconfirmed(&self) -> Result<BTreeMap<DatafileId, DatafileSize>, NamespaceError> {
+        let mut dead = self.datafiles.lock().clone();
+        let unused = self.unused.lock().clone();
+        dead.retain(|id, _| !unused.contains(id));
+        for (id, bytes) in self.namespace.live_datafiles()? {
+            if bytes > 0 {
+                dead.remove(&id);
+            }
+        }
+        Ok(dead)
+    }
+
+    /// Those that may be released.
+    pub fn dead(&self) -> Vec<DatafileId> {
+        let unused: Vec<DatafileId> = self.unused.lock().iter().copied().collect();
+        self.still_dead(&unused)
+    }
+
+    /// Of these datafiles, those that are committed and without a live byte now.
+    pub(super) fn still_dead(&self, datafiles: &[DatafileId]) -> Vec<DatafileId> {
+        let committed = self.datafiles.lock();
+        let dead = |id: &&DatafileId| {
+            committed.contains_key(*id) && matches!(self.namespace.live_bytes(**id), Ok(0))
+        };
+        datafiles.iter().filter(dead).copied().collect()
+    }
+
+    /// Size of these datafiles, as far as they are committed and have no live byte now.
+    pub fn dead_bytes(&self, datafiles: &[DatafileId]) -> u64 {
+        let dead = self.still_dead(datafiles);
+        let committed = self.datafiles.lock();
+        dead.iter()
+            .filter_map(|id| Some(committed.get(id)?.plain))
+            .sum()
+    }
+
+    /// Removes what metad released.
+    pub(super) fn release(&self, datafiles: &[DatafileId]) {
+        let (mut committed, mut unused) = (self.datafiles.lock(), self.unused.lock());
+        for id in datafiles {
+            committed.remove(id);
+            unused.remove(id);
+        }
+        self.released.lock().extend(datafiles);
+    }
+
+    /// What was released and not taken yet, as much as one journal record holds.
+    pub fn take_released(&self) -> Vec<DatafileId> {
+        let mut released = self.released.lock();
+        let left = released.len().saturating_sub(RELEASED_PER_RECORD);
+        released.split_off(left)
+    }
+}
+
+fn data_of<'a>(
+    records: impl IntoIterator<Item = &'a EncodingRecord>,
+) -> impl Iterator<Item = (DatafileId, DatafileSize)> {
+    records
+        .into_iter()
+        .filter(|record| record.stream == Stream::Data)
+        .map(|record| {
+            let size = DatafileSize {
+                plain: record.plain_bytes,
+                object: record.object_bytes,
+                dead: 0,
+            };
+            (record.datafile, size)
+        })
+}

@@ -1,0 +1,478 @@
+//! Recovery: brings a state directory, in whatever condition, to a complete namespace at the newest known operation.
+//!
+//! ```text
+//! 1. metad: head and records. If the volume went on without this state directory, set aside what was not pushed.
+//! 2. Fetch the meta datafiles from recover_from to the head that are not local.
+//! 3. Open the local store, which cuts the journal to a prefix.
+//! 4. Replay the journal. If it does not fit the namespace, rebuild that from the newest checkpoint first.
+//! ```
+//!
+//! An empty state directory and that of a killed mount are recovered in the same way. If the cluster was restored from a backup since,
+//! [`take_back`] comes first.
+
+pub(crate) mod history;
+pub(crate) mod replay;
+mod taken_back;
+
+use crate::error::MountError;
+use crate::fetch::{FetchError, Fetcher};
+use crate::store::StoreSettings;
+use crate::store::append::{KIND_RECORD, meta_header};
+use crate::store::fenced_data::set_aside;
+use crate::store::layout::{DatafileName, Stage, StateDir};
+use crate::store::open::{OpenContext, Opened, local_names, open};
+use futures::stream::{self, StreamExt, TryStreamExt};
+use history::{LocalHistory, set_followed};
+use qsfs_disk::datafile::Datafile;
+use qsfs_disk::media::{Media, OpenMode};
+use qsfs_fs::namespace::Namespace;
+use qsfs_proto::api::Volume;
+use qsfs_zstor::id::{DatafileId, Epoch, Stream};
+use qsfs_zstor::record::EncodingRecord;
+pub use replay::Gap;
+pub use replay::follow;
+use replay::{Loaded, load_namespace};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+pub use taken_back::take_back;
+
+/// Meta datafiles fetched at once.
+const FETCHES_MAX: usize = 4;
+/// Bytes of a meta datafile fetched at once.
+const FETCH_BYTES: u32 = 4 << 20;
+
+/// Input of [`recover`].
+#[derive(Clone)]
+pub struct RecoverFrom {
+    /// State directory.
+    pub dir: StateDir,
+    /// Disk.
+    pub media: Arc<dyn Media>,
+    /// The volume, read after the lease was acquired.
+    pub volume: Volume,
+    /// Its records: at least those of the meta stream from `recover_from` on, of all datafiles after the head, of local datafiles, and of
+    /// those that unpushed journals name.
+    pub records: Arc<Vec<EncodingRecord>>,
+    /// The newest epoch under which the local state was complete.
+    pub last_epoch: Epoch,
+    /// Settings of the store.
+    pub settings: StoreSettings,
+    /// Reads datafiles from their shards.
+    pub fetcher: Arc<Fetcher>,
+    /// Whether the cluster was ever restored from a backup: then local journals may name data that metad has no record of.
+    pub began_anew: bool,
+}
+
+/// What recovery did.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RecoveryReport {
+    /// Datafiles that were set aside because another writer took over before they were pushed.
+    pub set_aside: Vec<PathBuf>,
+    /// Meta datafiles fetched from shards.
+    pub fetched: u64,
+    /// Whether the namespace was rebuilt from a checkpoint or from the whole journal.
+    pub rebuilt: bool,
+    /// Sequence number of the newest operation.
+    pub sequence: u64,
+    /// Operations that are missing in the journals.
+    pub gap: Option<Gap>,
+}
+
+/// A recovered volume.
+pub struct Recovered {
+    /// The opened store.
+    pub opened: Opened,
+    /// The namespace.
+    pub namespace: Arc<Namespace>,
+    /// What recovery did.
+    pub report: RecoveryReport,
+}
+
+/// The datafiles in a state directory, and those that its unpushed journals name. Blocking.
+pub(crate) fn local_datafiles(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+) -> Result<BTreeSet<DatafileId>, MountError> {
+    let mut all = BTreeSet::new();
+    for name in local_names(media, dir)? {
+        all.insert(name.id);
+        if name.stream == Stream::Data || name.stage == Stage::Pushed {
+            continue;
+        }
+        // Opening the store reports what cannot be read.
+        let _ = Datafile::inspect(
+            media,
+            &dir.datafile(name),
+            meta_header(name.id),
+            &mut |frame| {
+                if frame.kind == KIND_RECORD {
+                    let extents = Namespace::record_extents(frame.payload).unwrap_or_default();
+                    all.extend(extents.iter().map(|extent| extent.datafile));
+                }
+            },
+        );
+    }
+    Ok(all)
+}
+
+/// Recovers a volume from its state directory and the cluster.
+pub async fn recover(from: RecoverFrom) -> Result<Recovered, MountError> {
+    recover_as(from, false).await
+}
+
+/// As [`recover`]. If `superseded`, what was not pushed is set aside even if no other writer has moved the head yet.
+pub(crate) async fn recover_as(
+    from: RecoverFrom,
+    superseded: bool,
+) -> Result<Recovered, MountError> {
+    if from.media.exists(&from.dir.received()) {
+        Namespace::reset(&from.dir.names())?;
+        crate::store::received::remove_all(from.media.as_ref(), &from.dir)?;
+    }
+    let mut report = RecoveryReport::default();
+    let by_id: BTreeMap<DatafileId, &EncodingRecord> = from
+        .records
+        .iter()
+        .map(|record| (record.datafile, record))
+        .collect();
+    let head = from.volume.head;
+    let written_by = by_id
+        .get(&head.datafile)
+        .map_or(Epoch(0), |record| record.epoch);
+    if superseded || written_by > from.last_epoch {
+        report.set_aside = keep_superseded(&from, &by_id)?;
+    }
+    adopt_committed(&from, &by_id)?;
+    reset_foreign_namespace(&from, &by_id)?;
+    drop_released(&from, &by_id)?;
+    let start = match from.began_anew {
+        true => taken_back::start(&from)?.max(head.recover_from),
+        false => head.recover_from,
+    };
+    let wanted: Vec<&EncodingRecord> = by_id
+        .range(start..=head.datafile.max(start))
+        .map(|(_, record)| *record)
+        .filter(|record| record.stream == Stream::Meta)
+        .collect();
+    report.fetched = fetch_missing(&from, &wanted).await?;
+    let task = tokio::task::spawn_blocking(move || {
+        let opened = open_store(&from, start)?;
+        let Loaded {
+            namespace,
+            rebuilt,
+            gap,
+        } = load_namespace(&from.dir, &opened.store, start)?;
+        report.rebuilt = rebuilt;
+        report.gap = gap;
+        report.sequence = namespace.applied_sequence();
+        Ok(Recovered {
+            opened,
+            namespace: Arc::new(namespace),
+            report,
+        })
+    });
+    task.await
+        .map_err(|error| MountError::Task(error.to_string()))?
+}
+
+/// Sets aside what was not pushed, because the volume went on without it. Local copies of committed datafiles stay.
+fn keep_superseded(
+    from: &RecoverFrom,
+    records: &BTreeMap<DatafileId, &EncodingRecord>,
+) -> Result<Vec<PathBuf>, MountError> {
+    // First, so that an interruption leaves no namespace without its journals.
+    Namespace::reset(&from.dir.names())?;
+    // Fetched by a recovery that was interrupted: not written by this client.
+    let theirs = |name: &DatafileName| {
+        let record = records.get(&name.id);
+        record.is_some_and(|record| record.epoch > from.last_epoch || record.stream != name.stream)
+    };
+    for name in local_names(&from.media, &from.dir)? {
+        if name.stage == Stage::Pushed && theirs(&name) {
+            remove(&from.media, &from.dir, name)?;
+        }
+    }
+    let label = format!("epoch-{}", from.last_epoch);
+    let moved = set_aside(&from.media, &from.dir, &label, |name| {
+        !records.contains_key(&name.id)
+    })?;
+    for path in &moved {
+        tracing::error!(
+            path = %path.display(),
+            "the volume went on without this datafile: another writer took over, or this state directory was put back to an earlier \
+             copy. It is kept aside, and `qsfs cache export` gets its files back"
+        );
+    }
+    Ok(moved)
+}
+
+/// Removes the namespace unless the newest local journal is part of the volume, or still to be pushed. Otherwise the
+/// namespace may be of another history, in which the same sequence numbers mean other operations.
+fn reset_foreign_namespace(
+    from: &RecoverFrom,
+    records: &BTreeMap<DatafileId, &EncodingRecord>,
+) -> Result<(), MountError> {
+    let local = LocalHistory::read(&from.media, &from.dir)?;
+    let fits = |name: DatafileName| {
+        let record = records.get(&name.id);
+        name.stage != Stage::Pushed || record.is_some_and(|record| local.is_same(name, record))
+    };
+    if !local.newest_meta().is_some_and(fits) {
+        Namespace::reset(&from.dir.names())?;
+    }
+    Ok(())
+}
+
+/// Marks sealed datafiles as pushed that metad has a record of: the last mount ended before it could do so.
+fn adopt_committed(
+    from: &RecoverFrom,
+    records: &BTreeMap<DatafileId, &EncodingRecord>,
+) -> Result<(), MountError> {
+    let committed = |name: &DatafileName| {
+        records
+            .get(&name.id)
+            .is_some_and(|record| record.stream == name.stream && record.epoch <= from.last_epoch)
+    };
+    let names = local_names(&from.media, &from.dir)?;
+    let sealed = names.iter().filter(|name| name.stage == Stage::Sealed);
+    let mut adopted = false;
+    for name in sealed.filter(|name| committed(name)) {
+        let pushed = DatafileName {
+            stage: Stage::Pushed,
+            ..*name
+        };
+        let path = from.dir.datafile(*name);
+        from.media
+            .rename(&path, &from.dir.datafile(pushed))
+            .map_err(|source| state_file("rename", &path, &source))?;
+        adopted = true;
+    }
+    if adopted {
+        let dir = from.dir.datafiles();
+        from.media
+            .sync_dir(&dir)
+            .map_err(|source| state_file("sync directory", &dir, &source))?;
+    }
+    Ok(())
+}
+
+/// Removes local copies of datafiles that were released since.
+fn drop_released(
+    from: &RecoverFrom,
+    records: &BTreeMap<DatafileId, &EncodingRecord>,
+) -> Result<(), MountError> {
+    let recover_from = from.volume.head.recover_from;
+    for name in local_names(&from.media, &from.dir)? {
+        let old = name.stream == Stream::Meta && name.id < recover_from;
+        if name.stage == Stage::Pushed && (old || !records.contains_key(&name.id)) {
+            remove(&from.media, &from.dir, name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes a local datafile with its checksums.
+pub(crate) fn remove(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+    name: DatafileName,
+) -> Result<(), MountError> {
+    let mut paths = vec![dir.datafile(name)];
+    let side = dir.page_sums(name.id);
+    if name.stream == Stream::Data && media.exists(&side) {
+        paths.push(side);
+    }
+    for path in paths {
+        media
+            .remove(&path)
+            .map_err(|source| state_file("remove", &path, &source))?;
+    }
+    Ok(())
+}
+
+fn state_file(step: &'static str, path: &Path, source: &std::io::Error) -> MountError {
+    MountError::StateFile {
+        step,
+        path: path.to_owned(),
+        reason: source.to_string(),
+    }
+}
+
+/// Removes damaged local copies of committed meta datafiles: they are fetched from their shards.
+fn drop_damaged(from: &RecoverFrom, wanted: &[&EncodingRecord]) -> Result<(), MountError> {
+    for record in wanted {
+        let name = DatafileName {
+            id: record.datafile,
+            stream: Stream::Meta,
+            stage: Stage::Pushed,
+        };
+        let path = from.dir.datafile(name);
+        if !from.media.exists(&path) {
+            continue;
+        }
+        if let Err(reason) = verify_pushed(&from.media, &path, record.datafile, record.plain_bytes)
+        {
+            tracing::warn!(
+                path = %path.display(), %reason,
+                "the local copy of a committed datafile is damaged; it is fetched again"
+            );
+            remove(&from.media, &from.dir, name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a committed meta datafile is complete and that every frame verifies.
+fn verify_pushed(
+    media: &Arc<dyn Media>,
+    path: &Path,
+    id: DatafileId,
+    pushed_bytes: u64,
+) -> Result<(), String> {
+    let file = media.open(path, OpenMode::Read);
+    let bytes = file.and_then(|file| file.length());
+    let bytes = bytes.map_err(|error| error.to_string())?;
+    if bytes != pushed_bytes {
+        return Err(format!("it has {bytes} bytes, {pushed_bytes} were pushed"));
+    }
+    let inspected = Datafile::inspect(media, path, meta_header(id), &mut |_| {});
+    let (_, report) = inspected.map_err(|error| error.to_string())?;
+    if report.torn_bytes_cut > 0 || !report.damaged.is_empty() {
+        return Err("its frames do not verify".to_owned());
+    }
+    Ok(())
+}
+
+async fn fetch_missing(from: &RecoverFrom, wanted: &[&EncodingRecord]) -> Result<u64, MountError> {
+    let datafiles = from.dir.datafiles();
+    from.media
+        .create_dir_all(&datafiles)
+        .map_err(|source| state_file("create", &datafiles, &source))?;
+    let newest = LocalHistory::read(&from.media, &from.dir)?.newest_meta();
+    if wanted.last().map(|record| record.datafile) > newest.map(|name| name.id) {
+        set_followed(&from.media, &from.dir, true)?;
+    }
+    drop_damaged(from, wanted)?;
+    let local: BTreeSet<DatafileId> = local_names(&from.media, &from.dir)?
+        .iter()
+        .map(|name| name.id)
+        .collect();
+    let missing: Vec<EncodingRecord> = wanted
+        .iter()
+        .filter(|record| !local.contains(&record.datafile))
+        .map(|record| (*record).clone())
+        .collect();
+    if missing.is_empty() {
+        return Ok(0);
+    }
+    tracing::info!(
+        datafiles = missing.len(),
+        "fetching meta datafiles from their shards"
+    );
+    let count = missing.len() as u64;
+    stream::iter(
+        missing
+            .into_iter()
+            .map(|record| fetch_meta(&from.dir, &from.media, &from.fetcher, &from.volume, record)),
+    )
+    .buffer_unordered(FETCHES_MAX)
+    .try_collect::<Vec<()>>()
+    .await?;
+    from.media
+        .sync_dir(&datafiles)
+        .map_err(|source| state_file("sync directory", &datafiles, &source))?;
+    Ok(count)
+}
+
+/// Fetches a meta datafile into the state directory and marks it as pushed.
+pub async fn fetch_meta(
+    dir: &StateDir,
+    media: &Arc<dyn Media>,
+    fetcher: &Arc<Fetcher>,
+    volume: &Volume,
+    record: EncodingRecord,
+) -> Result<(), MountError> {
+    let id = record.datafile;
+    let plain_bytes = record.plain_bytes;
+    let failed = |reason| MountError::Fetch {
+        datafile: id.0,
+        reason,
+    };
+    fetcher
+        .load_object_of(record)
+        .await
+        .map_err(|error| match error {
+            FetchError::Header(reason) => MountError::WrongKey {
+                volume: volume.name.to_string(),
+                reason: reason.to_string(),
+            },
+            other => failed(other),
+        })?;
+    let name = DatafileName {
+        id,
+        stream: Stream::Meta,
+        stage: Stage::Pushed,
+    };
+    let path = dir.datafile(name);
+    let part = path.with_extension("pushed.part");
+    let io = |step: &'static str| {
+        let part = part.clone();
+        move |source: std::io::Error| state_file(step, &part, &source)
+    };
+    if media.exists(&part) {
+        media.remove(&part).map_err(io("remove"))?;
+    }
+    let file = media
+        .open(&part, OpenMode::CreateNew)
+        .map_err(io("create"))?;
+    let mut at = 0;
+    while at < plain_bytes {
+        let bytes = u32::try_from(plain_bytes - at)
+            .unwrap_or(u32::MAX)
+            .min(FETCH_BYTES);
+        let read = fetcher.read(id, at, bytes).await;
+        let data = read?;
+        file.write_all_at(&data, at).map_err(io("write"))?;
+        at += data.len() as u64;
+    }
+    file.sync_data().map_err(io("sync"))?;
+    verify_pushed(media, &part, id, plain_bytes).map_err(|reason| MountError::Meta {
+        datafile: id.0,
+        reason: format!("it was pushed damaged: {reason}"),
+    })?;
+    media.rename(&part, &path).map_err(io("rename"))
+}
+
+/// Opens the local store. Journals before `start` are not needed.
+fn open_store(from: &RecoverFrom, start: DatafileId) -> Result<Opened, MountError> {
+    let of = |stream| move |record: &&EncodingRecord| record.stream == stream;
+    let data: BTreeSet<DatafileId> = from
+        .records
+        .iter()
+        .filter(of(Stream::Data))
+        .map(|record| record.datafile)
+        .collect();
+    let last_record = from
+        .records
+        .iter()
+        .map(|record| record.datafile)
+        .max()
+        .unwrap_or_default();
+    let opened = open(
+        Arc::clone(&from.media),
+        from.dir.clone(),
+        OpenContext {
+            settings: from.settings,
+            last_known_id: last_record.max(from.volume.head.datafile).max(start),
+            // If some are lost, that is found when the records are compared with the namespace.
+            committed: &|id| data.contains(&id) || from.began_anew,
+            extents: &|record| Namespace::record_extents(record).map_err(|error| error.to_string()),
+        },
+    )?;
+    let found = &opened.report;
+    if let Some(cut) = &found.cut_at {
+        tracing::warn!(records = found.records_cut, %cut, "the journal was cut: what came after was never synced");
+    }
+    Ok(opened)
+}

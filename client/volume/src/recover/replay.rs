@@ -1,0 +1,263 @@
+//! Replays the local meta stream into the namespace, and rebuilds the namespace from it if necessary.
+
+use crate::error::MountError;
+use crate::store::LocalStore;
+use crate::store::append::{
+    KIND_CHECKPOINT_BEGIN, KIND_CHECKPOINT_END, KIND_CHECKPOINT_ROWS, KIND_RECORD, meta_header,
+};
+use crate::store::layout::{DatafileName, Stage, StateDir};
+use qsfs_disk::datafile::{Datafile, FrameView, ScanReport};
+use qsfs_disk::media::Media;
+use qsfs_fs::namespace::{Namespace, NamespaceError};
+use qsfs_zstor::id::{DatafileId, Stream};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// A namespace at the end of the journal.
+pub(super) struct Loaded {
+    pub(super) namespace: Namespace,
+    /// Whether it was rebuilt from a checkpoint or from the whole journal.
+    pub(super) rebuilt: bool,
+    /// Operations that the journals lack.
+    pub(super) gap: Option<Gap>,
+}
+
+/// A gap in the journal: operations that are missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Gap {
+    /// Sequence number of the last operation before the gap.
+    pub after: u64,
+    /// Sequence number of the first operation after it.
+    pub before: u64,
+    /// Whether the local namespace has the missing operations: a checkpoint then closes the gap. If not, the namespace ends before it.
+    pub known_here: bool,
+}
+
+/// Opens the namespace and replays the journal. Rebuilds the namespace if the journal does not fit.
+pub(super) fn load_namespace(
+    dir: &StateDir,
+    store: &LocalStore,
+    recover_from: DatafileId,
+) -> Result<Loaded, MountError> {
+    let files: Vec<MetaDatafile> = metas(store, recover_from);
+    match Namespace::open(&dir.names()) {
+        Ok(namespace) => match replay(store, &namespace, &files) {
+            Ok((end, gap)) if end == namespace.applied_sequence() => {
+                return Ok(Loaded {
+                    namespace,
+                    rebuilt: false,
+                    gap,
+                });
+            }
+            Ok((end, _)) => {
+                let applied = namespace.applied_sequence();
+                tracing::warn!(
+                    applied,
+                    journal = end,
+                    "the namespace and its journal end at different operations; the namespace is rebuilt"
+                );
+            }
+            Err(error) => {
+                tracing::warn!(%error, "the journal does not fit the namespace, which is rebuilt")
+            }
+        },
+        Err(error) => tracing::warn!(%error, "the namespace cannot be opened and is rebuilt"),
+    }
+    Namespace::reset(&dir.names())?;
+    let namespace = Namespace::open(&dir.names())?;
+    load_checkpoint(store.media(), &namespace, &files)?;
+    let gap = match replay(store, &namespace, &files) {
+        Ok((end, _)) if end != namespace.applied_sequence() => {
+            let last = files.last().map_or(0, |file| file.id.0);
+            let reason = format!(
+                "operation {} is its last, {end} was expected",
+                namespace.applied_sequence()
+            );
+            return Err(MountError::Meta {
+                datafile: last,
+                reason,
+            });
+        }
+        Ok((_, gap)) => gap,
+        Err(MountError::Namespace(NamespaceError::Gap { applied, found })) => Some(Gap {
+            after: applied,
+            before: found,
+            known_here: false,
+        }),
+        Err(error) => return Err(error),
+    };
+    namespace.flush()?;
+    Ok(Loaded {
+        namespace,
+        rebuilt: true,
+        gap,
+    })
+}
+
+/// A local meta datafile.
+#[derive(Debug, Clone)]
+pub(crate) struct MetaDatafile {
+    pub(crate) id: DatafileId,
+    pub(crate) path: PathBuf,
+}
+
+fn metas(store: &LocalStore, recover_from: DatafileId) -> Vec<MetaDatafile> {
+    let wanted = |file: &Arc<crate::store::catalog::LocalFile>| {
+        file.name.stream == Stream::Meta && file.name.id >= recover_from
+    };
+    let all = store.catalog().all();
+    all.iter()
+        .filter(|file| wanted(file))
+        .map(|file| MetaDatafile {
+            id: file.name.id,
+            path: store.path_of(file),
+        })
+        .collect()
+}
+
+/// Calls `each` with every frame of a meta datafile, until the first error.
+pub(crate) fn visit(
+    media: &Arc<dyn Media>,
+    file: &MetaDatafile,
+    mut each: impl FnMut(FrameView<'_>) -> Result<(), NamespaceError>,
+) -> Result<ScanReport, MountError> {
+    let mut failed = None;
+    let mut show = |frame: FrameView<'_>| {
+        if failed.is_none() {
+            failed = each(frame).err();
+        }
+    };
+    let inspected = Datafile::inspect(media, &file.path, meta_header(file.id), &mut show);
+    let meta = |reason: String| MountError::Meta {
+        datafile: file.id.0,
+        reason,
+    };
+    let (_, report) = inspected.map_err(|error| meta(error.to_string()))?;
+    // Reported rather than the error of `each`, which may be a consequence.
+    if let Some(damage) = report.damaged.first() {
+        return Err(meta(format!(
+            "{} is damaged at byte {}; if it is a `.pushed` file, remove it: it is fetched again",
+            file.path.display(),
+            damage.offset
+        )));
+    }
+    failed.map_or(Ok(report), |error| Err(error.into()))
+}
+
+/// Replays all records. Returns the newest sequence number in the meta stream, and a gap in it if the namespace has those operations.
+fn replay(
+    store: &LocalStore,
+    namespace: &Namespace,
+    files: &[MetaDatafile],
+) -> Result<(u64, Option<Gap>), MountError> {
+    let (mut end, mut gap) = (0, None);
+    for file in files {
+        visit(store.media(), file, |frame| {
+            match frame.kind {
+                KIND_RECORD => {
+                    let found = Namespace::record_sequence(frame.payload)?;
+                    // Fails after a gap, unless the namespace has the missing operations.
+                    if found > namespace.applied_sequence() {
+                        namespace.replay(frame.payload)?;
+                    }
+                    if found > end + 1 {
+                        gap = Some(Gap {
+                            after: end,
+                            before: found,
+                            known_here: true,
+                        });
+                    }
+                    end = end.max(found);
+                }
+                KIND_CHECKPOINT_BEGIN => end = end.max(number(frame.payload)?),
+                _ => {}
+            }
+            Ok(())
+        })?;
+    }
+    Ok((end, gap))
+}
+
+/// The sequence number of a complete checkpoint; `None` if the meta datafile is not one.
+pub(crate) fn checkpoint_in(
+    media: &Arc<dyn Media>,
+    file: &MetaDatafile,
+) -> Result<Option<u64>, MountError> {
+    let mut checkpoint = None;
+    let mut batches = 0_u64;
+    let mut complete = false;
+    visit(media, file, |frame| {
+        match frame.kind {
+            KIND_CHECKPOINT_BEGIN => checkpoint = Some(number(frame.payload)?),
+            KIND_CHECKPOINT_ROWS => batches += 1,
+            KIND_CHECKPOINT_END => complete = number(frame.payload)? == batches,
+            _ => {}
+        }
+        Ok(())
+    })?;
+    Ok(checkpoint.filter(|_| complete))
+}
+
+/// Loads the newest complete checkpoint into the namespace and returns its id.
+pub(crate) fn load_checkpoint(
+    media: &Arc<dyn Media>,
+    namespace: &Namespace,
+    files: &[MetaDatafile],
+) -> Result<Option<DatafileId>, MountError> {
+    for file in files.iter().rev() {
+        let Some(sequence) = checkpoint_in(media, file)? else {
+            continue;
+        };
+        let mut loader = namespace.load()?;
+        visit(media, file, |frame| match frame.kind {
+            KIND_CHECKPOINT_ROWS => loader.rows(frame.payload),
+            _ => Ok(()),
+        })?;
+        let loaded = loader.finish()?;
+        if loaded != sequence {
+            let reason = format!("the checkpoint says operation {sequence}, its rows say {loaded}");
+            return Err(MountError::Meta {
+                datafile: file.id.0,
+                reason,
+            });
+        }
+        return Ok(Some(file.id));
+    }
+    Ok(None)
+}
+
+fn number(payload: &[u8]) -> Result<u64, NamespaceError> {
+    let bytes = payload
+        .try_into()
+        .map_err(|_| NamespaceError::Checkpoint("a number in it is not 8 bytes"))?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
+/// Replays meta datafiles that a follower fetched. The journals before a checkpoint are released at once, so it takes their place.
+pub fn follow(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+    namespace: &Namespace,
+    ids: &[DatafileId],
+) -> Result<(), MountError> {
+    for id in ids {
+        let name = DatafileName {
+            id: *id,
+            stream: Stream::Meta,
+            stage: Stage::Pushed,
+        };
+        let file = MetaDatafile {
+            id: *id,
+            path: dir.datafile(name),
+        };
+        if checkpoint_in(media, &file)? > Some(namespace.applied_sequence()) {
+            load_checkpoint(media, namespace, &[file])?;
+            continue;
+        }
+        visit(media, &file, |frame| match frame.kind {
+            KIND_RECORD => namespace.replay(frame.payload).map(|_| ()),
+            _ => Ok(()),
+        })?;
+    }
+    Ok(())
+}

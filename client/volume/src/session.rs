@@ -1,0 +1,565 @@
+//! A session: everything that a mounted volume needs besides the kernel's mount.
+//!
+//! ```text
+//! begin: acquire the lease -> recover -> take over the tail -> take the inventory -> start push  (then `run` mounts the filesystem)
+//! end:   push what is at risk -> stop -> set aside what is left if fenced -> release the lease
+//! ```
+//!
+//! Calls go one way: the session knows the parts of the `mount`, and they do not know it. What the store reports reaches the
+//! `event_loop`, which decides about sealing, pushing, eviction and checkpoints. The lease is renewed beside it (`renewal`).
+
+mod comparison;
+mod event_loop;
+mod failover;
+mod follower;
+mod handover;
+mod info;
+mod inputs;
+mod inventory;
+mod keys;
+mod lost;
+mod mount;
+mod quotas;
+mod reencoded;
+mod renewal;
+mod roles;
+mod snapshot_requests;
+mod snapshot_schedule;
+mod snapshots;
+mod space_report;
+mod stranded;
+mod sync;
+mod task;
+#[cfg(test)]
+mod tests;
+mod verification;
+mod view;
+
+use crate::backends::{Backends, Connector};
+use crate::backlog::WaitLimit;
+use crate::cache::{Cache, Evicted};
+use crate::cluster::Cluster;
+use crate::compaction::Compaction;
+use crate::control::{Limits, LimitsChange, Progress, Report};
+use crate::error::MountError;
+use crate::fetch::Fetcher;
+use crate::lease::{self, HeldEpoch, HeldLease};
+use crate::push::Pusher;
+use crate::push::committed_data::CommittedData;
+use crate::push::saved_records::SavedRecords;
+use crate::push::transfer::TransferContext;
+use crate::recover::{Recovered, RecoveryReport};
+use crate::state::ClientFile;
+use crate::store::layout::StateDir;
+use crate::store::{LocalStore, StoreEvents, StoreSettings};
+use crate::tail::TailOptions;
+use crate::volume_store::VolumeStore;
+use follower::{Follower, FollowerAge};
+use inputs::MountInputs;
+use mount::{Mount, report_gap};
+use parking_lot::Mutex;
+use qsfs_disk::media::Media;
+use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions};
+use qsfs_fs::store_api::Store;
+use qsfs_link::scheduler;
+use qsfs_proto::api::{Volume, VolumeSettings};
+use qsfs_zstor::id::{ClientId, Epoch};
+use qsfs_zstor::key::VolumeKey;
+use renewal::KeptLease;
+use roles::RoleTasks;
+pub use snapshots::reported_reads;
+pub use snapshots::snapshot_error;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use stranded::StrandedReporter;
+pub use sync::SyncError;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use view::VolumeView;
+
+/// Longest time for which a front end may cache the names and attributes of a follower.
+pub const FOLLOWER_CACHE_MAX: Duration = Duration::from_millis(500);
+
+/// Longest wait of a new follower for the tail. It reads the rest while it is mounted.
+const FIRST_LOOK_MAX: Duration = Duration::from_secs(5);
+/// Time that a session that ends waits for jobs on the local disk.
+const JOBS_END_MAX: Duration = Duration::from_secs(10);
+
+/// Input of [`Session::begin`].
+pub struct SessionParts {
+    /// Calls to metad.
+    pub cluster: Arc<dyn Cluster>,
+    /// Connections to backends.
+    pub connector: Arc<dyn Connector>,
+    /// The volume, as first looked up.
+    pub volume: Volume,
+    /// Its key.
+    pub key: VolumeKey,
+    /// State directory, locked by the caller.
+    pub dir: StateDir,
+    /// The local disk.
+    pub media: Arc<dyn Media>,
+    /// The client that the state directory belongs to.
+    pub client: ClientId,
+    /// `client.toml` of the state directory.
+    pub client_file: ClientFile,
+    /// Take the lease over from its current holder.
+    pub takeover: bool,
+    /// Mount read-only, as a follower.
+    pub read_only: bool,
+    /// Limit of the cache; `None` for the default.
+    pub cache_limit_bytes: Option<u64>,
+    /// Owner of the root directory of a new volume.
+    pub founder: Caller,
+    /// Show this snapshot instead of the present state; only if `read_only`.
+    pub snapshot: Option<String>,
+    /// Directories have no hidden entry `.snapshots`.
+    pub hide_snapshots: bool,
+}
+
+/// See the module.
+pub struct Session {
+    /// The filesystem to mount.
+    pub filesystem: Arc<FileSystem>,
+    /// What recovery did.
+    pub recovery: RecoveryReport,
+    pub(crate) context: TransferContext,
+    store: Arc<VolumeStore>,
+    fetcher: Arc<Fetcher>,
+    mount: Arc<Mount>,
+    stranded: Arc<StrandedReporter>,
+    volume: Volume,
+    client: ClientId,
+    /// The id under which it holds the lease, or would hold it.
+    holder_id: ClientId,
+    client_file: Arc<Mutex<ClientFile>>,
+    options: TailOptions,
+    /// Set while this is the writer.
+    kept: Mutex<Option<KeptLease>>,
+    follower: Arc<tokio::sync::Mutex<Follower>>,
+    age: watch::Sender<FollowerAge>,
+    /// Why the last takeover has failed, until the volume has a writer again.
+    takeover_failure: Mutex<Option<String>>,
+    views: watch::Sender<VolumeView>,
+    running: Mutex<RoleTasks>,
+    /// Ends the task that reads the views.
+    tasks: CancellationToken,
+    /// Held while the key is replaced.
+    rotating: tokio::sync::Mutex<()>,
+}
+
+impl std::fmt::Debug for Session {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Session")
+            .field("volume", &self.volume.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Settings of the local store for a volume.
+pub fn store_settings(settings: &VolumeSettings) -> StoreSettings {
+    StoreSettings {
+        datafile_bytes: settings.datafile_bytes.max(1 << 12),
+        push_interval: Duration::from_millis(settings.push_interval_ms.max(100)),
+        ..StoreSettings::default()
+    }
+}
+
+/// As [`store_settings`], with smaller datafiles on a small volume.
+fn fitted_settings(volume: &Volume, backends: &Backends) -> StoreSettings {
+    let mut settings = store_settings(&volume.settings);
+    if let Some(space) = backends
+        .plain_room(volume.policy.geometry)
+        .filter(|space| space.total_bytes > 0)
+    {
+        settings.datafile_bytes = settings.datafile_bytes.min(space.datafile_bytes_max());
+    }
+    settings
+}
+
+/// Whether journals are missing whose operations this machine has.
+fn must_close_gap(report: &RecoveryReport) -> bool {
+    if report.gap.is_some() {
+        tracing::warn!("journals of this volume are missing; a checkpoint takes their place");
+    }
+    report.gap.is_some()
+}
+
+impl Session {
+    /// Acquires the lease, recovers the volume and starts all tasks. Must be called within a multi-thread runtime.
+    pub async fn begin(parts: SessionParts) -> Result<Self, MountError> {
+        Self::begin_with(parts, TailOptions::default()).await
+    }
+
+    /// As [`Self::begin`], with these options. A standby must also run [`Self::change_roles`].
+    pub async fn begin_with(
+        mut parts: SessionParts,
+        options: TailOptions,
+    ) -> Result<Self, MountError> {
+        let (cluster, volume) = (Arc::clone(&parts.cluster), parts.volume.id);
+        let id = lease::holder_id(parts.client, &parts.dir);
+        let lease = if parts.read_only {
+            None
+        } else if parts.takeover {
+            Some(lease::acquire(cluster.as_ref(), volume, id, true).await?)
+        } else if options.standby {
+            lease::if_free(lease::acquire_at_start(cluster.as_ref(), volume, id).await)?
+        } else {
+            Some(lease::acquire_at_start(cluster.as_ref(), volume, id).await?)
+        };
+        let kept = lease.clone().map(|lease| KeptLease::start(&cluster, lease));
+        if let Some(lease) = &lease {
+            keys::announce(cluster.as_ref(), lease, &parts.dir, &parts.key).await?;
+        }
+        let inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
+        let view = inputs.view.clone();
+        let (session, events) = Self::assemble(&parts, options, inputs, id, lease.as_ref())?;
+        let mount = &session.mount;
+        // Operations after a gap cannot be read, and must not be overwritten.
+        match (&kept, &mount.gap) {
+            (Some(kept), None) => {
+                session.start_pushing(kept, &view).await?;
+                mount
+                    .checkpoint_wanted
+                    .store(must_close_gap(&session.recovery), Ordering::Release);
+                tokio::task::block_in_place(|| session.filesystem.start_writing(parts.founder))?;
+            }
+            (Some(kept), Some(_)) => kept.renewal.attach(Arc::clone(mount), None),
+            (None, None) => {
+                let mut age = session.age.subscribe();
+                session.start_following();
+                let _ = tokio::time::timeout(FIRST_LOOK_MAX, age.changed()).await;
+            }
+            (None, Some(_)) => {}
+        }
+        *session.kept.lock() = kept.map(KeptLease::confirmed);
+        session.start_event_loop(events);
+        session.watch_volume(parts.snapshot.is_some());
+        let reporting = Arc::clone(&session.stranded).run();
+        tokio::spawn(session.tasks.clone().run_until_cancelled_owned(reporting));
+        Ok(session)
+    }
+
+    /// Makes a session that is read-only and runs nothing yet.
+    fn assemble(
+        parts: &SessionParts,
+        options: TailOptions,
+        inputs: MountInputs,
+        holder_id: ClientId,
+        lease: Option<&HeldLease>,
+    ) -> Result<(Self, StoreEvents), MountError> {
+        let MountInputs {
+            view,
+            backends,
+            fetcher,
+            ..
+        } = inputs;
+        let Recovered {
+            opened,
+            namespace,
+            report,
+        } = inputs.recovered;
+        let (local, volume) = (opened.store, view.volume.clone());
+        local.set_read_only();
+        let context = transfer_context(parts, &volume, lease, &local, &backends);
+        let cache = Arc::new(Cache::new(
+            Arc::clone(&local),
+            Arc::clone(&context.cluster),
+            parts.cache_limit_bytes,
+        ));
+        local
+            .catalog()
+            .unverified()
+            .keep_all(&local, inputs.began_anew);
+        cache.compared(inputs.began_anew);
+        let store = Arc::new(VolumeStore::new(
+            Arc::clone(&local),
+            Arc::clone(&cache),
+            Arc::clone(&fetcher),
+            backends,
+            volume.policy.geometry,
+            volume.settings.quota_bytes,
+            tokio::runtime::Handle::current(),
+        ));
+        store
+            .tail
+            .with(|tail| tail.mode = options.fsync.unwrap_or(view.tail.fsync));
+        let committed = Arc::new(CommittedData::new(Arc::clone(&namespace), []));
+        store.count_contents(&namespace, &committed);
+        let gap = report
+            .gap
+            .filter(|gap| !gap.known_here)
+            .map(|gap| report_gap(gap, &namespace));
+        let follower = Follower::new(&context, &fetcher, &namespace, volume.head.datafile);
+        let shown = FileSystemOptions {
+            read_only: true,
+            control_socket: Some(parts.dir.control_socket()),
+            hide_snapshots: parts.hide_snapshots || parts.snapshot.is_some(),
+        };
+        let filesystem = Arc::new(FileSystem::new(
+            namespace,
+            Arc::clone(&store) as Arc<dyn Store>,
+            shown,
+            parts.founder,
+        )?);
+        if options.standby {
+            filesystem.set_standby();
+        }
+        let (files, data) = (Arc::clone(&filesystem), Arc::clone(&committed));
+        let mount = Arc::new(Mount {
+            compaction: Compaction::new(files, Arc::clone(&store), data),
+            volume: volume.id,
+            created_ms: volume.created_ms,
+            keeper: snapshots::SnapshotKeeper::new(&context.cluster),
+            store: local,
+            filesystem: Arc::clone(&filesystem),
+            cache,
+            committed,
+            pusher: Mutex::default(),
+            tail: Arc::clone(&store.tail),
+            lost: Mutex::default(),
+            gap,
+            checkpoint_wanted: AtomicBool::default(),
+        });
+        let session = Self {
+            filesystem,
+            recovery: report,
+            stranded: StrandedReporter::new(&context, &mount, parts.client),
+            context,
+            store,
+            fetcher,
+            mount,
+            volume,
+            client: parts.client,
+            holder_id,
+            client_file: Arc::new(parts.client_file.clone().into()),
+            options,
+            kept: Mutex::default(),
+            follower: Arc::new(follower.into()),
+            age: watch::Sender::new(FollowerAge {
+                current_at: view.asked,
+                problem: String::new(),
+            }),
+            takeover_failure: Mutex::default(),
+            views: watch::Sender::new(view),
+            running: Mutex::default(),
+            tasks: CancellationToken::new(),
+            rotating: tokio::sync::Mutex::default(),
+        };
+        Ok((session, opened.events))
+    }
+
+    /// The lease, while this is the writer.
+    fn lease(&self) -> Option<HeldLease> {
+        self.kept.lock().as_ref().map(|kept| kept.lease.clone())
+    }
+
+    /// The epoch held; for a follower, that of the volume.
+    pub fn epoch(&self) -> Epoch {
+        self.context.epoch.get()
+    }
+
+    /// The volume as it was when the session began.
+    pub const fn volume(&self) -> &Volume {
+        &self.volume
+    }
+
+    /// The local store.
+    pub fn local(&self) -> &Arc<LocalStore> {
+        self.store.local()
+    }
+
+    /// The fetcher.
+    pub const fn fetcher(&self) -> &Arc<Fetcher> {
+        &self.fetcher
+    }
+
+    /// Completes when another writer took over and all writes are stopped.
+    pub async fn fenced(&self) -> Epoch {
+        let renewal = self
+            .kept
+            .lock()
+            .as_ref()
+            .map(|kept| Arc::clone(&kept.renewal));
+        match renewal {
+            Some(renewal) => renewal.until_fenced().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Evicts all local datafiles that may be evicted, and clears what is cached in memory. Blocking.
+    pub fn evict_all(&self) -> Evicted {
+        self.fetcher.clear();
+        self.mount.cache.evict_all()
+    }
+
+    /// The cache.
+    pub fn cache(&self) -> &Arc<Cache> {
+        &self.mount.cache
+    }
+
+    /// The state of the mount, without the mount point.
+    pub fn report(&self) -> Report {
+        let pusher = self.mount.pusher();
+        let status = pusher.as_ref().map(Pusher::status).unwrap_or_default();
+        let client = self.mount.client_report();
+        let counters = self.fetcher.counters();
+        Report {
+            volume: self.volume.name.to_string(),
+            mountpoint: PathBuf::new(),
+            state_dir: self.local().dir().root().to_owned(),
+            pid: std::process::id(),
+            read_only: self.filesystem.write_period().is_none(),
+            tail: client.tail,
+            follower: self.follower_report(),
+            epoch: self.epoch().0,
+            fenced_by: self.local().fenced().map(|epoch| epoch.0),
+            head: status.head.datafile.0,
+            at_risk_bytes: client.at_risk_bytes,
+            at_risk_age_s: client.at_risk_age_s,
+            datafiles_waiting: status.waiting.len() as u64,
+            below_policy: status.below_policy.len() as u64,
+            push_blocked: client.push_blocked,
+            store_failure: self.local().failure().unwrap_or_default(),
+            writers_held: self.local().held().unwrap_or_default(),
+            cache: self.mount.cache.status(),
+            pieces_fetched: counters.pieces.load(Ordering::Relaxed),
+            reconstructed: counters.reconstructed.load(Ordering::Relaxed),
+            shards_reported: counters.reported.load(Ordering::Relaxed),
+            backlog: self.local().backlog().status(),
+            limits: Some(self.limits()),
+        }
+    }
+
+    /// The limits of the mount. Those of the rates hold for the whole process.
+    pub fn limits(&self) -> Limits {
+        Limits {
+            upload: scheduler().upload().limit(),
+            download: scheduler().download().limit(),
+            max_at_risk: self.local().backlog().max_at_risk(),
+        }
+    }
+
+    /// Changes limits at once.
+    pub fn change_limits(&self, change: &LimitsChange) {
+        change.set_rates();
+        if let Some(limit) = change.max_at_risk {
+            self.local().backlog().set_max_at_risk(limit);
+        }
+        // The push task takes a new sample, with the new upload limit.
+        self.mount.notify_pusher();
+    }
+
+    /// Pushes what is at risk until the deadline, stops all tasks and releases the lease. An error says what could not be pushed: it stays in
+    /// the state directory, and the next mount pushes it.
+    pub async fn end(
+        &self,
+        deadline: Instant,
+        progress: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<(), MountError> {
+        self.end_within(WaitLimit::Until(deadline), progress).await
+    }
+
+    /// As [`Self::end`], with either kind of limit.
+    pub async fn end_within(
+        &self,
+        limit: WaitLimit,
+        progress: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<(), MountError> {
+        let pushed = match self.sync_within(limit, true, progress).await {
+            Ok(_) | Err(SyncError::ReadOnly) => Ok(()),
+            Err(SyncError::Settle(error)) => Err(MountError::Settle(error)),
+            Err(error) => Err(MountError::Task(error.to_string())),
+        };
+        self.stop_pushing(pushed.is_ok()).await;
+        self.stop().await;
+        if let Err(error) = &pushed {
+            let risk = self.local().at_risk();
+            tracing::error!(%error, bytes = risk.bytes, "the mount ends before everything was pushed");
+        }
+        let release = async {
+            if let Some(epoch) = self.local().fenced() {
+                self.set_aside(epoch);
+            } else if let Some(lease) = &self.lease() {
+                lease::release(self.context.cluster.as_ref(), lease).await;
+            }
+        };
+        tokio::join!(release, self.stranded.update(Duration::ZERO));
+        pushed
+    }
+
+    /// Stops all tasks without pushing.
+    pub async fn stop(&self) {
+        self.tasks.cancel();
+        if let Some(kept) = &*self.kept.lock() {
+            kept.stop_renewing();
+        }
+        self.stop_following().await;
+        self.stop_pushing(false).await;
+        let (local, filesystem) = (Arc::clone(self.local()), Arc::clone(&self.filesystem));
+        let stopped = tokio::task::spawn_blocking(move || {
+            local.stop();
+            filesystem.namespace().flush()
+        });
+        // The next mount may begin as soon as this one has ended: nothing of it may work in the state directory then.
+        let (stopped, jobs) = tokio::join!(
+            stopped,
+            tokio::time::timeout(JOBS_END_MAX, self.stop_event_loop())
+        );
+        match stopped {
+            Ok(Ok(())) => {}
+            // The next mount replays the journal.
+            Ok(Err(error)) => tracing::warn!(%error, "the namespace could not be flushed"),
+            Err(error) => tracing::warn!(%error, "the local store could not be stopped"),
+        }
+        if jobs.is_err() {
+            tracing::warn!("the local disk does not answer; the mount ends without waiting for it");
+        }
+    }
+
+    fn set_aside(&self, epoch: Epoch) {
+        match self.local().set_aside(&format!("epoch-{}", self.epoch())) {
+            Ok(paths) => {
+                for path in paths {
+                    tracing::error!(
+                        path = %path.display(), taken_over_at = %epoch,
+                        "this datafile was not pushed before another writer took over; it is kept aside"
+                    );
+                }
+            }
+            Err(error) => {
+                tracing::error!(%error, "datafiles that were not pushed cannot be moved aside; they stay where they are")
+            }
+        }
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.tasks.cancel();
+        *self.running.lock() = RoleTasks::default();
+        self.store.local().stop();
+    }
+}
+
+fn transfer_context(
+    parts: &SessionParts,
+    volume: &Volume,
+    lease: Option<&HeldLease>,
+    store: &Arc<LocalStore>,
+    backends: &Arc<Backends>,
+) -> TransferContext {
+    TransferContext {
+        store: Arc::clone(store),
+        cluster: Arc::clone(&parts.cluster),
+        backends: Arc::clone(backends),
+        volume: volume.id,
+        policy: Arc::new(volume.policy.into()),
+        key: Arc::new(parts.key.clone().into()),
+        epoch: lease.map_or_else(|| HeldEpoch::new(volume.epoch), |lease| lease.epoch.clone()),
+        saved_records: Arc::new(SavedRecords::default()),
+        stored_bytes: Arc::new(AtomicU64::new(0)),
+    }
+}

@@ -1,0 +1,323 @@
+//! Compares what this client committed with the records that metad has: at every mount, and when metad was restored from a backup under a
+//! running one.
+//!
+//! ```text
+//! metad refuses the epoch held, only because the cluster began anew -> acquire the lease again, announce the key
+//!   no record, local copy      -> mark it `.sealed` and push it again, in the old order
+//!   no record, no local copy   -> give metad the saved record again; without one the contents are lost, which is reported
+//! -> write to `client.toml` that this is done -> commit under the new epoch
+//! ```
+//!
+//! metad refuses commits under an epoch from before its restore. So until all of this is done the head does not move, and no journal is
+//! committed whose predecessors have no record. An interrupted comparison is repeated from the beginning.
+
+use super::keys;
+use super::lost::LostContents;
+use super::mount::Mount;
+use crate::cluster::all_records;
+use crate::error::MountError;
+use crate::fetch::search::find_shard;
+use crate::lease::{self, Refused};
+use crate::push::saved_records::SavedRecords;
+use crate::push::transfer::TransferContext;
+use crate::push::{COMMIT_DEADLINE, KnownRecords, Pusher};
+use crate::recover::history::LocalHistory;
+use crate::state::ClientFile;
+use parking_lot::Mutex;
+use qsfs_fs::namespace::Namespace;
+use qsfs_proto::api::{MetadError, Mutation, ShardReport, Volume};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch};
+use qsfs_zstor::record::{EncodingRecord, ShardState};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Most records given to metad again in one commit.
+const BATCH: usize = 64;
+/// Longest wait for agents to register with the restored metadata nodes.
+const AGENTS_WAIT: Duration = Duration::from_secs(20);
+const AGENTS_LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Repeats the comparison for a running mount.
+pub(super) struct Comparison {
+    pub(super) context: TransferContext,
+    pub(super) holder_id: ClientId,
+    /// Ends with the session.
+    pub(super) tasks: CancellationToken,
+    pub(super) client_file: Arc<Mutex<ClientFile>>,
+    pub(super) mount: Arc<Mount>,
+    pub(super) pusher: Pusher,
+}
+
+impl Comparison {
+    /// metad refused the epoch held. If that is only because the cluster began anew, acquires another one and continues under it.
+    pub(super) async fn resume(&self) -> Result<Refused, MountError> {
+        let context = &self.context;
+        let cluster = context.cluster.as_ref();
+        let volume = cluster.volume_by_id(context.volume).await;
+        let volume = volume.map_err(MountError::metad("look up the volume"))?;
+        let began_anew = cluster.began_anew();
+        if !is_free(&volume, began_anew, context.epoch.get(), self.holder_id)
+            || self.has_forked(&volume, began_anew).await?
+        {
+            return Ok(Refused::TakenOver);
+        }
+        tracing::warn!(
+            "the metadata nodes were restored from an older state; comparing what was committed since with their records"
+        );
+        let lease = lease::acquire(cluster, context.volume, self.holder_id, true).await?;
+        // The backup may be from before a rotation. A kit that metad accepts must open all that is committed.
+        let key = context.key.lock().clone();
+        keys::announce(cluster, &lease, context.store.dir(), &key).await?;
+        let epoch = lease.epoch.get();
+        let volume = cluster.volume_by_id(context.volume).await;
+        let volume = volume.map_err(MountError::metad("look up the volume"))?;
+        let records = all_records(cluster, context.volume, None).await;
+        let mut records = records.map_err(MountError::metad("list the volume's records"))?;
+        let datafiles: Arc<BTreeSet<_>> =
+            Arc::new(records.iter().map(|record| record.datafile).collect());
+        let known = KnownRecords {
+            head: volume.head,
+            datafiles: Arc::clone(&datafiles),
+        };
+        let again = self.pusher.take_back(known).await?;
+        let namespace = self.mount.filesystem.namespace();
+        let mut missing = live_elsewhere(context, namespace)?;
+        missing.retain(|id, _| !datafiles.contains(id));
+        let (given, lost) = give_saved(context, epoch, missing, namespace).await?;
+        records.extend(given);
+        let file = {
+            let mut file = self.client_file.lock();
+            file.set_epoch(epoch);
+            file.set_began_anew(began_anew);
+            file.clone()
+        };
+        // Before anything is committed under this epoch: a later mount would take it for that of another writer.
+        file.save(context.store.dir())?;
+        self.mount.compared(began_anew, &records, lost);
+        context.epoch.set(epoch);
+        keys::send_label_secret(context, &self.tasks);
+        tracing::warn!(
+            %epoch, datafiles = again.len(),
+            "this mount continues; datafiles that the restored metadata nodes have no record of are pushed again"
+        );
+        // If this fails, the queue retries by itself.
+        let _ = self.pusher.retry_now().await;
+        Ok(Refused::Resumed)
+    }
+
+    /// Whether the restored volume has a head that this writer has never seen. Its journals do not fit after that head.
+    async fn has_forked(&self, volume: &Volume, began_anew: u64) -> Result<bool, MountError> {
+        let (cluster, store) = (&self.context.cluster, &self.context.store);
+        let head = cluster.records(volume.id, &[volume.head.datafile]).await;
+        let head = head.map_err(MountError::metad("list the volume's records"))?;
+        let has_forked = tokio::task::block_in_place(|| {
+            let local = LocalHistory::read(store.media(), store.dir());
+            local.map(|local| head.iter().any(|head| !local.continues(head, began_anew)))
+        })?;
+        if has_forked {
+            tracing::error!(
+                "the metadata nodes were restored from a backup with changes of another writer that this mount lacks"
+            );
+        }
+        Ok(has_forked)
+    }
+}
+
+/// Whether the cluster began anew after `held` was acquired, and no other client acquired the lease since.
+fn is_free(volume: &Volume, began_anew: u64, held: Epoch, client: ClientId) -> bool {
+    // An epoch up to ours means that a version restored it that did not raise the epochs.
+    let untouched = volume.epoch == Epoch(began_anew) || volume.epoch <= held;
+    // This client acquired it in an attempt that was interrupted.
+    let ours = volume
+        .lease
+        .as_ref()
+        .is_some_and(|lease| lease.client == client);
+    held < Epoch(began_anew) && (untouched || ours)
+}
+
+/// The datafiles that files use and that are not local, with their live bytes. Each must have a record. Blocking.
+pub(super) fn live_elsewhere(
+    context: &TransferContext,
+    namespace: &Namespace,
+) -> Result<BTreeMap<DatafileId, u64>, MountError> {
+    let store = &context.store;
+    let live = namespace.live_datafiles()?.into_iter();
+    Ok(live
+        .filter(|(id, bytes)| {
+            *bytes > 0 && !store.is_open(*id) && store.catalog().get(*id).is_none()
+        })
+        .collect())
+}
+
+/// Gives metad the saved records of these datafiles, of which it has none. Returns the records that it took, and what is lost.
+pub(super) async fn give_saved(
+    context: &TransferContext,
+    epoch: Epoch,
+    mut missing: BTreeMap<DatafileId, u64>,
+    namespace: &Arc<Namespace>,
+) -> Result<(Vec<EncodingRecord>, LostContents), MountError> {
+    if missing.is_empty() {
+        return Ok(Default::default());
+    }
+    let store = &context.store;
+    let (media, dir) = (Arc::clone(store.media()), store.dir().clone());
+    let saved = tokio::task::spawn_blocking(move || SavedRecords::load(&media, &dir)).await;
+    let mut saved = saved.map_err(|error| MountError::Task(error.to_string()))?;
+    saved.retain(|id, _| missing.contains_key(id));
+    await_agents(context, &saved).await?;
+    let (mut found, mut reports) = (Vec::new(), Vec::new());
+    for record in saved.into_values() {
+        let (record, absent) = relocate(context, record).await;
+        reports.extend(absent);
+        found.push(record);
+    }
+    let given = give(context, epoch, &found).await?;
+    for record in &given {
+        missing.remove(&record.datafile);
+    }
+    if !given.is_empty() {
+        tracing::warn!(
+            datafiles = given.len(),
+            "gave metad the records of datafiles again that are only on the backends"
+        );
+    }
+    reports.retain(|report: &ShardReport| !missing.contains_key(&report.datafile));
+    if !reports.is_empty() {
+        let told = context
+            .cluster
+            .mutate(Mutation::ReportShards { reports }, COMMIT_DEADLINE);
+        if let Err(error) = told.await {
+            tracing::warn!(%error, "missing shards could not be reported; the next scrub finds them");
+        }
+    }
+    Ok((given, LostContents::find(missing, namespace).await?))
+}
+
+/// Waits until agents that joined after the backup have registered again, which gives their backends other ids. Until then their shards would
+/// seem to be missing.
+async fn await_agents(
+    context: &TransferContext,
+    saved: &BTreeMap<DatafileId, EncodingRecord>,
+) -> Result<(), MountError> {
+    // One shard of each backend is enough.
+    let mut samples = BTreeMap::new();
+    for record in saved.values() {
+        for (shard, place) in record.shards.iter().enumerate() {
+            samples.entry(place.backend).or_insert((record, shard));
+        }
+    }
+    let deadline = Instant::now() + AGENTS_WAIT;
+    loop {
+        let refresh = context.backends.refresh(AGENTS_LOOK_EVERY).await;
+        refresh.map_err(MountError::metad("list the backends"))?;
+        let mut found = Vec::new();
+        for (backend, (record, shard)) in &samples {
+            let is_listed = context.backends.describe(*backend).is_some();
+            if is_listed
+                || find_shard(&context.backends, record, *shard)
+                    .await
+                    .is_some()
+            {
+                found.push(*backend);
+            }
+        }
+        samples.retain(|backend, _| !found.contains(backend));
+        if samples.is_empty() || Instant::now() >= deadline {
+            return Ok(());
+        }
+        tokio::time::sleep(AGENTS_LOOK_EVERY).await;
+    }
+}
+
+/// Commits the records, and returns those that metad accepted.
+async fn give(
+    context: &TransferContext,
+    epoch: Epoch,
+    records: &[EncodingRecord],
+) -> Result<Vec<EncodingRecord>, MountError> {
+    let commit = |records: Vec<EncodingRecord>| {
+        let mutation = Mutation::CommitDatafiles {
+            volume: context.volume,
+            epoch,
+            records,
+            head: None,
+        };
+        context.cluster.mutate(mutation, COMMIT_DEADLINE)
+    };
+    let mut given = Vec::new();
+    for batch in records.chunks(BATCH) {
+        match commit(batch.to_vec()).await {
+            Ok(_) => given.extend_from_slice(batch),
+            Err(error) if is_final(&error) => {
+                for record in batch {
+                    match commit(vec![record.clone()]).await {
+                        Ok(_) => given.push(record.clone()),
+                        Err(error) if is_final(&error) => {
+                            tracing::error!(datafile = %record.datafile, %error, "metad refuses the saved record of a datafile");
+                        }
+                        Err(error) => return Err(metad(error)),
+                    }
+                }
+            }
+            Err(error) => return Err(metad(error)),
+        }
+    }
+    Ok(given)
+}
+
+fn metad(error: MetadError) -> MountError {
+    MountError::metad("give metad the records of committed datafiles again")(error)
+}
+
+/// Whether the records themselves were refused. After any other error the commit may succeed later.
+const fn is_final(error: &MetadError) -> bool {
+    matches!(
+        error,
+        MetadError::Invalid(_)
+            | MetadError::NotFound(_)
+            | MetadError::Exists(_)
+            | MetadError::PolicyUnmet(_)
+    )
+}
+
+/// Updates a record so that metad accepts it. A backend that joined after the backup has another id now, so shards on backends that metad does
+/// not list are searched on the others. Also returns reports of the shards that were not found, which are then rebuilt.
+async fn relocate(
+    context: &TransferContext,
+    mut record: EncodingRecord,
+) -> (EncodingRecord, Vec<ShardReport>) {
+    record.version = 0;
+    let mut absent = Vec::new();
+    for shard in 0..record.shards.len() {
+        record.shards[shard].state = ShardState::Stored;
+        if context
+            .backends
+            .describe(record.shards[shard].backend)
+            .is_some()
+        {
+            continue;
+        }
+        let used = record.shards.iter().map(|shard| shard.backend).collect();
+        let others = context.backends.candidates(&used);
+        let place = find_shard(&context.backends, &record, shard).await;
+        if place.is_none()
+            && let Some(other) = others.first()
+        {
+            absent.push(ShardReport {
+                volume: record.volume,
+                datafile: record.datafile,
+                shard: u32::try_from(shard).unwrap_or(u32::MAX),
+                backend: other.backend,
+                state: ShardState::Missing,
+                by_scrub: false,
+            });
+        }
+        if let Some(place) = place.or_else(|| others.first().map(|other| other.backend)) {
+            record.shards[shard].backend = place;
+        }
+    }
+    (record, absent)
+}

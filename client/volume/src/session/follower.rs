@@ -1,0 +1,296 @@
+//! A follower: a read-only session that applies what the writer pushes, and then its tail.
+//!
+//! After a restore of metad, the volume may lack what the follower shows, and go on differently. Inode numbers then
+//! mean other files, so the follower cannot change to that history under its programs. It keeps its state until the
+//! volume has its newest journal again.
+
+use super::view::VolumeView;
+use crate::cluster::{records_after, records_from};
+use crate::error::MountError;
+use crate::fetch::Fetcher;
+use crate::push::transfer::TransferContext;
+use crate::recover::history::set_followed;
+use crate::recover::replay::MetaDatafile;
+use crate::recover::{fetch_meta, follow};
+use crate::store::layout::{DatafileName, Stage};
+use crate::tail::link::TailLink;
+use crate::tail::receiver::TailReceiver;
+use qsfs_fs::namespace::Namespace;
+use qsfs_fs::store_api::StoreError;
+use qsfs_proto::api::{TailLog, Volume};
+use qsfs_tail::TailError;
+use qsfs_tail::reader::{MayDiscard, TailReader, take_over};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Stream};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::{Mutex, watch};
+use tokio::task::block_in_place;
+
+/// How current a follower is.
+#[derive(Debug, Clone)]
+pub(super) struct FollowerAge {
+    /// It has everything that the cluster had at this time.
+    pub(super) current_at: Instant,
+    /// Why it has not got further.
+    pub(super) problem: String,
+}
+
+/// Its methods may be cancelled. Work on the disk is therefore done in place, where nothing goes on behind the caller's back.
+pub(super) struct Follower {
+    context: TransferContext,
+    fetcher: Arc<Fetcher>,
+    namespace: Arc<Namespace>,
+    /// The newest meta datafile that was applied.
+    head: DatafileId,
+    epoch: Epoch,
+    /// The last restore of metad after which the volume was found to have `head`.
+    began_anew: u64,
+    reader: TailReader,
+    receiver: TailReceiver,
+    /// When the namespace last changed.
+    pub(super) changed_at: Instant,
+}
+
+/// Applies every new view. Runs until it is dropped.
+pub(super) async fn run(
+    follower: Arc<Mutex<Follower>>,
+    mut views: watch::Receiver<VolumeView>,
+    age: watch::Sender<FollowerAge>,
+) {
+    loop {
+        let view = views.borrow_and_update().clone();
+        let outcome = follower.lock().await.look(&view).await;
+        age.send_modify(|age| match outcome {
+            Ok(()) => {
+                *age = FollowerAge {
+                    current_at: view.asked,
+                    problem: String::new(),
+                }
+            }
+            // The writer has left out what it has pushed since this view.
+            Err(MountError::Tail(TailError::Gap(_))) => {}
+            Err(error) => {
+                if age.problem.is_empty() {
+                    tracing::warn!(%error, "this follower cannot read newer changes now");
+                }
+                age.problem = error.to_string();
+            }
+        });
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+impl Follower {
+    pub(super) fn new(
+        context: &TransferContext,
+        fetcher: &Arc<Fetcher>,
+        namespace: &Arc<Namespace>,
+        head: DatafileId,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            fetcher: Arc::clone(fetcher),
+            namespace: Arc::clone(namespace),
+            head,
+            epoch: context.epoch.get(),
+            began_anew: context.cluster.began_anew(),
+            reader: TailReader::new(TailLink::of(context)),
+            receiver: TailReceiver::new(&context.store, namespace),
+            changed_at: Instant::now(),
+        }
+    }
+
+    /// Whether the state directory has changes of its own, which nothing of another writer fits.
+    pub(super) fn has_unpushed(&self) -> bool {
+        self.context.store.unpushed_bytes() > 0
+    }
+
+    /// Fails if it shows what is not in the volume.
+    pub(super) fn check(&self) -> Result<(), MountError> {
+        Ok(self.receiver.check()?)
+    }
+
+    /// Applies the journals up to the head, and the tail.
+    pub(super) async fn look(&mut self, view: &VolumeView) -> Result<(), MountError> {
+        self.follow_head(&view.volume).await?;
+        if !self.has_unpushed() {
+            self.receiver.begin_reading(true);
+            let mut sink = sink(&mut self.receiver, &mut self.changed_at);
+            let (log, probe) = (&view.tail.log, TailReader::new(TailLink::of(&self.context)));
+            match self.reader.follow(log, &mut sink).await {
+                // An idle writer does not replace a member that is gone.
+                Err(TailError::Member(..))
+                    if probe.ends_by(log, self.namespace.applied_sequence()).await => {}
+                followed => followed?,
+            }
+        }
+        if self.receiver.is_ahead_of_restore() {
+            return Err(self.ahead_of_restore());
+        }
+        Ok(())
+    }
+
+    /// Fences the former writer, and makes all that it has left part of the local store. `view` must have been read under the new lease.
+    /// Returns the log to continue.
+    pub(super) async fn take_over(
+        &mut self,
+        view: &VolumeView,
+        writer: (ClientId, Epoch),
+        may_discard: MayDiscard,
+    ) -> Result<TailLog, MountError> {
+        self.follow_head(&view.volume).await?;
+        let mut log = view.tail.log.clone();
+        if !self.has_unpushed() {
+            self.receiver.begin_reading(false);
+            let recovered = {
+                let mut sink = sink(&mut self.receiver, &mut self.changed_at);
+                self.reader.recover(&mut log, may_discard, &mut sink).await
+            };
+            if self.receiver.found_foreign_tail() {
+                tracing::warn!(
+                    "the tail does not continue the state of the volume: its writer was put back to an earlier image, or cloned"
+                );
+            }
+            match recovered {
+                Err(error @ (TailError::Member(..) | TailError::Gap(_))) => {
+                    return Err(MountError::TailUnreadable(error));
+                }
+                other => other?,
+            }
+        }
+        let committed = self.committed(&view.volume).await?;
+        self.receiver.check_data(&committed)?;
+        // metad first: if it refuses, this is still a follower. A crash in between leaves less than the tail, which the next mount notices.
+        let log = take_over(
+            TailLink::of(&self.context).as_ref(),
+            log,
+            writer,
+            self.namespace.applied_sequence(),
+        )
+        .await?;
+        block_in_place(|| {
+            let store = &self.context.store;
+            set_followed(store.media(), store.dir(), false)?;
+            self.receiver.adopt(&committed)
+        })?;
+        Ok(log)
+    }
+
+    /// The committed datafiles that a takeover must know: the newest ones, and those that the tail has or names.
+    async fn committed(&self, volume: &Volume) -> Result<BTreeSet<DatafileId>, MountError> {
+        let (head, wanted) = (volume.head.datafile, self.receiver.datafiles()?);
+        let records = records_from(self.context.cluster.as_ref(), volume.id, head, wanted).await;
+        let records = records.map_err(MountError::metad("list the volume's records"))?;
+        Ok(records.iter().map(|record| record.datafile).collect())
+    }
+
+    /// Fails if metad was restored, and the volume does not have the newest journal that was applied.
+    async fn check_restore(&mut self, volume: &Volume) -> Result<(), MountError> {
+        let (cluster, head) = (&self.context.cluster, self.head);
+        let began_anew = cluster.began_anew();
+        if began_anew == self.began_anew {
+            return Ok(());
+        }
+        if volume.head.datafile < head {
+            return Err(self.ahead_of_restore());
+        }
+        if let Some(local) = self.context.store.catalog().get(head) {
+            let records = cluster.records(volume.id, &[head]).await;
+            let records = records.map_err(MountError::metad("list the volume's records"))?;
+            let known = records.first().map(|one| (one.stream, one.plain_bytes));
+            if known != Some((Stream::Meta, local.bytes)) {
+                return Err(self.ahead_of_restore());
+            }
+        }
+        self.began_anew = began_anew;
+        self.reader = TailReader::new(TailLink::of(&self.context));
+        self.receiver.note_restore();
+        Ok(())
+    }
+
+    fn ahead_of_restore(&self) -> MountError {
+        MountError::StateFile {
+            step: "follow the volume with the state in",
+            path: self.context.store.dir().root().to_owned(),
+            reason: "the metadata nodes were restored from a backup that lacks changes which this mount shows. It keeps its state \
+                     unless the machine that wrote them pushes them again. To see the volume as it is now, unmount it and mount it again"
+                .to_owned(),
+        }
+    }
+
+    async fn follow_head(&mut self, volume: &Volume) -> Result<(), MountError> {
+        self.check()?;
+        self.check_restore(volume).await?;
+        if std::mem::replace(&mut self.epoch, volume.epoch) != volume.epoch {
+            // A new writer of an older version may use the ids of released datafiles again.
+            self.fetcher.clear();
+        }
+        if volume.head.datafile <= self.head {
+            return Ok(());
+        }
+        let store = Arc::clone(&self.context.store);
+        if !store.catalog().at(Stream::Meta, Stage::Sealed).is_empty() {
+            return Err(StoreError::Fenced(volume.epoch).into());
+        }
+        let records = records_after(
+            self.context.cluster.as_ref(),
+            volume.id,
+            Some(Stream::Meta),
+            self.head,
+        )
+        .await;
+        let records = records.map_err(MountError::metad("list the meta stream"))?;
+        if self.context.cluster.began_anew() != self.began_anew {
+            return Err(self.ahead_of_restore());
+        }
+        block_in_place(|| set_followed(store.media(), store.dir(), true))?;
+        for record in records {
+            let (id, bytes) = (record.datafile, record.plain_bytes);
+            // What a checkpoint has replaced is being released.
+            if id < volume.head.recover_from {
+                continue;
+            }
+            fetch_meta(store.dir(), store.media(), &self.fetcher, volume, record).await?;
+            let name = DatafileName {
+                id,
+                stream: Stream::Meta,
+                stage: Stage::Pushed,
+            };
+            let before = self.namespace.applied_sequence();
+            block_in_place(|| {
+                self.receiver.note_committed(&MetaDatafile {
+                    id,
+                    path: store.dir().datafile(name),
+                })?;
+                follow(store.media(), store.dir(), &self.namespace, &[id])
+            })?;
+            store.catalog().insert_fetched(name, bytes);
+            self.head = id;
+            if self.namespace.applied_sequence() != before {
+                self.changed_at = Instant::now();
+            }
+        }
+        block_in_place(|| {
+            for file in store.catalog().at(Stream::Meta, Stage::Pushed) {
+                if file.name.id < volume.head.recover_from {
+                    store.drop_local(file.name.id);
+                }
+            }
+            self.receiver.end_if_empty()
+        })
+    }
+}
+
+fn sink(
+    receiver: &mut TailReceiver,
+    changed_at: &mut Instant,
+) -> impl FnMut(Vec<qsfs_tail::entry::TailItem>) -> Result<(), TailError> {
+    move |items| {
+        let applied = block_in_place(|| receiver.apply(items));
+        *changed_at = Instant::now();
+        applied
+    }
+}

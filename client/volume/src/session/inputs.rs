@@ -1,0 +1,224 @@
+//! The first steps of a session: reads the volume and the records that recovery needs, and recovers the state directory.
+
+use super::view::VolumeView;
+use super::{SessionParts, fitted_settings};
+use crate::backends::Backends;
+use crate::cluster::{records_after, records_from};
+use crate::error::MountError;
+use crate::fetch::Fetcher;
+use crate::lease::HeldLease;
+use crate::push::saved_records::SavedRecords;
+use crate::recover::history::LocalHistory;
+use crate::recover::{RecoverFrom, Recovered, local_datafiles, recover_as, take_back};
+use crate::store::layout::{DatafileName, Stage};
+use crate::store::open::local_names;
+use crate::tail::link::TailLink;
+use qsfs_fs::namespace::Namespace;
+use qsfs_proto::api::{MetadError, Volume};
+use qsfs_tail::reader::TailReader;
+use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::record::EncodingRecord;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::block_in_place;
+
+/// What the session reads and recovers before it starts anything.
+pub(super) struct MountInputs {
+    pub(super) view: VolumeView,
+    /// When the cluster began anew whose records were read; 0 if never.
+    pub(super) began_anew: u64,
+    pub(super) backends: Arc<Backends>,
+    pub(super) fetcher: Arc<Fetcher>,
+    pub(super) recovered: Recovered,
+}
+
+impl MountInputs {
+    pub(super) async fn gather(
+        parts: &mut SessionParts,
+        lease: Option<&HeldLease>,
+        standby: bool,
+    ) -> Result<Self, MountError> {
+        let begun = Instant::now();
+        let cluster = Arc::clone(&parts.cluster);
+        let id = parts.volume.id;
+        let mut view = VolumeView::read(cluster.as_ref(), id).await?;
+        let volume = view.volume.clone();
+        // Before the records are listed: if the cluster begins anew after this, the next renewal finds out.
+        let began_anew = cluster.began_anew();
+        let records = Arc::new(records_for_recovery(parts, &volume).await?);
+        take_back_unknown(parts, &volume, &records, began_anew, standby)?;
+        let connector = Arc::clone(&parts.connector);
+        let backends = Arc::new(Backends::new(Arc::clone(&cluster), connector));
+        let listed = backends.refresh(Duration::ZERO).await;
+        listed.map_err(MountError::metad("list the backends"))?;
+        let fetcher = Fetcher::new(cluster, Arc::clone(&backends), id, parts.key.clone());
+        let from = RecoverFrom {
+            dir: parts.dir.clone(),
+            media: Arc::clone(&parts.media),
+            volume: volume.clone(),
+            records: Arc::clone(&records),
+            last_epoch: parts.client_file.epoch(),
+            settings: fitted_settings(&volume, &backends),
+            fetcher: Arc::clone(&fetcher),
+            began_anew: began_anew > 0,
+        };
+        let head = records
+            .iter()
+            .find(|record| record.datafile == volume.head.datafile);
+        let local = LocalHistory::read(&parts.media, &parts.dir)?;
+        let has_forked = || {
+            parts.media.exists(&parts.dir.followed())
+                || local.conflicts_with(&records)
+                || head.is_some_and(|head| !local.continues(head, began_anew))
+        };
+        let superseded = local.has_unpushed()
+            && ((standby && lease.is_none())
+                || has_other_writer(parts, &view, &records)
+                || block_in_place(has_forked));
+        let mut recovered = recover_as(from.clone(), superseded).await?;
+        if recovered.opened.store.unpushed_bytes() > 0 {
+            let link = TailLink {
+                cluster: Arc::clone(&parts.cluster),
+                backends: Arc::clone(&backends),
+                volume: id,
+                key: Arc::new(parts.key.clone().into()),
+            };
+            if TailReader::new(Arc::new(link))
+                .last_sequence(&view.tail.log)
+                .await
+                > recovered.report.sequence
+            {
+                tracing::warn!(
+                    "the state directory lacks changes that are in the tail; the mount continues from the tail"
+                );
+                recovered.opened.store.stop();
+                drop(recovered);
+                recovered = recover_as(from, true).await?;
+            }
+        }
+        if let Some(name) = &parts.snapshot {
+            view.tail.log.segments.clear();
+            show_snapshot(&recovered.namespace, &volume, name)?;
+        }
+        // Only now: with an epoch written earlier, an interrupted recovery would look complete. A follower has the state at the head, and
+        // perhaps changes that its own client never pushed, so it takes the epoch of the head, not that of the current writer.
+        let known = parts.client_file.epoch();
+        let followed = head.map_or(known, |head| head.epoch.max(known));
+        let epoch = lease.map_or(followed, |lease| lease.epoch.get());
+        parts.client_file.set_epoch(epoch);
+        parts.client_file.save(&parts.dir)?;
+        if lease.is_some() {
+            let measured = backends
+                .wait_for_measurements(begun, volume.policy.geometry)
+                .await;
+            measured.map_err(MountError::metad("list the backends"))?;
+        }
+        // A follower takes its state for that of the present cluster. A writer finds out with its next renewal.
+        if lease.is_none() && parts.cluster.began_anew() != began_anew {
+            return Err(MountError::Metad {
+                step: "recover the volume",
+                reason: MetadError::Unreachable(
+                    "the metadata nodes were restored meanwhile; mount again".to_owned(),
+                ),
+            });
+        }
+        Ok(Self {
+            view,
+            began_anew,
+            backends,
+            fetcher,
+            recovered,
+        })
+    }
+}
+
+/// See [`RecoverFrom::records`].
+async fn records_for_recovery(
+    parts: &SessionParts,
+    volume: &Volume,
+) -> Result<Vec<EncodingRecord>, MountError> {
+    let (cluster, head) = (parts.cluster.as_ref(), volume.head);
+    let mut wanted = block_in_place(|| local_datafiles(&parts.media, &parts.dir))?;
+    let read = async {
+        let after = DatafileId(head.recover_from.0.saturating_sub(1));
+        let mut records = records_after(cluster, volume.id, Some(Stream::Meta), after).await?;
+        records.retain(|record| record.datafile < head.datafile);
+        for record in &records {
+            wanted.remove(&record.datafile);
+        }
+        records.extend(records_from(cluster, volume.id, head.datafile, wanted).await?);
+        Ok(records)
+    };
+    read.await
+        .map_err(MountError::metad("list the volume's records"))
+}
+
+/// Whether another writer has left something since this state directory was last used.
+fn has_other_writer(parts: &SessionParts, view: &VolumeView, records: &[EncodingRecord]) -> bool {
+    let (log, known) = (&view.tail.log, parts.client_file.epoch());
+    let has_other_tail =
+        !log.segments.is_empty() && (log.writer != Some(parts.client) || log.epoch > known);
+    has_other_tail || records.iter().any(|record| record.epoch > known)
+}
+
+fn show_snapshot(namespace: &Namespace, volume: &Volume, name: &str) -> Result<(), MountError> {
+    if namespace.show_snapshot(name.as_bytes())? {
+        return Ok(());
+    }
+    Err(MountError::NoSnapshot {
+        volume: volume.name.to_string(),
+        snapshot: name.to_owned(),
+    })
+}
+
+/// Whether the newest journals in the state directory are those of another client. Only that client can push them
+/// again.
+fn has_followed(parts: &SessionParts, standby: bool) -> Result<bool, MountError> {
+    if parts.media.exists(&parts.dir.followed()) {
+        return Ok(true);
+    }
+    // Older versions left no mark. Their followers have no saved records, and nothing but fetched journals.
+    let names = local_names(&parts.media, &parts.dir)?;
+    let fetched = |name: &DatafileName| (name.stream, name.stage) == (Stream::Meta, Stage::Pushed);
+    Ok((parts.read_only || standby || parts.takeover)
+        && !SavedRecords::exist(&parts.media, &parts.dir)
+        && names.iter().all(fetched))
+}
+
+/// Whether this client has committed data after the head that the restored metad has no record of. Blocking.
+fn wrote_after_backup(parts: &SessionParts, volume: &Volume, records: &[EncodingRecord]) -> bool {
+    let mut saved = SavedRecords::load(&parts.media, &parts.dir).split_off(&volume.head.datafile);
+    for record in records {
+        saved.remove(&record.datafile);
+    }
+    !saved.is_empty()
+}
+
+/// After metad was restored from a backup: marks datafiles as not pushed that it has no record of. Must come before
+/// recovery, which pushes them again or keeps them aside. What a mere follower has fetched stays as it is, and recovery
+/// drops it.
+fn take_back_unknown(
+    parts: &mut SessionParts,
+    volume: &Volume,
+    records: &[EncodingRecord],
+    began_anew: u64,
+    standby: bool,
+) -> Result<(), MountError> {
+    if began_anew <= parts.client_file.began_anew() {
+        return Ok(());
+    }
+    let datafiles = block_in_place(|| {
+        if has_followed(parts, standby)? && !wrote_after_backup(parts, volume, records) {
+            return Ok(0);
+        }
+        take_back(&parts.media, &parts.dir, records, parts.client_file.epoch())
+    })?;
+    if datafiles > 0 {
+        tracing::warn!(
+            datafiles,
+            "the metadata nodes were restored from an older state and have no record of some datafiles, which count as not pushed again"
+        );
+    }
+    parts.client_file.set_began_anew(began_anew);
+    parts.client_file.save(&parts.dir)
+}

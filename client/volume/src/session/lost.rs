@@ -1,0 +1,111 @@
+//! Lost contents: datafiles without a record and without a local copy. They are reported until no file uses them any more.
+
+use crate::error::MountError;
+use qsfs_fs::namespace::{Ino, Namespace, NamespaceError};
+use qsfs_zstor::id::DatafileId;
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fmt::Write as _;
+use std::ops::ControlFlow;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// Most files named in the report.
+const FILES_MAX: usize = 5;
+/// Most files and directories searched for them.
+const LOOKED_AT_MAX: usize = 200_000;
+
+/// See the module.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct LostContents {
+    /// The lost datafiles, with the bytes of file contents in each.
+    datafiles: BTreeMap<DatafileId, u64>,
+    /// Some of the files that use them.
+    files: Vec<PathBuf>,
+}
+
+impl LostContents {
+    /// Finds files with contents in these datafiles.
+    pub(super) async fn find(
+        datafiles: BTreeMap<DatafileId, u64>,
+        namespace: &Arc<Namespace>,
+    ) -> Result<Self, MountError> {
+        if datafiles.is_empty() {
+            return Ok(Self::default());
+        }
+        let namespace = Arc::clone(namespace);
+        let find = move || -> Result<Self, NamespaceError> {
+            let files = files_in(&namespace, &datafiles)?;
+            Ok(Self { datafiles, files })
+        };
+        let found = tokio::task::spawn_blocking(find).await;
+        let lost = found.map_err(|error| MountError::Task(error.to_string()))??;
+        if let Some(text) = lost.text() {
+            tracing::error!("{text}");
+        }
+        Ok(lost)
+    }
+
+    /// Removes datafiles that no file uses any more.
+    pub(super) fn retain(&mut self, is_live: impl Fn(DatafileId) -> bool) {
+        self.datafiles.retain(|id, _| is_live(*id));
+    }
+
+    /// The report for people; `None` if nothing is lost.
+    pub(super) fn text(&self) -> Option<String> {
+        if self.datafiles.is_empty() {
+            return None;
+        }
+        let bytes: u64 = self.datafiles.values().sum();
+        let mut text = format!(
+            "{bytes} bytes of file contents are lost: metad has no record of {} datafiles, and this machine has no copy of them. Reading \
+             them fails",
+            self.datafiles.len()
+        );
+        let mut before = "; they are in ";
+        for file in &self.files {
+            let _ = write!(text, "{before}{}", file.display());
+            before = ", ";
+        }
+        if self.files.len() == FILES_MAX {
+            text.push_str(" and perhaps others");
+        }
+        text.push_str(". Restore or remove these files");
+        Some(text)
+    }
+}
+
+fn files_in(
+    namespace: &Namespace,
+    datafiles: &BTreeMap<DatafileId, u64>,
+) -> Result<Vec<PathBuf>, NamespaceError> {
+    let (mut files, mut looked_at) = (Vec::new(), 0);
+    let mut directories = vec![(Ino::ROOT, PathBuf::new())];
+    while let Some((directory, path)) = directories.pop() {
+        let mut entries = Vec::new();
+        namespace.entries(directory, 0, false, &mut |entry, _| {
+            entries.push(entry);
+            ControlFlow::Continue(())
+        })?;
+        for entry in entries {
+            looked_at += 1;
+            if looked_at > LOOKED_AT_MAX || files.len() == FILES_MAX {
+                return Ok(files);
+            }
+            let path = path.join(OsStr::from_bytes(&entry.name));
+            if entry.kind == libc::S_IFDIR {
+                directories.push((entry.ino, path));
+            } else if entry.kind == libc::S_IFREG {
+                let extents = namespace.extents_of(entry.ino)?;
+                if extents
+                    .iter()
+                    .any(|extent| datafiles.contains_key(&extent.datafile))
+                {
+                    files.push(path);
+                }
+            }
+        }
+    }
+    Ok(files)
+}

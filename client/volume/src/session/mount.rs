@@ -1,0 +1,270 @@
+//! The parts of a recovered mount, and the work on several of them at once: sealing, checkpoints, fencing and the report for `status`.
+//!
+//! All calls go one way, from here to the parts; no part knows this module. The session, its event loop and the lease renewal share it.
+
+use super::lost::LostContents;
+use super::snapshots::SnapshotKeeper;
+use crate::cache::Cache;
+use crate::compaction::{Compaction, CompactionError};
+use crate::push::committed_data::CommittedData;
+use crate::push::{Pusher, checkpoint};
+use crate::recover::Gap;
+use crate::store::LocalStore;
+use crate::store::layout::Stage;
+use crate::tail::progress::TailProgress;
+use parking_lot::Mutex;
+use qsfs_fs::filesystem::FileSystem;
+use qsfs_fs::namespace::Namespace;
+use qsfs_fs::namespace::Time;
+use qsfs_proto::api::{ClientReport, UploadReport};
+use qsfs_zstor::id::{DatafileId, Epoch, Stream, VolumeId};
+use qsfs_zstor::record::EncodingRecord;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio_util::sync::CancellationToken;
+
+/// See the module.
+pub(super) struct Mount {
+    /// For log lines.
+    pub(super) volume: VolumeId,
+    /// When the volume was created, ms since the Unix epoch.
+    pub(super) created_ms: u64,
+    pub(super) store: Arc<LocalStore>,
+    pub(super) filesystem: Arc<FileSystem>,
+    pub(super) cache: Arc<Cache>,
+    pub(super) committed: Arc<CommittedData>,
+    pub(super) compaction: Compaction,
+    pub(super) keeper: SnapshotKeeper,
+    /// `None` when the mount is read-only: it seals and pushes nothing.
+    pub(super) pusher: Mutex<Option<Pusher>>,
+    pub(super) tail: Arc<TailProgress>,
+    /// File contents that exist nowhere any more.
+    pub(super) lost: Mutex<LostContents>,
+    /// Why the namespace ends before the head, for people.
+    pub(super) gap: Option<String>,
+    /// Journals that this machine has applied are missing on the backends: a checkpoint must take their place.
+    pub(super) checkpoint_wanted: AtomicBool,
+}
+
+impl Mount {
+    pub(super) fn pusher(&self) -> Option<Pusher> {
+        self.pusher.lock().clone()
+    }
+
+    fn namespace(&self) -> &Arc<Namespace> {
+        self.filesystem.namespace()
+    }
+
+    /// Lets the push queue look at the store.
+    pub(super) fn notify_pusher(&self) {
+        if let Some(pusher) = self.pusher() {
+            pusher.notify();
+        }
+    }
+
+    /// Closes what is open, so that it is sealed and pushed. Blocking.
+    pub(super) fn seal(&self) {
+        if self.pusher().is_some() {
+            self.list_dead();
+            self.store.rotate();
+        }
+    }
+
+    /// Gives the store the list of dead datafiles for the journal that is closed next. Blocking.
+    pub(super) fn list_dead(&self) {
+        self.journal_released();
+        if let Err(error) = self.compaction.confirm_unused() {
+            tracing::warn!(%error, "cannot look for unused datafiles; they are released later");
+        }
+        self.store.list_dead(self.committed.dead());
+    }
+
+    /// Gives back the space of dead data if that is due. Blocking.
+    pub(super) fn compact(&self, cancelled: &CancellationToken) {
+        if self.filesystem.write_period().is_none() || self.store.fenced().is_some() {
+            return;
+        }
+        match self.free_space(cancelled) {
+            Ok(()) | Err(CompactionError::Cancelled) => {}
+            Err(error) => tracing::warn!(%error, "compaction ended early; it is tried again soon"),
+        }
+    }
+
+    fn free_space(&self, cancelled: &CancellationToken) -> Result<(), CompactionError> {
+        if self.compaction.run(cancelled)? || self.dead_data_is_left() {
+            self.seal_journal();
+        } else if self.namespace().snapshot_bytes() > 0 && self.compaction.stays_nearly_full()? {
+            // As the last resort, because users may want these files back.
+            self.remove_oldest_scheduled(cancelled);
+        }
+        Ok(())
+    }
+
+    /// Seals a journal even if nothing was written, because the list of unused datafiles is committed with one. Blocking.
+    pub(super) fn seal_journal(&self) {
+        if self.store.at_risk().bytes == 0 {
+            self.append_released(self.committed.take_released());
+        }
+        self.seal();
+    }
+
+    /// Whether much dead data is listed, and no journal is on its way that carries the list.
+    fn dead_data_is_left(&self) -> bool {
+        let bytes = self.committed.dead_bytes(&self.store.listed_dead());
+        self.store.at_risk().bytes == 0 && self.compaction.is_worth_a_journal(bytes)
+    }
+
+    /// Notes released datafiles in the journal if it is about to be pushed anyway: a record of its own would put bytes at risk after every
+    /// sync.
+    fn journal_released(&self) {
+        if self.store.at_risk().bytes == 0 || self.store.fenced().is_some() {
+            return;
+        }
+        let released = self.committed.take_released();
+        if !released.is_empty() {
+            self.append_released(released);
+        }
+    }
+
+    fn append_released(&self, released: Vec<DatafileId>) {
+        let noted = self.filesystem.datafiles_released(released, Time::now());
+        if let Err(error) = noted {
+            tracing::warn!(%error, "released datafiles cannot be noted in the journal and stay listed as dead");
+        }
+    }
+
+    /// Takes a checkpoint if one is due. Blocking.
+    pub(super) fn take_due_checkpoint(&self) {
+        if !self.checkpoint_due() {
+            return;
+        }
+        self.list_dead();
+        match checkpoint::take(&self.store, self.namespace()) {
+            Ok(datafile) => {
+                self.checkpoint_wanted.store(false, Ordering::Release);
+                tracing::info!(volume = %self.volume, %datafile, "a checkpoint was taken");
+            }
+            Err(error) => {
+                tracing::warn!(%error, "no checkpoint could be taken; the next seal tries again");
+            }
+        }
+    }
+
+    fn checkpoint_due(&self) -> bool {
+        let Some(pusher) = self.pusher() else {
+            return false;
+        };
+        if self.store.fenced().is_some() {
+            return false;
+        }
+        if self.checkpoint_wanted.load(Ordering::Acquire) {
+            return true;
+        }
+        // Before the catalog is read: a checkpoint that is sealed meanwhile must be seen in one of the two.
+        if self.store.is_sealing_checkpoint() {
+            return false;
+        }
+        let recover_from = pusher.status().head.recover_from;
+        let files = self.store.catalog().all();
+        let meta: Vec<_> = files
+            .iter()
+            .filter(|file| file.name.stream == Stream::Meta)
+            .collect();
+        if meta
+            .iter()
+            .any(|file| file.checkpoint && file.name.stage == Stage::Sealed)
+        {
+            return false;
+        }
+        let first = meta.iter().find(|file| file.name.id == recover_from);
+        // The checkpoint of an earlier mount is known by its size only: no journal is so large.
+        let checkpoint_bytes = first
+            .filter(|file| file.checkpoint || file.bytes >= checkpoint::JOURNAL_BYTES_MIN)
+            .map_or(0, |file| file.bytes);
+        let journal_bytes: u64 = meta
+            .iter()
+            .map(|file| file.bytes)
+            .sum::<u64>()
+            .saturating_sub(checkpoint_bytes);
+        checkpoint::due(journal_bytes, checkpoint_bytes)
+    }
+
+    /// Stops all writes: another writer took over.
+    pub(super) fn fence(&self, epoch: Epoch) {
+        self.store.fence(epoch);
+        self.filesystem.fence();
+        self.notify_pusher();
+        tracing::error!(
+            volume = %self.volume, taken_over_at = %epoch, at_risk_bytes = self.store.at_risk().bytes,
+            "another writer took this volume over; writing stops. Unmount it: what was not pushed is then kept aside, and `qsfs cache export` gets it back"
+        );
+    }
+
+    /// Notes that the local state was compared with these records, of a cluster that began anew at `began_anew`.
+    pub(super) fn compared(&self, began_anew: u64, records: &[EncodingRecord], lost: LostContents) {
+        self.committed.replace(records);
+        *self.lost.lock() = lost;
+        self.store
+            .catalog()
+            .unverified()
+            .keep_all(&self.store, began_anew);
+        self.cache.compared(began_anew);
+    }
+
+    /// What the lease renewal reports to metad.
+    pub(super) fn client_report(&self) -> ClientReport {
+        let store = &self.store;
+        let risk = store.at_risk();
+        let now = std::time::SystemTime::now()
+            .duration_since(std::time::UNIX_EPOCH)
+            .unwrap_or_default();
+        let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let blocked = || self.pusher()?.status().blocked;
+        let backlog = store.backlog().status();
+        ClientReport {
+            at_risk_bytes: risk.bytes,
+            at_risk_age_s: risk
+                .oldest_ms
+                .map_or(0, |oldest| now_ms.saturating_sub(oldest) / 1000),
+            local_bytes: store.local_bytes(),
+            push_blocked: store
+                .failure()
+                .or_else(blocked)
+                .or_else(|| store.unreadable())
+                .or_else(|| store.catalog().unverified().get().problem.clone())
+                .or_else(|| self.missing())
+                .unwrap_or_default(),
+            tail: self.tail.report(self.namespace().applied_sequence()),
+            disk_full: self.cache.full().unwrap_or_default(),
+            overdue_snapshot: self.keeper.overdue(std::time::Instant::now()),
+            upload: backlog.moving.then_some(UploadReport {
+                left_bytes: backlog.left_bytes,
+                bytes_per_s: backlog.bytes_per_s,
+                eta_s: backlog.eta_s,
+            }),
+        }
+    }
+
+    /// What is missing of the volume, for people.
+    pub(super) fn missing(&self) -> Option<String> {
+        self.gap.clone().or_else(|| {
+            let mut lost = self.lost.lock();
+            lost.retain(|id| !matches!(self.namespace().live_bytes(id), Ok(0)));
+            lost.text()
+        })
+    }
+}
+
+/// Logs that the namespace ends before a gap in the journal, and returns the text for people.
+pub(super) fn report_gap(gap: Gap, namespace: &Namespace) -> String {
+    let age = Time::now().seconds - namespace.clock().seconds;
+    let text = format!(
+        "operations {} to {} of the volume's journal are missing, and later ones cannot be read: the volume is mounted read-only in its state \
+         before them, {} min old. The machine that wrote them may still have them: mount the volume there with its old state directory",
+        gap.after + 1,
+        gap.before - 1,
+        age.max(0) / 60,
+    );
+    tracing::error!("{text}");
+    text
+}

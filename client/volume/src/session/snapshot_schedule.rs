@@ -1,0 +1,158 @@
+//! Decides when a snapshot is made by itself, and which of these are kept. Pure: no I/O.
+//!
+//! As with backup programs, a rule such as `24h,7d,4w,12m` keeps the newest snapshot of each of the last 24 hours, 7
+//! days, 4 weeks and 12 months that have one. Snapshots that a user made are never removed.
+
+use qsfs_fs::namespace::{KeepRule, SnapshotInfo, Time};
+use std::collections::BTreeSet;
+use time::OffsetDateTime;
+
+const HOUR_SECONDS: i64 = 3_600;
+const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
+/// 1970 began on a Thursday, and weeks begin on Monday.
+const DAYS_BEFORE_MONDAY: i64 = 3;
+
+/// A kind of period, and how many of them have a snapshot that is kept.
+type Periods = (fn(i64) -> i64, u16);
+
+fn periods(rule: &KeepRule) -> [Periods; 4] {
+    [
+        (|seconds| seconds.div_euclid(HOUR_SECONDS), rule.hours),
+        (|seconds| seconds.div_euclid(DAY_SECONDS), rule.days),
+        (
+            |seconds| (seconds.div_euclid(DAY_SECONDS) + DAYS_BEFORE_MONDAY).div_euclid(7),
+            rule.weeks,
+        ),
+        (month, rule.months),
+    ]
+}
+
+fn month(seconds: i64) -> i64 {
+    let date = OffsetDateTime::from_unix_timestamp(seconds);
+    date.map_or(0, |date| {
+        i64::from(date.year()) * 12 + i64::from(u8::from(date.month()))
+    })
+}
+
+/// Whether a snapshot is due: the last scheduled one, or the creation of the volume, is of another period of the
+/// shortest kind. A later period counts too, because a clock may have been wrong then.
+pub(super) fn is_due(
+    rule: &KeepRule,
+    snapshots: &[SnapshotInfo],
+    volume_created: Option<i64>,
+    now: Time,
+) -> bool {
+    let mut wanted = periods(rule).into_iter().filter(|(_, count)| *count > 0);
+    let Some((period, _)) = wanted.next() else {
+        return false;
+    };
+    let scheduled = snapshots.iter().filter(|snapshot| snapshot.scheduled);
+    let last = scheduled.max_by_key(|snapshot| snapshot.number);
+    let since = last
+        .map(|snapshot| snapshot.created.seconds)
+        .or(volume_created);
+    since.is_some_and(|since| period(since) != period(now.seconds))
+}
+
+/// The scheduled snapshots that the rule does not keep.
+pub(super) fn surplus<'a>(rule: &KeepRule, snapshots: &'a [SnapshotInfo]) -> Vec<&'a SnapshotInfo> {
+    let mut scheduled: Vec<&SnapshotInfo> = snapshots
+        .iter()
+        .filter(|snapshot| snapshot.scheduled)
+        .collect();
+    scheduled.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.number));
+    let mut kept = BTreeSet::new();
+    for (period, count) in periods(rule) {
+        let mut seen = BTreeSet::new();
+        for snapshot in &scheduled {
+            if seen.len() == usize::from(count) {
+                break;
+            }
+            if seen.insert(period(snapshot.created.seconds)) {
+                kept.insert(snapshot.number);
+            }
+        }
+    }
+    scheduled.retain(|snapshot| !kept.contains(&snapshot.number));
+    scheduled
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RULE: KeepRule = KeepRule {
+        hours: 24,
+        days: 7,
+        weeks: 4,
+        months: 12,
+    };
+
+    fn at(seconds: i64) -> Time {
+        Time { seconds, nanos: 0 }
+    }
+
+    fn snapshot(number: u64, seconds: i64, scheduled: bool) -> SnapshotInfo {
+        SnapshotInfo {
+            number,
+            name: number.to_string().into_bytes(),
+            created: at(seconds),
+            sequence: number,
+            inodes: 1,
+            scheduled,
+            removed: false,
+        }
+    }
+
+    /// Two years of hourly snapshots, thinned out after each one.
+    #[test]
+    fn the_number_of_snapshots_stays_bounded_and_reaches_back_a_year() {
+        let start = 1_798_761_600; // 2027-01-01
+        let mut snapshots = vec![snapshot(1, start, false)];
+        let hours = 2 * 365 * 24;
+        for hour in 1..=hours {
+            let now = at(start + hour * HOUR_SECONDS + 61);
+            assert!(is_due(&RULE, &snapshots, Some(start), now));
+            let number = u64::try_from(hour).expect("positive") + 2;
+            snapshots.push(snapshot(number, now.seconds, true));
+            assert!(!is_due(&RULE, &snapshots, Some(start), at(now.seconds + 1)));
+            let gone: Vec<u64> = surplus(&RULE, &snapshots)
+                .iter()
+                .map(|snapshot| snapshot.number)
+                .collect();
+            snapshots.retain(|snapshot| !gone.contains(&snapshot.number));
+        }
+        assert!(
+            snapshots.len() <= 1 + 24 + 7 + 4 + 12,
+            "{}",
+            snapshots.len()
+        );
+        assert!(!snapshots[0].scheduled, "a user's snapshot stays");
+        let end = start + hours * HOUR_SECONDS;
+        let age_days = (end - snapshots[1].created.seconds) / DAY_SECONDS;
+        assert!((330..366).contains(&age_days), "{age_days}");
+    }
+
+    /// After one snapshot with a date in the next year, none was made for a year.
+    #[test]
+    fn a_clock_that_was_ahead_neither_stops_the_schedule_nor_empties_it() {
+        let (start, year) = (1_798_761_600, 365 * DAY_SECONDS);
+        assert!(is_due(&RULE, &[], Some(start + year), at(start)));
+        let mut snapshots = vec![snapshot(1, start, true), snapshot(2, start + year, true)];
+        for (number, hour) in (3..).zip(1..20) {
+            let now = at(start + hour * HOUR_SECONDS);
+            assert!(is_due(&RULE, &snapshots, Some(start), now));
+            snapshots.push(snapshot(number, now.seconds, true));
+            assert!(!is_due(&RULE, &snapshots, Some(start), now));
+            assert!(surplus(&RULE, &snapshots).is_empty());
+        }
+    }
+
+    #[test]
+    fn without_a_rule_nothing_is_made_and_nothing_scheduled_stays() {
+        let snapshots = [snapshot(1, 100, true), snapshot(2, 200, false)];
+        let none = KeepRule::default();
+        assert!(!is_due(&none, &snapshots, Some(0), at(1_000_000)));
+        assert_eq!(surplus(&none, &snapshots), [&snapshots[0]]);
+    }
+}

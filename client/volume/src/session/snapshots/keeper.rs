@@ -1,0 +1,186 @@
+//! Makes and removes the scheduled snapshots of a writer.
+//!
+//! A snapshot stays while it has a hold, or while this mount or another one is reading it. The other mounts name the
+//! snapshots that they read in their reports to metad, which is asked only when there is something to remove.
+
+use super::create_named_by_time;
+use crate::cluster::Cluster;
+use crate::session::mount::Mount;
+use crate::session::snapshot_schedule::{is_due, surplus};
+use parking_lot::Mutex;
+use qsfs_fs::filesystem::FsError;
+use qsfs_fs::namespace::SnapshotInfo;
+use qsfs_fs::namespace::Time;
+use qsfs_proto::api::{MetadError, OverdueSnapshot};
+use qsfs_proto::process::REPORT_INTERVAL;
+use qsfs_proto::round_trip::allowance_for;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+/// Longest time that one round spends on quotas and on the rows of removed snapshots, so that the next snapshot is not
+/// late. The next round goes on with them.
+const CLEANUP_MAX: Duration = Duration::from_secs(60);
+
+/// A snapshot is overdue after this time, in which it is tried twice more.
+const LATE_MAX: Duration = Duration::from_secs(25);
+
+/// What the schedule needs besides the filesystem.
+pub(in crate::session) struct SnapshotKeeper {
+    cluster: Arc<dyn Cluster>,
+    /// Since when a snapshot is due that is not made yet, and why the last attempt has failed.
+    due: Mutex<Option<(Instant, String)>>,
+}
+
+impl SnapshotKeeper {
+    pub(in crate::session) fn new(cluster: &Arc<dyn Cluster>) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+            due: Mutex::default(),
+        }
+    }
+
+    /// The snapshot that is due, if several attempts have not made it.
+    pub(in crate::session) fn overdue(&self, now: Instant) -> Option<OverdueSnapshot> {
+        let (since, problem) = self.due.lock().clone()?;
+        let late = now.duration_since(since);
+        (late > LATE_MAX).then_some(OverdueSnapshot {
+            late_s: late.as_secs(),
+            problem,
+        })
+    }
+
+    fn note_due(&self, problem: Option<&FsError>) {
+        let mut due = self.due.lock();
+        let (_, known) = due.get_or_insert_with(|| (Instant::now(), String::new()));
+        if let Some(problem) = problem {
+            *known = problem.to_string();
+        }
+    }
+}
+
+impl Mount {
+    /// Makes the next scheduled snapshot if it is due, and removes what is not kept any more. Blocking.
+    pub(in crate::session) fn keep_snapshots(&self, cancelled: &CancellationToken) {
+        if self.filesystem.write_period().is_none() || self.store.fenced().is_some() {
+            *self.keeper.due.lock() = None;
+            return;
+        }
+        if self.filesystem.is_restoring() {
+            return;
+        }
+        if let Err(error) = self.make_due_snapshot() {
+            self.keeper.note_due(Some(&error));
+            tracing::warn!(%error, "the scheduled snapshot could not be made; this is tried again soon");
+        }
+        if let Err(error) = self.remove_surplus(cancelled) {
+            tracing::warn!(%error, "scheduled snapshots could not be removed; this is tried again soon");
+        }
+    }
+
+    fn make_due_snapshot(&self) -> Result<(), FsError> {
+        let (filesystem, namespace) = (&self.filesystem, self.filesystem.namespace());
+        let created = i64::try_from(self.created_ms).ok().map(|ms| ms / 1_000);
+        let (rule, snapshots) = (namespace.keep_rule()?, filesystem.snapshots()?);
+        if is_due(&rule, &snapshots, created, Time::now()) && namespace.changed_since_snapshot()? {
+            // Before the attempt, because it may hang.
+            self.keeper.note_due(None);
+            create_named_by_time(filesystem, "", true)?;
+        }
+        *self.keeper.due.lock() = None;
+        Ok(())
+    }
+
+    fn remove_surplus(&self, cancelled: &CancellationToken) -> Result<(), FsError> {
+        let (filesystem, snapshots) = (&self.filesystem, self.filesystem.snapshots()?);
+        let unwanted = surplus(&filesystem.namespace().keep_rule()?, &snapshots);
+        let unused = self.unused(unwanted, cancelled)?;
+        // The rule may have changed while the other mounts were waited for.
+        for snapshot in surplus(&filesystem.namespace().keep_rule()?, &snapshots) {
+            if unused.contains(&snapshot) {
+                filesystem.remove_unused_snapshot(snapshot.number, Time::now())?;
+            }
+        }
+        let begun = Instant::now();
+        let must_end = || cancelled.is_cancelled() || begun.elapsed() > CLEANUP_MAX;
+        filesystem.finish_quotas(Time::now(), &must_end)?;
+        filesystem.prune_snapshots(Time::now(), &must_end)
+    }
+
+    /// Removes the oldest unused snapshot of the schedule, because the volume is nearly full. Blocking.
+    pub(in crate::session) fn remove_oldest_scheduled(&self, cancelled: &CancellationToken) {
+        if !self.filesystem.is_restoring()
+            && let Err(error) = self.remove_oldest_unused(cancelled)
+        {
+            tracing::warn!(%error, "no snapshot could be removed to free space");
+        }
+    }
+
+    fn remove_oldest_unused(&self, cancelled: &CancellationToken) -> Result<(), FsError> {
+        let snapshots = self.filesystem.snapshots()?;
+        let scheduled = snapshots.iter().filter(|snapshot| snapshot.scheduled);
+        if let Some(oldest) = self.unused(scheduled.collect(), cancelled)?.first()
+            && self
+                .filesystem
+                .remove_unused_snapshot(oldest.number, Time::now())?
+        {
+            let name = String::from_utf8_lossy(&oldest.name);
+            tracing::warn!(snapshot = %name, "the volume is nearly full: its oldest scheduled snapshot is removed");
+            self.filesystem.prune_snapshots(Time::now(), &|| false)?;
+            // Its data can be released now.
+            self.store.ask_for_room();
+        }
+        Ok(())
+    }
+
+    /// Returns the snapshots that have no hold and no reader on any machine; none if metad does not answer.
+    fn unused<'a>(
+        &self,
+        snapshots: Vec<&'a SnapshotInfo>,
+        cancelled: &CancellationToken,
+    ) -> Result<Vec<&'a SnapshotInfo>, FsError> {
+        let read_here = self.filesystem.snapshots_being_read();
+        let mut unused = Vec::new();
+        for snapshot in snapshots {
+            if !read_here.contains(&snapshot.number)
+                && !self.filesystem.namespace().is_held(snapshot.number)?
+            {
+                unused.push(snapshot);
+            }
+        }
+        let asking = cancelled.run_until_cancelled(self.leave_out_read_elsewhere(unused));
+        Ok(match Handle::current().block_on(asking) {
+            Some(Ok(unused)) => unused,
+            Some(Err(error)) => {
+                tracing::debug!(%error, "no snapshot is removed, because other mounts may be reading it");
+                Vec::new()
+            }
+            None => Vec::new(),
+        })
+    }
+
+    /// Asks twice, because a reader that has just begun, and a new leader of metad, need one round of reports.
+    async fn leave_out_read_elsewhere<'a>(
+        &self,
+        mut snapshots: Vec<&'a SnapshotInfo>,
+    ) -> Result<Vec<&'a SnapshotInfo>, MetadError> {
+        let mut pause = Duration::ZERO;
+        for _ in 0..2 {
+            if snapshots.is_empty() {
+                break;
+            }
+            tokio::time::sleep(pause).await;
+            let asked = Instant::now();
+            let read = self
+                .keeper
+                .cluster
+                .snapshots_being_read(self.volume)
+                .await?;
+            snapshots.retain(|snapshot| !read.contains(&snapshot.number));
+            // On a slow link, the reports of the other mounts take about as long as this call.
+            pause = REPORT_INTERVAL * 3 / 2 + allowance_for(asked.elapsed());
+        }
+        Ok(snapshots)
+    }
+}

@@ -1,0 +1,389 @@
+//! metad is restored from a backup that lacks the newest commits of a client. The client still took them for committed: it evicted the only
+//! copy, and after the next push the volume could not be mounted any more.
+
+use super::*;
+use crate::store::layout::Stage;
+use crate::testing::Backup;
+use qsfs_fs::filesystem::Caller;
+
+/// A mount with the file `old`, which the backup has, and `new`, which it lacks.
+async fn with_backup(cluster: &FakeCluster, dir: &Path) -> (Session, Backup) {
+    let session = begin(cluster, dir).await;
+    write(&session, "old", &contents(1, 4_000_000));
+    sync(&session).await.unwrap();
+    let backup = cluster.back_up();
+    write(&session, "new", &contents(2, 4_000_000));
+    sync(&session).await.unwrap();
+    (session, backup)
+}
+
+/// The next renewal finds out that metad was restored.
+async fn resumed(session: &Session, held: Epoch) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while session.epoch() == held {
+        assert!(Instant::now() < deadline, "{:?}", session.report());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn check(session: &Session, files: &[(&str, u64)]) {
+    for (name, seed) in files {
+        let data = read(session, name).await.unwrap();
+        assert!(data == contents(*seed, 4_000_000), "{name}");
+    }
+}
+
+/// Checks the files as another machine sees them that has only the key.
+async fn check_elsewhere(cluster: &FakeCluster, dir: &Path, files: &[(&str, u64)]) {
+    let taker = SessionParts {
+        takeover: true,
+        ..parts(cluster, dir, 9)
+    };
+    let session = Session::begin(taker).await.unwrap();
+    check(&session, files).await;
+    session.end(soon(), &|_| {}).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_mount_pushes_again_what_a_restored_metad_does_not_know() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let (session, backup) = with_backup(&cluster, &temp.path().join("a")).await;
+    let held = session.epoch();
+    cluster.restore(&backup);
+    assert!(
+        session.evict_all().datafiles == 0,
+        "not before it was compared"
+    );
+    // This is written before the mount knows of the restore.
+    write(&session, "later", &contents(3, 4_000_000));
+    sync(&session).await.unwrap();
+    assert!(session.epoch() > held);
+    cluster.check_stored();
+    session.evict_all();
+    let files = [("old", 1), ("new", 2), ("later", 3)];
+    check(&session, &files).await;
+    assert_eq!(session.report().push_blocked, "");
+    session.end(soon(), &|_| {}).await.unwrap();
+    drop(session);
+    let again = begin(&cluster, &temp.path().join("a")).await;
+    check(&again, &files).await;
+    again.end(soon(), &|_| {}).await.unwrap();
+    check_elsewhere(&cluster, &temp.path().join("b"), &files).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn metad_gets_the_records_of_evicted_datafiles_again() {
+    for killed in [false, true] {
+        let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+        let dir = temp.path().join("a");
+        let (mut session, backup) = with_backup(&cluster, &dir).await;
+        assert!(session.evict_all().datafiles > 0);
+        let held = session.epoch();
+        if killed {
+            kill(session).await;
+            cluster.restore(&backup);
+            session = begin(&cluster, &dir).await;
+        } else {
+            cluster.restore(&backup);
+            resumed(&session, held).await;
+        }
+        let files = [("old", 1), ("new", 2)];
+        check(&session, &files).await;
+        sync(&session).await.unwrap();
+        assert_eq!(session.report().push_blocked, "");
+        session.end(soon(), &|_| {}).await.unwrap();
+        cluster.check_stored();
+        check_elsewhere(&cluster, &temp.path().join("b"), &files).await;
+    }
+}
+
+/// The backup lists journals that were released since, and whose shards are deleted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_much_older_backup_needs_no_journal_that_is_gone() {
+    for killed in [false, true] {
+        let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+        let dir = temp.path().join("a");
+        let (mut session, backup) = with_backup(&cluster, &dir).await;
+        let taken = {
+            let (store, filesystem) =
+                (Arc::clone(session.local()), Arc::clone(&session.filesystem));
+            tokio::task::spawn_blocking(move || {
+                checkpoint::take(&store, filesystem.namespace()).unwrap()
+            })
+        };
+        let taken = taken.await.unwrap();
+        sync(&session).await.unwrap();
+        let deadline = Instant::now() + Duration::from_secs(20);
+        let old = |cluster: &FakeCluster| {
+            let world = cluster.0.lock();
+            let metas = world
+                .records
+                .values()
+                .filter(|one| one.stream == Stream::Meta);
+            metas.filter(|one| one.datafile < taken).count()
+        };
+        while old(&cluster) > 0 {
+            assert!(Instant::now() < deadline);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let released = cluster.0.lock().released.clone();
+        let key = |key: &[u8]| qsfs_zstor::piece::PieceKey::from_bytes(key).unwrap();
+        cluster
+            .0
+            .lock()
+            .pieces
+            .retain(|(_, name), _| !released.contains(&key(name).datafile));
+        let held = session.epoch();
+        if killed {
+            kill(session).await;
+            cluster.restore(&backup);
+            session = begin(&cluster, &dir).await;
+        } else {
+            cluster.restore(&backup);
+            resumed(&session, held).await;
+        }
+        write(&session, "later", &contents(3, 4_000_000));
+        sync(&session).await.unwrap();
+        assert!(cluster.volume_now().head.recover_from >= taken);
+        let until = Instant::now() + Duration::from_secs(20);
+        while old(&cluster) > 0 {
+            assert!(
+                Instant::now() < until,
+                "the old journals are released once more"
+            );
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        session.end(soon(), &|_| {}).await.unwrap();
+        let files = [("old", 1), ("new", 2), ("later", 3)];
+        check_elsewhere(&cluster, &temp.path().join("b"), &files).await;
+    }
+}
+
+/// Another machine writes on top of the restored state, with datafile ids that this client had used. Nothing of either is lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_another_writer_went_on_without_is_kept_aside() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let (dir, other) = (temp.path().join("a"), temp.path().join("b"));
+    let (session, backup) = with_backup(&cluster, &dir).await;
+    kill(session).await;
+    cluster.restore(&backup);
+    let taker = SessionParts {
+        takeover: true,
+        ..parts(&cluster, &other, 2)
+    };
+    let taker = Session::begin(taker).await.unwrap();
+    check(&taker, &[("old", 1)]).await;
+    assert!(matches!(read(&taker, "new").await, Err(FsError::NotFound)));
+    write(&taker, "theirs", &contents(5, 4_000_000));
+    taker.end(soon(), &|_| {}).await.unwrap();
+
+    let back = begin(&cluster, &dir).await;
+    check(&back, &[("old", 1), ("theirs", 5)]).await;
+    assert!(!back.recovery.set_aside.is_empty());
+    back.end(soon(), &|_| {}).await.unwrap();
+    let media: Arc<dyn qsfs_disk::media::Media> = Arc::new(DiskMedia);
+    let state = StateDir::new(&dir);
+    let kept = crate::unpushed::kept_aside(&media, &state)
+        .unwrap()
+        .remove(0);
+    let scratch = tempfile::tempdir().unwrap();
+    let names = scratch.path().to_owned();
+    let load = move || crate::unpushed::Unpushed::load(&media, &state, kept, &names).unwrap();
+    let found = tokio::task::spawn_blocking(load).await.unwrap();
+    let paths: Vec<_> = found.changed.iter().map(|one| one.path.clone()).collect();
+    assert!(paths.contains(&"new".into()), "{paths:?}");
+}
+
+/// Datafiles without a record, a local copy or a saved record are reported as lost at every mount. All else works.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn contents_that_are_nowhere_are_named() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let dir = temp.path().join("a");
+    let (session, backup) = with_backup(&cluster, &dir).await;
+    session.evict_all();
+    kill(session).await;
+    std::fs::remove_file(dir.join(crate::push::saved_records::FILE)).unwrap();
+    cluster.restore(&backup);
+    for _ in 0..2 {
+        let session = begin(&cluster, &dir).await;
+        let said = session.report().push_blocked;
+        assert!(said.contains("lost") && said.contains("in new"), "{said}");
+        check(&session, &[("old", 1)]).await;
+        assert!(read(&session, "new").await.is_err());
+        kill(session).await;
+    }
+    let session = begin(&cluster, &dir).await;
+    session
+        .filesystem
+        .unlink(Ino::ROOT, b"new", Caller::current())
+        .unwrap();
+    sync(&session).await.unwrap();
+    assert_eq!(session.report().push_blocked, "");
+    session.end(soon(), &|_| {}).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_counts_as_committed_that_has_no_record_after_a_restore() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let dir = temp.path().join("a");
+    let (session, backup) = with_backup(&cluster, &dir).await;
+    let held = session.epoch();
+    // Nothing can be pushed, so the state is that right after the comparison.
+    cluster.set_trouble(&[1, 2, 3, 4], Some(crate::testing::Trouble::Down));
+    cluster.restore(&backup);
+    resumed(&session, held).await;
+    let waiting = session.local().catalog().at(Stream::Data, Stage::Sealed);
+    assert!(!waiting.is_empty() && session.report().at_risk_bytes >= 4_000_000);
+    // After a crash in this state everything is found again.
+    kill(session).await;
+    cluster.set_trouble(&[1, 2, 3, 4], None);
+    let again = begin(&cluster, &dir).await;
+    sync(&again).await.unwrap();
+    again.end(soon(), &|_| {}).await.unwrap();
+    check_elsewhere(&cluster, &temp.path().join("b"), &[("old", 1), ("new", 2)]).await;
+}
+
+/// Some journals in the middle have no record, as older versions left it after a restore.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_volume_with_a_gap_is_mounted_up_to_it_and_whole_where_it_was_written() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let dir = temp.path().join("a");
+    let (session, backup) = with_backup(&cluster, &dir).await;
+    write(&session, "later", &contents(3, 4_000_000));
+    sync(&session).await.unwrap();
+    session.end(soon(), &|_| {}).await.unwrap();
+    drop(session);
+    let head = cluster.volume_now().head.datafile;
+    let last = backup.head();
+    let is_lost = |one: &EncodingRecord| {
+        one.stream == Stream::Meta && one.datafile > last && one.datafile < head
+    };
+    cluster.0.lock().records.retain(|_, one| !is_lost(one));
+
+    let taker = parts(&cluster, &temp.path().join("b"), 2);
+    let elsewhere = Session::begin(taker).await.unwrap();
+    check(&elsewhere, &[("old", 1)]).await;
+    assert!(matches!(
+        read(&elsewhere, "later").await,
+        Err(FsError::NotFound)
+    ));
+    let refused = elsewhere
+        .filesystem
+        .mkdir(Ino::ROOT, b"d", 0o755, Caller::current());
+    assert!(refused.is_err());
+    let said = elsewhere.report().push_blocked;
+    assert!(
+        said.contains("are missing") && said.contains("read-only"),
+        "{said}"
+    );
+    elsewhere.end(soon(), &|_| {}).await.unwrap();
+    assert_eq!(
+        cluster.volume_now().head.datafile,
+        head,
+        "nothing is written over"
+    );
+
+    // The namespace of the machine that wrote them has these operations.
+    let session = begin(&cluster, &dir).await;
+    let files = [("old", 1), ("new", 2), ("later", 3)];
+    check(&session, &files).await;
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while cluster.volume_now().head.recover_from <= head {
+        assert!(Instant::now() < deadline, "a checkpoint closes the gap");
+        sync(&session).await.unwrap();
+    }
+    session.end(soon(), &|_| {}).await.unwrap();
+    check_elsewhere(&cluster, &temp.path().join("c"), &files).await;
+}
+
+/// The backup has the old places of shards that moved since.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shards_that_moved_since_the_backup_are_found() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 2), tempfile::tempdir().unwrap());
+    let (session, backup) = with_backup(&cluster, &temp.path().join("a")).await;
+    cluster.move_shard(0);
+    cluster.move_shard(1);
+    let held = session.epoch();
+    cluster.restore(&backup);
+    resumed(&session, held).await;
+    session.end(soon(), &|_| {}).await.unwrap();
+    check_elsewhere(&cluster, &temp.path().join("b"), &[("old", 1), ("new", 2)]).await;
+}
+
+/// The backup named shards that re-encoding had deleted since. The writer evicted the only good copies, and the
+/// journals could not be read on any other machine.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn datafiles_whose_restored_records_have_no_shards_are_stored_again() {
+    for killed in [false, true] {
+        let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+        let dir = temp.path().join("a");
+        let (mut session, backup) = with_backup(&cluster, &dir).await;
+        let held = session.epoch();
+        cluster.lose_shards(&[0, 1, 2]);
+        cluster.set_trouble(&[1, 2, 3, 4], Some(Trouble::Full));
+        cluster.restore(&backup);
+        resumed(&session, held).await;
+        if killed {
+            kill(session).await;
+            session = begin(&cluster, &dir).await;
+        }
+        until("the problem is known", async || {
+            session
+                .local()
+                .catalog()
+                .unverified()
+                .get()
+                .problem
+                .is_some()
+        })
+        .await;
+        assert_eq!(session.evict_all().datafiles, 0);
+        cluster.set_trouble(&[1, 2, 3, 4], None);
+        sync(&session).await.unwrap();
+        cluster.check_stored();
+        assert!(session.evict_all().datafiles > 0);
+        assert_eq!(session.cache().status().evictable_bytes, 0);
+        session.end(soon(), &|_| {}).await.unwrap();
+        check_elsewhere(&cluster, &temp.path().join("b"), &[("old", 1), ("new", 2)]).await;
+    }
+}
+
+/// The files were evicted, and only the saved records knew their shards.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn evicted_files_that_a_restore_has_undone_are_exported() {
+    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let (dir, target) = (temp.path().join("a"), temp.path().join("exported"));
+    let (session, backup) = with_backup(&cluster, &dir).await;
+    session.evict_all();
+    kill(session).await;
+    cluster.restore(&backup);
+    let taker = SessionParts {
+        takeover: true,
+        ..parts(&cluster, &temp.path().join("b"), 2)
+    };
+    let taker = Session::begin(taker).await.unwrap();
+    write(&taker, "theirs", &contents(5, 4_000_000));
+    taker.end(soon(), &|_| {}).await.unwrap();
+    // This mount saves the records anew.
+    let back = begin(&cluster, &dir).await;
+    back.end(soon(), &|_| {}).await.unwrap();
+
+    let connection = crate::unpushed::ExportConnection {
+        cluster: Arc::new(cluster.clone()),
+        backends: Arc::clone(&back.context.backends),
+        volume: back.volume().id,
+        key: FakeCluster::key(),
+    };
+    let (media, state): (Arc<dyn Media>, _) = (Arc::new(DiskMedia), StateDir::new(&dir));
+    let kept = crate::unpushed::kept_aside(&media, &state)
+        .unwrap()
+        .remove(0);
+    let scratch = tempfile::tempdir().unwrap();
+    let exported = tokio::task::block_in_place(|| {
+        let found = crate::unpushed::Unpushed::load(&media, &state, kept, scratch.path()).unwrap();
+        found.set_remote(connection.remote(&media, &state, &found.kept));
+        found.export(&target, &tokio::runtime::Handle::current())
+    });
+    assert!(exported.problems.is_empty(), "{exported:?}");
+    assert!(std::fs::read(target.join("new")).unwrap() == contents(2, 4_000_000));
+}

@@ -1,0 +1,187 @@
+//! Refuses writes that the backends have no space for. Such data must not be acknowledged, because it could never be
+//! pushed.
+//!
+//! The free space is calculated at most a few times a second, and again when it runs out. In between, every write is
+//! subtracted from the last result.
+
+use crate::backends::Backends;
+use crate::store::LocalStore;
+use parking_lot::Mutex;
+use qsfs_fs::reserve::RESERVE_PART;
+pub use qsfs_fs::reserve::reserve_bytes;
+use qsfs_zstor::policy::Geometry;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// Time for which a calculated free space is used.
+const RECALCULATE_AFTER: Duration = Duration::from_millis(250);
+/// A datafile takes at most this part of a volume, so that compaction can copy several into the reserve.
+const DATAFILE_PART: u64 = 4 * RESERVE_PART;
+/// But it may always have this size.
+const DATAFILE_BYTES_MIN: u64 = 1 << 20;
+/// Space is low if less than this part of the volume is free.
+const LOW_PART: u64 = 8;
+/// The volume is nearly full if less than this part is free.
+const NEARLY_FULL_PART: u64 = 32;
+
+#[derive(Debug, Clone, Copy)]
+struct RemainingSpace {
+    at: Instant,
+    left_bytes: u64,
+}
+
+/// Free space of the volume, checked and reduced by every write.
+#[derive(Debug, Default)]
+pub struct SpaceCheck {
+    free_space: Mutex<Option<RemainingSpace>>,
+    /// Bytes of the [`SpaceClaim`] of compaction.
+    claimed_bytes: AtomicU64,
+}
+
+/// Space that writes leave to the copies that compaction has planned. If both took it, the backends could become so full that the
+/// journal that releases dead data is never pushed.
+#[derive(Debug)]
+pub(crate) struct SpaceClaim<'a>(&'a AtomicU64);
+
+impl SpaceClaim<'_> {
+    /// Gives up the space of a copy that was written, and now counts as data that is not pushed.
+    pub(crate) fn used(&mut self, bytes: u64) {
+        let left = self.0.load(Ordering::Acquire).saturating_sub(bytes);
+        self.0.store(left, Ordering::Release);
+    }
+}
+
+impl Drop for SpaceClaim<'_> {
+    fn drop(&mut self) {
+        self.used(u64::MAX);
+    }
+}
+
+/// Space of a volume for file contents, as plaintext. Data that is not pushed yet counts as used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VolumeSpace {
+    /// Used and unused bytes.
+    pub total_bytes: u64,
+    /// Bytes that can still be written.
+    pub left_bytes: u64,
+}
+
+impl VolumeSpace {
+    /// Size of the largest datafile that can be compacted when the volume is full.
+    pub(crate) fn datafile_bytes_max(self) -> u64 {
+        (self.total_bytes / DATAFILE_PART).max(DATAFILE_BYTES_MIN)
+    }
+
+    /// Bytes that files may not fill. Compaction needs space to free space.
+    pub(crate) fn reserve_bytes(self, datafile_bytes: u64) -> u64 {
+        reserve_bytes(self.total_bytes).max(datafile_bytes.saturating_mul(2))
+    }
+
+    /// Whether so little is free that compaction goes before other work.
+    pub(crate) const fn is_low(self) -> bool {
+        self.left_bytes < self.total_bytes / LOW_PART
+    }
+
+    /// Whether so little is free that every dead byte counts.
+    pub(crate) const fn is_nearly_full(self) -> bool {
+        self.left_bytes < self.total_bytes / NEARLY_FULL_PART
+    }
+}
+
+/// `bytes * part / whole`.
+pub(crate) fn scale(bytes: u64, part: u64, whole: u64) -> u64 {
+    let scaled = u128::from(bytes) * u128::from(part) / u128::from(whole).max(1);
+    u64::try_from(scaled).unwrap_or(u64::MAX)
+}
+
+/// Calculates the volume's space on the backends; `None` while no backend is known.
+pub fn volume_space(
+    backends: &Backends,
+    local: &LocalStore,
+    geometry: Geometry,
+) -> Option<VolumeSpace> {
+    // In this order, so that data that is pushed meanwhile is not missed.
+    let unpushed_bytes = local.unpushed_bytes();
+    let known = backends.plain_room(geometry)?;
+    let taken = unpushed_bytes.saturating_add(known.reserve_bytes(local.settings().datafile_bytes));
+    Some(VolumeSpace {
+        left_bytes: known.left_bytes.saturating_sub(taken),
+        ..known
+    })
+}
+
+impl SpaceCheck {
+    /// Claims space, if `room` has it. There is one claim at a time.
+    pub(crate) fn claim(&self, bytes: u64, room: impl FnOnce() -> u64) -> Option<SpaceClaim<'_>> {
+        let mut known = self.free_space.lock();
+        *known = None;
+        (bytes <= room()).then(|| {
+            self.claimed_bytes.store(bytes, Ordering::Release);
+            SpaceClaim(&self.claimed_bytes)
+        })
+    }
+
+    /// Subtracts `bytes` from the free space and returns true, or returns false if they do not fit. `count` calculates
+    /// the free space again. If it returns `None`, every write is accepted: a client that knows no backends yet writes
+    /// locally.
+    pub fn admit(&self, bytes: u64, count: impl Fn() -> Option<u64>) -> bool {
+        let mut known = self.free_space.lock();
+        if let Some(fresh) = known.as_mut()
+            && fresh.at.elapsed() < RECALCULATE_AFTER
+            && fresh.left_bytes >= bytes
+        {
+            fresh.left_bytes -= bytes;
+            return true;
+        }
+        let claimed_bytes = self.claimed_bytes.load(Ordering::Acquire);
+        let Some(left_bytes) = count().map(|left| left.saturating_sub(claimed_bytes)) else {
+            return true;
+        };
+        let fits = left_bytes >= bytes;
+        *known = Some(RemainingSpace {
+            at: Instant::now(),
+            left_bytes: if fits { left_bytes - bytes } else { left_bytes },
+        });
+        fits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_reduce_the_free_space_until_it_runs_out() {
+        let check = SpaceCheck::default();
+        let counted = std::cell::Cell::new(0);
+        let count = |left| {
+            let counted = &counted;
+            move || {
+                counted.set(counted.get() + 1);
+                Some(left)
+            }
+        };
+        assert!(check.admit(60, count(100)));
+        assert!(check.admit(30, count(0)), "from the first result");
+        assert_eq!(counted.get(), 1);
+        assert!(!check.admit(30, count(29)), "calculated again");
+        assert!(check.admit(30, count(30)), "space was freed");
+        assert_eq!(counted.get(), 3);
+        assert!(check.admit(u64::MAX, || None), "no backend is known");
+    }
+
+    /// A fast writer and compaction both took the same free space. The backends filled up, and the volume never recovered.
+    #[test]
+    fn writes_leave_the_claimed_space_to_compaction() {
+        let check = SpaceCheck::default();
+        assert!(check.admit(10, || Some(100)));
+        assert!(check.claim(91, || 90).is_none());
+        let mut claim = check.claim(60, || 90).expect("it fits");
+        assert!(!check.admit(31, || Some(90)));
+        claim.used(20);
+        assert!(!check.admit(31, || Some(70)));
+        assert!(check.admit(30, || Some(70)));
+        drop(claim);
+        assert!(check.admit(40, || Some(40)));
+    }
+}

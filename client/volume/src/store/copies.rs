@@ -1,0 +1,126 @@
+//! Datafiles for the data that compaction copies. They are separate from those that files are written to, because copied
+//! data changes less often.
+
+use super::append::OpenData;
+use super::layout::Stage;
+use super::sealer::Close;
+use super::{LocalStore, io_error, now_ms};
+use crate::space_check::reserve_bytes;
+use qsfs_fs::store_api::{DataExtent, StoreError};
+use qsfs_zstor::id::Stream;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The mount counts as in use for this long after a request.
+const IN_USE_MS: u64 = 200;
+
+/// A datafile that compaction writes. It is deleted if it is dropped before [`CopyWriter::close`].
+#[derive(Debug)]
+pub struct CopyWriter {
+    store: Arc<LocalStore>,
+    /// `None` once it is closed.
+    open: Option<Arc<OpenData>>,
+}
+
+impl LocalStore {
+    pub(crate) fn note_request(&self) {
+        self.last_request_ms.store(now_ms(), Ordering::Relaxed);
+    }
+
+    /// Whether programs use the mount now, which copies at full speed would slow down.
+    pub(crate) fn is_in_use(&self) -> bool {
+        now_ms().abs_diff(self.last_request_ms.load(Ordering::Relaxed)) < IN_USE_MS
+    }
+
+    /// Bytes of sealed datafiles that wait to be pushed, without copies.
+    pub(crate) fn queued_bytes(&self) -> u64 {
+        self.catalog.unpushed(false).bytes
+    }
+
+    /// Whether more copies than other datafiles wait to be pushed. Compaction gets at most half of the connection.
+    pub(crate) fn copies_must_wait(&self) -> bool {
+        if self.open_data.read().values().any(|open| open.copies) {
+            return true;
+        }
+        self.catalog.unpushed(true).bytes > 2 * self.queued_bytes()
+    }
+
+    /// Bytes of the copies that are open or closing.
+    pub(crate) fn open_copy_bytes(&self) -> u64 {
+        let open = self.open_data.read();
+        let copies = open.values().filter(|open| open.copies);
+        copies.map(|open| open.bytes()).sum()
+    }
+
+    /// Bytes of the disk that data could take if all committed data were evicted. `None` if that is unknown.
+    pub(crate) fn disk_room(&self) -> Option<u64> {
+        let space = self.media.space(self.dir.root()).ok()?;
+        let committed = self.catalog.at(Stream::Data, Stage::Pushed);
+        let evictable_bytes: u64 = committed.iter().map(|file| file.bytes).sum();
+        Some((space.free_bytes + evictable_bytes).saturating_sub(reserve_bytes(space.total_bytes)))
+    }
+
+    /// Creates a datafile for copies of committed data, which does not count as at risk.
+    pub fn write_copies(self: &Arc<Self>) -> Result<CopyWriter, StoreError> {
+        self.check_writable()?;
+        Ok(CopyWriter {
+            open: Some(self.new_data(true)?),
+            store: Arc::clone(self),
+        })
+    }
+}
+
+impl CopyWriter {
+    fn open(&self) -> &Arc<OpenData> {
+        self.open.as_ref().expect("only `close` takes it")
+    }
+
+    /// Bytes written so far.
+    pub fn bytes(&self) -> u64 {
+        self.open().bytes()
+    }
+
+    /// Appends data that is not empty. The cache limit does not apply: an extent is copied whole, however large it is.
+    pub fn append(&mut self, data: &[u8]) -> Result<DataExtent, StoreError> {
+        self.store.check_writable()?;
+        self.store
+            .asking_for_room(self.store.check_disk(data.len() as u64))?;
+        let open = self.open();
+        let offset = open.bytes();
+        open.append(data)?;
+        Ok(DataExtent {
+            datafile: open.id,
+            offset,
+            bytes: u32::try_from(data.len()).unwrap_or(u32::MAX),
+            crc: crc32fast::hash(data),
+        })
+    }
+
+    /// Writes what was appended to the disk now, so that little is left for the sync. After an error, the datafile must be dropped.
+    pub fn write_out(&self) -> Result<(), StoreError> {
+        let open = self.open();
+        let written = open.file.write_out(0, open.bytes());
+        written.map_err(|source| io_error("write", &open.path, source))
+    }
+
+    /// Closes the datafile, which is then sealed and pushed. Journal records that name it must be appended after this.
+    pub fn close(mut self) -> Result<(), StoreError> {
+        let open = Arc::clone(self.open());
+        open.sync()
+            .map_err(|source| io_error("sync", &open.path, source))?;
+        open.unfinished_copy.store(false, Ordering::Release);
+        self.open = None;
+        self.store.sealer.close(Close::Data(open));
+        Ok(())
+    }
+}
+
+impl Drop for CopyWriter {
+    fn drop(&mut self) {
+        let Some(open) = self.open.take() else { return };
+        self.store.open_data.write().remove(&open.id);
+        if let Err(error) = self.store.media.remove(&open.path) {
+            tracing::warn!(path = %open.path.display(), %error, "cannot remove an unfinished copy");
+        }
+    }
+}

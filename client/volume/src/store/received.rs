@@ -1,0 +1,134 @@
+//! Data that a follower has received from the tail of the writer, in `STATE/received/`.
+//!
+//! The directory also says that the namespace has operations which no local journal has. The next mount then rebuilds it.
+
+use super::append::OpenData;
+use super::ids::first_id_after;
+use super::layout::{DatafileName, Stage, StateDir};
+use super::sealer::Close;
+use super::{LocalStore, io_error};
+use bytes::Bytes;
+use qsfs_disk::media::Media;
+use qsfs_fs::store_api::{DataExtent, StoreError};
+use qsfs_zstor::id::{DatafileId, Stream};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// Longest wait for the local disk at a takeover.
+const SEAL_WAIT_MAX: Duration = Duration::from_secs(300);
+
+/// Removes the directory with its files.
+pub(crate) fn remove_all(media: &dyn Media, state: &StateDir) -> Result<(), StoreError> {
+    let dir = state.received();
+    let remove = || {
+        for name in media.list(&dir)? {
+            media.remove(&dir.join(name))?;
+        }
+        media.remove_dir(&dir)
+    };
+    if media.exists(&dir) {
+        remove().map_err(|source| io_error("remove", &dir, source))
+    } else {
+        Ok(())
+    }
+}
+
+impl LocalStore {
+    pub(crate) fn begin_receiving(&self) -> Result<(), StoreError> {
+        let dir = self.dir.received();
+        self.media
+            .create_dir_all(&dir)
+            .map_err(|source| io_error("create", &dir, source))
+    }
+
+    pub(crate) fn end_receiving(&self) -> Result<(), StoreError> {
+        remove_all(self.media.as_ref(), &self.dir)
+    }
+
+    /// Appends what is new of these bytes. If those before them are missing, the datafile is committed, and they are not needed.
+    pub(crate) fn receive(
+        &self,
+        id: DatafileId,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<(), StoreError> {
+        let open = match self.received_up_to(id, offset) {
+            Some(open) => open,
+            None if offset > 0 => return Ok(()),
+            None => {
+                let name = DatafileName {
+                    id,
+                    stream: Stream::Data,
+                    stage: Stage::Open,
+                };
+                let open = OpenData::create(
+                    self.media.as_ref(),
+                    id,
+                    self.dir.received().join(name.file_name()),
+                    false,
+                )?;
+                self.received.write().insert(id, Arc::clone(&open));
+                open
+            }
+        };
+        let known = usize::try_from(open.bytes() - offset).unwrap_or(usize::MAX);
+        open.append(data.get(known..).unwrap_or_default())
+    }
+
+    /// The received copy of a datafile, if it is so long. What is not in it is committed.
+    pub(super) fn received_up_to(&self, id: DatafileId, end: u64) -> Option<Arc<OpenData>> {
+        self.received
+            .read()
+            .get(&id)
+            .filter(|open| open.bytes() >= end)
+            .cloned()
+    }
+
+    pub(crate) fn has_received(&self, extent: &DataExtent) -> bool {
+        self.received_up_to(extent.datafile, extent.offset + u64::from(extent.bytes))
+            .is_some()
+    }
+
+    pub(crate) fn drop_received(&self, id: DatafileId) {
+        let open = self.received.write().remove(&id);
+        if let Some(open) = open
+            && let Err(error) = self.media.remove(&open.path)
+        {
+            tracing::warn!(path = %open.path.display(), %error, "cannot remove received data");
+        }
+    }
+
+    /// Makes the store writable, and seals the received datafiles and a journal with these records. Every writer begins
+    /// here. Its datafiles get higher ids than `last_known`, which no other writer uses.
+    pub(crate) fn adopt_received<'a>(
+        &self,
+        last_known: DatafileId,
+        records: impl Iterator<Item = &'a Bytes>,
+    ) -> Result<(), StoreError> {
+        let received = self.received.read().clone();
+        let last = received.keys().copied().fold(last_known, Ord::max);
+        let first = first_id_after(last.max(self.last_id()));
+        self.next_id.fetch_max(first.0, Ordering::AcqRel);
+        for (id, open) in received.into_iter().filter(|(_, open)| open.bytes() > 0) {
+            self.open_data.write().insert(id, Arc::clone(&open));
+            self.sealer.close(Close::Data(open));
+        }
+        self.received.write().clear();
+        // Only then are they in the directory where the next mount looks for what the journal names.
+        if !self.wait_sealed(Instant::now() + SEAL_WAIT_MAX)? {
+            return Err(io_error(
+                "seal the files in",
+                &self.dir.received(),
+                std::io::ErrorKind::TimedOut.into(),
+            ));
+        }
+        self.read_only.store(false, Ordering::Release);
+        for record in records {
+            self.append_journal(record)?;
+        }
+        self.sync()?;
+        self.rotate();
+        self.end_receiving()
+    }
+}

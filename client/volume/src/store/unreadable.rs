@@ -1,0 +1,67 @@
+//! Data that is not committed and cannot be read from the local disk. No shard can replace it, so it is reported from the first failed read
+//! until it can be read again.
+
+use super::{LocalStore, StoreEvent};
+use parking_lot::Mutex;
+use qsfs_fs::store_api::StoreError;
+use qsfs_zstor::id::DatafileId;
+use std::collections::BTreeMap;
+
+/// Most datafiles remembered; one is enough to report the problem.
+const DATAFILES_MAX: usize = 64;
+
+/// A read that failed.
+#[derive(Debug, Clone)]
+struct Failed {
+    offset: u64,
+    bytes: usize,
+    why: String,
+}
+
+/// The last failed read of each datafile.
+#[derive(Debug, Default)]
+pub(super) struct Unreadable(Mutex<BTreeMap<DatafileId, Failed>>);
+
+impl LocalStore {
+    /// Remembers a failed read, and reports it at once if it is the first of its datafile.
+    pub(super) fn note_unreadable(
+        &self,
+        id: DatafileId,
+        (offset, bytes): (u64, usize),
+        error: &StoreError,
+    ) {
+        let failed = Failed {
+            offset,
+            bytes,
+            why: error.to_string(),
+        };
+        let mut known = self.unreadable.0.lock();
+        let is_news = !known.contains_key(&id);
+        if !is_news || known.len() < DATAFILES_MAX {
+            known.insert(id, failed);
+        }
+        drop(known);
+        if is_news {
+            self.events.send(StoreEvent::Unreadable);
+        }
+    }
+
+    /// The first remembered error, for people.
+    pub fn unreadable(&self) -> Option<String> {
+        let known = self.unreadable.0.lock();
+        known.values().next().map(|failed| failed.why.clone())
+    }
+
+    /// Retries the failed reads, and forgets datafiles that can be read again, are committed or gone. Blocking.
+    pub fn retry_unreadable(&self) {
+        let known = self.unreadable.0.lock().clone();
+        for (id, failed) in known {
+            if self
+                .read_data(id, failed.offset, &mut vec![0; failed.bytes])
+                .is_ok()
+            {
+                self.unreadable.0.lock().remove(&id);
+            }
+        }
+    }
+}

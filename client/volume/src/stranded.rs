@@ -1,0 +1,132 @@
+//! Changes that exist only in one state directory, and their report to metad.
+//!
+//! The report is the finding `DATA_STRANDED` once the client is no longer the writer. A running mount keeps the report
+//! current by itself. The functions here also serve state directories without a mount. All but [`report`] block.
+
+use crate::cluster::Cluster;
+use crate::error::MountError;
+use crate::lease::host_name;
+use crate::state::{ClientFile, StateLock, io};
+use crate::store::fenced_data::set_aside;
+use crate::store::layout::{Stage, StateDir};
+use crate::store::open::{local_names, names_in};
+use crate::unpushed::kept_aside;
+use qsfs_disk::media::{DiskMedia, Media};
+use qsfs_fs::namespace::Namespace;
+use qsfs_proto::api::{Mutation, StrandedData};
+use qsfs_zstor::id::{ClientId, Epoch, Stream, VolumeId};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Deadline of a report on a fast network. It is short, because `sync` and the end of a mount wait for it.
+const REPORT_DEADLINE: Duration = Duration::from_secs(2);
+
+fn disk() -> Arc<dyn Media> {
+    Arc::new(DiskMedia)
+}
+
+fn export_note(dir: &StateDir, epoch: Epoch) -> PathBuf {
+    dir.exported().join(format!("epoch-{epoch}"))
+}
+
+pub(crate) fn describe(dir: &StateDir, epoch: Epoch, kept_aside: bool) -> StrandedData {
+    StrandedData {
+        host: host_name(),
+        state_dir: dir.root().display().to_string(),
+        epoch,
+        kept_aside,
+    }
+}
+
+pub(crate) fn is_exported(dir: &StateDir, epoch: Epoch) -> bool {
+    export_note(dir, epoch).exists()
+}
+
+/// Notes that all unpushed changes of an epoch were exported, so that they are no longer reported.
+pub fn note_exported(dir: &StateDir, epoch: Epoch) -> Result<(), MountError> {
+    let note = export_note(dir, epoch);
+    std::fs::create_dir_all(dir.exported())
+        .and_then(|()| std::fs::write(&note, ""))
+        .map_err(|error| io("write", &note, &error))
+}
+
+/// The oldest changes that were kept aside and not exported.
+pub(crate) fn find_kept_aside(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+) -> Result<Option<StrandedData>, MountError> {
+    for kept in kept_aside(media, dir)? {
+        let names = names_in(media, &kept.dir)?;
+        if names.iter().any(|name| name.stage != Stage::Pushed) && !is_exported(dir, kept.epoch) {
+            return Ok(Some(describe(dir, kept.epoch, true)));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether the next mount of a state directory has changes to push, unless another writer has taken over.
+pub fn has_unpushed(dir: &StateDir) -> Result<bool, MountError> {
+    let mut names = local_names(&disk(), dir)?.into_iter();
+    Ok(names.any(|name| name.stream == Stream::Meta && name.stage != Stage::Pushed))
+}
+
+/// The changes of a state directory that are neither committed nor exported. No mount may be writing there.
+pub fn find(dir: &StateDir) -> Result<Option<StrandedData>, MountError> {
+    let aside = find_kept_aside(&disk(), dir)?;
+    Ok(match ClientFile::load(dir)? {
+        Some(file) if aside.is_none() && has_unpushed(dir)? && !is_exported(dir, file.epoch()) => {
+            Some(describe(dir, file.epoch(), false))
+        }
+        _ => aside,
+    })
+}
+
+/// Moves the unpushed changes of an unmounted state directory aside, as its next mount does after a takeover.
+pub fn keep_aside(dir: &StateDir, epoch: Epoch, _lock: &StateLock) -> Result<(), MountError> {
+    // First, so that an interruption leaves no namespace without its journals.
+    Namespace::reset(&dir.names())?;
+    set_aside(&disk(), dir, &format!("epoch-{epoch}"), |_| false)?;
+    Ok(())
+}
+
+/// Deletes all changes that were kept aside.
+pub fn discard(dir: &StateDir) -> Result<(), MountError> {
+    let remove = |path: &Path| match std::fs::remove_dir_all(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(io("remove", path, &error)),
+        _ => Ok(()),
+    };
+    remove(&dir.aside())?;
+    remove(&dir.exported())
+}
+
+/// Whether metad may have a report about this state directory.
+pub fn is_reported(dir: &StateDir) -> bool {
+    dir.stranded().exists()
+}
+
+/// Tells metad what a state directory has, or that it has nothing any more.
+pub async fn report(
+    cluster: &dyn Cluster,
+    dir: &StateDir,
+    (volume, client): (VolumeId, ClientId),
+    data: Option<StrandedData>,
+) -> Result<(), MountError> {
+    let (note, ends) = (dir.stranded(), data.is_none());
+    if !ends && !note.exists() {
+        // The report must not wait for a disk that is full or busy. Without the note, only a restart forgets to end it.
+        let _ = tokio::fs::write(&note, "").await;
+    }
+    let mutation = Mutation::SetStranded {
+        volume,
+        client,
+        data,
+    };
+    let sent = cluster.mutate(mutation, REPORT_DEADLINE).await;
+    sent.map_err(MountError::metad("report stranded data"))?;
+    if ends {
+        let _ = tokio::fs::remove_file(note).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,112 @@
+//! How far the tail has come. The replicator writes it; `fsync` waits for it, and the status shows it.
+
+use crate::store::{LocalStore, now_ms};
+use parking_lot::{Condvar, Mutex};
+use qsfs_fs::store_api::StoreError;
+use qsfs_proto::api::{FsyncMode, TailReport};
+use qsfs_zstor::id::BackendId;
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// Longest wait of a remote `fsync` while the tail makes no progress.
+const STALL_MAX: Duration = Duration::from_secs(60);
+/// Time between two looks whether another writer took over.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(crate) struct TailState {
+    pub(crate) mode: FsyncMode,
+    /// Whether this mount sends a tail.
+    pub(crate) on: bool,
+    /// The operations up to this one are in the tail or committed.
+    pub(crate) sent: u64,
+    /// The operations up to this one survive the loss of the client and of a location.
+    pub(crate) durable: u64,
+    /// Counts the steps towards a remote `fsync`: entries that were stored, and progress of a push that the tail
+    /// waits for.
+    pub(crate) durable_entries: u64,
+    /// No operation after `sent` is older, in ms since the Unix epoch.
+    pub(crate) unsent_since_ms: u64,
+    pub(crate) degraded: bool,
+    /// An agent or metad knows a newer writer.
+    pub(crate) fenced: bool,
+    pub(crate) members: Vec<BackendId>,
+    pub(crate) stored_bytes: u64,
+    pub(crate) problem: String,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct TailProgress {
+    state: Mutex<TailState>,
+    changed: Condvar,
+    /// An `fsync` waits.
+    pub(super) wanted: Notify,
+}
+
+impl TailProgress {
+    /// Reads or changes the state.
+    pub(crate) fn with<T>(&self, work: impl FnOnce(&mut TailState) -> T) -> T {
+        let result = work(&mut self.state.lock());
+        self.changed.notify_all();
+        result
+    }
+
+    /// Blocks until the operations up to `sequence` are as durable as the mode demands.
+    pub(crate) fn wait(&self, sequence: u64, store: &LocalStore) -> Result<(), StoreError> {
+        let mut state = self.state.lock();
+        if state.mode == FsyncMode::Local {
+            return Ok(());
+        }
+        self.wanted.notify_one();
+        let begun = Instant::now();
+        let mut progress = (begun, state.durable_entries);
+        while state.durable < sequence {
+            if let Some(epoch) = store.fenced() {
+                return Err(StoreError::Fenced(epoch));
+            }
+            if state.durable_entries != progress.1 {
+                progress = (Instant::now(), state.durable_entries);
+            }
+            match state.mode {
+                FsyncMode::Local => break,
+                FsyncMode::Degrade(ms) if !state.fenced => {
+                    state.degraded |= begun.elapsed() >= Duration::from_millis(ms);
+                    if state.degraded {
+                        break;
+                    }
+                }
+                _ if progress.0.elapsed() >= STALL_MAX => {
+                    let why = format!(
+                        "no progress for {STALL_MAX:?} ({}); see `qsfs status`",
+                        state.problem
+                    );
+                    return Err(StoreError::Io {
+                        step: "replicate",
+                        path: store.dir().root().display().to_string(),
+                        source: std::io::Error::other(why),
+                    });
+                }
+                _ => {}
+            }
+            self.changed.wait_for(&mut state, LOOK_EVERY);
+        }
+        Ok(())
+    }
+
+    /// The report if the newest operation is `sequence`; `None` if there is no tail.
+    pub(crate) fn report(&self, sequence: u64) -> Option<TailReport> {
+        let state = self.state.lock();
+        state.on.then(|| TailReport {
+            window_ms: if state.sent < sequence {
+                now_ms().saturating_sub(state.unsent_since_ms).max(1)
+            } else {
+                0
+            },
+            stored_bytes: state.stored_bytes,
+            backends: state.members.clone(),
+            fsync: state.mode.to_string(),
+            degraded: state.degraded && matches!(state.mode, FsyncMode::Degrade(_)),
+            problem: state.problem.clone(),
+        })
+    }
+}

@@ -1,0 +1,245 @@
+//! Applies the tail of another writer, and keeps its items until they are committed. A takeover makes them this mount's own.
+//!
+//! If a tail is discarded, the volume continues from an earlier state than its followers show. They notice because every writer sends
+//! and pushes everything after the head, and what they get twice must be the same.
+//!
+//! A tail may also be of another history than the head, if its writer was put back to an earlier image. Such a tail
+//! begins before the head, so it has the last operation of the head in another version, and nothing after that is
+//! applied. All calls block.
+
+use crate::error::MountError;
+use crate::recover::replay::{MetaDatafile, checkpoint_in, visit};
+use crate::store::LocalStore;
+use crate::store::append::KIND_RECORD;
+use crate::store::layout::Stage;
+use bytes::Bytes;
+use qsfs_fs::namespace::{Namespace, Operation};
+use qsfs_tail::TailError;
+use qsfs_tail::entry::TailItem;
+use qsfs_zstor::id::{DatafileId, Stream};
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub(crate) struct TailReceiver {
+    store: Arc<LocalStore>,
+    namespace: Arc<Namespace>,
+    /// The last operation of the head.
+    committed: u64,
+    /// The applied records after it. The limit of the tail is their limit.
+    records: BTreeMap<u64, Bytes>,
+    /// The received datafiles, each with an operation whose commit includes it.
+    datafiles: BTreeMap<DatafileId, u64>,
+    /// The namespace has operations that the volume has not.
+    diverged: bool,
+    /// Whether programs may have seen the received operations.
+    is_shown: bool,
+    /// The tail that is being read is of another history than the namespace.
+    is_foreign: bool,
+    /// The last operation that was received before a restore of metad, until a journal or the tail has it again.
+    doubted: Option<u64>,
+}
+
+impl TailReceiver {
+    /// The namespace must be at the head.
+    pub(crate) fn new(store: &Arc<LocalStore>, namespace: &Arc<Namespace>) -> Self {
+        Self {
+            store: Arc::clone(store),
+            namespace: Arc::clone(namespace),
+            committed: namespace.applied_sequence(),
+            records: BTreeMap::new(),
+            datafiles: BTreeMap::new(),
+            diverged: false,
+            is_shown: false,
+            is_foreign: false,
+            doubted: None,
+        }
+    }
+
+    pub(crate) fn check(&self) -> Result<(), TailError> {
+        match self.diverged {
+            true => Err(TailError::local(
+                "this mount shows changes that a takeover or a restore has discarded; unmount it and mount it again",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Begins to read the tail. `is_shown` says whether programs see what is applied.
+    pub(crate) fn begin_reading(&mut self, is_shown: bool) {
+        self.is_shown |= is_shown;
+        self.is_foreign = false;
+    }
+
+    /// Whether reading ended at a tail of another history.
+    pub(crate) const fn found_foreign_tail(&self) -> bool {
+        self.is_foreign
+    }
+
+    /// Notes that metad was restored, which forgets the tail.
+    pub(crate) fn note_restore(&mut self) {
+        self.doubted = self.records.last_key_value().map(|(last, _)| *last);
+    }
+
+    /// Whether it has operations from before a restore of metad that the volume does not have again.
+    pub(crate) const fn is_ahead_of_restore(&self) -> bool {
+        self.doubted.is_some()
+    }
+
+    /// Applies the items of an entry. Those that it has already are skipped. The operations before an item of another
+    /// history count as missing.
+    pub(crate) fn apply(&mut self, items: Vec<TailItem>) -> Result<(), TailError> {
+        for item in items {
+            let sequence = item.sequence;
+            if self.is_foreign || sequence > self.namespace.applied_sequence() + 1 {
+                return Err(TailError::Gap(sequence));
+            }
+            let fits = match sequence.cmp(&self.committed) {
+                Ordering::Equal if item.place.is_none() => self.ends_head(&item.bytes),
+                Ordering::Less | Ordering::Equal => Ok(true),
+                Ordering::Greater => self.apply_item(item),
+            };
+            if !fits.map_err(TailError::local)? {
+                self.diverged |= self.is_shown && sequence > self.committed;
+                self.check()?;
+                self.is_foreign = true;
+                return Err(TailError::Gap(sequence));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this record can be the last operation of the head.
+    fn ends_head(&self, record: &[u8]) -> Result<bool, MountError> {
+        let operation = Operation::decode(record).map_err(TailError::local)?;
+        // This is all that can be told if a checkpoint has replaced the journal with that operation.
+        let mut fits = operation.time <= self.namespace.clock();
+        if let Some(head) = self.store.catalog().at(Stream::Meta, Stage::Pushed).last() {
+            let file = MetaDatafile {
+                id: head.name.id,
+                path: self.store.path_of(head),
+            };
+            visit(self.store.media(), &file, |frame| {
+                if frame.kind == KIND_RECORD
+                    && Namespace::record_sequence(frame.payload)? == operation.sequence
+                {
+                    fits = frame.payload == record;
+                }
+                Ok(())
+            })?;
+        }
+        Ok(fits)
+    }
+
+    /// Returns false if the item contradicts what was received before.
+    fn apply_item(
+        &mut self,
+        TailItem {
+            sequence,
+            place,
+            bytes,
+        }: TailItem,
+    ) -> Result<bool, MountError> {
+        if self.is_empty() {
+            self.store.begin_receiving()?;
+        }
+        if let Some((id, offset)) = place {
+            self.datafiles.entry(id).or_insert(sequence);
+            self.store.receive(id, offset, &bytes)?;
+            return Ok(true);
+        }
+        if let Some(known) = self.records.get(&sequence) {
+            let is_same = *known == bytes;
+            self.doubted.take_if(|last| is_same && *last == sequence);
+            return Ok(is_same);
+        }
+        for extent in Namespace::record_extents(&bytes).map_err(TailError::local)? {
+            if self.store.has_received(&extent) {
+                let mut data = vec![0; extent.bytes as usize];
+                self.store
+                    .read_data(extent.datafile, extent.offset, &mut data)?;
+                if crc32fast::hash(&data) != extent.crc {
+                    return Ok(false);
+                }
+            }
+        }
+        self.namespace.replay(&bytes)?;
+        self.records.insert(sequence, bytes);
+        Ok(true)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.records.is_empty() && self.datafiles.is_empty()
+    }
+
+    /// Compares the next committed meta datafile with what was received, and forgets what it includes.
+    pub(crate) fn note_committed(&mut self, file: &MetaDatafile) -> Result<(), MountError> {
+        let media = self.store.media();
+        let checkpoint = checkpoint_in(media, file)?;
+        // A checkpoint does not tell which operations have led to it.
+        self.diverged |= checkpoint.is_some() && self.is_ahead_of_restore();
+        let mut last = checkpoint.unwrap_or(0);
+        visit(media, file, |frame| {
+            if frame.kind == KIND_RECORD {
+                last = Namespace::record_sequence(frame.payload)?;
+                self.diverged |= self
+                    .records
+                    .get(&last)
+                    .is_some_and(|known| known != frame.payload);
+            }
+            Ok(())
+        })?;
+        self.check()?;
+        self.committed = self.committed.max(last);
+        self.doubted.take_if(|doubted| *doubted <= last);
+        self.records = self.records.split_off(&(last + 1));
+        for (id, _) in self
+            .datafiles
+            .extract_if(.., |_, sequence| *sequence <= last)
+        {
+            self.store.drop_received(id);
+        }
+        Ok(())
+    }
+
+    /// Lets the next mount use the namespace if all that it has is committed.
+    pub(crate) fn end_if_empty(&self) -> Result<(), MountError> {
+        if self.is_empty() {
+            self.store.end_receiving()?;
+        }
+        Ok(())
+    }
+
+    /// The datafiles that were received, and those that the records name.
+    pub(crate) fn datafiles(&self) -> Result<BTreeSet<DatafileId>, TailError> {
+        let mut all: BTreeSet<_> = self.datafiles.keys().copied().collect();
+        for record in self.records.values() {
+            let extents = Namespace::record_extents(record).map_err(TailError::local)?;
+            all.extend(extents.iter().map(|extent| extent.datafile));
+        }
+        Ok(all)
+    }
+
+    /// Checks that the data of all records is here or in these committed datafiles.
+    pub(crate) fn check_data(&mut self, committed: &BTreeSet<DatafileId>) -> Result<(), TailError> {
+        for record in self.records.values() {
+            let extents = Namespace::record_extents(record).map_err(TailError::local)?;
+            self.diverged |= !extents.iter().all(|extent| {
+                committed.contains(&extent.datafile) || self.store.has_received(extent)
+            });
+        }
+        self.check()
+    }
+
+    /// Writes everything to the local store as if this mount had done it, and seals it. The store then accepts writes.
+    pub(crate) fn adopt(&mut self, committed: &BTreeSet<DatafileId>) -> Result<(), MountError> {
+        for id in self.datafiles.keys().filter(|id| committed.contains(id)) {
+            self.store.drop_received(*id);
+        }
+        let last_known = committed.last().copied().unwrap_or_default();
+        self.store
+            .adopt_received(last_known, self.records.values())?;
+        *self = Self::new(&self.store, &self.namespace);
+        Ok(())
+    }
+}

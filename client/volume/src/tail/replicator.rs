@@ -1,0 +1,317 @@
+//! The task of a writer that sends its tail. It works in rounds: sync the local disk, then send all operations up to there.
+
+use super::TailOptions;
+use super::link::TailLink;
+use super::pace::TailPace;
+use super::progress::TailProgress;
+use super::source::{BatchLimits, TailBatch, TailSource};
+use crate::push::Pusher;
+use crate::push::transfer::TransferContext;
+use crate::store::now_ms;
+use qsfs_fs::namespace::Namespace;
+use qsfs_proto::api::{FsyncMode, TailLog};
+use qsfs_tail::TailError;
+use qsfs_tail::writer::{TailDemand, TailWriter};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+/// Pause between two rounds, unless an `fsync` waits. Also the pause after an error.
+const ROUND_EVERY: Duration = Duration::from_millis(200);
+/// Pause after metad has refused a segment. Each attempt leaves an empty one on the agents for a while.
+const METAD_RETRY: Duration = Duration::from_secs(2);
+/// Time between two looks at a push that the tail waits for.
+const PUSH_LOOK_EVERY: Duration = Duration::from_millis(20);
+/// A journal with so many bytes in the tail is sealed, because only its commit frees them. It is a little less than a datafile of the
+/// default size, which is sealed with it.
+const SEAL_BYTES: u64 = 60 << 20;
+/// Time after which a segment is dropped if all of it is committed.
+const IDLE_MAX: Duration = Duration::from_secs(10);
+
+pub(crate) struct Replicator {
+    context: TransferContext,
+    namespace: Arc<Namespace>,
+    pusher: Pusher,
+    progress: Arc<TailProgress>,
+    options: TailOptions,
+    /// Client and epoch of `writer`.
+    owner: (Option<ClientId>, Epoch),
+    writer: TailWriter,
+    source: TailSource,
+    /// Last operation and start time of the round that is not finished.
+    round: Option<(u64, u64)>,
+    pace: TailPace,
+    /// How far the push was when the tail last waited for it.
+    pushed_bytes: u64,
+    last_entry: Instant,
+}
+
+impl Replicator {
+    /// Continues a log that this mount has taken over.
+    pub(crate) fn new(
+        context: &TransferContext,
+        namespace: &Arc<Namespace>,
+        pusher: Pusher,
+        progress: &Arc<TailProgress>,
+        options: TailOptions,
+        log: TailLog,
+    ) -> Self {
+        let journal = context
+            .store
+            .unpushed_journals()
+            .pop_last()
+            .unwrap_or_default();
+        progress
+            .with(|state| (state.sent, state.durable, state.unsent_since_ms) = (0, 0, now_ms()));
+        Self {
+            context: context.clone(),
+            namespace: Arc::clone(namespace),
+            pusher,
+            progress: Arc::clone(progress),
+            options,
+            owner: (log.writer, log.epoch),
+            writer: TailWriter::new(TailLink::of(context), log, journal),
+            source: TailSource::new(&context.store),
+            round: None,
+            pace: TailPace::default(),
+            pushed_bytes: 0,
+            last_entry: Instant::now(),
+        }
+    }
+
+    /// Runs until it is cancelled or another writer takes over.
+    pub(crate) async fn run(mut self, cancelled: CancellationToken) -> Self {
+        while self.context.store.fenced().is_none()
+            && cancelled
+                .run_until_cancelled(self.step_and_pause())
+                .await
+                .is_some()
+        {}
+        self.progress.with(|state| state.on = false);
+        self
+    }
+
+    /// Drops what is committed, so that the next writer does not need the members.
+    pub(crate) async fn finish(mut self) -> Result<(), TailError> {
+        self.writer.close();
+        self.writer.trim(self.pusher.status().head.datafile);
+        self.writer.drop_empty_segments().await
+    }
+
+    async fn step_and_pause(&mut self) {
+        let outcome = self.step().await;
+        let problem = match &outcome {
+            Err(error) => error.to_string(),
+            Ok(())
+                if self.is_remote()
+                    && !self.writer.members().is_empty()
+                    && !self.writer.is_durable() =>
+            {
+                "the agents that answer could all fail together".to_owned()
+            }
+            Ok(()) => String::new(),
+        };
+        let fenced = outcome.as_ref().is_err_and(TailError::is_fenced);
+        if fenced {
+            self.context.epoch.renew_now();
+        }
+        self.progress.with(|state| {
+            if state.problem.is_empty() && !problem.is_empty() {
+                tracing::info!(problem, "the tail is held up");
+            }
+            state.fenced |= fenced;
+            state.problem = problem;
+            state.members = self.writer.members().to_vec();
+            state.stored_bytes = self.writer.stored_bytes();
+        });
+        if let Err(TailError::Metad(_)) = outcome {
+            tokio::time::sleep(METAD_RETRY).await;
+        } else if outcome.is_err() {
+            tokio::time::sleep(ROUND_EVERY).await;
+        } else if self.round.is_none() {
+            let _ = tokio::time::timeout(ROUND_EVERY, self.progress.wanted.notified()).await;
+        }
+    }
+
+    fn is_remote(&self) -> bool {
+        self.progress.with(|state| state.mode != FsyncMode::Local)
+    }
+
+    /// Sends at most one entry.
+    async fn step(&mut self) -> Result<(), TailError> {
+        self.follow_epoch();
+        self.tidy().await;
+        let remote = self.is_remote();
+        let on = remote || !(self.options.off || self.context.backends.hosted().is_empty());
+        let (begun_ms, newest) = (now_ms(), self.namespace.applied_sequence());
+        let store = Arc::clone(&self.context.store);
+        let is_pushed = store.unpushed_journals().is_empty();
+        if is_pushed {
+            self.end_round(
+                newest,
+                begun_ms,
+                self.pusher.status().below_policy.is_empty(),
+            );
+        }
+        let reached = self.progress.with(|state| {
+            state.on = on;
+            if remote { state.durable } else { state.sent }
+        });
+        if !on || (self.round.is_none() && reached >= newest) {
+            self.round = None;
+            self.progress.with(|state| state.unsent_since_ms = begun_ms);
+            return Ok(());
+        }
+        let across_locations = self.context.policy.lock().survive_locations > 0;
+        if self
+            .writer
+            .open(TailDemand {
+                across_locations,
+                remote_fsync: remote,
+            })
+            .await?
+        {
+            self.source = TailSource::new(&store);
+        }
+        self.last_entry = Instant::now();
+        let begins = self.round.is_none();
+        let (sequence, begun_ms) = self.round.unwrap_or((newest, begun_ms));
+        let limits = BatchLimits {
+            sequence,
+            bytes: self.pace.entry_bytes(),
+            backlog_bytes_max: self.pace.backlog_bytes_max(),
+            remote_fsync: remote,
+            push_works: self.pusher.status().blocked.is_none(),
+        };
+        let mut source = self.source.clone();
+        let read = move || -> Result<_, TailError> {
+            if begins {
+                store.sync().map_err(TailError::local)?;
+            }
+            Ok((source.next(limits)?, source))
+        };
+        let (batch, source) = spawn_blocking(read).await.map_err(TailError::local)??;
+        self.round = Some((sequence, begun_ms));
+        let pause = match (batch.items.is_empty(), batch.rest_since_ms) {
+            (true, None) => Duration::ZERO,
+            (true, Some(_)) => self.wait_for_push(batch.wants_seal),
+            (false, _) => self.send(source.journal, &batch).await?,
+        };
+        self.source = source;
+        match batch.rest_since_ms {
+            Some(since_ms) => self
+                .progress
+                .with(|state| state.unsent_since_ms = state.unsent_since_ms.max(since_ms)),
+            None => self.end_round(sequence, begun_ms, self.writer.is_durable()),
+        }
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the pause before the next look at a push that the tail waits for.
+    fn wait_for_push(&mut self, wants_seal: bool) -> Duration {
+        let store = &self.context.store;
+        if wants_seal && let Some(newest) = store.unpushed_journals().pop_last() {
+            store.seal_soon(newest);
+        }
+        // A remote `fsync` waits for this push too, which takes minutes on a slow link.
+        let pushed_bytes = self.context.stored_bytes.load(Ordering::Relaxed);
+        if std::mem::replace(&mut self.pushed_bytes, pushed_bytes) != pushed_bytes {
+            self.progress.with(|state| state.durable_entries += 1);
+        }
+        PUSH_LOOK_EVERY
+    }
+
+    /// Appends an entry, and returns the pause that the limit of the rate demands.
+    async fn send(
+        &mut self,
+        journal: DatafileId,
+        batch: &TailBatch,
+    ) -> Result<Duration, TailError> {
+        let begun = Instant::now();
+        let sent = self.writer.append(journal, &batch.items).await;
+        let due_us =
+            (sent.as_ref().unwrap_or(&0) * 1_000_000).checked_div(self.options.bytes_per_s);
+        let (time, allowed) = (begun.elapsed(), Duration::from_micros(due_us.unwrap_or(0)));
+        if sent.is_ok() {
+            let members = self.writer.members().iter();
+            let round_trips =
+                members.filter_map(|id| self.context.backends.traffic(*id).round_trip);
+            self.pace.note(
+                batch.bytes,
+                time,
+                allowed,
+                round_trips.max().unwrap_or_default(),
+            );
+        }
+        // What a failed member had has one copy less until it is pushed.
+        if sent.is_err()
+            || (self.source.journal == journal && self.source.journal_bytes >= SEAL_BYTES)
+        {
+            self.context.store.seal_soon(journal);
+        }
+        sent?;
+        self.progress
+            .with(|state| state.durable_entries += u64::from(self.writer.is_durable()));
+        Ok(allowed.saturating_sub(begun.elapsed()))
+    }
+
+    fn end_round(&mut self, sequence: u64, begun_ms: u64, durable: bool) {
+        self.round = None;
+        self.progress.with(|state| {
+            (state.sent, state.unsent_since_ms) = (sequence, begun_ms);
+            if durable {
+                (state.durable, state.degraded) = (sequence, false);
+            }
+        });
+    }
+
+    /// Begins anew after metad was restored from a backup, which forgets the tail.
+    fn follow_epoch(&mut self) {
+        let ((writer, held), epoch) = (self.owner, self.context.epoch.get());
+        if epoch != held {
+            let log = TailLog {
+                epoch,
+                writer,
+                ..TailLog::default()
+            };
+            *self = Self::new(
+                &self.context,
+                &self.namespace,
+                self.pusher.clone(),
+                &self.progress,
+                self.options,
+                log,
+            );
+            self.progress.with(|state| state.fenced = false);
+        }
+    }
+
+    /// Frees what is committed, and leaves members that are down or being drained, also while nothing is written.
+    async fn tidy(&mut self) {
+        let head = self.pusher.status().head.datafile;
+        let emptied = self.writer.trim(head);
+        let backends = &self.context.backends;
+        let is_leaving =
+            |id| backends.living_site(id).is_none() || !backends.hosted().contains(&id);
+        if self.writer.members().iter().copied().any(is_leaving) {
+            self.writer.close();
+            self.context.store.seal_soon(self.source.journal);
+        }
+        let is_idle = self.writer.stored_bytes() == 0 && self.last_entry.elapsed() > IDLE_MAX;
+        if is_idle {
+            self.writer.close();
+        }
+        // Not at every step: the tail must go on while metad cannot be reached.
+        if (emptied || is_idle)
+            && let Err(error) = self.writer.drop_empty_segments().await
+        {
+            tracing::debug!(%error, "empty segments of the tail stay listed for now");
+        }
+    }
+}

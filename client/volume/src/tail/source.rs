@@ -1,0 +1,193 @@
+//! Reads the items of the tail from the local store: each journal record that is not committed, after the data that it names.
+//!
+//! A datafile is sent from its beginning and without holes, until it is committed.
+
+use crate::store::LocalStore;
+use qsfs_disk::datafile::DatafileReader;
+use qsfs_fs::namespace::Operation;
+use qsfs_fs::store_api::DataExtent;
+use qsfs_tail::TailError;
+use qsfs_tail::entry::TailItem;
+use qsfs_zstor::id::DatafileId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// If most of a closed datafile is not sent yet, and at least so many bytes, the tail waits for its push. Sending it twice would only slow
+/// down both.
+const LEFT_TO_PUSH_BYTES: u64 = 4 << 20;
+/// Most bytes that an item takes besides its contents.
+const ITEM_OVERHEAD_BYTES: usize = 40;
+
+/// What the next entry may contain.
+#[derive(Clone, Copy)]
+pub(super) struct BatchLimits {
+    /// The last operation.
+    pub(super) sequence: u64,
+    /// Its size. One record may exceed it.
+    pub(super) bytes: usize,
+    /// Whether it is of use to wait for a push.
+    pub(super) push_works: bool,
+    /// Whether an `fsync` may be waiting. Otherwise a datafile that is about to be closed counts as closed.
+    pub(super) remote_fsync: bool,
+    /// An open datafile of which the tail lacks more than this is closed and left to the push, which is quicker.
+    pub(super) backlog_bytes_max: u64,
+}
+
+/// The items of one entry, all of one journal.
+#[derive(Default)]
+pub(super) struct TailBatch {
+    pub(super) items: Vec<TailItem>,
+    pub(super) bytes: usize,
+    /// Time of an operation that is not younger than any that is left, in ms since the Unix epoch; `None` if none is left.
+    pub(super) rest_since_ms: Option<u64>,
+    /// Whether the open datafile must be sealed, because the rest waits for its push.
+    pub(super) wants_seal: bool,
+}
+
+impl TailBatch {
+    fn push(&mut self, item: TailItem) {
+        self.bytes += item.bytes.len() + ITEM_OVERHEAD_BYTES;
+        self.items.push(item);
+    }
+}
+
+/// A position in the journals. The caller keeps a clone until an entry is acknowledged.
+#[derive(Clone)]
+pub(super) struct TailSource {
+    store: Arc<LocalStore>,
+    pub(super) journal: DatafileId,
+    reader: Option<DatafileReader>,
+    offset: u64,
+    /// Bytes that were sent for this journal, with its data.
+    pub(super) journal_bytes: u64,
+    sent: BTreeMap<DatafileId, u64>,
+}
+
+impl TailSource {
+    /// Begins at the head.
+    pub(super) fn new(store: &Arc<LocalStore>) -> Self {
+        Self {
+            store: Arc::clone(store),
+            journal: DatafileId(0),
+            reader: None,
+            offset: 0,
+            journal_bytes: 0,
+            sent: BTreeMap::new(),
+        }
+    }
+
+    /// Reads the next items. If there are none although operations are left, they wait for a push. Blocking.
+    pub(super) fn next(&mut self, limits: BatchLimits) -> Result<TailBatch, TailError> {
+        self.sent
+            .retain(|id, _| self.store.unpushed_data(*id).is_some());
+        let mut batch = TailBatch::default();
+        loop {
+            // First, because a journal is complete only if it had a successor before it was read.
+            let journals = self.store.unpushed_journals();
+            if !journals.contains(&self.journal) {
+                self.reader = None;
+            }
+            for frame in self
+                .reader
+                .as_ref()
+                .map(|reader| reader.frames(self.offset))
+                .into_iter()
+                .flatten()
+            {
+                let frame = frame.map_err(TailError::local)?;
+                let operation = Operation::decode(&frame.payload).map_err(TailError::local)?;
+                let (sequence, time) = (operation.sequence, operation.time);
+                if sequence > limits.sequence {
+                    return Ok(TailBatch {
+                        rest_since_ms: None,
+                        ..batch
+                    });
+                }
+                batch.rest_since_ms = Some(
+                    u64::try_from(time.seconds).unwrap_or(0) * 1_000
+                        + u64::from(time.nanos) / 1_000_000,
+                );
+                if batch.bytes >= limits.bytes
+                    || !self.add_data(sequence, operation.extents(), limits, &mut batch)?
+                {
+                    return Ok(batch);
+                }
+                self.offset = frame.next_offset();
+                self.journal_bytes += frame.payload.len() as u64;
+                batch.push(TailItem {
+                    sequence,
+                    place: None,
+                    bytes: frame.payload,
+                });
+            }
+            let Some(&next) = journals.range(self.journal.next()..).next() else {
+                return Ok(TailBatch {
+                    rest_since_ms: None,
+                    ..batch
+                });
+            };
+            if !batch.items.is_empty() {
+                return Ok(batch);
+            }
+            self.reader = self
+                .store
+                .read_unpushed_journal(next)
+                .map_err(TailError::local)?;
+            (self.journal, self.offset, self.journal_bytes) = (next, 0, 0);
+        }
+    }
+
+    /// Adds the data that an operation needs. Returns false if some is still missing.
+    fn add_data(
+        &mut self,
+        sequence: u64,
+        extents: &[DataExtent],
+        limits: BatchLimits,
+        batch: &mut TailBatch,
+    ) -> Result<bool, TailError> {
+        for extent in extents {
+            let (id, end) = (extent.datafile, extent.offset + u64::from(extent.bytes));
+            let sent = self.sent.get(&id).copied().unwrap_or(0);
+            let Some(file) = self.store.unpushed_data(id).filter(|_| sent < end) else {
+                continue;
+            };
+            let unsent = file.bytes.saturating_sub(sent);
+            if limits.push_works && unsent >= sent.max(LEFT_TO_PUSH_BYTES) {
+                if file.closed || file.fills_quickly && !limits.remote_fsync {
+                    return Ok(false);
+                }
+                if unsent > limits.backlog_bytes_max {
+                    batch.wants_seal = true;
+                    return Ok(false);
+                }
+            }
+            // A small cache makes small datafiles. On a slow link, they are left to the push as well.
+            if limits.push_works && file.closed && unsent >= sent.max(limits.backlog_bytes_max / 4)
+            {
+                return Ok(false);
+            }
+            let wanted = usize::try_from(end - sent).unwrap_or(usize::MAX);
+            let mut data = vec![0; wanted.min(limits.bytes.saturating_sub(batch.bytes))];
+            if data.is_empty()
+                || !self
+                    .store
+                    .read_data(id, sent, &mut data)
+                    .map_err(TailError::local)?
+            {
+                return Ok(false);
+            }
+            let bytes = data.len();
+            self.sent.insert(id, sent + bytes as u64);
+            self.journal_bytes += bytes as u64;
+            batch.push(TailItem {
+                sequence,
+                place: Some((id, sent)),
+                bytes: data.into(),
+            });
+            if bytes < wanted {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,219 @@
+//! Reads what a client had written but not pushed, as files and directories instead of datafiles.
+//!
+//! ```text
+//! STATE/aside/epoch-N/, STATE/datafiles/ --meta--> namespace (rebuilt in a scratch directory) --> changed files --> export
+//!                                        --data--> contents; committed ones from local copies or from the backends
+//! ```
+//!
+//! The state directory is not changed. Damaged files do not stop the export: everything readable is exported, and what
+//! is missing is reported.
+
+mod changes;
+mod export;
+mod former_records;
+mod remote;
+mod source;
+
+pub use export::{Exported, Problem};
+pub use remote::{ExportConnection, Remote, connect};
+
+use crate::error::MountError;
+use crate::recover::replay::{MetaDatafile, load_checkpoint, visit};
+use crate::store::append::KIND_RECORD;
+use crate::store::layout::{DatafileName, Stage, StateDir};
+use crate::store::open::names_in;
+use changes::JournalChanges;
+use qsfs_disk::media::Media;
+use qsfs_fs::filesystem::Caller;
+use qsfs_fs::filesystem::{FileSystem, FileSystemOptions};
+use qsfs_fs::namespace::{Attributes, Namespace};
+use qsfs_zstor::id::{Epoch, Stream};
+use source::ContentSource;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Datafiles of one epoch, some of which were not pushed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnpushedEpoch {
+    /// Epoch in which they were written.
+    pub epoch: Epoch,
+    /// Directory of the datafiles.
+    pub dir: PathBuf,
+    /// True if another writer has taken over, so that they will never be pushed. False if the next mount pushes them.
+    pub aside: bool,
+}
+
+/// Former name of [`UnpushedEpoch`].
+pub type Kept = UnpushedEpoch;
+
+/// Lists the datafiles that were kept when other writers took over, oldest first.
+pub fn kept_aside(
+    media: &Arc<dyn Media>,
+    state: &StateDir,
+) -> Result<Vec<UnpushedEpoch>, MountError> {
+    let aside = state.aside();
+    if !media.exists(&aside) {
+        return Ok(Vec::new());
+    }
+    let listed = media.list(&aside).map_err(|error| MountError::StateFile {
+        step: "list",
+        path: aside.clone(),
+        reason: error.to_string(),
+    })?;
+    let epoch = |name: &String| name.strip_prefix("epoch-")?.parse().ok();
+    let mut kept: Vec<UnpushedEpoch> = listed
+        .iter()
+        .filter_map(|name| {
+            Some(UnpushedEpoch {
+                epoch: Epoch(epoch(name)?),
+                dir: aside.join(name),
+                aside: true,
+            })
+        })
+        .collect();
+    kept.sort_by_key(|kept| kept.epoch);
+    Ok(kept)
+}
+
+/// Returns the datafiles that the next mount will push, or `None` if everything is pushed. `epoch` is the newest one of
+/// this state directory.
+pub fn kept_in_place(
+    media: &Arc<dyn Media>,
+    state: &StateDir,
+    epoch: Epoch,
+) -> Result<Option<UnpushedEpoch>, MountError> {
+    let names = names_in(media, &state.datafiles())?;
+    let unpushed = names.iter().any(|name| name.stage != Stage::Pushed);
+    Ok(unpushed.then(|| UnpushedEpoch {
+        epoch,
+        dir: state.datafiles(),
+        aside: false,
+    }))
+}
+
+/// A file, directory, symlink or special file that was created, written, renamed or changed in its attributes since the
+/// last push.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChangedFile {
+    /// Path relative to the root of the volume.
+    pub path: PathBuf,
+    /// Attributes as the client last saw them.
+    pub attributes: Attributes,
+    /// Bytes of its contents that are only on the backends.
+    pub remote_bytes: u64,
+}
+
+/// Former name of [`ChangedFile`].
+pub type Changed = ChangedFile;
+
+/// Files that changed since the last push, with access to their contents.
+#[derive(Debug)]
+pub struct Unpushed {
+    /// The datafiles they were read from.
+    pub kept: UnpushedEpoch,
+    /// Sorted by path.
+    pub changed: Vec<ChangedFile>,
+    /// Journals that could not be read completely. Their changes are missing.
+    pub damage: Vec<String>,
+    filesystem: Arc<FileSystem>,
+    source: Arc<ContentSource>,
+}
+
+impl Unpushed {
+    /// Reads the journals. `scratch` must be an empty directory and exist as long as the result. Blocks.
+    pub fn load(
+        media: &Arc<dyn Media>,
+        state: &StateDir,
+        kept: UnpushedEpoch,
+        scratch: &Path,
+    ) -> Result<Self, MountError> {
+        let names = names_in(media, &kept.dir)?;
+        let metas = |which: fn(&DatafileName) -> bool| -> Vec<MetaDatafile> {
+            let of_stream = names.iter().filter(|name| name.stream == Stream::Meta);
+            let meta = |name: &DatafileName| MetaDatafile {
+                id: name.id,
+                path: kept.dir.join(name.file_name()),
+            };
+            of_stream.filter(|name| which(name)).map(meta).collect()
+        };
+        let mut damage = Vec::new();
+        let namespace = rebuild(media, &metas(|_| true), scratch, &mut damage)?;
+        let unpushed = metas(|name| name.stage != Stage::Pushed);
+        let source = ContentSource::new(Arc::clone(media), state, &kept, &names)?;
+        let mut changes = JournalChanges::default();
+        for meta in &unpushed {
+            // Errors were already reported by `rebuild`.
+            let _ = visit(media, meta, |frame| {
+                if frame.kind == KIND_RECORD {
+                    changes.note(frame.payload, namespace.applied_sequence(), &source)?;
+                }
+                Ok(())
+            });
+        }
+        let changed = changes.find(&namespace, &source)?;
+        let options = FileSystemOptions {
+            read_only: true,
+            control_socket: None,
+            hide_snapshots: false,
+        };
+        let (namespace, source) = (Arc::new(namespace), Arc::new(source));
+        let store = Arc::clone(&source) as Arc<dyn qsfs_fs::store_api::Store>;
+        Ok(Self {
+            kept,
+            changed,
+            damage,
+            filesystem: Arc::new(FileSystem::new(
+                namespace,
+                store,
+                options,
+                Caller::current(),
+            )?),
+            source,
+        })
+    }
+
+    /// Sets where contents are read from that are only on the backends. Without this call they cannot be read.
+    pub fn set_remote(&self, remote: Remote) {
+        self.source.set_remote(remote);
+    }
+}
+
+/// Rebuilds the namespace from the journals, as far as they can be read.
+fn rebuild(
+    media: &Arc<dyn Media>,
+    metas: &[MetaDatafile],
+    scratch: &Path,
+    damage: &mut Vec<String>,
+) -> Result<Namespace, MountError> {
+    let namespace = Namespace::open(scratch)?;
+    let mut whole: Vec<MetaDatafile> = metas.to_vec();
+    let from = loop {
+        match load_checkpoint(media, &namespace, &whole) {
+            Ok(from) => break from.unwrap_or_default(),
+            // An older checkpoint may be undamaged.
+            Err(MountError::Meta { datafile, .. }) => whole.retain(|meta| meta.id.0 != datafile),
+            Err(error) => return Err(error),
+        }
+    };
+    for meta in metas.iter().filter(|meta| meta.id >= from) {
+        let replayed = visit(media, meta, |frame| {
+            if frame.kind == KIND_RECORD {
+                namespace.replay(frame.payload)?;
+            }
+            Ok(())
+        });
+        let path = meta.path.display();
+        let open = meta.path.extension().is_some_and(|stage| stage == "open");
+        match replayed {
+            Err(error) => damage.push(format!("{path}: {error}")),
+            Ok(report) if report.torn_bytes_cut > 0 || !(open || report.ends_marked) => {
+                damage.push(format!(
+                    "{path} cannot be read from byte {} on",
+                    report.length
+                ));
+            }
+            Ok(_) => {}
+        }
+    }
+    Ok(namespace)
+}

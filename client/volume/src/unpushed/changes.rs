@@ -1,0 +1,126 @@
+//! Finds the files and directories that unpushed journals have changed, and their final paths.
+
+use super::ChangedFile;
+use super::source::ContentSource;
+use qsfs_fs::namespace::{
+    Action, Attributes, Ino, Namespace, NamespaceEntry, NamespaceError, Operation, RenameMode,
+};
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+/// Inodes and names that the journals have changed.
+#[derive(Debug, Default)]
+pub(super) struct JournalChanges {
+    inodes: BTreeSet<Ino>,
+    /// New names from renames, whose records do not contain the inode.
+    names: BTreeSet<(Ino, Vec<u8>)>,
+}
+
+impl JournalChanges {
+    /// Evaluates a journal record if it was replayed.
+    pub(super) fn note(
+        &mut self,
+        record: &[u8],
+        applied_sequence: u64,
+        source: &ContentSource,
+    ) -> Result<(), NamespaceError> {
+        let operation = Operation::decode(record)?;
+        if operation.sequence > applied_sequence {
+            return Ok(());
+        }
+        for extent in operation.extents() {
+            source.verify(extent);
+        }
+        self.note_action(operation.action);
+        for action in operation.also {
+            self.note_action(action);
+        }
+        Ok(())
+    }
+
+    fn note_action(&mut self, action: Action) {
+        match action {
+            Action::Create { ino, .. }
+            | Action::Link { ino, .. }
+            | Action::SetAttr { ino, .. }
+            | Action::Write { ino, .. }
+            | Action::Punch { ino, .. }
+            | Action::SetXattr { ino, .. }
+            | Action::RemoveXattr { ino, .. }
+            | Action::SetFlags { ino, .. }
+            | Action::Share { to: ino, .. } => {
+                self.inodes.insert(ino);
+            }
+            Action::Rename {
+                parent,
+                name,
+                new_parent,
+                new_name,
+                mode,
+                ..
+            } => {
+                self.names.insert((new_parent, new_name));
+                if mode == RenameMode::Exchange {
+                    self.names.insert((parent, name));
+                }
+            }
+            // Removed files have no path.
+            Action::Unlink { .. }
+            | Action::Rmdir { .. }
+            | Action::Reap { .. }
+            | Action::Released { .. }
+            | Action::Relocate { .. }
+            | Action::CreateSnapshot { .. }
+            | Action::RemoveSnapshot { .. }
+            | Action::PruneSnapshot { .. }
+            | Action::RestartRestore
+            | Action::HoldSnapshot { .. }
+            | Action::SetSnapshotDirectory { .. }
+            | Action::SetKeepRule { .. }
+            | Action::BeginRestore { .. }
+            | Action::ContinueRestore
+            | Action::SetQuota { .. }
+            | Action::JoinQuota { .. }
+            | Action::LeaveQuota { .. } => {}
+        }
+    }
+
+    /// Finds all changed files that still have a name, sorted by path.
+    pub(super) fn find(
+        &self,
+        namespace: &Namespace,
+        source: &ContentSource,
+    ) -> Result<Vec<ChangedFile>, NamespaceError> {
+        let mut changed = Vec::new();
+        let mut directories = vec![(Ino::ROOT, PathBuf::new())];
+        while let Some((directory, path)) = directories.pop() {
+            let mut entries: Vec<(NamespaceEntry, Attributes)> = Vec::new();
+            namespace.entries(directory, 0, true, &mut |entry, attributes| {
+                entries.extend(attributes.map(|attributes| (entry, attributes)));
+                ControlFlow::Continue(())
+            })?;
+            for (entry, attributes) in entries {
+                let path = path.join(std::ffi::OsString::from_vec(entry.name.clone()));
+                if entry.kind == libc::S_IFDIR {
+                    directories.push((entry.ino, path.clone()));
+                }
+                if self.inodes.contains(&entry.ino) || self.names.contains(&(directory, entry.name))
+                {
+                    let extents = namespace.extents_of(entry.ino)?;
+                    let remote = extents
+                        .iter()
+                        .filter(|extent| !source.is_local(extent.datafile));
+                    changed.push(ChangedFile {
+                        path,
+                        attributes,
+                        remote_bytes: remote.map(|extent| extent.bytes).sum(),
+                    });
+                }
+            }
+        }
+        changed.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(changed)
+    }
+}

@@ -1,0 +1,308 @@
+//! Copies unpushed files to an ordinary directory.
+//!
+//! Existing files are never replaced. Each file is written under a temporary name, gets its contents and attributes,
+//! and is then renamed. Directories get their attributes at the end, because adding files changes their times.
+
+use super::{ChangedFile, Unpushed};
+use qsfs_fs::filesystem::{FsError, Seek};
+use qsfs_fs::namespace::{Attributes, Ino, Time};
+use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, RenameFlags, Timespec, Timestamps, Uid};
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, symlink};
+use std::path::{Path, PathBuf};
+use tokio::runtime::Handle;
+
+/// Bytes copied at a time.
+const COPY_BYTES: u64 = 4 << 20;
+/// Temporary name of a file that is being written.
+const PART: &str = ".qsfs-export.part";
+
+/// Result of an export.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Exported {
+    /// Number of files, directories and others that were written.
+    pub written: u64,
+    /// Size of their contents.
+    pub bytes: u64,
+    /// Number of files that an earlier export had already written.
+    pub known: u64,
+    /// Files that could not be written, or not with all their attributes.
+    pub problems: Vec<Problem>,
+}
+
+/// A file that could not be exported completely.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    /// Path relative to the root of the volume.
+    pub path: PathBuf,
+    /// Description for users.
+    pub what: String,
+}
+
+/// Why a file could not be exported.
+#[derive(Debug, thiserror::Error)]
+enum ExportError {
+    #[error("a different file of this name exists; it was not replaced")]
+    Taken,
+    #[error("{0}")]
+    Read(#[from] FsError),
+    #[error("{0}")]
+    Write(#[from] io::Error),
+    #[error("{0}")]
+    Attributes(#[from] rustix::io::Errno),
+}
+
+impl Unpushed {
+    /// Copies all changed files to `target`. Blocks, so it must not be called by a thread of the runtime. `runtime`
+    /// runs fetches.
+    pub fn export(&self, target: &Path, runtime: &Handle) -> Exported {
+        let mut export = Export {
+            from: self,
+            target,
+            runtime,
+            is_root: nix::unistd::geteuid().is_root(),
+            known: HashSet::new(),
+            made: Vec::new(),
+            links: HashMap::new(),
+            done: Exported::default(),
+        };
+        for changed in &self.changed {
+            if let Err(error) = export.put(changed) {
+                export.problem(&changed.path, error.to_string());
+            }
+        }
+        export.finish()
+    }
+}
+
+struct Export<'a> {
+    from: &'a Unpushed,
+    target: &'a Path,
+    runtime: &'a Handle,
+    is_root: bool,
+    /// Directories that exist.
+    known: HashSet<PathBuf>,
+    /// Directories created by this export.
+    made: Vec<(PathBuf, Attributes)>,
+    /// First exported name of each inode, for hard links.
+    links: HashMap<Ino, PathBuf>,
+    done: Exported,
+}
+
+impl Export<'_> {
+    fn problem(&mut self, path: &Path, what: String) {
+        self.done.problems.push(Problem {
+            path: path.to_owned(),
+            what,
+        });
+    }
+
+    fn put(&mut self, changed: &ChangedFile) -> Result<(), ExportError> {
+        let (path, attributes) = (&changed.path, &changed.attributes);
+        if attributes.kind() == libc::S_IFDIR {
+            return self.directory(path);
+        }
+        let parent = path.parent().unwrap_or(Path::new(""));
+        self.directory(parent)?;
+        let to = self.target.join(path);
+        match fs::symlink_metadata(&to) {
+            Ok(found) if is_same(&found, attributes) => {
+                self.done.known += 1;
+                self.links.entry(attributes.ino).or_insert(to);
+                return Ok(());
+            }
+            Ok(_) => return Err(ExportError::Taken),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(error.into()),
+        }
+        if let Some(first) = self.links.get(&attributes.ino) {
+            fs::hard_link(first, &to)?;
+        } else {
+            let part = self.target.join(parent).join(PART);
+            let made = self
+                .make(&part, attributes)
+                .and_then(|()| self.set_attributes(&part, path, attributes))
+                .and_then(|()| publish(&part, &to));
+            if made.is_err() {
+                let _ = fs::remove_file(&part);
+            }
+            made?;
+            self.links.insert(attributes.ino, to);
+        }
+        self.done.written += 1;
+        Ok(())
+    }
+
+    /// Creates a directory and its parents if they do not exist.
+    fn directory(&mut self, path: &Path) -> Result<(), ExportError> {
+        if self.known.contains(path) {
+            return Ok(());
+        }
+        if let Some(parent) = path.parent() {
+            self.directory(parent)?;
+        }
+        let to = self.target.join(path);
+        match DirBuilder::new().mode(0o700).create(&to) {
+            Ok(()) => {
+                let found = self.from.filesystem.namespace().lookup_path(path);
+                let attributes = found.map_err(FsError::from)?.ok_or(FsError::NotFound)?;
+                self.made.push((path.to_owned(), attributes));
+                self.done.written += 1;
+            }
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                if !fs::symlink_metadata(&to)?.is_dir() {
+                    return Err(ExportError::Taken);
+                }
+            }
+            Err(error) => return Err(error.into()),
+        }
+        self.known.insert(path.to_owned());
+        Ok(())
+    }
+
+    fn make(&mut self, part: &Path, attributes: &Attributes) -> Result<(), ExportError> {
+        // Left by an export that was killed.
+        match fs::remove_file(part) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
+            _ => {}
+        }
+        match attributes.kind() {
+            libc::S_IFREG => self.copy(part, attributes),
+            libc::S_IFLNK => {
+                let target = self.from.filesystem.readlink(attributes.ino)?;
+                Ok(symlink(std::ffi::OsStr::from_bytes(&target), part)?)
+            }
+            kind => {
+                let device = u64::from(attributes.rdev);
+                let kind = FileType::from_raw_mode(kind);
+                Ok(rustix::fs::mknodat(CWD, part, kind, Mode::RUSR, device)?)
+            }
+        }
+    }
+
+    /// Copies the contents and keeps holes.
+    fn copy(&mut self, part: &Path, attributes: &Attributes) -> Result<(), ExportError> {
+        let (ino, filesystem) = (attributes.ino, &self.from.filesystem);
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(part)?;
+        let mut at = 0;
+        loop {
+            at = match filesystem.seek(ino, at, Seek::Data) {
+                Err(FsError::NoDataThere) => break,
+                found => found?,
+            };
+            let end = filesystem.seek(ino, at, Seek::Hole)?;
+            while at < end {
+                let bytes = usize::try_from((end - at).min(COPY_BYTES)).unwrap_or(usize::MAX);
+                let mut buffer = vec![0; bytes];
+                let read = filesystem.read(ino, at, &mut buffer)?;
+                let whole = filesystem.complete(buffer, read.missing);
+                let whole = self.runtime.block_on(whole)?;
+                file.write_all_at(&whole, at)?;
+                at += bytes as u64;
+                self.done.bytes += bytes as u64;
+            }
+        }
+        Ok(file.set_len(attributes.size)?)
+    }
+
+    /// Sets the owner (only as root), extended attributes, mode and times.
+    fn set_attributes(
+        &mut self,
+        to: &Path,
+        path: &Path,
+        attributes: &Attributes,
+    ) -> Result<(), ExportError> {
+        let mut mode = attributes.mode & 0o7777;
+        if self.is_root {
+            let (uid, gid) = (Uid::from_raw(attributes.uid), Gid::from_raw(attributes.gid));
+            rustix::fs::chownat(CWD, to, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
+        } else {
+            // The file would run with the rights of the exporting user, not of its owner.
+            mode &= !(libc::S_ISUID | libc::S_ISGID);
+        }
+        let namespace = self.from.filesystem.namespace();
+        for name in namespace.xattrs(attributes.ino).map_err(FsError::from)? {
+            let value = namespace.xattr(attributes.ino, &name);
+            let value = value.map_err(FsError::from)?.unwrap_or_default();
+            let flags = rustix::fs::XattrFlags::empty();
+            if let Err(error) = rustix::fs::lsetxattr(to, name.as_slice(), &value, flags) {
+                let name = name.escape_ascii();
+                self.problem(
+                    path,
+                    format!("written, but without its attribute {name}: {error}"),
+                );
+            }
+        }
+        if attributes.kind() != libc::S_IFLNK {
+            rustix::fs::chmod(to, Mode::from_raw_mode(mode))?;
+        }
+        let times = Timestamps {
+            last_access: timespec(attributes.atime),
+            last_modification: timespec(attributes.mtime),
+        };
+        Ok(rustix::fs::utimensat(
+            CWD,
+            to,
+            &times,
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
+    }
+
+    /// Sets the attributes of the directories, deepest first, and syncs the disk, because the originals may be removed
+    /// after the export.
+    fn finish(mut self) -> Exported {
+        for (path, attributes) in std::mem::take(&mut self.made).into_iter().rev() {
+            let to = self.target.join(&path);
+            if let Err(error) = self.set_attributes(&to, &path, &attributes) {
+                self.problem(&path, error.to_string());
+            }
+        }
+        let target = File::open(self.target);
+        if let Err(error) = target.and_then(|target| Ok(rustix::fs::syncfs(target)?)) {
+            self.problem(
+                Path::new(""),
+                format!("the exported files may not be durable yet: {error}"),
+            );
+        }
+        self.done
+    }
+}
+
+/// Renames the finished file to its final name unless that exists.
+fn publish(part: &Path, to: &Path) -> Result<(), ExportError> {
+    match rustix::fs::renameat_with(CWD, part, CWD, to, RenameFlags::NOREPLACE) {
+        Ok(()) => Ok(()),
+        Err(rustix::io::Errno::EXIST) => Err(ExportError::Taken),
+        // Not supported by every filesystem. A hard link does not replace anything either.
+        Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => {
+            fs::hard_link(part, to)?;
+            Ok(fs::remove_file(part)?)
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Whether an earlier export wrote this file. It sets the times last, so a file with the right times is complete.
+fn is_same(found: &fs::Metadata, attributes: &Attributes) -> bool {
+    let time = Time {
+        seconds: found.mtime(),
+        nanos: u32::try_from(found.mtime_nsec()).unwrap_or(u32::MAX),
+    };
+    found.mode() & libc::S_IFMT == attributes.kind()
+        && (attributes.kind() != libc::S_IFREG || found.size() == attributes.size)
+        && time == attributes.mtime
+}
+
+fn timespec(time: Time) -> Timespec {
+    Timespec {
+        tv_sec: time.seconds,
+        tv_nsec: time.nanos.into(),
+    }
+}

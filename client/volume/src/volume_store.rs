@@ -1,0 +1,380 @@
+//! The complete store of a volume: the local store with its cache, and the shards on the backends.
+
+use crate::backends::Backends;
+use crate::cache::Cache;
+use crate::fetch::{Fetcher, ReaderPosition};
+use crate::push::committed_data::{CommittedData, DatafileSize};
+use crate::space_check::{self, SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
+use crate::store::LocalStore;
+use crate::tail::progress::TailProgress;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use qsfs_fs::namespace::{FileExtent, Namespace};
+use qsfs_fs::store_api::{Capacity, DataExtent, Quota, Store, StoreError};
+use qsfs_link::Class;
+use qsfs_zstor::id::DatafileId;
+use qsfs_zstor::policy::Geometry;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::runtime::Handle;
+
+/// What a volume stores.
+#[derive(Debug)]
+struct VolumeContents {
+    /// Counts the bytes of all files.
+    namespace: Arc<Namespace>,
+    committed: Arc<CommittedData>,
+}
+
+/// Implements [`Store`] for a mounted volume.
+#[derive(Debug)]
+pub struct VolumeStore {
+    local: Arc<LocalStore>,
+    cache: Arc<Cache>,
+    fetcher: Arc<Fetcher>,
+    backends: Arc<Backends>,
+    geometry: parking_lot::Mutex<Geometry>,
+    /// 0 if there is no quota.
+    quota_bytes: AtomicU64,
+    /// What the volume stores, to tell files from dead data.
+    contents: OnceLock<VolumeContents>,
+    runtime: Handle,
+    space_check: SpaceCheck,
+    dead_since: Mutex<DeadBytes>,
+    pub(crate) tail: Arc<TailProgress>,
+}
+
+/// The most dead data since metad last said what waits for deletion. Data that is released meanwhile is no longer dead, and
+/// not in that answer yet. From the next answer on it is, so it never counts twice.
+#[derive(Debug, Default)]
+struct DeadBytes {
+    answer: u64,
+    most: u64,
+}
+
+impl DeadBytes {
+    fn most(&mut self, answer: u64, now: u64) -> u64 {
+        let before = match self.answer == answer {
+            true => self.most,
+            false => 0,
+        };
+        self.answer = answer;
+        self.most = before.max(now);
+        self.most
+    }
+}
+
+const VOLUME_FULL: &str = "the backends have no space left at this volume's policy; remove files and run `qsfs sync`, or add \
+     backends";
+
+const SPACE_RETURNS: &str = "the backends are full, and the space of deleted files is still being freed; try again in a minute";
+
+/// Compaction copies at most this part of the free space at once, or as much as the reserve of the volume.
+const COPIED_PART: u64 = 3;
+/// The part of that reserve that compaction leaves to journals.
+const JOURNAL_PART: u64 = 4;
+
+/// What is stored and not live, also of the data that waits to be pushed: space is kept free for it, which returns, too.
+fn dead_bytes(committed: DatafileSize, at_risk_bytes: u64, live_bytes: u64) -> u64 {
+    let stored = committed.plain.saturating_add(at_risk_bytes);
+    let dead = stored.saturating_sub(live_bytes).max(committed.dead);
+    match committed.plain {
+        0 => dead,
+        _ => scale(dead, committed.object, committed.plain),
+    }
+}
+
+impl VolumeStore {
+    /// Combines the parts. `runtime` runs fetches that are requested by threads outside of it.
+    pub fn new(
+        local: Arc<LocalStore>,
+        cache: Arc<Cache>,
+        fetcher: Arc<Fetcher>,
+        backends: Arc<Backends>,
+        geometry: Geometry,
+        quota_bytes: u64,
+        runtime: Handle,
+    ) -> Self {
+        Self {
+            local,
+            cache,
+            fetcher,
+            backends,
+            geometry: geometry.into(),
+            quota_bytes: AtomicU64::new(quota_bytes),
+            contents: OnceLock::new(),
+            runtime,
+            space_check: SpaceCheck::default(),
+            dead_since: Mutex::default(),
+            tail: Arc::default(),
+        }
+    }
+
+    /// The space on the backends; `None` while no backend is known.
+    pub fn space(&self) -> Option<VolumeSpace> {
+        space_check::volume_space(&self.backends, &self.local, self.geometry())
+    }
+
+    /// The space when these dead bytes are released, and the backends have deleted all that is released. Blocking.
+    pub(crate) fn space_after_deletions(&self, dead_bytes: u64) -> Option<VolumeSpace> {
+        self.runtime
+            .block_on(self.backends.refresh(Duration::ZERO))
+            .ok()?;
+        let (deleting_bytes, _) = self.backends.returning_room(self.geometry());
+        self.space().map(|space| VolumeSpace {
+            left_bytes: space.left_bytes + deleting_bytes + dead_bytes,
+            ..space
+        })
+    }
+
+    /// How much compaction may copy at once.
+    pub fn copy_bytes_max(&self) -> u64 {
+        let (left_bytes, reserve) = self.room_for_copies();
+        left_bytes.min(reserve.max(left_bytes / COPIED_PART))
+    }
+
+    /// Keeps space for copies from writes; `None` if they have taken it.
+    pub(crate) fn claim_for_copies(&self, bytes: u64) -> Option<SpaceClaim<'_>> {
+        self.space_check.claim(bytes, || self.room_for_copies().0)
+    }
+
+    /// The space that copies may take, and the reserve of the volume. Some of it is left for journals: without them, nothing can be released.
+    fn room_for_copies(&self) -> (u64, u64) {
+        let unpushed_bytes = self.local.unpushed_bytes();
+        let Some(known) = self.backends.plain_room(self.geometry()) else {
+            return (0, 0);
+        };
+        let reserve = known.reserve_bytes(self.local.settings().datafile_bytes);
+        (
+            known
+                .left_bytes
+                .saturating_sub(unpushed_bytes + reserve / JOURNAL_PART),
+            reserve,
+        )
+    }
+
+    /// Sets, once, what counts towards the quota and `statfs`.
+    pub fn count_contents(&self, namespace: &Arc<Namespace>, committed: &Arc<CommittedData>) {
+        // A volume has only one namespace, so a second call changes nothing.
+        let _ = self.contents.set(VolumeContents {
+            namespace: Arc::clone(namespace),
+            committed: Arc::clone(committed),
+        });
+    }
+
+    /// Space that the backends give back when it is needed: what waits for deletion there, dead data that is not released
+    /// yet, and what only scheduled snapshots have.
+    fn returning_bytes(&self) -> u64 {
+        let (deleting, answer) = self.backends.returning_room(self.geometry());
+        let dead = self.dead_since.lock().most(answer, self.dead_bytes());
+        deleting.saturating_add(dead)
+    }
+
+    /// Data that no file has, committed or still to be pushed. An estimate, because shared data counts several times.
+    fn dead_bytes(&self) -> u64 {
+        let Some(VolumeContents {
+            namespace,
+            committed,
+        }) = self.contents.get()
+        else {
+            return 0;
+        };
+        let kept = match namespace.has_user_snapshots() {
+            true => namespace.snapshot_bytes(),
+            false => 0,
+        };
+        let live = namespace.file_bytes().saturating_add(kept);
+        dead_bytes(committed.total(), self.local.at_risk().bytes, live)
+    }
+
+    fn geometry(&self) -> Geometry {
+        *self.geometry.lock()
+    }
+
+    /// Follows a change of the volume's policy.
+    pub(crate) fn set_geometry(&self, geometry: Geometry) {
+        *self.geometry.lock() = geometry;
+    }
+
+    /// Applies a new quota at once; 0 removes it.
+    pub fn set_quota(&self, quota_bytes: u64) {
+        self.quota_bytes.store(quota_bytes, Ordering::Release);
+    }
+
+    fn file_bytes(&self) -> u64 {
+        let contents = self.contents.get();
+        contents.map_or(0, |contents| contents.namespace.file_bytes())
+    }
+
+    /// The local store.
+    pub const fn local(&self) -> &Arc<LocalStore> {
+        &self.local
+    }
+}
+
+impl Store for VolumeStore {
+    fn append_data(&self, data: &[u8]) -> Result<Vec<DataExtent>, StoreError> {
+        let left = || self.space().map(|room| room.left_bytes);
+        if !self.space_check.admit(data.len() as u64, left) {
+            if self.returning_bytes() > reserve_bytes(self.file_bytes()) {
+                self.local.ask_for_room();
+                return Err(StoreError::SpaceReturns(SPACE_RETURNS));
+            }
+            return Err(StoreError::VolumeFull(VOLUME_FULL));
+        }
+        self.local.append_data(data)
+    }
+
+    fn append_journal(&self, record: &[u8]) -> Result<(), StoreError> {
+        let outcome = self.local.append_journal(record);
+        // This must not wait: the kernel locks the directory until the change of a name is answered.
+        if matches!(outcome, Err(StoreError::NoSpace(_))) && self.cache.make_room_at_once() {
+            return self.local.append_journal(record);
+        }
+        outcome
+    }
+
+    fn sync(&self) -> Result<(), StoreError> {
+        let contents = self.contents.get();
+        let sequence = contents.map_or(0, |contents| contents.namespace.applied_sequence());
+        self.local.sync()?;
+        self.tail.wait(sequence, &self.local)
+    }
+
+    fn read_local(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        buf: &mut [u8],
+    ) -> Result<bool, StoreError> {
+        self.local.read_data(datafile, offset, buf)
+    }
+
+    fn fetch(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
+        let fetcher = Arc::clone(&self.fetcher);
+        Box::pin(async move { fetcher.read(datafile, offset, bytes).await })
+    }
+
+    fn capacity(&self) -> Capacity {
+        let Some(room) = self.space() else {
+            return Capacity::default();
+        };
+        let allowed = self.quota().map_or(u64::MAX, |quota| quota.left_bytes);
+        let free_bytes = room.left_bytes.saturating_add(self.returning_bytes());
+        let free_bytes = free_bytes.min(allowed);
+        Capacity {
+            total_bytes: self.file_bytes().saturating_add(free_bytes),
+            free_bytes,
+        }
+    }
+
+    fn quota(&self) -> Option<Quota> {
+        let limit_bytes = self.quota_bytes.load(Ordering::Acquire);
+        (limit_bytes > 0).then(|| Quota {
+            limit_bytes,
+            left_bytes: limit_bytes.saturating_sub(self.file_bytes()),
+        })
+    }
+
+    fn may_wait(&self) -> bool {
+        self.local.held().is_some()
+    }
+
+    fn write_delay(&self, bytes: u64) -> Duration {
+        self.local.backlog().write_delay(bytes)
+    }
+
+    fn delay_over(&self, delay: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(self.local.backlog().delay_over(delay))
+    }
+
+    fn room_is_coming(&self) -> bool {
+        self.local.backlog().room_is_coming()
+    }
+
+    fn room_made(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.local.room_made())
+    }
+
+    fn scratch_dir(&self) -> Option<&Path> {
+        Some(self.local.dir().root())
+    }
+
+    fn note_request(&self) {
+        self.local.note_request();
+    }
+
+    fn prefetch(&self, datafile: DatafileId, offset: u64, bytes: u32) {
+        let _inside = self.runtime.enter();
+        self.fetcher.prefetch(datafile, offset, bytes);
+    }
+
+    fn prefetch_for(&self, reader: &Arc<ReaderPosition>, extents: &[FileExtent]) {
+        let mut known = BTreeMap::new();
+        let is_remote = |extent: &&FileExtent| {
+            *known.entry(extent.datafile).or_insert_with(|| {
+                let local = self
+                    .local
+                    .read_data(extent.datafile, extent.offset, &mut [0]);
+                matches!(local, Ok(false))
+            })
+        };
+        let remote: Vec<_> = extents.iter().filter(is_remote).copied().collect();
+        let _inside = self.runtime.enter();
+        self.fetcher.prefetch_for(reader, &remote);
+    }
+
+    fn fetch_in_background(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
+        let fetcher = Arc::clone(&self.fetcher);
+        Box::pin(async move {
+            fetcher
+                .read_as(Class::Background, datafile, offset, bytes)
+                .await
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `df` showed a fifth of the space after a file as large as the volume was deleted before it was pushed, and writes could
+    /// be refused.
+    #[test]
+    fn deleted_data_that_was_not_pushed_returns_too() {
+        let size = |plain, object| DatafileSize {
+            plain,
+            object,
+            dead: 0,
+        };
+        assert_eq!(dead_bytes(size(0, 0), 200, 0), 200);
+        assert_eq!(dead_bytes(size(50, 50), 200, 10), 240);
+        assert_eq!(dead_bytes(size(100, 50), 0, 60), 20);
+        assert_eq!(dead_bytes(size(100, 100), 20, 130), 0);
+    }
+
+    #[test]
+    fn released_data_counts_until_metad_counts_it() {
+        let mut dead = DeadBytes::default();
+        assert_eq!(dead.most(1, 10), 10);
+        assert_eq!(dead.most(1, 30), 30);
+        // 25 were released.
+        assert_eq!(dead.most(1, 5), 30);
+        assert_eq!(dead.most(2, 5), 5);
+        assert_eq!(dead.most(2, 0), 5);
+    }
+}
