@@ -7,9 +7,9 @@
 //!                                   '------ tokio --------> reads from backends, writes that wait or are slowed down
 //! ```
 //!
-//! Only the worker that syncs waits for the network or for a disk to sync. A writer has the volume for itself, so the kernel may
-//! cache names, attributes and pages without limit. On a follower or standby, it may do so for half a second,
-//! and the `invalidator` tells it which pages the writer has changed.
+//! Only the worker that syncs waits for the network or for a disk to sync. A writer has the volume for itself, so the
+//! kernel may cache names, attributes and pages without limit. On a follower or standby, it may do so for half a
+//! second, and the `invalidator` tells it which pages the writer has changed.
 //!
 //! A request that waits is listed in `waits`, which ends the wait if the program is interrupted.
 //!
@@ -178,7 +178,8 @@ pub fn mount_with(
         ended_sender,
     )
     .map_err(io("start the threads for"))?;
-    let (notify_slot, workers) = (adapter.notifier_slot(), adapter.workers());
+    let notify_slot = adapter.notifier_slot();
+    let workers = adapter.workers();
     let remote_reads = adapter.remote_reads();
     let session = more_flags::start_session(adapter, &mount_point, config, more)
         .map_err(|source| explain(&mount_point, source))?;
@@ -331,7 +332,8 @@ fn explain(mount_point: &Path, source: std::io::Error) -> FuseError {
 fn raise_read_ahead(mount_point: &Path) {
     let raise = || -> std::io::Result<()> {
         let device = std::fs::metadata(mount_point)?.dev();
-        let (major, minor) = (nix::sys::stat::major(device), nix::sys::stat::minor(device));
+        let major = nix::sys::stat::major(device);
+        let minor = nix::sys::stat::minor(device);
         std::fs::write(
             format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"),
             READ_AHEAD_KIB.to_string(),

@@ -108,7 +108,8 @@ impl Volume {
     fn listing(&self, snapshot: u64) -> Duration {
         let directories = self.files.iter().step_by(DIRECTORY_FILES);
         let chosen = directories.take(LISTED).map(|(directory, _)| *directory);
-        let (begun, mut listed) = (Instant::now(), 0);
+        let begun = Instant::now();
+        let mut listed = 0;
         for directory in chosen {
             let list =
                 self.namespace

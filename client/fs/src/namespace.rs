@@ -418,7 +418,8 @@ impl Namespace {
         Ok(RowDump::new(&meta, &self.table))
     }
 
-    /// Begins to load a checkpoint. Until the load is finished, readers see the former state, and no operation may be applied.
+    /// Begins to load a checkpoint. Until the load is finished, readers see the former state, and no operation may be
+    /// applied.
     pub fn load(&self) -> Result<Loader<'_>, NamespaceError> {
         let _meta = self.writer.lock();
         Ok(Loader::new(self, self.table.replacement()?))

@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn read_ahead_grows_to_its_limit_and_names_every_byte_once() {
-        let (mut reads, mut requested) = (SequentialReads::default(), None::<u64>);
+        let mut reads = SequentialReads::default();
+        let mut requested = None::<u64>;
         for start in (0..1_000).map(|index| index * READ) {
             if let Some((_, ahead)) = reads.note(start..start + READ, Instant::now()) {
                 assert!(start + READ >= PROOF_BYTES);

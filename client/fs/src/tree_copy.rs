@@ -11,13 +11,15 @@ use tokio::runtime::Handle;
 
 const PART_BYTES: u64 = 1 << 20;
 
-/// Keeps owners, modes, times, flags, extended attributes, holes and hard links. `from` must not change. Blocking, within a Tokio runtime.
+/// Keeps owners, modes, times, flags, extended attributes, holes and hard links. `from` must not change. Blocking,
+/// within a Tokio runtime.
 pub fn copy_tree(from: &Arc<FileSystem>, to: &FileSystem) -> Result<(), FsError> {
     let mut directories = vec![(from.getattr(Ino::ROOT)?, Ino::ROOT)];
     let mut linked = HashMap::new();
     while let Some((directory, parent)) = directories.pop() {
         for (name, file) in entries(from, directory.ino)? {
-            let (kind, caller) = (file.mode & libc::S_IFMT, Caller::current());
+            let kind = file.mode & libc::S_IFMT;
+            let caller = Caller::current();
             if let Some((_, copy)) = linked.get(&file.ino) {
                 to.link(*copy, parent, &name, caller)?;
                 continue;
@@ -50,7 +52,8 @@ pub fn copy_tree(from: &Arc<FileSystem>, to: &FileSystem) -> Result<(), FsError>
 }
 
 fn entries(from: &FileSystem, directory: Ino) -> Result<Vec<(Vec<u8>, Attributes)>, FsError> {
-    let (handle, mut entries) = (from.opendir(directory)?, Vec::new());
+    let handle = from.opendir(directory)?;
+    let mut entries = Vec::new();
     let listed = from.readdir(directory, handle, 0, true, &mut |found| {
         entries.extend(
             found
@@ -93,7 +96,8 @@ fn copy_attributes(
     file: &Attributes,
     copy: Ino,
 ) -> Result<(), FsError> {
-    let (kind, caller) = (file.mode & libc::S_IFMT, Caller::current());
+    let kind = file.mode & libc::S_IFMT;
+    let caller = Caller::current();
     let change = AttributeChange {
         mode: (kind != libc::S_IFLNK).then_some(file.mode),
         uid: Some(file.uid),

@@ -274,8 +274,8 @@ impl Backends {
         Ok(())
     }
 
-    /// If space is short, waits for measurements from after `since`. An older one lacks what the previous writer stored last, and this one
-    /// would acknowledge writes that never fit.
+    /// If space is short, waits for measurements from after `since`. An older one lacks what the previous writer stored
+    /// last, and this one would acknowledge writes that never fit.
     pub(crate) async fn wait_for_measurements(
         &self,
         since: Instant,
@@ -498,8 +498,8 @@ impl Backends {
         self.plain_room_after(geometry, &BTreeMap::new())
     }
 
-    /// Space for plaintext at this geometry that returns when everything that waits for deletion is deleted. Also returns the number of
-    /// the answer from metad that says so. What was released after that answer is not included.
+    /// Space for plaintext at this geometry that returns when everything that waits for deletion is deleted. Also
+    /// returns the number of the answer from metad that says so. What was released after that answer is not included.
     pub fn returning_room(&self, geometry: Geometry) -> (u64, u64) {
         let deleting = self.deleting.read();
         let left = |freed: &BTreeMap<BackendId, u64>| {
@@ -518,7 +518,8 @@ impl Backends {
     ) -> Option<VolumeSpace> {
         let free_space = self.free_space.read();
         let known = self.known.read();
-        let (mut total, mut free) = (Vec::new(), Vec::new());
+        let mut total = Vec::new();
+        let mut free = Vec::new();
         let staying = known
             .values()
             .map(|known| &known.backend)
@@ -575,7 +576,8 @@ mod tests {
         all.iter().map(|candidate| candidate.free_bytes).collect()
     }
 
-    /// A mount that followed a killed one relied on a measurement from before the last push, and filled the backends for good.
+    /// A mount that followed a killed one relied on a measurement from before the last push, and filled the backends
+    /// for good.
     #[tokio::test]
     async fn a_new_writer_waits_for_a_new_measurement() {
         let fake = FakeCluster::new("2+2", 1, 1);

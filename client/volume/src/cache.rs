@@ -1,8 +1,8 @@
 //! The cache: committed datafiles that are still on the local disk, evicted when space is needed.
 //!
-//! [`eviction`] chooses the datafiles, and this module drops them. An evicted datafile is read from its shards, for which metad must have its
-//! record. So nothing is evicted after metad was restored from a backup, until its records were compared with the local
-//! state, and a datafile stays until its shards were found.
+//! [`eviction`] chooses the datafiles, and this module drops them. An evicted datafile is read from its shards, for
+//! which metad must have its record. So nothing is evicted after metad was restored from a backup, until its records
+//! were compared with the local state, and a datafile stays until its shards were found.
 
 pub mod eviction;
 
@@ -79,7 +79,8 @@ impl std::fmt::Debug for Cache {
 }
 
 impl Cache {
-    /// A cache with this limit, or the default one. If the cluster ever began anew, nothing is evicted before [`Self::compared`] was called.
+    /// A cache with this limit, or the default one. If the cluster ever began anew, nothing is evicted before
+    /// [`Self::compared`] was called.
     pub fn new(
         store: Arc<LocalStore>,
         cluster: Arc<dyn Cluster>,
@@ -255,7 +256,8 @@ impl Cache {
     }
 
     fn carry_out(&self, actions: Vec<EvictionAction>) -> (u64, u64) {
-        let (mut datafiles, mut bytes) = (0, 0);
+        let mut datafiles = 0;
+        let mut bytes = 0;
         for action in actions {
             match action {
                 EvictionAction::Drop(ids) => {

@@ -6,9 +6,9 @@
 //!     -> the next journal that is committed releases them
 //! ```
 //!
-//! A datafile never changes once it is sealed, so dead bytes stay in it until all of it is released. [`mod@choose`] decides
-//! what is rewritten, and [`copies`] in which order. The counters of the namespace count shared bytes several times, so
-//! [`mod@audit`] looks for the dead bytes that they hide.
+//! A datafile never changes once it is sealed, so dead bytes stay in it until all of it is released. [`mod@choose`]
+//! decides what is rewritten, and [`copies`] in which order. The counters of the namespace count shared bytes several
+//! times, so [`mod@audit`] looks for the dead bytes that they hide.
 //!
 //! Invariants:
 //! - A copy is closed before the journal names it, so it is sealed and committed before the journal is.
@@ -246,7 +246,8 @@ impl Compaction {
         pressure: Pressure,
         copy_bytes_max: u64,
     ) -> Result<Vec<DatafileId>, CompactionError> {
-        let (committed, live) = (self.committed.all(), self.counted()?);
+        let committed = self.committed.all();
+        let live = self.counted()?;
         let mut left_alone = self.left_alone.lock();
         left_alone.retain(|_, failed| failed.elapsed() < LEFT_ALONE_FOR);
         let uses: Vec<DatafileUse> = committed
@@ -298,7 +299,8 @@ impl Compaction {
         }
         // In the order in which datafiles move on, so that none is missed.
         let sealed = self.local.catalog().at(Stream::Data, Stage::Sealed);
-        let (committed, counted) = (self.committed.all(), self.counted()?);
+        let committed = self.committed.all();
+        let counted = self.counted()?;
         let live = |id| counted.get(&id).copied().unwrap_or_default();
         let unpushed = sealed
             .iter()
@@ -325,10 +327,8 @@ impl Compaction {
     }
 
     fn is_written_to(&self) -> bool {
-        let (written, much) = (
-            self.written_bytes(),
-            self.filesystem.namespace().file_bytes() / WRITING_PART,
-        );
+        let written = self.written_bytes();
+        let much = self.filesystem.namespace().file_bytes() / WRITING_PART;
         let last = &mut self.pace.lock().last_writing;
         if written - last.map_or(0, |(_, before)| before) > much {
             *last = Some((Instant::now(), written));

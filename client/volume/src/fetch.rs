@@ -235,7 +235,8 @@ impl Fetcher {
 
     /// Gives up a read when no backend has sent anything for [`FETCH_DEADLINE`].
     async fn while_bytes_arrive(&self, read: impl Future<Output = ChunkResult>) -> ChunkResult {
-        let (mut read, mut since) = (std::pin::pin!(read), Instant::now());
+        let mut read = std::pin::pin!(read);
+        let mut since = Instant::now();
         loop {
             let deadline = (since + FETCH_DEADLINE).into();
             if let Ok(outcome) = tokio::time::timeout_at(deadline, &mut read).await {
@@ -301,7 +302,8 @@ impl Fetcher {
         }
         let has_joined = self.chunk_flights.contains(&key);
         let flight = self.chunk_flights.join(&key, Err(FetchError::Lost), || {
-            let (fetcher, object) = (Arc::clone(self), Arc::clone(object));
+            let fetcher = Arc::clone(self);
+            let object = Arc::clone(object);
             async move {
                 let plain = fetcher.fetch_chunk(class, object, chunk).await?;
                 fetcher.chunks.lock().put(key, plain.clone());

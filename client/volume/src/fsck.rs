@@ -21,7 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use stripes::{BadStripe, StripeChecker};
 
-/// Most looks at the newest namespace. The writer may release a datafile between reading the namespace and listing the records.
+/// Most looks at the newest namespace. The writer may release a datafile between reading the namespace and listing the
+/// records.
 const LOOKS_MAX: usize = 4;
 /// Older versions counted ids from 1, and could use one twice. Higher ids are unique, and not worth the traffic of a
 /// comparison.
@@ -69,7 +70,8 @@ struct Affected {
 
 /// Blocks while it scans the namespace.
 pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckReport, MountError> {
-    let (mut report, namespace) = (FsckReport::default(), session.filesystem.namespace());
+    let mut report = FsckReport::default();
+    let namespace = session.filesystem.namespace();
     session.stop_following().await;
     let context = &session.context;
     let checker = StripeChecker { context, options };
@@ -99,7 +101,8 @@ pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckR
         &mut report.problems,
     )
     .await?;
-    let (mut affected, mut followed) = (Affected::default(), Ok(()));
+    let mut affected = Affected::default();
+    let mut followed = Ok(());
     for _ in 0..LOOKS_MAX {
         followed = session.follow_now().await;
         let before =
@@ -184,7 +187,8 @@ async fn find_affected(
         .filesystem
         .namespace()
         .references(&mut |owner, extent| {
-            let (datafile, end) = (extent.datafile, extent.offset + extent.bytes);
+            let datafile = extent.datafile;
+            let end = extent.offset + extent.bytes;
             let in_tail = || {
                 session.local().has_received(&DataExtent {
                     datafile,

@@ -427,7 +427,8 @@ mod tests {
     #[test]
     fn a_kit_whose_key_cannot_be_verified_is_refused_without_showing_the_key() {
         let kit = kit();
-        let (new, old) = (kit.fields().to_file(), kit.to_text());
+        let new = kit.fields().to_file();
+        let old = kit.to_text();
         let refused = |text: &str| {
             let error = RecoveryKit::parse(text, Path::new("k")).unwrap_err();
             assert!(!error.to_string().contains("abab"), "{error}");

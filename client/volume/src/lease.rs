@@ -230,7 +230,8 @@ pub async fn keep<F>(
 
 /// Sends a report to metad now, so that `qsfs status` right after a sync shows its result.
 pub async fn tell(cluster: &dyn Cluster, lease: &HeldLease, report: ClientReport) {
-    let (volume, epoch) = (lease.volume, lease.epoch.get());
+    let volume = lease.volume;
+    let epoch = lease.epoch.get();
     let mutation = Mutation::RenewLease {
         volume,
         epoch,

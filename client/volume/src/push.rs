@@ -6,11 +6,11 @@
 //!                        +-----------------------------------------------------+
 //! ```
 //!
-//! One task ([`Pusher`] is the handle to it) owns the [`lifecycle`] core and carries out its actions. Transfers and commits are tasks of
-//! their own that report back. The invariants are those of the core.
+//! One task ([`Pusher`] is the handle to it) owns the [`lifecycle`] core and carries out its actions. Transfers and
+//! commits are tasks of their own that report back. The invariants are those of the core.
 //!
-//! A datafile whose placement does not meet the policy is pushed all the same; `sync` reports it. After metad was restored from a backup,
-//! datafiles that it has no record of enter the queue again (`taken_back`).
+//! A datafile whose placement does not meet the policy is pushed all the same; `sync` reports it. After metad was
+//! restored from a backup, datafiles that it has no record of enter the queue again (`taken_back`).
 
 pub mod checkpoint;
 pub mod committed_data;

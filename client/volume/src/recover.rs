@@ -7,8 +7,8 @@
 //! 4. Replay the journal. If it does not fit the namespace, rebuild that from the newest checkpoint first.
 //! ```
 //!
-//! An empty state directory and that of a killed mount are recovered in the same way. If the cluster was restored from a backup since,
-//! [`take_back`] comes first.
+//! An empty state directory and that of a killed mount are recovered in the same way. If the cluster was restored from
+//! a backup since, [`take_back`] comes first.
 
 pub(crate) mod history;
 pub(crate) mod replay;
@@ -51,8 +51,8 @@ pub struct RecoverFrom {
     pub media: Arc<dyn Media>,
     /// The volume, read after the lease was acquired.
     pub volume: Volume,
-    /// Its records: at least those of the meta stream from `recover_from` on, of all datafiles after the head, of local datafiles, and of
-    /// those that unpushed journals name.
+    /// Its records: at least those of the meta stream from `recover_from` on, of all datafiles after the head, of local
+    /// datafiles, and of those that unpushed journals name.
     pub records: Arc<Vec<EncodingRecord>>,
     /// The newest epoch under which the local state was complete.
     pub last_epoch: Epoch,
@@ -60,7 +60,8 @@ pub struct RecoverFrom {
     pub settings: StoreSettings,
     /// Reads datafiles from their shards.
     pub fetcher: Arc<Fetcher>,
-    /// Whether the cluster was ever restored from a backup: then local journals may name data that metad has no record of.
+    /// Whether the cluster was ever restored from a backup: then local journals may name data that metad has no record
+    /// of.
     pub began_anew: bool,
 }
 

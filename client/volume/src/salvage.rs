@@ -1,8 +1,8 @@
 //! Finds the newest complete state of a volume among the stripes on the backends, when metad is lost.
 //!
-//! The backends also have stripes that were never committed: of interrupted pushes, and of writers that were taken over. These may have
-//! the same ids as committed ones. So journals are linked by their sequence numbers, and data of another epoch than the journal that
-//! names it must match the checksum there.
+//! The backends also have stripes that were never committed: of interrupted pushes, and of writers that were taken
+//! over. These may have the same ids as committed ones. So journals are linked by their sequence numbers, and data of
+//! another epoch than the journal that names it must match the checksum there.
 
 mod chain;
 
@@ -26,7 +26,8 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Newest journals that may be left out because their data is missing. An interrupted push leaves no more; anything older is a loss.
+/// Newest journals that may be left out because their data is missing. An interrupted push leaves no more; anything
+/// older is a loss.
 const LEFT_OUT_MAX: usize = 3;
 
 /// The state that was found.
@@ -79,7 +80,9 @@ impl Salvage<'_> {
                 .map(|one| ((one.stripe.ids().datafile, one.stripe.ids().epoch), *one))
                 .collect()
         };
-        let (metas, data, known) = (of(Stream::Meta), of(Stream::Data), self.volume.head);
+        let metas = of(Stream::Meta);
+        let data = of(Stream::Data);
+        let known = self.volume.head;
         let mut spans = Vec::new();
         for (_, one) in metas.range((known.recover_from, Epoch(0))..) {
             spans.extend(self.fetch_meta(one).await?);
@@ -139,7 +142,8 @@ impl Salvage<'_> {
         let Ok(object) = StoredObject::open(self.clients, record, self.key).await else {
             return Ok(None);
         };
-        let (id, epoch) = (record.datafile, record.epoch);
+        let id = record.datafile;
+        let epoch = record.epoch;
         let file = self.meta_file(id, epoch);
         let failed = |source| io_error("write", &file.path, source);
         let mut out = std::fs::File::create(&file.path).map_err(failed)?;
@@ -175,7 +179,8 @@ impl Salvage<'_> {
     fn replay(&self, chain: &[MetaSpan]) -> Result<(DataUses, i64), MountError> {
         let (media, dir): (Arc<dyn Media>, _) = (Arc::new(DiskMedia), self.scratch.join("names"));
         Namespace::reset(&dir)?;
-        let (namespace, mut named) = (Namespace::open(&dir)?, DataUses::new());
+        let namespace = Namespace::open(&dir)?;
+        let mut named = DataUses::new();
         load_checkpoint(
             &media,
             &namespace,
@@ -239,7 +244,8 @@ impl Salvage<'_> {
                 .map(|(_, one)| *one)
                 .collect();
             let Some(&(epoch, extent)) = uses.get(&id) else {
-                // With a record, the next writer frees its space. But it must not get the id of a datafile that this writer has yet to push.
+                // With a record, the next writer frees its space. But it must not get the id of a datafile that this
+                // writer has yet to push.
                 let unused = versions.first().filter(|one| {
                     one.readable
                         && (id < head.datafile || one.stripe.ids().epoch >= self.volume.epoch)
@@ -302,15 +308,11 @@ pub(crate) async fn checksum(
     extent: DataExtent,
 ) -> Result<u32, ShardsError> {
     let object = StoredObject::open(clients, record, key).await?;
-    let (range, mut crc) = (
-        extent.offset..extent.offset + u64::from(extent.bytes),
-        crc32fast::Hasher::new(),
-    );
+    let range = extent.offset..extent.offset + u64::from(extent.bytes);
+    let mut crc = crc32fast::Hasher::new();
     for chunk in object.header.chunks_covering(range.clone()) {
-        let (plain, start) = (
-            object.chunk(chunk).await?,
-            u64::from(chunk) * u64::from(record.chunk_bytes),
-        );
+        let plain = object.chunk(chunk).await?;
+        let start = u64::from(chunk) * u64::from(record.chunk_bytes);
         let index = |offset: u64| {
             usize::try_from(offset.saturating_sub(start))
                 .map_or(plain.len(), |at| at.min(plain.len()))

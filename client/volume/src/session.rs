@@ -5,8 +5,9 @@
 //! end:   push what is at risk -> stop -> set aside what is left if fenced -> release the lease
 //! ```
 //!
-//! Calls go one way: the session knows the parts of the `mount`, and they do not know it. What the store reports reaches the
-//! `event_loop`, which decides about sealing, pushing, eviction and checkpoints. The lease is renewed beside it (`renewal`).
+//! Calls go one way: the session knows the parts of the `mount`, and they do not know it. What the store reports
+//! reaches the `event_loop`, which decides about sealing, pushing, eviction and checkpoints. The lease is renewed
+//! beside it (`renewal`).
 
 mod comparison;
 mod event_loop;
@@ -198,7 +199,8 @@ impl Session {
         mut parts: SessionParts,
         options: TailOptions,
     ) -> Result<Self, MountError> {
-        let (cluster, volume) = (Arc::clone(&parts.cluster), parts.volume.id);
+        let cluster = Arc::clone(&parts.cluster);
+        let volume = parts.volume.id;
         let id = lease::holder_id(parts.client, &parts.dir);
         let lease = if parts.read_only {
             None
@@ -261,7 +263,8 @@ impl Session {
             namespace,
             report,
         } = inputs.recovered;
-        let (local, volume) = (opened.store, view.volume.clone());
+        let local = opened.store;
+        let volume = view.volume.clone();
         local.set_read_only();
         let context = transfer_context(parts, &volume, lease, &local, &backends);
         let cache = Arc::new(Cache::new(
@@ -307,9 +310,9 @@ impl Session {
         if options.standby {
             filesystem.set_standby();
         }
-        let (files, data) = (Arc::clone(&filesystem), Arc::clone(&committed));
+        let compaction = Compaction::new(filesystem.clone(), store.clone(), committed.clone());
         let mount = Arc::new(Mount {
-            compaction: Compaction::new(files, Arc::clone(&store), data),
+            compaction,
             volume: volume.id,
             created_ms: volume.created_ms,
             keeper: snapshots::SnapshotKeeper::new(&context.cluster),
@@ -452,8 +455,8 @@ impl Session {
         self.mount.notify_pusher();
     }
 
-    /// Pushes what is at risk until the deadline, stops all tasks and releases the lease. An error says what could not be pushed: it stays in
-    /// the state directory, and the next mount pushes it.
+    /// Pushes what is at risk until the deadline, stops all tasks and releases the lease. An error says what could not
+    /// be pushed: it stays in the state directory, and the next mount pushes it.
     pub async fn end(
         &self,
         deadline: Instant,
@@ -498,7 +501,8 @@ impl Session {
         }
         self.stop_following().await;
         self.stop_pushing(false).await;
-        let (local, filesystem) = (Arc::clone(self.local()), Arc::clone(&self.filesystem));
+        let local = Arc::clone(self.local());
+        let filesystem = Arc::clone(&self.filesystem);
         let stopped = tokio::task::spawn_blocking(move || {
             local.stop();
             filesystem.namespace().flush()

@@ -38,8 +38,8 @@ pub struct SpaceCheck {
     claimed_bytes: AtomicU64,
 }
 
-/// Space that writes leave to the copies that compaction has planned. If both took it, the backends could become so full that the
-/// journal that releases dead data is never pushed.
+/// Space that writes leave to the copies that compaction has planned. If both took it, the backends could become so
+/// full that the journal that releases dead data is never pushed.
 #[derive(Debug)]
 pub(crate) struct SpaceClaim<'a>(&'a AtomicU64);
 
@@ -170,7 +170,8 @@ mod tests {
         assert!(check.admit(u64::MAX, || None), "no backend is known");
     }
 
-    /// A fast writer and compaction both took the same free space. The backends filled up, and the volume never recovered.
+    /// A fast writer and compaction both took the same free space. The backends filled up, and the volume never
+    /// recovered.
     #[test]
     fn writes_leave_the_claimed_space_to_compaction() {
         let check = SpaceCheck::default();

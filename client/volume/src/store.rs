@@ -5,12 +5,14 @@
 //! append_journal -> active meta datafile ----- rotated ----->    "      (after all data it names)
 //! ```
 //!
-//! The store knows no other part of the mount. It reports what happened as [`StoreEvent`]s; the session decides what follows.
+//! The store knows no other part of the mount. It reports what happened as [`StoreEvent`]s; the session decides what
+//! follows.
 //!
 //! Invariants:
 //! - `sync` makes data durable before the journal that names it. One round of fdatasync serves all callers that wait.
 //! - A meta datafile becomes `.sealed` only after all data it names: the sealer closes datafiles in order.
-//! - After a failed fsync the store stops until everything that may be lost was written and synced again (`store/resume.rs`).
+//! - After a failed fsync the store stops until everything that may be lost was written and synced again
+//!   (`store/resume.rs`).
 //! - Bytes are returned only if the checksum of their page verifies.
 //! - After a crash the store holds a prefix of the operations that were done ([`open`]).
 
@@ -228,8 +230,9 @@ impl LocalStore {
         self.sealer.wake();
     }
 
-    /// Lists the committed data datafiles that nothing names any more. The next journal that is closed carries the list, and they are
-    /// released when it is committed: so every operation that made them dead must have been appended before this call.
+    /// Lists the committed data datafiles that nothing names any more. The next journal that is closed carries the
+    /// list, and they are released when it is committed: so every operation that made them dead must have been appended
+    /// before this call.
     pub fn list_dead(&self, datafiles: Vec<DatafileId>) {
         *self.dead.lock() = datafiles;
     }
@@ -351,8 +354,8 @@ impl LocalStore {
         self.dir.datafile(file.name)
     }
 
-    /// Reads and verifies bytes of a local data datafile. Returns `Ok(false)` if it is not local. For meta datafiles see
-    /// [`Self::read_meta`].
+    /// Reads and verifies bytes of a local data datafile. Returns `Ok(false)` if it is not local. For meta datafiles
+    /// see [`Self::read_meta`].
     pub fn read_data(
         &self,
         id: DatafileId,
@@ -459,8 +462,8 @@ impl LocalStore {
             .map_err(|source| io_error("sync directory", &dir, source))
     }
 
-    /// Reverses [`Self::mark_pushed`] for datafiles whose records metad lost, durably, so that they are pushed again and not evicted.
-    /// Returns those that are still local.
+    /// Reverses [`Self::mark_pushed`] for datafiles whose records metad lost, durably, so that they are pushed again
+    /// and not evicted. Returns those that are still local.
     pub fn mark_unpushed(&self, ids: &[DatafileId]) -> Result<Vec<Arc<LocalFile>>, StoreError> {
         let mut taken_back = Vec::new();
         for id in ids {

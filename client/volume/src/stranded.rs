@@ -113,7 +113,8 @@ pub async fn report(
     (volume, client): (VolumeId, ClientId),
     data: Option<StrandedData>,
 ) -> Result<(), MountError> {
-    let (note, ends) = (dir.stranded(), data.is_none());
+    let note = dir.stranded();
+    let ends = data.is_none();
     if !ends && !note.exists() {
         // The report must not wait for a disk that is full or busy. Without the note, only a restart forgets to end it.
         let _ = tokio::fs::write(&note, "").await;

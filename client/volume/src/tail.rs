@@ -5,8 +5,8 @@
 //! follower:  agents --> items --receiver--> namespace --at a takeover--> journal and data on the local disk
 //! ```
 //!
-//! Only what is durable on the local disk is sent. So a writer that comes back with its disk has all that followers have seen, and need
-//! not read the tail.
+//! Only what is durable on the local disk is sent. So a writer that comes back with its disk has all that followers
+//! have seen, and need not read the tail.
 
 pub(crate) mod link;
 mod pace;

@@ -217,7 +217,8 @@ impl FakeCluster {
         for record in world.records.values_mut() {
             let taken = |id| record.shards.iter().any(|shard| shard.backend == id);
             let free = world.backends.iter().find(|backend| !taken(backend.id));
-            let (from, to) = (record.shards[shard].backend, free.unwrap().id);
+            let from = record.shards[shard].backend;
+            let to = free.unwrap().id;
             let stripe = qsfs_zstor::codec::Stripe::of(record).unwrap();
             for key in stripe.shard_keys(u32::try_from(shard).unwrap()) {
                 let key = key.to_bytes().to_vec();
@@ -505,8 +506,9 @@ impl Cluster for FakeCluster {
         let none = vec![None; policy.geometry.total()];
         let placement = choose(&policy, policy.geometry, shard_bytes, &candidates, &none)
             .map_err(|unplaceable| MetadError::PolicyUnmet(unplaceable.missing))?;
-        let (backends, full_policy, missing) =
-            (placement.backends, placement.full_policy, placement.missing);
+        let backends = placement.backends;
+        let full_policy = placement.full_policy;
+        let missing = placement.missing;
         Ok(PlacementAnswer {
             backends,
             full_policy,

@@ -156,7 +156,8 @@ impl Unpushed {
             control_socket: None,
             hide_snapshots: false,
         };
-        let (namespace, source) = (Arc::new(namespace), Arc::new(source));
+        let namespace = Arc::new(namespace);
+        let source = Arc::new(source);
         let store = Arc::clone(&source) as Arc<dyn qsfs_fs::store_api::Store>;
         Ok(Self {
             kept,

@@ -48,8 +48,8 @@ pub struct VolumeStore {
     pub(crate) tail: Arc<TailProgress>,
 }
 
-/// The most dead data since metad last said what waits for deletion. Data that is released meanwhile is no longer dead, and
-/// not in that answer yet. From the next answer on it is, so it never counts twice.
+/// The most dead data since metad last said what waits for deletion. Data that is released meanwhile is no longer dead,
+/// and not in that answer yet. From the next answer on it is, so it never counts twice.
 #[derive(Debug, Default)]
 struct DeadBytes {
     answer: u64,
@@ -78,7 +78,8 @@ const COPIED_PART: u64 = 3;
 /// The part of that reserve that compaction leaves to journals.
 const JOURNAL_PART: u64 = 4;
 
-/// What is stored and not live, also of the data that waits to be pushed: space is kept free for it, which returns, too.
+/// What is stored and not live, also of the data that waits to be pushed: space is kept free for it, which returns,
+/// too.
 fn dead_bytes(committed: DatafileSize, at_risk_bytes: u64, live_bytes: u64) -> u64 {
     let stored = committed.plain.saturating_add(at_risk_bytes);
     let dead = stored.saturating_sub(live_bytes).max(committed.dead);
@@ -142,7 +143,8 @@ impl VolumeStore {
         self.space_check.claim(bytes, || self.room_for_copies().0)
     }
 
-    /// The space that copies may take, and the reserve of the volume. Some of it is left for journals: without them, nothing can be released.
+    /// The space that copies may take, and the reserve of the volume. Some of it is left for journals: without them,
+    /// nothing can be released.
     fn room_for_copies(&self) -> (u64, u64) {
         let unpushed_bytes = self.local.unpushed_bytes();
         let Some(known) = self.backends.plain_room(self.geometry()) else {
@@ -166,8 +168,8 @@ impl VolumeStore {
         });
     }
 
-    /// Space that the backends give back when it is needed: what waits for deletion there, dead data that is not released
-    /// yet, and what only scheduled snapshots have.
+    /// Space that the backends give back when it is needed: what waits for deletion there, dead data that is not
+    /// released yet, and what only scheduled snapshots have.
     fn returning_bytes(&self) -> u64 {
         let (deleting, answer) = self.backends.returning_room(self.geometry());
         let dead = self.dead_since.lock().most(answer, self.dead_bytes());
@@ -352,8 +354,8 @@ impl Store for VolumeStore {
 mod tests {
     use super::*;
 
-    /// `df` showed a fifth of the space after a file as large as the volume was deleted before it was pushed, and writes could
-    /// be refused.
+    /// `df` showed a fifth of the space after a file as large as the volume was deleted before it was pushed, and
+    /// writes could be refused.
     #[test]
     fn deleted_data_that_was_not_pushed_returns_too() {
         let size = |plain, object| DatafileSize {

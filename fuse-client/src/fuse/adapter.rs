@@ -130,7 +130,8 @@ impl Adapter {
     }
 }
 
-/// Held while a worker handles a request. The fields are dropped in this order, so the wait for the next request is not timed.
+/// Held while a worker handles a request. The fields are dropped in this order, so the wait for the next request is not
+/// timed.
 struct BegunRequest<'a> {
     /// A request that is answered later takes it along.
     timer: HistogramTimer,
@@ -758,7 +759,9 @@ impl Filesystem for Adapter {
             libc::XATTR_REPLACE => XattrMode::Replace,
             _ => XattrMode::Any,
         };
-        let (ino, name, caller) = (ino(file), name.as_bytes(), caller(request));
+        let ino = ino(file);
+        let name = name.as_bytes();
+        let caller = caller(request);
         let outcome = if is_acl(name) {
             let found = self.filesystem.getattr(ino).ok();
             let found = found.filter(|file| file.mode & libc::S_ISGID != 0);
@@ -826,7 +829,8 @@ impl Filesystem for Adapter {
             Some(Err(error)) => return reply.error(answer("ioctl", &error)),
             None => return reply.error(Errno::ENOTTY),
         };
-        let (filesystem, caller) = (Arc::clone(&self.filesystem), caller(request));
+        let filesystem = Arc::clone(&self.filesystem);
+        let caller = caller(request);
         let run = move |reply: ReplyIoctl| match asked.run(&filesystem, ino(file), caller) {
             Ok(value) => reply.ioctl(0, &value),
             Err(error) => reply.error(answer("ioctl", &error)),
@@ -836,7 +840,8 @@ impl Filesystem for Adapter {
         }
         // Data stored through mappings must be written back first, because it would be refused afterwards. The kernel
         // sends these writes to the worker threads, so none of them may wait here.
-        let (notifier, span) = (Arc::clone(&self.notifier), Span::current());
+        let notifier = Arc::clone(&self.notifier);
+        let span = Span::current();
         let reply = self.interruptible(request, reply, ReplyIoctl::error);
         self.runtime.spawn_blocking(move || {
             let _span = span.entered();
@@ -919,7 +924,8 @@ impl Filesystem for Adapter {
         let set_id = self.sets_id(to);
         let caller = self.resizer(request, to);
         let clear = caller.uid != 0;
-        let (source, target) = ((ino(from), from_offset), (ino(to), to_offset));
+        let source = (ino(from), from_offset);
+        let target = (ino(to), to_offset);
         let length = length.min(COPY_BYTES_MAX.into());
         match self
             .filesystem

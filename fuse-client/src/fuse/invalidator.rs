@@ -74,7 +74,8 @@ pub(super) struct Invalidator {
 impl Invalidator {
     /// Runs until it is dropped.
     pub(super) async fn run(self) {
-        let (filesystem, outdated) = (&self.filesystem, &self.following.outdated);
+        let filesystem = &self.filesystem;
+        let outdated = &self.following.outdated;
         let mut last_bytes = FuturesUnordered::new();
         loop {
             tokio::select! {

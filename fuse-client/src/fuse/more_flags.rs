@@ -65,7 +65,9 @@ pub(super) fn start_session(
 /// Returns the device from which the requests are read.
 fn mount_as_root(mount_point: &Path, config: &Config, mut flags: MsFlags) -> io::Result<File> {
     let device = File::options().read(true).write(true).open("/dev/fuse")?;
-    let (descriptor, uid, gid) = (device.as_raw_fd(), getuid(), getgid());
+    let descriptor = device.as_raw_fd();
+    let uid = getuid();
+    let gid = getgid();
     let mut data = format!("fd={descriptor},rootmode=40000,user_id={uid},group_id={gid}");
     let mut source = "";
     flags |= MsFlags::MS_NODEV | MsFlags::MS_NOSUID;

@@ -45,7 +45,8 @@ pub fn mounts_of(volume: &str) -> Vec<PathBuf> {
 /// The options of a mount, and then those of its filesystem. They are no part of the entry, because they can change.
 pub(super) fn options_of(entry: &MountTableEntry) -> Vec<String> {
     let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let (table, start) = (String::from_utf8_lossy(&table), format!("{} ", entry.id));
+    let table = String::from_utf8_lossy(&table);
+    let start = format!("{} ", entry.id);
     let line = table.lines().find(|line| line.starts_with(&start));
     let mut fields = line.unwrap_or_default().split(' ');
     let lists = fields.nth(5).into_iter().chain(fields.next_back());

@@ -160,7 +160,8 @@ mod tests {
 
     #[test]
     fn brief_waits_and_asynchronous_io_are_left_alone() {
-        let (brief, long) = (Duration::ZERO, Duration::from_secs(1));
+        let brief = Duration::ZERO;
+        let long = Duration::from_secs(1);
         assert!(!ends_wait(WaitKind::Sync, Stops, true, brief));
         assert!(ends_wait(WaitKind::Write, Stops, true, brief));
         assert!(!ends_wait(WaitKind::Sync, Waits, true, long));

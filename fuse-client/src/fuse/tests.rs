@@ -582,7 +582,8 @@ fn measure_the_mount() {
         return;
     };
     let timed = |what: &str, unit: &str, amount: f64, work: &mut dyn FnMut()| {
-        let (start, cpu) = (Instant::now(), cpu_seconds());
+        let start = Instant::now();
+        let cpu = cpu_seconds();
         work();
         let rate = amount / start.elapsed().as_secs_f64();
         let cpu = amount / (cpu_seconds() - cpu);

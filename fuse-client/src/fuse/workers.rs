@@ -50,7 +50,8 @@ impl Workers {
         *self.device.lock() = Some(device);
     }
 
-    /// Counts a request of a thread. The caller is 0 for the kernel itself, and for all programs outside of the mount's container.
+    /// Counts a request of a thread. The caller is 0 for the kernel itself, and for all programs outside of the mount's
+    /// container.
     pub fn begin(&self, caller: u32) -> BusyWorker<'_> {
         let mut activity = self.activity.lock();
         activity.occupied += 1;
@@ -125,7 +126,8 @@ mod tests {
         let (workers, (returned, returns)) = (std::sync::Arc::new(with_lone_caller()), channel());
         let _held_up = workers.begin(7);
         for _ in 1..WORKER_THREADS {
-            let (workers, returned) = (workers.clone(), returned.clone());
+            let workers = workers.clone();
+            let returned = returned.clone();
             std::thread::spawn(move || {
                 drop(workers.begin(7));
                 returned.send(())

@@ -66,7 +66,8 @@ impl WriteRetry {
         let mut last_progress = Instant::now();
         while wait_for_space(&outcome).is_some_and(|at_most| last_progress.elapsed() < at_most) {
             wait.unless_interrupted(self.store.room_made()).await?;
-            let (write, span) = (Arc::clone(&write), Span::current());
+            let write = Arc::clone(&write);
+            let span = Span::current();
             match tokio::task::spawn_blocking(move || span.in_scope(|| write())).await {
                 Ok(tried) => outcome = tried,
                 // The runtime is shutting down, so the write stays refused.

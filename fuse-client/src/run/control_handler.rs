@@ -139,7 +139,8 @@ impl ControlHandler {
     }
 
     async fn evict(&self) -> Result<Answer, Refusal> {
-        let (session, handle) = (Arc::clone(&self.session), Arc::clone(&self.handle));
+        let session = Arc::clone(&self.session);
+        let handle = Arc::clone(&self.handle);
         let evict = move || {
             let mut evicted = session.evict_all();
             match handle.drop_kernel_pages() {

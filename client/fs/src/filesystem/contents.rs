@@ -101,9 +101,9 @@ impl FileSystem {
         Ok(cleared)
     }
 
-    /// Refuses a change that would exceed the quota of the volume or of a directory. The change adds `bytes` from `offset` on, or, with
-    /// `source`, as many as that range has outside of holes. Overwriting is always possible. Concurrent changes are
-    /// checked separately and can together exceed the quota once.
+    /// Refuses a change that would exceed the quota of the volume or of a directory. The change adds `bytes` from
+    /// `offset` on, or, with `source`, as many as that range has outside of holes. Overwriting is always possible.
+    /// Concurrent changes are checked separately and can together exceed the quota once.
     pub(super) fn check_quota(
         &self,
         (ino, offset): (Ino, u64),
@@ -215,7 +215,8 @@ impl FileSystem {
         let Some((reader, ahead)) = self.open_files.read_ahead(ino, start..end) else {
             return Ok(());
         };
-        let (from, to) = (ahead.start, ahead.end.min(size));
+        let from = ahead.start;
+        let to = ahead.end.min(size);
         if from < to {
             let extents = self.extents(ino, from, to, READ_AHEAD_EXTENTS_MAX)?;
             self.store.prefetch_for(&reader, &runs(&extents, from, to));
@@ -233,7 +234,8 @@ impl FileSystem {
         mut read: ContentsRead,
     ) -> Result<Vec<u8>, FsError> {
         buffer.truncate(read.bytes);
-        let (size, begun) = (buffer.len(), Instant::now());
+        let size = buffer.len();
+        let begun = Instant::now();
         loop {
             match self.complete(buffer, read.missing).await {
                 Err(FsError::Store(StoreError::Released(_))) if begun.elapsed() < MOVE_WAIT_MAX => {
@@ -346,7 +348,8 @@ impl FileSystem {
 fn runs(extents: &[FileExtent], start: u64, end: u64) -> Vec<FileExtent> {
     let mut runs = Vec::<FileExtent>::with_capacity(extents.len());
     for extent in extents {
-        let (from, to) = (extent.start.max(start), extent.end().min(end));
+        let from = extent.start.max(start);
+        let to = extent.end().min(end);
         if from >= to {
             continue;
         }

@@ -145,7 +145,8 @@ impl FileSystem {
         let Some(quota) = quota.filter(|quota| !quota.removed) else {
             return (whole, inodes, free_files);
         };
-        let (limits, used) = (quota.limits, quota.used_bytes);
+        let limits = quota.limits;
+        let used = quota.used_bytes;
         let capacity = match limits.bytes {
             0 => Capacity {
                 total_bytes: used.saturating_add(whole.free_bytes),

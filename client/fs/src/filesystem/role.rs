@@ -1,4 +1,5 @@
-//! Whether the filesystem may be changed. A standby is writable for some periods, and follows another writer in between.
+//! Whether the filesystem may be changed. A standby is writable for some periods, and follows another writer in
+//! between.
 
 use super::{Caller, FileSystem, FsError};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -39,7 +40,8 @@ impl FileSystem {
             .then(|| self.role.periods.load(Ordering::Acquire))
     }
 
-    /// Refuses a file that was opened before another client wrote the volume: its program, and the kernel, have outdated sizes and contents.
+    /// Refuses a file that was opened before another client wrote the volume: its program, and the kernel, have
+    /// outdated sizes and contents.
     pub fn check_period(&self, opened_in: u64) -> Result<(), FsError> {
         match self.write_period() == Some(opened_in) {
             true => Ok(()),

@@ -99,7 +99,8 @@ impl FileSystem {
 
     /// Notes a new handle of an inode, which may be in a snapshot. A directory gives its handle.
     pub(super) fn snapshot_opened(&self, ino: Ino, directory: Option<u64>) {
-        let (number, reads) = (ino.snapshot(), &self.snapshot_state.reads);
+        let number = ino.snapshot();
+        let reads = &self.snapshot_state.reads;
         if number == 0 || ino.is_snapshot_list() {
             return;
         }
@@ -149,8 +150,8 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Returns the whole volume to a snapshot. The newest snapshot must have just been made: it keeps the present state.
-    /// Other changes are refused in the meantime. If this is interrupted, the next writer finishes it.
+    /// Returns the whole volume to a snapshot. The newest snapshot must have just been made: it keeps the present
+    /// state. Other changes are refused in the meantime. If this is interrupted, the next writer finishes it.
     pub fn restore_snapshot(&self, name: &[u8], now: Time) -> Result<(), FsError> {
         self.begin_restore(self.snapshot(name)?.number, now)?;
         self.finish_restore(now)

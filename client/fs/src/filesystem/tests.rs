@@ -324,7 +324,8 @@ impl Run {
     }
 
     fn make(&mut self, step: &Step) {
-        let (fs, caller) = (Arc::clone(&self.filesystem), at(self.clock));
+        let fs = Arc::clone(&self.filesystem);
+        let caller = at(self.clock);
         let (directory, name, node) = match *step {
             Step::Create(d, n) => (d, n, Node::file()),
             Step::Mkdir(d, n) => (d, n, Node::directory()),
@@ -332,7 +333,8 @@ impl Run {
             Step::Mknod(d, n) => (d, n, Node::Fifo),
             _ => unreachable!("made by this"),
         };
-        let (parent, name) = (self.directory(directory), NAMES[name]);
+        let parent = self.directory(directory);
+        let name = NAMES[name];
         let asked = |mode| NewMode { mode, umask: 0o022 };
         let dir = Ino(parent);
         let made = code(match &node {
@@ -352,7 +354,8 @@ impl Run {
     }
 
     fn rename_and_remove(&mut self, step: &Step) {
-        let (fs, caller) = (Arc::clone(&self.filesystem), at(self.clock));
+        let fs = Arc::clone(&self.filesystem);
+        let caller = at(self.clock);
         match *step {
             Step::Link(file, d, n) => {
                 if let Some(ino) = self.other(file) {
@@ -376,7 +379,8 @@ impl Run {
                 let from = (self.directory(d1), NAMES[n1]);
                 let to = (self.directory(d2), NAMES[n2]);
                 let whiteout = whiteout && mode != RenameMode::Exchange;
-                let (old, new) = ((Ino(from.0), from.1), (Ino(to.0), to.1));
+                let old = (Ino(from.0), from.1);
+                let new = (Ino(to.0), to.1);
                 let outcome = if whiteout {
                     fs.rename_whiteout(old, new, mode, caller)
                 } else {
@@ -390,7 +394,8 @@ impl Run {
     }
 
     fn contents(&mut self, step: &Step) {
-        let (fs, caller) = (Arc::clone(&self.filesystem), at(self.clock));
+        let fs = Arc::clone(&self.filesystem);
+        let caller = at(self.clock);
         let (Step::Write(index, ..) | Step::Truncate(index, ..) | Step::Fallocate(index, ..)) =
             *step
         else {
@@ -428,7 +433,8 @@ impl Run {
         let (Some(source), Some(target)) = (self.other(from.0), self.other(to.0)) else {
             return;
         };
-        let (from, to) = ((source, from.1), (target, to.1));
+        let from = (source, from.1);
+        let to = (target, to.1);
         let caller = at(self.clock);
         let outcome = code(self.filesystem.copy_range(
             (Ino(from.0), from.1),
@@ -442,7 +448,8 @@ impl Run {
     }
 
     fn attributes(&mut self, step: &Step) {
-        let (fs, caller) = (Arc::clone(&self.filesystem), at(self.clock));
+        let fs = Arc::clone(&self.filesystem);
+        let caller = at(self.clock);
         let xattr = |name: usize| [b"user.", NAMES[name]].concat();
         let (outcome, expected) = match *step {
             Step::SetXattr(index, name, value, mode) => {

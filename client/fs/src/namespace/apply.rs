@@ -459,7 +459,8 @@ impl Application<'_, '_> {
         else {
             return Err(ApplyError::Inconsistent("not a rename"));
         };
-        let (parent, new_parent) = (*parent, *new_parent);
+        let parent = *parent;
+        let new_parent = *new_parent;
         let from = self.need_entry(parent, name)?;
         self.directory(new_parent)?;
         let to = self.entry(new_parent, new_name)?;

@@ -91,10 +91,8 @@ impl<'a> State<'a> {
 
     fn names_in(&self, directory: Ino) -> Result<HashMap<Ino, Vec<u8>>, TableError> {
         let mut names = HashMap::new();
-        let (from, to) = (
-            dirent_key(directory, b""),
-            dirent_key(Ino(directory.0 + 1), b""),
-        );
+        let from = dirent_key(directory, b"");
+        let to = dirent_key(Ino(directory.0 + 1), b"");
         self.rows.scan(&from, &to, &mut |key, value| {
             let entry: Dirent = rows::decode(key, value)?;
             if entry.kind == libc::S_IFDIR {
@@ -122,7 +120,8 @@ impl Candidates {
         since: SnapshotLimit,
         until: Option<SnapshotLimit>,
     ) -> Result<Self, TableError> {
-        let (older, newer) = (RowsAt::new(view, Some(since)), RowsAt::new(view, until));
+        let older = RowsAt::new(view, Some(since));
+        let newer = RowsAt::new(view, until);
         let end = until.map_or(u64::MAX, |until| until.number);
         let mut found = Self::default();
         view.scan(
@@ -208,7 +207,8 @@ impl Namespace {
             }
             _ => Candidates::find(&view, first, second)?,
         };
-        let (mut old, mut new) = (State::new(&view, Some(first)), State::new(&view, second));
+        let mut old = State::new(&view, Some(first));
+        let mut new = State::new(&view, second);
         let mut changes = changed_names(&candidates.places, &mut old, &mut new)?;
         changes.sort();
         let mut modified = paths_of(&candidates.modified(&old, &new)?, &mut new)?;
@@ -256,7 +256,8 @@ fn changed_names(
 ) -> Result<Vec<Change>, TableError> {
     let mut by_inode = BTreeMap::<Ino, PathChanges>::new();
     for place in places {
-        let (before, after) = (old.entry(place)?, new.entry(place)?);
+        let before = old.entry(place)?;
+        let after = new.entry(place)?;
         if before == after {
             continue;
         }
@@ -275,7 +276,9 @@ fn changed_names(
                 .extend(new.path(place)?);
         }
     }
-    let (mut changes, mut added, mut removed) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut changes = Vec::new();
+    let mut added = Vec::new();
+    let mut removed = BTreeSet::new();
     for PathChanges { mut gone, come } in by_inode.into_values() {
         // A file keeps its path if it moves to a directory that replaces its former one.
         let mut come = BTreeSet::from_iter(come);

@@ -1,4 +1,5 @@
-//! Checks that the rows of a namespace agree with each other, and finds the paths of inodes. Both read the rows in order.
+//! Checks that the rows of a namespace agree with each other, and finds the paths of inodes. Both read the rows in
+//! order.
 
 use super::extents::FileExtent;
 use super::rows::{self, CookieEntry, Dirent, Inode, number_in};
@@ -28,7 +29,8 @@ struct Balance {
 impl Namespace {
     /// Returns the inodes whose rows contradict each other, and how. No operation may be applied meanwhile.
     pub fn contradictions(&self) -> Result<BTreeMap<Ino, &'static str>, NamespaceError> {
-        let (table, hasher) = (self.frozen_rows()?, RandomState::new());
+        let table = self.frozen_rows()?;
+        let hasher = RandomState::new();
         let (mut inodes, mut found) = (BTreeMap::<u64, Balance>::new(), BTreeMap::new());
         let mut expect = |ino, holds: bool, otherwise| {
             if !holds {
@@ -66,10 +68,8 @@ impl Namespace {
         let mut subdirectories = HashMap::<u64, Vec<u64>>::new();
         table.scan(b"d", b"e", &mut |key, value| {
             let (parent, entry): (_, Dirent) = (number_in(key, 1)?, rows::decode(key, value)?);
-            let (is_dir, child) = (
-                entry.kind == libc::S_IFDIR,
-                inodes.entry(entry.ino).or_default(),
-            );
+            let is_dir = entry.kind == libc::S_IFDIR;
+            let child = inodes.entry(entry.ino).or_default();
             expect(
                 entry.ino,
                 child.kind == entry.kind && (!is_dir || child.parent == parent),
@@ -94,7 +94,8 @@ impl Namespace {
         })?;
         let mut previous = (0, 0);
         table.scan(b"e", b"f", &mut |key, value| {
-            let (ino, extent) = (number_in(key, 1)?, FileExtent::decode(key, value)?);
+            let ino = number_in(key, 1)?;
+            let extent = FileExtent::decode(key, value)?;
             let file = inodes.entry(ino).or_default();
             expect(
                 ino,
@@ -121,7 +122,8 @@ impl Namespace {
 
     /// All paths of these inodes, sorted.
     pub fn paths(&self, wanted: &BTreeSet<Ino>) -> Result<BTreeMap<PathBuf, Ino>, NamespaceError> {
-        let (mut directories, mut names) = (HashMap::new(), Vec::new());
+        let mut directories = HashMap::new();
+        let mut names = Vec::new();
         if !wanted.is_empty() {
             self.frozen_rows()?.scan(b"d", b"e", &mut |key, value| {
                 let (parent, entry): (_, Dirent) = (number_in(key, 1)?, rows::decode(key, value)?);

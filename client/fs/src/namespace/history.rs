@@ -126,7 +126,8 @@ impl<R: ReadRows> ReadRows for RowsAt<R> {
         if !past.may_have(key)? {
             return Ok(None);
         }
-        let (from, to) = (history_key(key, past.number), history_key(key, u64::MAX));
+        let from = history_key(key, past.number);
+        let to = history_key(key, u64::MAX);
         let mut kept = None;
         self.rows.scan(&from, &to, &mut |_, value| {
             kept = Some(decode(value));

@@ -491,7 +491,8 @@ impl Operation {
         }
     }
 
-    /// Extents whose data must exist before the record can be replayed. Actions with data are never combined with others.
+    /// Extents whose data must exist before the record can be replayed. Actions with data are never combined with
+    /// others.
     pub fn extents(&self) -> &[DataExtent] {
         match &self.action {
             Action::Write { extents, .. }

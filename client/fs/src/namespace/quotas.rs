@@ -1,8 +1,8 @@
 //! Quotas of directories.
 //!
 //! Every inode below a directory with a quota has a row that names this directory. From these rows, the usage of each
-//! quota is counted with every operation: the difference between the changed inodes before and after it. So the usage is
-//! exact after crashes, moves and returns to a snapshot.
+//! quota is counted with every operation: the difference between the changed inodes before and after it. So the usage
+//! is exact after crashes, moves and returns to a snapshot.
 
 use super::ApplyError;
 use super::operation::{Ino, QuotaLimits};
@@ -68,7 +68,8 @@ pub(super) fn count_usage(draft: &mut Draft<'_>) -> Result<(), ApplyError> {
         .collect();
     let mut changes = BTreeMap::new();
     for ino in inodes?.into_iter().map(Ino) {
-        let (member, inode) = (member_key(ino), inode_key(ino));
+        let member = member_key(ino);
+        let inode = inode_key(ino);
         share(
             draft.before_as(&member)?,
             draft.before_as(&inode)?.as_ref(),
@@ -145,7 +146,8 @@ impl Namespace {
 
     /// All quotas of directories.
     pub fn quotas(&self) -> Result<Vec<DirectoryQuota>, NamespaceError> {
-        let (view, mut found) = (self.table.view(), Vec::new());
+        let view = self.table.view();
+        let mut found = Vec::new();
         view.scan(b"q", b"r", &mut |key, value| {
             let directory = Ino(number_in(key, 1)?);
             let usage: QuotaUsage = view.get_as(&usage_key(directory))?.unwrap_or_default();

@@ -91,11 +91,10 @@ impl Namespace {
         visit: &mut dyn FnMut(NamespaceEntry, Option<Attributes>) -> ControlFlow<()>,
     ) -> Result<(), NamespaceError> {
         let view = self.view_at(directory)?;
-        let (snapshot, directory) = (directory.snapshot(), directory.today());
-        let (from, to) = (
-            cookie_key(directory, after.saturating_add(1)),
-            cookie_key(directory, u64::MAX),
-        );
+        let snapshot = directory.snapshot();
+        let directory = directory.today();
+        let from = cookie_key(directory, after.saturating_add(1));
+        let to = cookie_key(directory, u64::MAX);
         view.scan(&from, &to, &mut |key, value| {
             let row: CookieEntry = rows::decode(key, value)?;
             let ino = Ino(row.ino).in_snapshot(snapshot);
@@ -175,7 +174,9 @@ impl Namespace {
 
     /// Names of all extended attributes.
     pub fn xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, NamespaceError> {
-        let (view, ino, mut names) = (self.view_at(ino)?, ino.today(), Vec::new());
+        let view = self.view_at(ino)?;
+        let ino = ino.today();
+        let mut names = Vec::new();
         view.scan(&xattr_key(ino, b""), &xattr_end(ino), &mut |key, _| {
             names.push(key[9..].to_vec());
             Ok(ControlFlow::Continue(()))

@@ -86,8 +86,8 @@ impl Namespace {
     }
 
     /// Passes every extent of every file and snapshot to `visit`. Then returns the live bytes that the namespace has
-    /// counted for each datafile; `None` if `visit` has broken off. Both are of the same moment, and operations continue
-    /// in the meantime.
+    /// counted for each datafile; `None` if `visit` has broken off. Both are of the same moment, and operations
+    /// continue in the meantime.
     pub fn references(
         &self,
         visit: &mut dyn FnMut(Owner, &FileExtent) -> ControlFlow<()>,

@@ -161,10 +161,8 @@ impl Namespace {
         if latest.number == 0 || next_ino > latest.next_ino {
             return Ok(next_ino > Ino::ROOT.0 + 1);
         }
-        let (from, to) = (
-            list_key(latest.number, b""),
-            list_key(latest.number + 1, b""),
-        );
+        let from = list_key(latest.number, b"");
+        let to = list_key(latest.number + 1, b"");
         Ok(self.table.view().last(&from, &to)?.is_some())
     }
 

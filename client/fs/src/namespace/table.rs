@@ -211,7 +211,8 @@ impl NamespaceTable {
             layers.active_bytes += key.len() + value.as_ref().map_or(0, |value| value.len());
             layers.active.insert(key, value);
         }
-        let (bytes, busy) = (layers.active_bytes, layers.frozen.is_some());
+        let bytes = layers.active_bytes;
+        let busy = layers.frozen.is_some();
         if bytes >= LAYER_BYTES && !busy {
             self.freeze(&mut layers);
         }

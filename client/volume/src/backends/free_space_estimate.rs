@@ -190,7 +190,8 @@ mod tests {
         fn estimates_are_never_too_high_and_entries_are_bounded(events in prop::collection::vec(event(), 1..600)) {
             const FREE: u64 = 1 << 40;
             let mut now = Instant::now() + ms(3_600_000);
-            let (mut estimate, mut all) = (FreeSpaceEstimate::default(), Vec::new());
+            let mut estimate = FreeSpaceEstimate::default();
+            let mut all = Vec::new();
             let mut measured = None;
             for (pause_ms, event) in events {
                 now += ms(pause_ms);

@@ -121,7 +121,8 @@ impl PushGauge {
 
     /// The rate of the newest steps that together have at least this number and this time.
     fn average(&self, (steps_min, time_min): (usize, Duration)) -> u64 {
-        let (mut bytes, mut time) = (0, Duration::ZERO);
+        let mut bytes = 0;
+        let mut time = Duration::ZERO;
         for (newer, step) in self.steps.iter().enumerate() {
             if newer >= steps_min && time >= time_min {
                 break;

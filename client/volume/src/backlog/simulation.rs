@@ -75,7 +75,8 @@ impl World {
 
     /// Runs for so many seconds, and returns the bytes that were written in them.
     fn run(&mut self, seconds: u64) -> u64 {
-        let (before, end) = (self.written, self.now + Duration::from_secs(seconds));
+        let before = self.written;
+        let end = self.now + Duration::from_secs(seconds);
         while self.now < end {
             self.sample();
             self.push();
@@ -182,7 +183,8 @@ fn no_change_waits_longer_than_allowed_and_the_link_stays_full() {
         let allowed = [AT_RISK_TIME.as_secs(), 600][usize::from(seed % 5 == 4)];
         let mut world = World::new(seed, rate, MaxAtRisk::Seconds(allowed), 10 << 30);
         world.run(2_400);
-        let (most, oldest) = (world.most_unpushed, world.oldest_change);
+        let most = world.most_unpushed;
+        let oldest = world.oldest_change;
         assert!(most < rate * allowed, "seed {seed}: {most} at {rate}");
         assert!(oldest.as_secs() < allowed, "seed {seed}: {oldest:?}");
         assert!(
@@ -195,7 +197,8 @@ fn no_change_waits_longer_than_allowed_and_the_link_stays_full() {
 #[test]
 fn a_fast_writer_gets_the_rate_of_the_link_steadily_and_never_fills_its_room() {
     for seed in 0..24 {
-        let (rate, limit) = (rate(seed), (100 + seed * 20) << 20);
+        let rate = rate(seed);
+        let limit = (100 + seed * 20) << 20;
         let mut world = match seed % 2 {
             0 => World::new(seed, rate, MaxAtRisk::Off, limit),
             _ => World::new(seed, rate, MaxAtRisk::Bytes(limit), 10 << 30),
@@ -204,7 +207,8 @@ fn a_fast_writer_gets_the_rate_of_the_link_steadily_and_never_fills_its_room() {
         // Long enough for a few rows and writes, and shorter than a datafile of the default size.
         let seconds = ((12 << 20) / rate).max(1);
         for _ in 0..20 {
-            let (written, expected) = (world.run(seconds), rate * seconds);
+            let written = world.run(seconds);
+            let expected = rate * seconds;
             assert!(
                 (expected / 2..expected * 2).contains(&written),
                 "seed {seed}: {written} instead of {expected}"

@@ -85,7 +85,8 @@ impl WriteThrottle {
         if !self.observed || self.gauge.is_stalled() {
             return None;
         }
-        let (sample, limit) = (&self.gauge.sample, self.limit_bytes());
+        let sample = &self.gauge.sample;
+        let limit = self.limit_bytes();
         // Stored bytes stay in the backlog until their datafile is committed. Counting a constant for them, the most
         // that two transfers can have, keeps each commit from being felt.
         let reserved = 2 * sample.datafile_bytes.min(limit / DATAFILE_PART);
@@ -150,7 +151,8 @@ impl WriteThrottle {
     }
 
     pub(super) fn status(&self) -> BacklogStatus {
-        let (left_bytes, moving) = (self.left_bytes(), self.gauge.is_moving());
+        let left_bytes = self.left_bytes();
+        let moving = self.gauge.is_moving();
         let rate = self.gauge.rate().filter(|_| moving);
         BacklogStatus {
             left_bytes,

@@ -37,7 +37,8 @@ pub(super) fn audit_from(
     first: DatafileId,
     cancelled: &CancellationToken,
 ) -> Result<Audit, NamespaceError> {
-    let (mut found, mut ranges) = (LiveBytes::new(), UsedRanges::starting_at(first));
+    let mut found = LiveBytes::new();
+    let mut ranges = UsedRanges::starting_at(first);
     let counted = namespace.references(&mut |owner, extent| {
         if cancelled.is_cancelled() {
             return ControlFlow::Break(());

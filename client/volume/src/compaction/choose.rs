@@ -21,8 +21,8 @@ const SHORT_OF_SPACE: (u64, u64) = (0, 0);
 pub(super) const IGNORED_PART: u64 = 8;
 /// Datafiles with a larger part of live bytes are not rewritten, in percent.
 const LIVE_PERCENT_MAX: u64 = 90;
-/// With at most this part of live bytes, in percent, a rewrite copies less than it frees. Such datafiles do not wait for
-/// [`WHILE_WRITING`].
+/// With at most this part of live bytes, in percent, a rewrite copies less than it frees. Such datafiles do not wait
+/// for [`WHILE_WRITING`].
 const CHEAP_LIVE_PERCENT: u64 = 45;
 /// A datafile is small below this fraction of the normal size.
 const SMALL_PART: u64 = 8;
@@ -78,7 +78,8 @@ pub fn choose(
 ) -> Vec<DatafileId> {
     let live: u64 = datafiles.iter().map(DatafileUse::live).sum();
     let mut dead: u64 = datafiles.iter().map(DatafileUse::dead).sum();
-    let (mut chosen, mut copied) = (Vec::new(), 0);
+    let mut chosen = Vec::new();
+    let mut copied = 0;
     let mut fits = |datafile: &DatafileUse| {
         let fits = copied + datafile.live() <= copy_bytes_max;
         copied += if fits { datafile.live() } else { 0 };

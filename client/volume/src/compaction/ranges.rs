@@ -129,7 +129,8 @@ mod tests {
                 used.all += 1;
                 used.files += u64::from(in_file);
             }
-            let (mut found, mut next) = (BTreeMap::new(), Some(DatafileId(0)));
+            let mut found = BTreeMap::new();
+            let mut next = Some(DatafileId(0));
             while let Some(first) = next {
                 let mut ranges = UsedRanges { limit, ..UsedRanges::starting_at(first) };
                 for &(datafile, start, bytes, of_snapshot) in &extents {

@@ -1,7 +1,7 @@
 //! Copies live data to new datafiles, and lets the files refer to the copies.
 //!
-//! Programs go first. While they use the mount, copying pauses after every part, unless they write faster than it copies
-//! or space is low. Copies never fill the push queue, where they would keep new data at risk.
+//! Programs go first. While they use the mount, copying pauses after every part, unless they write faster than it
+//! copies or space is low. Copies never fill the push queue, where they would keep new data at risk.
 
 use super::copies::PlannedCopy;
 use super::{Compaction, CompactionError, pause_after};

@@ -139,7 +139,8 @@ async fn write_changes(
     write: &mut (impl AsyncWriteExt + Unpin),
     all: Vec<ChangedPath>,
 ) -> std::io::Result<()> {
-    let (mut changes, mut bytes) = (Vec::new(), LINE_FRAME_BYTES);
+    let mut changes = Vec::new();
+    let mut bytes = LINE_FRAME_BYTES;
     for change in all {
         let more = serde_json::to_vec(&change)?.len() + 1;
         if bytes + more > LINE_BYTES_MAX {

@@ -88,7 +88,8 @@ impl Fetcher {
         let Ok(permit) = Arc::clone(&self.ahead).try_acquire_owned() else {
             return;
         };
-        let (fetcher, object) = (Arc::clone(self), Arc::clone(object));
+        let fetcher = Arc::clone(self);
+        let object = Arc::clone(object);
         let fetching = async move {
             // A read that needs the chunk fetches it again and reports the failure.
             let _ = fetcher.chunk(class, &object, chunk).await;
@@ -123,7 +124,8 @@ impl Fetcher {
             datafiles.entry(extent.datafile).or_default().push(*extent);
         }
         for (id, extents) in datafiles {
-            let (fetcher, position) = (Arc::clone(self), Arc::downgrade(reader));
+            let fetcher = Arc::clone(self);
+            let position = Arc::downgrade(reader);
             let fetching = async move {
                 // The read that needs the datafile reports a failure.
                 let Ok(object) = fetcher.object_as(Class::ReadAhead, id).await else {
@@ -149,7 +151,8 @@ impl Fetcher {
 
     /// The pieces that are needed to read these extents, each with the offset in the file up to which it is needed.
     fn pieces_ahead(&self, object: &Object, extents: &[FileExtent]) -> BTreeMap<PieceRef, u64> {
-        let (header, mut pieces) = (object.header(), BTreeMap::new());
+        let header = object.header();
+        let mut pieces = BTreeMap::new();
         for extent in extents {
             for chunk in header.chunks_covering(extent.offset..extent.offset + extent.bytes) {
                 if self.chunks.lock().contains(&(extent.datafile, chunk)) {

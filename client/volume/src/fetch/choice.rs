@@ -113,7 +113,8 @@ impl RowOffers {
         if seconds <= SLOWER_MARGIN_S {
             return false;
         }
-        let (mut times, mut expected) = (Vec::new(), 0);
+        let mut times = Vec::new();
+        let mut expected = 0;
         for (other, offer) in self.offers.iter().enumerate() {
             match offer.supply {
                 _ if other == shard => continue,

@@ -49,7 +49,8 @@ where
             return flight.clone();
         }
         let work = start();
-        let (table, own) = (Arc::clone(&self.running), key.clone());
+        let table = Arc::clone(&self.running);
+        let own = key.clone();
         let fetching = async move {
             let guard = FlightGuard { table, key: own };
             let value = work.await;

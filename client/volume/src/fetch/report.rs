@@ -56,7 +56,8 @@ impl Fetcher {
     /// Requests the record of a shard that was missing. If the shard was moved, it is read from its new place from now
     /// on; if not, it is reported as missing.
     pub(super) async fn check_missing_shard(self: Arc<Self>, object: Arc<Object>, shard: usize) {
-        let (fetcher, id) = (Arc::clone(&self), object.record().datafile);
+        let fetcher = Arc::clone(&self);
+        let id = object.record().datafile;
         let ask = move || async move { fetcher.record(id).await };
         let record = self.record_flights.join(&id, Err(FetchError::Lost), ask);
         match record.await {

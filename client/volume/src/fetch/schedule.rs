@@ -342,7 +342,8 @@ impl Schedule {
         let mut rows: Vec<&mut Row> = self.rows.values_mut().collect();
         let order = order_wants(&mut rows, now);
         let mut plan = Plan::new(forecast, &rows, self.steps);
-        let (mut requests, mut hopeless) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut hopeless = Vec::new();
         for (row_index, want_index) in order {
             let row = &mut *rows[row_index];
             row.wants[want_index].want.class = plan.class_of(row, want_index);
@@ -379,7 +380,8 @@ impl Schedule {
 
     /// Drops pieces beyond the limit: first those of rows that nobody wants, last those that a reader will get to.
     fn evict(&mut self) {
-        let (mut bytes, mut evictable) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut evictable = Vec::new();
         for Row { slots, wants, .. } in self.rows.values_mut() {
             for (shard, slot) in slots.iter_mut().enumerate() {
                 let Some(payload) = &slot.payload else {
@@ -425,7 +427,8 @@ fn order_wants(rows: &mut [&mut Row], now: Instant) -> Vec<(usize, usize)> {
         }
     }
     order.sort_unstable();
-    let (mut active, mut ahead_bytes) = (Vec::with_capacity(order.len()), 0);
+    let mut active = Vec::with_capacity(order.len());
+    let mut ahead_bytes = 0;
     for ((_, is_reader, _), row_index, want_index) in order {
         let queued = &mut rows[row_index].wants[want_index];
         if is_reader {
@@ -512,7 +515,8 @@ impl Plan {
 
     /// Describes one piece of the row from the view of a want.
     fn offer(&self, row: &Row, want: &Want, shard: usize) -> Offer {
-        let (place, slot) = (&want.object.record().shards[shard], &row.slots[shard]);
+        let place = &want.object.record().shards[shard];
+        let slot = &row.slots[shard];
         let backend = slot
             .request
             .map_or(place.backend, |request| request.backend);
@@ -651,7 +655,8 @@ impl Plan {
     ) -> Option<PieceRequest> {
         let want = &row.wants[want_index].want;
         let backend = want.object.record().shards[shard].backend;
-        let (class, bytes) = (want.class, want.piece_bytes() as f64);
+        let class = want.class;
+        let bytes = want.piece_bytes() as f64;
         let speed = self.forecast.backends[&backend];
         let round_trips_s = WINDOW_ROUND_TRIPS * speed.round_trip_s;
         let window = speed.pace * (round_trips_s + WINDOW_SLACK_S) + f64::from(PIECE_BYTES);
@@ -686,7 +691,8 @@ impl Plan {
 
     /// Keeps in memory what a want will be served from: its own piece, or else the whole row.
     fn keep(&mut self, row: &mut Row, want_index: usize) {
-        let (want, step) = (&row.wants[want_index].want, self.step);
+        let want = &row.wants[want_index].want;
+        let step = self.step;
         let is_expected = |slot: &Slot| {
             slot.payload.is_some() || slot.request.is_some() || slot.chosen_in == step
         };

@@ -38,7 +38,8 @@ fn store(cluster: &FakeCluster, bytes: usize) -> (Vec<u8>, Stripe) {
     let header = ObjectHeader::new(ids, CHUNK_BYTES, bytes as u64, entries.collect()).unwrap();
     let object = [header.encode(&key), chunks].concat();
     let stripe = Stripe::of_object(&header, "4+2".parse().unwrap(), PIECE_BYTES).unwrap();
-    let (encoder, mut hashes) = (StripeEncoder::new(stripe), ShardHashes::new(&stripe));
+    let encoder = StripeEncoder::new(stripe);
+    let mut hashes = ShardHashes::new(&stripe);
     let backends: Vec<_> = (1..=6).map(BackendId).collect();
     let mut world = cluster.0.lock();
     for row in 0..encoder.rows() {
@@ -60,7 +61,8 @@ fn store(cluster: &FakeCluster, bytes: usize) -> (Vec<u8>, Stripe) {
 async fn fetcher(cluster: &FakeCluster, connector: impl Connector) -> Arc<Fetcher> {
     let backends = Backends::new(Arc::new(cluster.clone()), Arc::new(connector));
     backends.refresh(Duration::ZERO).await.unwrap();
-    let (volume, key) = (cluster.volume_now().id, FakeCluster::key());
+    let volume = cluster.volume_now().id;
+    let key = FakeCluster::key();
     Fetcher::new(Arc::new(cluster.clone()), Arc::new(backends), volume, key)
 }
 

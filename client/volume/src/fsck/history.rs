@@ -53,13 +53,15 @@ fn scan_journals(
     problems: &mut Vec<String>,
 ) -> Result<ExtentSamples, MountError> {
     let store = session.local();
-    let (mut samples, mut last) = (ExtentSamples::new(), 0);
+    let mut samples = ExtentSamples::new();
+    let mut last = 0;
     for file in store.catalog().at(Stream::Meta, Stage::Pushed) {
         let journal = MetaDatafile {
             id: file.name.id,
             path: store.path_of(&file),
         };
-        let (mut named, mut repeated) = (ExtentSamples::new(), None);
+        let mut named = ExtentSamples::new();
+        let mut repeated = None;
         visit(store.media(), &journal, |frame| {
             if frame.kind != KIND_RECORD {
                 return Ok(());

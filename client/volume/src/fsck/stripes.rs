@@ -122,7 +122,8 @@ impl StripeChecker<'_> {
         (report.datafiles, report.read_bytes) = (records.len() as u64, read.values().sum());
         let mut bad = self.check_all(&clients, records, &read).await;
         let mut changed_at = Instant::now();
-        let (mut reported, mut used_bytes) = (BTreeSet::new(), Vec::new());
+        let mut reported = BTreeSet::new();
+        let mut used_bytes = Vec::new();
         // Only what has not changed since it was checked is bad: shards move, and datafiles are released.
         while !bad.is_empty() {
             let mut changed = Vec::new();
@@ -214,11 +215,9 @@ impl StripeChecker<'_> {
         records: Vec<EncodingRecord>,
         read: &BTreeMap<DatafileId, u64>,
     ) -> BTreeMap<DatafileId, BadStripe> {
-        let (total, mut done, mut bad) = (
-            records.iter().map(|record| record.plain_bytes).sum(),
-            0,
-            BTreeMap::new(),
-        );
+        let total = records.iter().map(|record| record.plain_bytes).sum();
+        let mut done = 0;
+        let mut bad = BTreeMap::new();
         let mut checks = stream::iter(records)
             .map(|record| self.check(clients, read.contains_key(&record.datafile), record))
             .buffer_unordered(STRIPES_MAX);

@@ -52,7 +52,8 @@ pub(crate) async fn acquire_at_start(
     volume: VolumeId,
     id: ClientId,
 ) -> Result<HeldLease, MountError> {
-    let (begun, mut first_seen) = (Instant::now(), None);
+    let begun = Instant::now();
+    let mut first_seen = None;
     loop {
         let reason = match acquire(cluster, volume, id, false).await {
             Err(MountError::Metad {

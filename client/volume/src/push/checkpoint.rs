@@ -1,12 +1,13 @@
-//! Checkpoints: dumps of the namespace in the meta stream, so that recovery does not read the journal from its beginning.
+//! Checkpoints: dumps of the namespace in the meta stream, so that recovery does not read the journal from its
+//! beginning.
 //!
 //! ```text
 //! rotate (journal J closes, id C is reserved) -> dump of the rows at sequence s >= end of J -> write C -> rotate data -> close C
 //! recovery:  load C, then replay every journal with a higher id; records up to s are skipped
 //! ```
 //!
-//! A checkpoint is a meta datafile with the frames begin(sequence), rows, end(number of row frames). Like any meta datafile it is committed
-//! after all data it names. The head's `recover_from` then moves to it.
+//! A checkpoint is a meta datafile with the frames begin(sequence), rows, end(number of row frames). Like any meta
+//! datafile it is committed after all data it names. The head's `recover_from` then moves to it.
 
 use crate::store::LocalStore;
 use crate::store::append::{KIND_CHECKPOINT_BEGIN, KIND_CHECKPOINT_END, KIND_CHECKPOINT_ROWS};
@@ -19,7 +20,8 @@ use qsfs_zstor::id::DatafileId;
 pub const JOURNAL_BYTES_MIN: u64 = 32 << 20;
 /// ... and so many times the bytes of the last checkpoint.
 pub const CHECKPOINT_FACTOR: u64 = 4;
-/// Beyond this size, journals may grow only to that fraction of the checkpoint: a takeover replays them, which is slower than loading it.
+/// Beyond this size, journals may grow only to that fraction of the checkpoint: a takeover replays them, which is
+/// slower than loading it.
 const LONG_JOURNAL_BYTES: u64 = 256 << 20;
 
 /// Why no checkpoint was taken. The next seal tries again.
@@ -45,7 +47,8 @@ pub const fn due(journal_bytes: u64, last_checkpoint_bytes: u64) -> bool {
         && journal_bytes >= last_checkpoint_bytes.saturating_mul(CHECKPOINT_FACTOR)
 }
 
-/// Opens the checkpoint gate again if no checkpoint was handed over, also after a panic: while it is closed, no journal is sealed.
+/// Opens the checkpoint gate again if no checkpoint was handed over, also after a panic: while it is closed, no journal
+/// is sealed.
 struct Abandon<'a>(Option<&'a LocalStore>);
 
 impl Drop for Abandon<'_> {

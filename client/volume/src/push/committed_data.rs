@@ -21,7 +21,8 @@ pub struct DatafileSize {
     pub plain: u64,
     /// Bytes of its object, which is compressed and encrypted.
     pub object: u64,
-    /// At least so many of its bytes are dead, as a scan has found. The counters of the namespace miss them if other bytes are shared.
+    /// At least so many of its bytes are dead, as a scan has found. The counters of the namespace miss them if other
+    /// bytes are shared.
     pub dead: u64,
 }
 

@@ -1,4 +1,5 @@
-//! Encoding: verifies a sealed local datafile, compresses and encrypts it, and writes the object to a spool. Two threads share the chunks.
+//! Encoding: verifies a sealed local datafile, compresses and encrypts it, and writes the object to a spool. Two
+//! threads share the chunks.
 
 use super::spool::Spool;
 use crate::compaction::pause_after;
@@ -126,7 +127,8 @@ pub(super) fn encode_paced(
             }
         });
         let mut entries = Vec::with_capacity(chunks as usize);
-        let (mut at, mut buf) = (header_bytes, Vec::new());
+        let mut at = header_bytes;
+        let mut buf = Vec::new();
         for chunk in 0..chunks {
             let (entry, bytes) = if chunk % 2 == 0 {
                 seal(chunk, &mut buf)?

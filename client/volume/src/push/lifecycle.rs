@@ -62,7 +62,8 @@ pub enum PushEvent {
     Committed(Vec<DatafileId>),
     /// The commit was not applied. It is retried.
     CommitFailed(Vec<DatafileId>),
-    /// The commit was refused because of its records, for example because a backend was removed meanwhile. The datafiles are stored again.
+    /// The commit was refused because of its records, for example because a backend was removed meanwhile. The
+    /// datafiles are stored again.
     CommitRefused(Vec<DatafileId>),
     /// Whether the commit was applied is unknown.
     CommitUnknown(Vec<DatafileId>),
@@ -403,7 +404,8 @@ impl Lifecycle {
         if waits || !ready(meta) {
             return None;
         }
-        let (id, head) = (meta.file.id, self.head_after(&meta.file));
+        let id = meta.file.id;
+        let head = self.head_after(&meta.file);
         self.set(&[id], Phase::Committing);
         Some(PushAction::Commit {
             batch: vec![id],

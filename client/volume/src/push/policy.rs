@@ -11,8 +11,8 @@ use std::time::Duration;
 /// Records requested from metad at once.
 const POLICY_PAGE: usize = 512;
 
-/// Of these datafiles, those whose committed placement does not meet the policy. Shards on backends that are down count as stored: they
-/// return with the backend or are rebuilt.
+/// Of these datafiles, those whose committed placement does not meet the policy. Shards on backends that are down count
+/// as stored: they return with the backend or are rebuilt.
 pub async fn below_policy(
     context: &TransferContext,
     suspects: &BTreeSet<DatafileId>,
@@ -46,8 +46,8 @@ pub fn meets_policy(context: &TransferContext, record: &EncodingRecord) -> bool 
     survival(record.geometry, &sites).is_some_and(|survival| holds(&context.policy(), &survival))
 }
 
-/// Whether a datafile of full size could be placed at full policy on the backends that are up, as far as this client knows. If so, datafiles
-/// below policy are being re-silvered.
+/// Whether a datafile of full size could be placed at full policy on the backends that are up, as far as this client
+/// knows. If so, datafiles below policy are being re-silvered.
 pub fn can_meet_policy(context: &TransferContext) -> bool {
     let policy = context.policy();
     let geometry = policy.geometry;

@@ -12,7 +12,8 @@ use std::time::Duration;
 /// Meta datafiles listed at once.
 const PAGE: u32 = 64;
 
-/// Releases dead data datafiles, and the meta datafiles in a range that ends at a checkpoint. Returns whether it succeeded.
+/// Releases dead data datafiles, and the meta datafiles in a range that ends at a checkpoint. Returns whether it
+/// succeeded.
 pub(super) async fn release(
     context: &TransferContext,
     dead: Vec<DatafileId>,
@@ -38,8 +39,8 @@ pub(super) async fn release(
     released.is_ok()
 }
 
-/// Releases those that metad lists, not those that are local: after it was restored from a backup it may list others. To list them,
-/// metad passes over the records of all data datafiles from the start of the range.
+/// Releases those that metad lists, not those that are local: after it was restored from a backup it may list others.
+/// To list them, metad passes over the records of all data datafiles from the start of the range.
 async fn release_metas(
     context: &TransferContext,
     metas: Range<DatafileId>,

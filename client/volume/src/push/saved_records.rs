@@ -1,9 +1,9 @@
 //! The records of committed data datafiles, saved in the state directory.
 //!
-//! After metad was restored from a backup it may lack the records of newer commits. Datafiles with a local copy are then pushed again. Of
-//! evicted ones only the shards are left, and metad gets the records saved here, which say where they are. A record is saved before its
-//! datafile can be evicted. Every mount writes the file anew from the records of metad, and adds those of re-encoded
-//! datafiles.
+//! After metad was restored from a backup it may lack the records of newer commits. Datafiles with a local copy are
+//! then pushed again. Of evicted ones only the shards are left, and metad gets the records saved here, which say where
+//! they are. A record is saved before its datafile can be evicted. Every mount writes the file anew from the records of
+//! metad, and adds those of re-encoded datafiles.
 
 use crate::store::layout::StateDir;
 use parking_lot::Mutex;
@@ -37,7 +37,8 @@ fn path(dir: &StateDir) -> PathBuf {
 
 /// Keeps the saved records of a state directory in `target` too, for an export of what is set aside there. Blocking.
 pub(crate) fn keep_in(dir: &StateDir, target: &Path) {
-    let (from, to) = (path(dir), target.join(FILE));
+    let from = path(dir);
+    let to = target.join(FILE);
     if !from.exists() || to.exists() {
         return;
     }
@@ -91,7 +92,8 @@ impl SavedRecords {
 
     /// Reads the newest saved record of each datafile. Blocking.
     pub fn load(media: &Arc<dyn Media>, dir: &StateDir) -> BTreeMap<DatafileId, EncodingRecord> {
-        let (path, mut all) = (path(dir), BTreeMap::new());
+        let path = path(dir);
+        let mut all = BTreeMap::new();
         if !media.exists(&path) {
             return all;
         }

@@ -1,4 +1,5 @@
-//! The spool: holds an encrypted object until it is split into shards, in memory if it is small, else in an unlinked file.
+//! The spool: holds an encrypted object until it is split into shards, in memory if it is small, else in an unlinked
+//! file.
 //!
 //! It holds ciphertext only, and is gone when the process ends.
 
@@ -10,7 +11,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Objects up to this size are kept in memory. Two transfers run at once, so this is most of the memory that pushing needs.
+/// Objects up to this size are kept in memory. Two transfers run at once, so this is most of the memory that pushing
+/// needs.
 pub const MEMORY_BYTES_MAX: u64 = 66 << 20;
 
 static SERIAL: AtomicU64 = AtomicU64::new(0);
@@ -18,8 +20,8 @@ static SERIAL: AtomicU64 = AtomicU64::new(0);
 /// See the module.
 #[derive(Debug)]
 pub enum Spool {
-    /// An object of up to [`MEMORY_BYTES_MAX`], in parts by offset. The allocator reuses such parts, while one large buffer would
-    /// cost a page fault for every 4 KiB.
+    /// An object of up to [`MEMORY_BYTES_MAX`], in parts by offset. The allocator reuses such parts, while one large
+    /// buffer would cost a page fault for every 4 KiB.
     Memory(RwLock<BTreeMap<u64, Vec<u8>>>),
     /// A larger one.
     File(Box<dyn MediaFile>),

@@ -25,8 +25,8 @@ pub struct KnownRecords {
 pub type TakenBack = Result<Vec<DatafileId>, MountError>;
 
 impl Pusher {
-    /// Queues all local datafiles again that were committed and have no record any more. metad accepts no commit of them until another epoch
-    /// is held.
+    /// Queues all local datafiles again that were committed and have no record any more. metad accepts no commit of
+    /// them until another epoch is held.
     pub async fn take_back(&self, known: KnownRecords) -> TakenBack {
         let answer = self
             .ask(|answer| PushCommand::TakeBack(known, answer))
@@ -39,7 +39,8 @@ impl PushWorker {
     pub(super) async fn take_back(&mut self, known: KnownRecords) -> TakenBack {
         self.restores += 1;
         self.metas_from = Arc::default();
-        let (store, datafiles) = (Arc::clone(&self.context.store), known.datafiles);
+        let store = Arc::clone(&self.context.store);
+        let datafiles = known.datafiles;
         let unmark = move || unmark(&store, &datafiles);
         let again = tokio::task::spawn_blocking(unmark)
             .await
@@ -63,7 +64,8 @@ fn unmark(store: &LocalStore, known: &BTreeSet<DatafileId>) -> Result<Vec<Sealed
         .collect();
     let mut again = Vec::new();
     for file in store.mark_unpushed(&unknown)? {
-        let (id, stream) = (file.name.id, file.name.stream);
+        let id = file.name.id;
+        let stream = file.name.stream;
         let meta = MetaDatafile {
             id,
             path: store.path_of(&file),

@@ -162,7 +162,8 @@ pub(super) async fn transfer_or_continue(
 /// The geometry of the policy, or a narrower one if too few backends are up without the `silent` ones. metad re-encodes
 /// such a datafile when the backends are back.
 async fn fitting_geometry(context: &TransferContext, silent: &BTreeSet<BackendId>) -> Geometry {
-    let (wanted, backends) = (context.policy().geometry, &context.backends);
+    let wanted = context.policy().geometry;
+    let backends = &context.backends;
     let fitting = || match backends.candidates(silent).len() {
         // One backend takes a whole stripe only if metad too has lost all others.
         1 if backends.only_one_left().is_none() => wanted,
@@ -191,7 +192,8 @@ async fn begin(
         salt: Salt::random(&mut rand::rng()),
     };
     let (header, spool) = {
-        let (context, file) = (context.clone(), Arc::clone(file));
+        let context = context.clone();
+        let file = Arc::clone(file);
         let span = Span::current();
         let encode = move || {
             let key = context.key.lock().clone();

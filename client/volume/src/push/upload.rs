@@ -287,7 +287,8 @@ impl Attempt<'_> {
         let context = self.context;
         let shard_bytes = self.upload.stripe.layout().stored_shard_bytes();
         let mut without = context.backends.unfit();
-        let (policy, geometry) = (&self.upload.conditions.policy, self.upload.geometry());
+        let policy = &self.upload.conditions.policy;
+        let geometry = self.upload.geometry();
         let mut refusal = None;
         if geometry == policy.geometry && kept.iter().all(Option::is_none) {
             let answer = match context.cluster.placement(context.volume, shard_bytes).await {
@@ -305,8 +306,9 @@ impl Attempt<'_> {
                     .iter()
                     .any(|backend| without.contains(backend) || unfit.contains(backend))
             {
-                let (backends, full_policy, missing) =
-                    (answer.backends, answer.full_policy, answer.missing);
+                let backends = answer.backends;
+                let full_policy = answer.full_policy;
+                let missing = answer.missing;
                 return Ok(Placement {
                     backends,
                     full_policy,
@@ -368,7 +370,8 @@ impl Attempt<'_> {
             drop(turn);
             return step.await;
         }
-        let (begun, mut step) = (Instant::now(), std::pin::pin!(step));
+        let begun = Instant::now();
+        let mut step = std::pin::pin!(step);
         let Ok(done) = tokio::time::timeout(TURN_MAX, &mut step).await else {
             drop(turn);
             return step.await;
@@ -378,10 +381,8 @@ impl Attempt<'_> {
     }
 
     async fn encode_row(&self, row: u32) -> Result<Vec<EncodedPiece>, TransferError> {
-        let (encoder, spool) = (
-            Arc::clone(&self.upload.encoder),
-            Arc::clone(&self.upload.spool),
-        );
+        let encoder = Arc::clone(&self.upload.encoder);
+        let spool = Arc::clone(&self.upload.spool);
         let span = Span::current();
         let read = move |offset: u64, buf: &mut [u8]| spool.read_at(offset, buf);
         let encode = move || span.in_scope(|| encoder.encode_row(row, read));

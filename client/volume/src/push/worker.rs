@@ -253,10 +253,8 @@ impl PushWorker {
         let Some(stored) = self.stored.get(&record.datafile) else {
             return RecordOrigin::Other;
         };
-        let (ours, former) = (
-            &stored.stripe.record,
-            self.former_salts.get(&record.datafile),
-        );
+        let ours = &stored.stripe.record;
+        let former = self.former_salts.get(&record.datafile);
         if ours.salt == record.salt || former.is_some_and(|salts| salts.contains(&record.salt)) {
             return RecordOrigin::Ours;
         }
@@ -353,8 +351,10 @@ impl PushWorker {
     }
 
     fn start_transfer(&mut self, id: DatafileId) {
-        let (context, done) = (self.meter.context_for(id), self.done.clone());
-        let (volume, epoch) = (context.volume, context.epoch.get());
+        let context = self.meter.context_for(id);
+        let done = self.done.clone();
+        let volume = context.volume;
+        let epoch = context.epoch.get();
         // Of the level of its warnings, which have no ids of their own.
         let span = tracing::warn_span!("push", %volume, datafile = %id, %epoch);
         let interrupted = Arc::clone(&self.interrupted);
@@ -381,7 +381,8 @@ impl PushWorker {
     }
 
     fn start_commit(&self, batch: Vec<DatafileId>, head: Option<Head>) {
-        let (volume, epoch) = (self.context.volume, self.context.epoch.get());
+        let volume = self.context.volume;
+        let epoch = self.context.epoch.get();
         let span = tracing::info_span!("commit", %volume, datafiles = ?batch, %epoch);
         let mut records = Vec::new();
         for stored in batch.iter().filter_map(|id| self.stored.get(id)) {
@@ -394,7 +395,8 @@ impl PushWorker {
             records,
             head,
         };
-        let (cluster, done) = (Arc::clone(&self.context.cluster), self.done.clone());
+        let cluster = Arc::clone(&self.context.cluster);
+        let done = self.done.clone();
         let restores = self.restores;
         let commit = async move {
             let result = cluster.mutate(mutation, COMMIT_DEADLINE).await.map(|_| ());
@@ -404,11 +406,9 @@ impl PushWorker {
     }
 
     fn start_ask(&self, batch: Vec<DatafileId>) {
-        let (cluster, done, volume) = (
-            Arc::clone(&self.context.cluster),
-            self.done.clone(),
-            self.context.volume,
-        );
+        let cluster = Arc::clone(&self.context.cluster);
+        let done = self.done.clone();
+        let volume = self.context.volume;
         let restores = self.restores;
         tokio::spawn(async move {
             let result = cluster.records(volume, &batch).await;
@@ -437,7 +437,8 @@ impl PushWorker {
             records.push(stripe.record);
         }
         self.committed.add(&records);
-        let (context, ids) = (Arc::clone(&self.context), batch.to_vec());
+        let context = Arc::clone(&self.context);
+        let ids = batch.to_vec();
         let marked = tokio::task::spawn_blocking(move || {
             unfinished::forget(&context.store, &ids);
             // Before the local copies may be evicted.
@@ -459,7 +460,8 @@ impl PushWorker {
     }
 
     fn start_release(&self, dead: Vec<DatafileId>, meta_before: DatafileId) {
-        let (context, committed) = (Arc::clone(&self.context), Arc::clone(&self.committed));
+        let context = Arc::clone(&self.context);
+        let committed = Arc::clone(&self.committed);
         let metas_from = Arc::clone(&self.metas_from);
         tokio::spawn(async move {
             let dead = committed.still_dead(&dead);

@@ -29,7 +29,8 @@ pub struct Gap {
     pub after: u64,
     /// Sequence number of the first operation after it.
     pub before: u64,
-    /// Whether the local namespace has the missing operations: a checkpoint then closes the gap. If not, the namespace ends before it.
+    /// Whether the local namespace has the missing operations: a checkpoint then closes the gap. If not, the namespace
+    /// ends before it.
     pub known_here: bool,
 }
 
@@ -144,13 +145,15 @@ pub(crate) fn visit(
     failed.map_or(Ok(report), |error| Err(error.into()))
 }
 
-/// Replays all records. Returns the newest sequence number in the meta stream, and a gap in it if the namespace has those operations.
+/// Replays all records. Returns the newest sequence number in the meta stream, and a gap in it if the namespace has
+/// those operations.
 fn replay(
     store: &LocalStore,
     namespace: &Namespace,
     files: &[MetaDatafile],
 ) -> Result<(u64, Option<Gap>), MountError> {
-    let (mut end, mut gap) = (0, None);
+    let mut end = 0;
+    let mut gap = None;
     for file in files {
         visit(store.media(), file, |frame| {
             match frame.kind {
@@ -233,7 +236,8 @@ fn number(payload: &[u8]) -> Result<u64, NamespaceError> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// Replays meta datafiles that a follower fetched. The journals before a checkpoint are released at once, so it takes their place.
+/// Replays meta datafiles that a follower fetched. The journals before a checkpoint are released at once, so it takes
+/// their place.
 pub fn follow(
     media: &Arc<dyn Media>,
     dir: &StateDir,

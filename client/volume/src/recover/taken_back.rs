@@ -11,8 +11,9 @@ use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Marks pushed datafiles without a record as sealed, durably, and returns their number. They are pushed again, or set aside if another writer
-/// took over. `last_epoch` is the newest epoch under which the local state was complete. Blocking.
+/// Marks pushed datafiles without a record as sealed, durably, and returns their number. They are pushed again, or set
+/// aside if another writer took over. `last_epoch` is the newest epoch under which the local state was complete.
+/// Blocking.
 pub fn take_back(
     media: &Arc<dyn Media>,
     dir: &StateDir,
@@ -30,13 +31,11 @@ pub fn take_back(
         .filter(|name| name.stage == Stage::Pushed && ours.get(&name.id) != Some(&name.stream));
     let mut count = 0;
     for name in unknown {
-        let (from, sealed) = (
-            dir.datafile(*name),
-            DatafileName {
-                stage: Stage::Sealed,
-                ..*name
-            },
-        );
+        let from = dir.datafile(*name);
+        let sealed = DatafileName {
+            stage: Stage::Sealed,
+            ..*name
+        };
         media
             .rename(&from, &dir.datafile(sealed))
             .map_err(|source| state_file("rename", &from, &source))?;
@@ -51,8 +50,8 @@ pub fn take_back(
     Ok(count)
 }
 
-/// The newest complete checkpoint that is not pushed, else 0. Older journals are not needed, and their shards may be deleted: metad may list
-/// journals that were released after the backup.
+/// The newest complete checkpoint that is not pushed, else 0. Older journals are not needed, and their shards may be
+/// deleted: metad may list journals that were released after the backup.
 pub(super) fn start(from: &RecoverFrom) -> Result<DatafileId, MountError> {
     let names = local_names(&from.media, &from.dir)?;
     let sealed = |name: &&DatafileName| (name.stream, name.stage) == (Stream::Meta, Stage::Sealed);

@@ -18,7 +18,8 @@ pub(super) type Links = BTreeMap<usize, Option<usize>>;
 
 /// The spans must be in the order of their ids.
 pub(super) fn predecessors(spans: &[MetaSpan]) -> Links {
-    let (mut links, mut checkpoints) = (Links::new(), Vec::new());
+    let mut links = Links::new();
+    let mut checkpoints = Vec::new();
     let mut journals_by_end = BTreeMap::<u64, Vec<usize>>::new();
     for (at, span) in spans.iter().enumerate() {
         let Some(first) = span.first else {
@@ -34,9 +35,9 @@ pub(super) fn predecessors(spans: &[MetaSpan]) -> Links {
         let fits = |other: &MetaSpan| {
             other.id < span.id && other.epoch <= span.epoch && other.last + 1 >= first
         };
-        // The checkpoint of a former writer comes last: it may have operations that the takeover did not get. If it was never committed,
-        // the journals before it are still there. Among such checkpoints, one that ends later may be of a history that
-        // a restore of metad has ended.
+        // The checkpoint of a former writer comes last: it may have operations that the takeover did not get. If it was
+        // never committed, the journals before it are still there. Among such checkpoints, one that ends later may be
+        // of a history that a restore of metad has ended.
         let rank = |other: &MetaSpan| {
             let is_certain = other.first.is_some() || other.epoch == span.epoch;
             (
@@ -80,7 +81,8 @@ mod tests {
             last,
         };
         let spans: Vec<_> = spans.iter().map(span).collect();
-        let (links, head) = (predecessors(&spans), spans.len() - 1);
+        let links = predecessors(&spans);
+        let head = spans.len() - 1;
         links.contains_key(&head).then(|| {
             chain_to(head, &spans, &links)
                 .iter()

@@ -1,5 +1,5 @@
-//! Compares what this client committed with the records that metad has: at every mount, and when metad was restored from a backup under a
-//! running one.
+//! Compares what this client committed with the records that metad has: at every mount, and when metad was restored
+//! from a backup under a running one.
 //!
 //! ```text
 //! metad refuses the epoch held, only because the cluster began anew -> acquire the lease again, announce the key
@@ -8,8 +8,9 @@
 //! -> write to `client.toml` that this is done -> commit under the new epoch
 //! ```
 //!
-//! metad refuses commits under an epoch from before its restore. So until all of this is done the head does not move, and no journal is
-//! committed whose predecessors have no record. An interrupted comparison is repeated from the beginning.
+//! metad refuses commits under an epoch from before its restore. So until all of this is done the head does not move,
+//! and no journal is committed whose predecessors have no record. An interrupted comparison is repeated from the
+//! beginning.
 
 use super::keys;
 use super::lost::LostContents;
@@ -52,7 +53,8 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    /// metad refused the epoch held. If that is only because the cluster began anew, acquires another one and continues under it.
+    /// metad refused the epoch held. If that is only because the cluster began anew, acquires another one and continues
+    /// under it.
     pub(super) async fn resume(&self) -> Result<Refused, MountError> {
         let context = &self.context;
         let cluster = context.cluster.as_ref();
@@ -110,7 +112,8 @@ impl Comparison {
 
     /// Whether the restored volume has a head that this writer has never seen. Its journals do not fit after that head.
     async fn has_forked(&self, volume: &Volume, began_anew: u64) -> Result<bool, MountError> {
-        let (cluster, store) = (&self.context.cluster, &self.context.store);
+        let cluster = &self.context.cluster;
+        let store = &self.context.store;
         let head = cluster.records(volume.id, &[volume.head.datafile]).await;
         let head = head.map_err(MountError::metad("list the volume's records"))?;
         let has_forked = tokio::task::block_in_place(|| {
@@ -152,7 +155,8 @@ pub(super) fn live_elsewhere(
         .collect())
 }
 
-/// Gives metad the saved records of these datafiles, of which it has none. Returns the records that it took, and what is lost.
+/// Gives metad the saved records of these datafiles, of which it has none. Returns the records that it took, and what
+/// is lost.
 pub(super) async fn give_saved(
     context: &TransferContext,
     epoch: Epoch,
@@ -163,12 +167,14 @@ pub(super) async fn give_saved(
         return Ok(Default::default());
     }
     let store = &context.store;
-    let (media, dir) = (Arc::clone(store.media()), store.dir().clone());
+    let media = Arc::clone(store.media());
+    let dir = store.dir().clone();
     let saved = tokio::task::spawn_blocking(move || SavedRecords::load(&media, &dir)).await;
     let mut saved = saved.map_err(|error| MountError::Task(error.to_string()))?;
     saved.retain(|id, _| missing.contains_key(id));
     await_agents(context, &saved).await?;
-    let (mut found, mut reports) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut reports = Vec::new();
     for record in saved.into_values() {
         let (record, absent) = relocate(context, record).await;
         reports.extend(absent);
@@ -196,8 +202,8 @@ pub(super) async fn give_saved(
     Ok((given, LostContents::find(missing, namespace).await?))
 }
 
-/// Waits until agents that joined after the backup have registered again, which gives their backends other ids. Until then their shards would
-/// seem to be missing.
+/// Waits until agents that joined after the backup have registered again, which gives their backends other ids. Until
+/// then their shards would seem to be missing.
 async fn await_agents(
     context: &TransferContext,
     saved: &BTreeMap<DatafileId, EncodingRecord>,
@@ -283,8 +289,9 @@ const fn is_final(error: &MetadError) -> bool {
     )
 }
 
-/// Updates a record so that metad accepts it. A backend that joined after the backup has another id now, so shards on backends that metad does
-/// not list are searched on the others. Also returns reports of the shards that were not found, which are then rebuilt.
+/// Updates a record so that metad accepts it. A backend that joined after the backup has another id now, so shards on
+/// backends that metad does not list are searched on the others. Also returns reports of the shards that were not
+/// found, which are then rebuilt.
 async fn relocate(
     context: &TransferContext,
     mut record: EncodingRecord,

@@ -7,7 +7,8 @@
 //!              blocking threads: make room, evict, seal, checkpoint, compact
 //! ```
 //!
-//! The loop itself never blocks. Of each kind of job one runs at a time; one that is requested meanwhile runs afterwards.
+//! The loop itself never blocks. Of each kind of job one runs at a time; one that is requested meanwhile runs
+//! afterwards.
 
 use super::mount::Mount;
 use crate::push::transfer::TransferContext;
@@ -152,7 +153,8 @@ impl EventLoop {
 
     /// Runs until cancelled, and then until the jobs that have begun are done.
     pub(super) async fn run(mut self, cancelled: CancellationToken) -> StoreEvents {
-        let (mut jobs, mut running) = (JobSchedule::default(), JoinSet::new());
+        let mut jobs = JobSchedule::default();
+        let mut running = JoinSet::new();
         let mut refresh = tokio::time::interval_at(Instant::now() + REFRESH_EVERY, REFRESH_EVERY);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut event = MountEvent::Start {
@@ -164,8 +166,8 @@ impl EventLoop {
                     FollowUp::NotifyPusher => self.mount.notify_pusher(),
                     FollowUp::Report => self.context.epoch.renew_now(),
                     FollowUp::Run(job) => {
-                        let (mount, backends) =
-                            (Arc::clone(&self.mount), Arc::clone(&self.context.backends));
+                        let mount = Arc::clone(&self.mount);
+                        let backends = Arc::clone(&self.context.backends);
                         let max_age = self.backends_max_age();
                         let cancelled = cancelled.clone();
                         running.spawn(async move {

@@ -1,4 +1,5 @@
-//! Changes the role of a mounted session: a standby takes over when the lease ends, and a writer hands over when it is asked to.
+//! Changes the role of a mounted session: a standby takes over when the lease ends, and a writer hands over when it is
+//! asked to.
 
 use super::FOLLOWER_CACHE_MAX;
 use super::Session;
@@ -16,11 +17,13 @@ use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 
-/// A standby asks for a lease that was not renewed for so long. metad decides whether it has ended, so no clocks are compared.
+/// A standby asks for a lease that was not renewed for so long. metad decides whether it has ended, so no clocks are
+/// compared.
 const ASK_AFTER: Duration = Duration::from_secs(5);
 /// Pause after a takeover that failed, in which other standbys can try.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// A handover pushes while programs still write: so often, or until a push is this quick. Little is left for the pause then.
+/// A handover pushes while programs still write: so often, or until a push is this quick. Little is left for the pause
+/// then.
 const EARLY_PUSHES: (usize, Duration) = (3, Duration::from_millis(300));
 /// Longest time in which one of these pushes moves nothing.
 const EARLY_STALL_MAX: Duration = Duration::from_secs(600);
@@ -102,7 +105,8 @@ impl Session {
     /// Whether nobody has become the writer since this mount stepped down at `head`. Then it may take the volume back
     /// even if it is no standby, because all that the kernel has cached is still true.
     fn awaits_successor(&self, view: &VolumeView, head: DatafileId) -> bool {
-        let (epoch, tail) = (self.epoch(), &view.tail);
+        let epoch = self.epoch();
+        let tail = &view.tail;
         let is_open = tail.handover.is_some_and(|request| request.epoch == epoch);
         self.lease().is_none()
             && (is_open || view.volume.epoch == epoch)

@@ -36,7 +36,8 @@ pub(super) struct FollowerAge {
     pub(super) problem: String,
 }
 
-/// Its methods may be cancelled. Work on the disk is therefore done in place, where nothing goes on behind the caller's back.
+/// Its methods may be cancelled. Work on the disk is therefore done in place, where nothing goes on behind the caller's
+/// back.
 pub(super) struct Follower {
     context: TransferContext,
     fetcher: Arc<Fetcher>,
@@ -119,7 +120,8 @@ impl Follower {
         if !self.has_unpushed() {
             self.receiver.begin_reading(true);
             let mut sink = sink(&mut self.receiver, &mut self.changed_at);
-            let (log, probe) = (&view.tail.log, TailReader::new(TailLink::of(&self.context)));
+            let log = &view.tail.log;
+            let probe = TailReader::new(TailLink::of(&self.context));
             match self.reader.follow(log, &mut sink).await {
                 // An idle writer does not replace a member that is gone.
                 Err(TailError::Member(..))
@@ -133,8 +135,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Fences the former writer, and makes all that it has left part of the local store. `view` must have been read under the new lease.
-    /// Returns the log to continue.
+    /// Fences the former writer, and makes all that it has left part of the local store. `view` must have been read
+    /// under the new lease. Returns the log to continue.
     pub(super) async fn take_over(
         &mut self,
         view: &VolumeView,
@@ -163,7 +165,8 @@ impl Follower {
         }
         let committed = self.committed(&view.volume).await?;
         self.receiver.check_data(&committed)?;
-        // metad first: if it refuses, this is still a follower. A crash in between leaves less than the tail, which the next mount notices.
+        // metad first: if it refuses, this is still a follower. A crash in between leaves less than the tail, which the
+        // next mount notices.
         let log = take_over(
             TailLink::of(&self.context).as_ref(),
             log,
@@ -181,7 +184,8 @@ impl Follower {
 
     /// The committed datafiles that a takeover must know: the newest ones, and those that the tail has or names.
     async fn committed(&self, volume: &Volume) -> Result<BTreeSet<DatafileId>, MountError> {
-        let (head, wanted) = (volume.head.datafile, self.receiver.datafiles()?);
+        let head = volume.head.datafile;
+        let wanted = self.receiver.datafiles()?;
         let records = records_from(self.context.cluster.as_ref(), volume.id, head, wanted).await;
         let records = records.map_err(MountError::metad("list the volume's records"))?;
         Ok(records.iter().map(|record| record.datafile).collect())
@@ -189,7 +193,8 @@ impl Follower {
 
     /// Fails if metad was restored, and the volume does not have the newest journal that was applied.
     async fn check_restore(&mut self, volume: &Volume) -> Result<(), MountError> {
-        let (cluster, head) = (&self.context.cluster, self.head);
+        let cluster = &self.context.cluster;
+        let head = self.head;
         let began_anew = cluster.began_anew();
         if began_anew == self.began_anew {
             return Ok(());
@@ -248,7 +253,8 @@ impl Follower {
         }
         block_in_place(|| set_followed(store.media(), store.dir(), true))?;
         for record in records {
-            let (id, bytes) = (record.datafile, record.plain_bytes);
+            let id = record.datafile;
+            let bytes = record.plain_bytes;
             // What a checkpoint has replaced is being released.
             if id < volume.head.recover_from {
                 continue;

@@ -48,7 +48,8 @@ impl Session {
 
     /// Waits until the standby that is to get the volume says that it can take over. The error says why it has not.
     pub(super) async fn until_successor_accepts(&self) -> Result<(), String> {
-        let (begun, mut allowance) = (Instant::now(), Duration::ZERO);
+        let begun = Instant::now();
+        let mut allowance = Duration::ZERO;
         loop {
             let asked = Instant::now();
             let successor = self.views.borrow().successor();

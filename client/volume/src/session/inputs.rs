@@ -1,4 +1,5 @@
-//! The first steps of a session: reads the volume and the records that recovery needs, and recovers the state directory.
+//! The first steps of a session: reads the volume and the records that recovery needs, and recovers the state
+//! directory.
 
 use super::view::VolumeView;
 use super::{SessionParts, fitted_settings};
@@ -100,8 +101,9 @@ impl MountInputs {
             view.tail.log.segments.clear();
             show_snapshot(&recovered.namespace, &volume, name)?;
         }
-        // Only now: with an epoch written earlier, an interrupted recovery would look complete. A follower has the state at the head, and
-        // perhaps changes that its own client never pushed, so it takes the epoch of the head, not that of the current writer.
+        // Only now: with an epoch written earlier, an interrupted recovery would look complete. A follower has the
+        // state at the head, and perhaps changes that its own client never pushed, so it takes the epoch of the head,
+        // not that of the current writer.
         let known = parts.client_file.epoch();
         let followed = head.map_or(known, |head| head.epoch.max(known));
         let epoch = lease.map_or(followed, |lease| lease.epoch.get());
@@ -137,7 +139,8 @@ async fn records_for_recovery(
     parts: &SessionParts,
     volume: &Volume,
 ) -> Result<Vec<EncodingRecord>, MountError> {
-    let (cluster, head) = (parts.cluster.as_ref(), volume.head);
+    let cluster = parts.cluster.as_ref();
+    let head = volume.head;
     let mut wanted = block_in_place(|| local_datafiles(&parts.media, &parts.dir))?;
     let read = async {
         let after = DatafileId(head.recover_from.0.saturating_sub(1));
@@ -155,7 +158,8 @@ async fn records_for_recovery(
 
 /// Whether another writer has left something since this state directory was last used.
 fn has_other_writer(parts: &SessionParts, view: &VolumeView, records: &[EncodingRecord]) -> bool {
-    let (log, known) = (&view.tail.log, parts.client_file.epoch());
+    let log = &view.tail.log;
+    let known = parts.client_file.epoch();
     let has_other_tail =
         !log.segments.is_empty() && (log.writer != Some(parts.client) || log.epoch > known);
     has_other_tail || records.iter().any(|record| record.epoch > known)

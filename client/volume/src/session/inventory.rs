@@ -1,7 +1,8 @@
-//! The inventory: a new writer reads all records of its volume once, page by page, before it pushes or releases anything.
+//! The inventory: a new writer reads all records of its volume once, page by page, before it pushes or releases
+//! anything.
 //!
-//! It tells compaction what is committed, finds datafiles that are below policy or lost, and saves the records in the state directory.
-//! On a large volume, programs use the mount in the meantime.
+//! It tells compaction what is committed, finds datafiles that are below policy or lost, and saves the records in the
+//! state directory. On a large volume, programs use the mount in the meantime.
 
 use super::comparison::{give_saved, live_elsewhere};
 use super::mount::Mount;
@@ -34,7 +35,8 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    /// Returns a future with the datafiles below policy. It is ready unless the inventory may be taken while the volume is mounted.
+    /// Returns a future with the datafiles below policy. It is ready unless the inventory may be taken while the volume
+    /// is mounted.
     pub(super) async fn begin(
         self,
     ) -> Result<BoxFuture<'static, BTreeSet<DatafileId>>, MountError> {
@@ -55,7 +57,8 @@ impl Inventory {
     }
 
     async fn take_with_retries(self) -> BTreeSet<DatafileId> {
-        // A restore in the meantime ends the attempts: the comparison that follows it lists the records, and needs the push task.
+        // A restore in the meantime ends the attempts: the comparison that follows it lists the records, and needs the
+        // push task.
         while !self.is_restored() && self.context.store.fenced().is_none() {
             match self.take().await {
                 Ok(below_policy) => return below_policy,
@@ -69,8 +72,10 @@ impl Inventory {
     }
 
     async fn take(&self) -> Result<BTreeSet<DatafileId>, MountError> {
-        let (context, namespace) = (&self.context, self.mount.filesystem.namespace());
-        let (media, dir) = (context.store.media(), context.store.dir());
+        let context = &self.context;
+        let namespace = self.mount.filesystem.namespace();
+        let media = context.store.media();
+        let dir = context.store.dir();
         let mut unlisted = block_in_place(|| live_elsewhere(context, namespace))?;
         let mut draft = block_in_place(|| RecordsDraft::create(media, dir));
         let mut below_policy = BTreeSet::new();

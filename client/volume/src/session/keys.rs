@@ -1,7 +1,7 @@
 //! Rotation of the volume key.
 //!
-//! A new key is saved in the state directory, then announced to metad, and only then used. So whatever is committed can be read with a kit
-//! that metad accepts.
+//! A new key is saved in the state directory, then announced to metad, and only then used. So whatever is committed can
+//! be read with a kit that metad accepts.
 
 use super::{Session, SyncError};
 use crate::backlog::WaitLimit;
@@ -96,7 +96,8 @@ impl Session {
     pub async fn use_kit(&self, path: &Path) -> Result<(), MountError> {
         let _one_at_a_time = self.rotating.lock().await;
         let dir = self.local().dir();
-        let (kit, present) = (RecoveryKit::load(path)?, RecoveryKit::load(&dir.kit())?);
+        let kit = RecoveryKit::load(path)?;
+        let present = RecoveryKit::load(&dir.kit())?;
         if !kit.has_key_of(&present) {
             return Err(wrong_key(
                 &self.volume,

@@ -1,4 +1,5 @@
-//! Lost contents: datafiles without a record and without a local copy. They are reported until no file uses them any more.
+//! Lost contents: datafiles without a record and without a local copy. They are reported until no file uses them any
+//! more.
 
 use crate::error::MountError;
 use qsfs_fs::namespace::{Ino, Namespace, NamespaceError};
@@ -80,7 +81,8 @@ fn files_in(
     namespace: &Namespace,
     datafiles: &BTreeMap<DatafileId, u64>,
 ) -> Result<Vec<PathBuf>, NamespaceError> {
-    let (mut files, mut looked_at) = (Vec::new(), 0);
+    let mut files = Vec::new();
+    let mut looked_at = 0;
     let mut directories = vec![(Ino::ROOT, PathBuf::new())];
     while let Some((directory, path)) = directories.pop() {
         let mut entries = Vec::new();

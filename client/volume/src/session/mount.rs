@@ -1,6 +1,8 @@
-//! The parts of a recovered mount, and the work on several of them at once: sealing, checkpoints, fencing and the report for `status`.
+//! The parts of a recovered mount, and the work on several of them at once: sealing, checkpoints, fencing and the
+//! report for `status`.
 //!
-//! All calls go one way, from here to the parts; no part knows this module. The session, its event loop and the lease renewal share it.
+//! All calls go one way, from here to the parts; no part knows this module. The session, its event loop and the lease
+//! renewal share it.
 
 use super::lost::LostContents;
 use super::snapshots::SnapshotKeeper;
@@ -100,7 +102,8 @@ impl Mount {
         Ok(())
     }
 
-    /// Seals a journal even if nothing was written, because the list of unused datafiles is committed with one. Blocking.
+    /// Seals a journal even if nothing was written, because the list of unused datafiles is committed with one.
+    /// Blocking.
     pub(super) fn seal_journal(&self) {
         if self.store.at_risk().bytes == 0 {
             self.append_released(self.committed.take_released());
@@ -114,8 +117,8 @@ impl Mount {
         self.store.at_risk().bytes == 0 && self.compaction.is_worth_a_journal(bytes)
     }
 
-    /// Notes released datafiles in the journal if it is about to be pushed anyway: a record of its own would put bytes at risk after every
-    /// sync.
+    /// Notes released datafiles in the journal if it is about to be pushed anyway: a record of its own would put bytes
+    /// at risk after every sync.
     fn journal_released(&self) {
         if self.store.at_risk().bytes == 0 || self.store.fenced().is_some() {
             return;

@@ -1,6 +1,7 @@
 //! What the lease renewal asks of a session: its report, and what a refused epoch means.
 //!
-//! Renewal begins before recovery, which may take longer than a lease lasts. Until [`LeaseRenewal::attach`] the mount is only beginning.
+//! Renewal begins before recovery, which may take longer than a lease lasts. Until [`LeaseRenewal::attach`] the mount
+//! is only beginning.
 
 use super::comparison::Comparison;
 use super::mount::Mount;
@@ -63,7 +64,8 @@ impl Drop for KeptLease {
         if !self.confirmed
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (cluster, lease) = (Arc::clone(&self.renewal.cluster), self.lease.clone());
+            let cluster = Arc::clone(&self.renewal.cluster);
+            let lease = self.lease.clone();
             runtime.spawn(async move { lease::release(cluster.as_ref(), &lease).await });
         }
     }
@@ -79,7 +81,8 @@ struct Attached {
 pub(super) struct LeaseRenewal {
     cluster: Arc<dyn Cluster>,
     attached: OnceLock<Attached>,
-    /// The epoch of the writer that took over; set before anything is stopped, so that a mount that is attached later is stopped too.
+    /// The epoch of the writer that took over; set before anything is stopped, so that a mount that is attached later
+    /// is stopped too.
     superseded_by: Mutex<Option<Epoch>>,
     /// The same, published after everything is stopped.
     fenced: watch::Sender<Option<Epoch>>,
@@ -137,7 +140,8 @@ impl LeaseRenewal {
         })
     }
 
-    /// Whether metad has a record of all that counts as committed here: not after it was restored from a backup, until that was compared.
+    /// Whether metad has a record of all that counts as committed here: not after it was restored from a backup, until
+    /// that was compared.
     fn is_compared(&self) -> bool {
         match self.attached.get() {
             Some(attached) => attached.mount.cache.may_evict(),
@@ -155,7 +159,8 @@ impl LeaseRenewal {
         })
     }
 
-    /// metad refused the epoch held because `current` is newer. Finds out why, and stops all writes if another writer took over.
+    /// metad refused the epoch held because `current` is newer. Finds out why, and stops all writes if another writer
+    /// took over.
     pub(super) async fn refused(&self, current: Epoch) -> Refused {
         let attached = self.attached.get();
         let comparison = attached.and_then(|attached| attached.comparison.as_ref());

@@ -1,4 +1,5 @@
-//! Starts and stops what a session does as a follower and as the writer. Every writer begins as a follower that takes over.
+//! Starts and stops what a session does as a follower and as the writer. Every writer begins as a follower that takes
+//! over.
 
 use super::comparison::Comparison;
 use super::event_loop::EventLoop;
@@ -68,14 +69,16 @@ impl Session {
         self.follower.lock().await.look(&view).await
     }
 
-    /// Takes over the tail, and starts push and replication. `view` must have been read under this lease. The filesystem
-    /// is not writable yet.
+    /// Takes over the tail, and starts push and replication. `view` must have been read under this lease. The
+    /// filesystem is not writable yet.
     pub(super) async fn start_pushing(
         &self,
         kept: &KeptLease,
         view: &VolumeView,
     ) -> Result<(), MountError> {
-        let (context, mount, namespace) = (&self.context, &self.mount, self.filesystem.namespace());
+        let context = &self.context;
+        let mount = &self.mount;
+        let namespace = self.filesystem.namespace();
         let epoch = kept.lease.epoch.get();
         let may_discard = match self.options {
             options if options.discard_unreadable => MayDiscard::Everything,

@@ -136,7 +136,8 @@ mod tests {
     /// After one snapshot with a date in the next year, none was made for a year.
     #[test]
     fn a_clock_that_was_ahead_neither_stops_the_schedule_nor_empties_it() {
-        let (start, year) = (1_798_761_600, 365 * DAY_SECONDS);
+        let start = 1_798_761_600;
+        let year = 365 * DAY_SECONDS;
         assert!(is_due(&RULE, &[], Some(start + year), at(start)));
         let mut snapshots = vec![snapshot(1, start, true), snapshot(2, start + year, true)];
         for (number, hour) in (3..).zip(1..20) {

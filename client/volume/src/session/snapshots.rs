@@ -56,8 +56,8 @@ impl Session {
         done.unwrap_or(Err(INTERRUPTED))
     }
 
-    /// Returns the volume to a snapshot. The volume must not be mounted. Returns the name of the snapshot that keeps the
-    /// state from before.
+    /// Returns the volume to a snapshot. The volume must not be mounted. Returns the name of the snapshot that keeps
+    /// the state from before.
     pub async fn restore_snapshot(&self, name: String) -> Result<String, FsError> {
         let filesystem = Arc::clone(&self.filesystem);
         let restore = move || {
@@ -110,7 +110,8 @@ fn compare(
 }
 
 fn carry_out(filesystem: &FileSystem, action: SnapshotAction) -> Result<Snapshots, FsError> {
-    let (namespace, mut shown) = (filesystem.namespace(), None);
+    let namespace = filesystem.namespace();
+    let mut shown = None;
     let mut sizes = BTreeMap::new();
     match action {
         SnapshotAction::List => match namespace.snapshot_sizes() {

@@ -67,7 +67,8 @@ impl StrandedReporter {
             Err(error) => return tracing::debug!(%error, "cannot look for stranded data"),
         };
         *reported = Reported::Unknown;
-        let (cluster, dir) = (self.context.cluster.as_ref(), self.mount.store.dir());
+        let cluster = self.context.cluster.as_ref();
+        let dir = self.mount.store.dir();
         match stranded::report(
             cluster,
             dir,
@@ -88,11 +89,10 @@ impl StrandedReporter {
 
     /// What metad should have. Blocking.
     fn find(&self, window: Duration) -> Result<Reported, MountError> {
-        let (store, epoch) = (&self.mount.store, self.context.epoch.get());
-        let (dir, aside) = (
-            store.dir(),
-            stranded::find_kept_aside(store.media(), store.dir())?,
-        );
+        let store = &self.mount.store;
+        let epoch = self.context.epoch.get();
+        let dir = store.dir();
+        let aside = stranded::find_kept_aside(store.media(), store.dir())?;
         if aside.is_some() || store.unpushed_journals().is_empty() {
             return Ok(Reported::Known(aside));
         }

@@ -127,7 +127,8 @@ impl Session {
         limit: WaitLimit,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<u64, SettleError> {
-        let (backlog, begun) = (self.local().backlog(), Instant::now());
+        let backlog = self.local().backlog();
+        let begun = Instant::now();
         let deadline = || limit.deadline(backlog.progressed(begun));
         let left_bytes = || {
             let files = self.local().catalog().all().into_iter();
@@ -141,7 +142,8 @@ impl Session {
         loop {
             let until = deadline().min(Instant::now() + PROGRESS_EVERY);
             let settled = pusher.settled(target, until).await;
-            let (status, left_bytes) = (pusher.status(), left_bytes());
+            let status = pusher.status();
+            let left_bytes = left_bytes();
             let bytes_per_s = backlog.status().bytes_per_s;
             progress(Progress {
                 done_bytes: total_bytes.saturating_sub(left_bytes),
@@ -162,7 +164,8 @@ impl Session {
     /// waits for the records of evicted datafiles, which can take long on a large volume.
     async fn until_verified(&self, limit: WaitLimit, evicted_too: bool) -> Result<(), SettleError> {
         let unverified = self.mount.store.catalog().unverified();
-        let (mut last, mut progressed) = ((0, 0), Instant::now());
+        let mut last = (0, 0);
+        let mut progressed = Instant::now();
         loop {
             let waiting = unverified.get().datafiles.len();
             let is_complete = unverified.get().began_anew.is_none();
@@ -187,8 +190,8 @@ impl Session {
         }
     }
 
-    /// Waits until all datafiles meet the policy, as long as re-silvering can achieve that now. This includes older datafiles, which may have
-    /// lost shards since.
+    /// Waits until all datafiles meet the policy, as long as re-silvering can achieve that now. This includes older
+    /// datafiles, which may have lost shards since.
     async fn until_policy_holds(
         &self,
         pusher: &Pusher,
@@ -196,7 +199,8 @@ impl Session {
         allow_degraded: bool,
         waits: &(dyn Fn(usize) + Send + Sync),
     ) -> Result<Synced, SyncError> {
-        let (mut last_count, mut progressed) = (0, Instant::now());
+        let mut last_count = 0;
+        let mut progressed = Instant::now();
         loop {
             let status = pusher.status();
             let below = below_policy(&self.context, &status.below_policy).await;

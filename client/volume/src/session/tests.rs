@@ -149,7 +149,8 @@ async fn sync(session: &Session) -> Result<Synced, SyncError> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_synced_and_evicted_reads_back_equal() {
-    let (cluster, temp) = (FakeCluster::new("4+4", 1, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+4", 1, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let files: Vec<(String, Vec<u8>)> = (0..6)
         .map(|n| (format!("f{n}"), contents(n, 1_500_000)))
@@ -187,7 +188,8 @@ async fn what_is_synced_and_evicted_reads_back_equal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_m_shards_may_be_gone_corrupt_or_dead_and_are_reported() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let data = contents(1, 2_500_000);
     write(&session, "a", &data);
@@ -218,11 +220,12 @@ async fn any_m_shards_may_be_gone_corrupt_or_dead_and_are_reported() {
     session.stop().await;
 }
 
-/// A lost location came back and shards were moved. A mount that had read these datafiles before kept looking for them at the old places: every
-/// read was reconstructed, and intact shards were reported as missing.
+/// A lost location came back and shards were moved. A mount that had read these datafiles before kept looking for them
+/// at the old places: every read was reconstructed, and intact shards were reported as missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_that_moved_is_looked_for_once_and_not_reported() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let data = contents(1, 2_500_000);
     write(&session, "a", &data);
@@ -249,7 +252,8 @@ async fn a_shard_that_moved_is_looked_for_once_and_not_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_location_stops_neither_reads_nor_degraded_pushes() {
-    let (cluster, temp) = (FakeCluster::new("4+4", 1, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+4", 1, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let data = contents(2, 3_500_000);
     write(&session, "a", &data);
@@ -280,7 +284,8 @@ async fn a_dead_location_stops_neither_reads_nor_degraded_pushes() {
 /// A sync right after an agent returned failed with "below policy", a moment before re-silvering finished.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sync_waits_for_re_silver_that_is_under_way() {
-    let (cluster, temp) = (FakeCluster::new("4+4", 1, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+4", 1, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     cluster.set_trouble(&[1, 2, 3, 4], Some(Trouble::Down));
     write(&session, "a", &contents(3, 100_000));
@@ -305,7 +310,8 @@ async fn a_sync_waits_for_re_silver_that_is_under_way() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backend_that_never_answers_is_read_around() {
-    let (cluster, temp) = (FakeCluster::new("4+4", 1, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+4", 1, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let data = contents(12, 2_000_000);
     write(&session, "a", &data);
@@ -316,10 +322,12 @@ async fn a_backend_that_never_answers_is_read_around() {
     session.stop().await;
 }
 
-/// Real 0-db servers over TCP instead of backends in memory; a shard's pieces are deleted without the mount's knowledge.
+/// Real 0-db servers over TCP instead of backends in memory; a shard's pieces are deleted without the mount's
+/// knowledge.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn real_backends_hold_what_is_pushed() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let servers = CancellationToken::new();
     let media: Arc<dyn Media> = Arc::new(qsfs_disk::media::SimMedia::new());
     let mut engines = Vec::new();
@@ -389,7 +397,8 @@ async fn real_backends_hold_what_is_pushed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_backend_and_one_that_dies_mid_push_are_replaced() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 3), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 3);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let data = contents(3, 6_000_000);
     write(&session, "first", &data[..1000]);
@@ -409,7 +418,8 @@ async fn a_full_backend_and_one_that_dies_mid_push_are_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_answer_to_a_commit_is_asked_for() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     cluster.0.lock().lose_commit_answers = 2;
     write(&session, "a", &contents(4, 100_000));
@@ -421,8 +431,10 @@ async fn a_lost_answer_to_a_commit_is_asked_for() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_mount_finds_everything_and_pushes_on() {
-    let (cluster, temp) = (FakeCluster::new("4+4", 1, 2), tempfile::tempdir().unwrap());
-    let (first, second) = (contents(5, 4_000_000), contents(6, 2_000_000));
+    let cluster = FakeCluster::new("4+4", 1, 2);
+    let temp = tempfile::tempdir().unwrap();
+    let first = contents(5, 4_000_000);
+    let second = contents(6, 2_000_000);
     {
         let session = begin(&cluster, temp.path()).await;
         write(&session, "a", &first);
@@ -445,8 +457,10 @@ async fn a_killed_mount_finds_everything_and_pushes_on() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn takeover_with_the_key_alone_shows_the_last_push_and_fences_the_old_writer() {
-    let (cluster, temp) = (FakeCluster::new("4+4", 1, 2), tempfile::tempdir().unwrap());
-    let (old_dir, new_dir) = (temp.path().join("old"), temp.path().join("new"));
+    let cluster = FakeCluster::new("4+4", 1, 2);
+    let temp = tempfile::tempdir().unwrap();
+    let old_dir = temp.path().join("old");
+    let new_dir = temp.path().join("new");
     let data = contents(7, 5_000_000);
     let old = begin(&cluster, &old_dir).await;
     write(&old, "a", &data);
@@ -518,8 +532,10 @@ async fn takeover_with_the_key_alone_shows_the_last_push_and_fences_the_old_writ
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_superseded_writer_that_was_killed_keeps_its_data_aside() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
-    let (old_dir, new_dir) = (temp.path().join("old"), temp.path().join("new"));
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let old_dir = temp.path().join("old");
+    let new_dir = temp.path().join("new");
     let data = contents(8, 300_000);
     {
         let old = begin(&cluster, &old_dir).await;
@@ -549,13 +565,16 @@ async fn a_superseded_writer_that_was_killed_keeps_its_data_aside() {
     back.end(soon(), &|_| {}).await.unwrap();
 }
 
-/// While another client held the volume, the old one was mounted read-only. It saved the other's epoch as its own. From then on it took what it
-/// had never pushed for committed, and the other's datafiles for its own.
+/// While another client held the volume, the old one was mounted read-only. It saved the other's epoch as its own. From
+/// then on it took what it had never pushed for committed, and the other's datafiles for its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_does_not_mix_what_was_never_pushed_with_what_others_push() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
-    let (old_dir, new_dir) = (temp.path().join("old"), temp.path().join("new"));
-    let (ours, theirs) = (contents(8, 300_000), contents(9, 300_000));
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let old_dir = temp.path().join("old");
+    let new_dir = temp.path().join("new");
+    let ours = contents(8, 300_000);
+    let theirs = contents(9, 300_000);
     let old = begin(&cluster, &old_dir).await;
     write(&old, "a", &ours);
     sync(&old).await.unwrap();
@@ -594,11 +613,12 @@ async fn a_follower_does_not_mix_what_was_never_pushed_with_what_others_push() {
     back.end(soon(), &|_| {}).await.unwrap();
 }
 
-/// A mount was killed after metad had committed a datafile and before it was marked so. The next mount pushed it again, metad refused it because
-/// it existed, and this repeated for ever.
+/// A mount was killed after metad had committed a datafile and before it was marked so. The next mount pushed it again,
+/// metad refused it because it existed, and this repeated for ever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_committed_unnoticed_is_not_pushed_again() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("a");
     let data = contents(11, 300_000);
     let session = begin(&cluster, &dir).await;
@@ -627,8 +647,10 @@ async fn what_was_committed_unnoticed_is_not_pushed_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_begins_at_a_checkpoint_and_the_dead_are_released() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
-    let (dir, other) = (temp.path().join("a"), temp.path().join("b"));
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("a");
+    let other = temp.path().join("b");
     let data = contents(9, 4_000_000);
     let session = begin(&cluster, &dir).await;
     write(&session, "dead", &data);
@@ -641,7 +663,8 @@ async fn recovery_begins_at_a_checkpoint_and_the_dead_are_released() {
     write(&session, "b", &data[..80_000]);
     sync(&session).await.unwrap();
     let taken = {
-        let (store, filesystem) = (Arc::clone(session.local()), Arc::clone(&session.filesystem));
+        let store = Arc::clone(session.local());
+        let filesystem = Arc::clone(&session.filesystem);
         tokio::task::spawn_blocking(move || {
             checkpoint::take(&store, filesystem.namespace()).unwrap()
         })
@@ -672,11 +695,13 @@ async fn recovery_begins_at_a_checkpoint_and_the_dead_are_released() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_journals_are_released_without_listing_the_whole_volume_each_time() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     until("the listing begins at an earlier checkpoint", async || {
         write(&session, "a", b"text");
-        let (store, filesystem) = (Arc::clone(session.local()), Arc::clone(&session.filesystem));
+        let store = Arc::clone(session.local());
+        let filesystem = Arc::clone(&session.filesystem);
         let take = move || checkpoint::take(&store, filesystem.namespace()).unwrap();
         let taken = tokio::task::spawn_blocking(take).await.unwrap();
         sync(&session).await.unwrap();
@@ -694,7 +719,8 @@ async fn old_journals_are_released_without_listing_the_whole_volume_each_time() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_sees_what_the_writer_pushes_and_refuses_writes() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let data = contents(10, 200_000);
     let writer = begin(&cluster, &temp.path().join("w")).await;
     write(&writer, "a", &data);
@@ -730,7 +756,8 @@ async fn a_follower_sees_what_the_writer_pushes_and_refuses_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_local_copy_of_committed_data_is_read_from_its_shards() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let data = contents(11, 400_000);
     let session = begin(&cluster, temp.path()).await;
     write(&session, "a", &data);
@@ -752,7 +779,8 @@ async fn a_damaged_local_copy_of_committed_data_is_read_from_its_shards() {
 /// Unpushed data that the disk could not read was reported only after a sync had failed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_cannot_be_read_and_is_nowhere_else_is_reported_until_it_can() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let data = contents(12, 400_000);
     write(&session, "a", &data);

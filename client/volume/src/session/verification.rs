@@ -109,7 +109,8 @@ struct Verification<'a> {
 
 impl Verification<'_> {
     async fn run(mut self) {
-        let (mut pause, unverified) = (RETRY_PAUSES.0, self.mount.store.catalog().unverified());
+        let mut pause = RETRY_PAUSES.0;
+        let unverified = self.mount.store.catalog().unverified();
         loop {
             let problem = match self.round().await {
                 Ok(None) => break,
@@ -131,7 +132,8 @@ impl Verification<'_> {
         // Local copies first: writers may be waiting for their room.
         let mut unsettled = self.settle(self.left.iter().copied().collect()).await?;
         while let Some(after) = self.listed_to {
-            let (cluster, volume) = (&self.context.cluster, self.context.volume);
+            let cluster = &self.context.cluster;
+            let volume = self.context.volume;
             let page = cluster
                 .list_records(volume, Some(Stream::Data), after, RECORDS_PAGE)
                 .await?;
@@ -148,7 +150,8 @@ impl Verification<'_> {
     /// The evicted datafiles that files use and whose first shard is not found. One request for each is enough, because
     /// a stripe is deleted as a whole.
     async fn evicted_in_doubt(&self, mut records: Vec<EncodingRecord>) -> Vec<DatafileId> {
-        let (context, namespace) = (self.context, self.mount.filesystem.namespace());
+        let context = self.context;
+        let namespace = self.mount.filesystem.namespace();
         block_in_place(|| {
             records.retain(|record| {
                 context.store.catalog().get(record.datafile).is_none()
@@ -167,7 +170,8 @@ impl Verification<'_> {
         &mut self,
         datafiles: Vec<DatafileId>,
     ) -> Result<Option<(DatafileId, Unsettled)>, MetadError> {
-        let (context, mut unsettled) = (self.context, None);
+        let context = self.context;
+        let mut unsettled = None;
         for batch in datafiles.chunks(RECORDS_AT_ONCE) {
             let records = context.cluster.records(context.volume, batch).await?;
             let found = join_all(records.iter().map(|record| find_shards(context, record))).await;

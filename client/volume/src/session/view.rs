@@ -76,12 +76,11 @@ fn has_foreign_head(mount: &Mount, volume: &Volume) -> bool {
 impl Session {
     /// Applies changes of the settings, and publishes each view. The mount of a snapshot has no use for the tail.
     pub(super) fn watch_volume(&self, is_snapshot: bool) {
-        let (context, store, mount) = (
-            self.context.clone(),
-            Arc::clone(&self.store),
-            Arc::clone(&self.mount),
-        );
-        let (views, fsync) = (self.views.clone(), self.options.fsync);
+        let context = self.context.clone();
+        let store = Arc::clone(&self.store);
+        let mount = Arc::clone(&self.mount);
+        let views = self.views.clone();
+        let fsync = self.options.fsync;
         let watching = async move {
             loop {
                 let pause = match views.borrow().successor() {
@@ -91,7 +90,8 @@ impl Session {
                     None => FOLLOW_EVERY,
                 };
                 tokio::time::sleep(pause).await;
-                let (cluster, id) = (context.cluster.as_ref(), context.volume);
+                let cluster = context.cluster.as_ref();
+                let id = context.volume;
                 // A writer only looks for new settings and requests, which is not worth a round of Raft heartbeats.
                 let tail = match mount.pusher().is_some() && !views.borrow().has_request() {
                     true => cluster.tail_after_earlier_reads(id),

@@ -113,8 +113,8 @@ impl OpenData {
         self.bytes() - synced
     }
 
-    /// Makes what was appended before the call durable. After a failure every call fails until `store_again`: the kernel marks pages as
-    /// clean that it could not write.
+    /// Makes what was appended before the call durable. After a failure every call fails until `store_again`: the
+    /// kernel marks pages as clean that it could not write.
     pub fn sync(&self) -> std::io::Result<()> {
         let mut failed = self.sync_failed.lock();
         if *failed {
@@ -256,8 +256,8 @@ impl Active {
         *self.journal_at_risk.lock()
     }
 
-    /// Sync handles of all journals that are not sealed, and how far the newest is written. Holds the lock of the active journal, so that
-    /// none is missed on its way to the sealer.
+    /// Sync handles of all journals that are not sealed, and how far the newest is written. Holds the lock of the
+    /// active journal, so that none is missed on its way to the sealer.
     pub(super) fn journals_to_sync(
         &self,
         sealer: &Sealer,
@@ -276,8 +276,8 @@ impl Active {
         (handles, newest)
     }
 
-    /// Writes zeros after the ends of both datafiles. Appending then changes neither length nor blocks, which halves the time of a
-    /// small sync. It only saves time, so errors are left to the next append.
+    /// Writes zeros after the ends of both datafiles. Appending then changes neither length nor blocks, which halves
+    /// the time of a small sync. It only saves time, so errors are left to the next append.
     pub(super) fn fill_ahead(&self) {
         if let Some(journal) = self.journal.lock().as_mut()
             && journal.file.ahead_bytes() < ZEROS_MIN as u64
@@ -440,8 +440,8 @@ impl LocalStore {
         })
     }
 
-    /// Closes both active datafiles, which the sealer then seals: the journal first, then data, so that no sealed journal names data that
-    /// is not sealed.
+    /// Closes both active datafiles, which the sealer then seals: the journal first, then data, so that no sealed
+    /// journal names data that is not sealed.
     ///
     /// Waits while a checkpoint is taken: no later journal may be committed before it.
     pub fn rotate(&self) {
@@ -449,8 +449,8 @@ impl LocalStore {
         self.rotate_journal(false);
     }
 
-    /// As [`Self::rotate`]. Returns an id for the checkpoint that is taken next, lower than that of any later journal. Must be followed by
-    /// [`Self::close_checkpoint`] or [`Self::abandon_checkpoint`].
+    /// As [`Self::rotate`]. Returns an id for the checkpoint that is taken next, lower than that of any later journal.
+    /// Must be followed by [`Self::close_checkpoint`] or [`Self::abandon_checkpoint`].
     pub fn rotate_for_checkpoint(&self) -> DatafileId {
         self.checkpoint_gate.close();
         self.rotate_journal(true)

@@ -25,7 +25,8 @@ pub struct LocalFile {
     pub checkpoint: bool,
     /// Meta only: data datafiles that no file uses any more once this is the head.
     pub dead: Vec<DatafileId>,
-    /// Data only: whether it was written by compaction, so that nothing in it is at risk. Forgotten when the mount ends.
+    /// Data only: whether it was written by compaction, so that nothing in it is at risk. Forgotten when the mount
+    /// ends.
     pub copies: bool,
     pub(super) last_used: AtomicU64,
 }
@@ -123,8 +124,8 @@ impl Catalog {
         }
     }
 
-    /// Marks a datafile as not committed, because metad lost its record. `rename` runs while the file cannot be evicted. `None` if it is not
-    /// local.
+    /// Marks a datafile as not committed, because metad lost its record. `rename` runs while the file cannot be
+    /// evicted. `None` if it is not local.
     pub(super) fn set_sealed(
         &self,
         id: DatafileId,

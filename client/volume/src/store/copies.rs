@@ -1,5 +1,5 @@
-//! Datafiles for the data that compaction copies. They are separate from those that files are written to, because copied
-//! data changes less often.
+//! Datafiles for the data that compaction copies. They are separate from those that files are written to, because
+//! copied data changes less often.
 
 use super::append::OpenData;
 use super::layout::Stage;
@@ -96,7 +96,8 @@ impl CopyWriter {
         })
     }
 
-    /// Writes what was appended to the disk now, so that little is left for the sync. After an error, the datafile must be dropped.
+    /// Writes what was appended to the disk now, so that little is left for the sync. After an error, the datafile must
+    /// be dropped.
     pub fn write_out(&self) -> Result<(), StoreError> {
         let open = self.open();
         let written = open.file.write_out(0, open.bytes());

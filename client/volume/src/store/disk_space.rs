@@ -1,7 +1,7 @@
 //! Space on the local disk: refuses writes when there is none, and wakes the callers when some was freed.
 //!
-//! Nothing waits here. A refusal sends [`StoreEvent::SpaceWanted`], upon which the session evicts committed datafiles. A caller that can
-//! wait does so with [`LocalStore::room_made`] and tries again.
+//! Nothing waits here. A refusal sends [`StoreEvent::SpaceWanted`], upon which the session evicts committed datafiles.
+//! A caller that can wait does so with [`LocalStore::room_made`] and tries again.
 
 use super::{LocalStore, StoreEvent};
 use crate::space_check::{SpaceCheck, reserve_bytes};

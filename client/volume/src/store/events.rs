@@ -1,7 +1,7 @@
 //! What the store reports to the event loop of its mount.
 //!
-//! Events have no contents: the receiver looks at the state that they are about. An event that is pending already is therefore not
-//! queued again, so the queue never holds more than one of each kind, and none is lost.
+//! Events have no contents: the receiver looks at the state that they are about. An event that is pending already is
+//! therefore not queued again, so the queue never holds more than one of each kind, and none is lost.
 
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

@@ -11,10 +11,11 @@ use qsfs_zstor::id::Stream;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Moves the datafiles that were not pushed to `aside/LABEL/` with their checksums, and returns their paths. Does nothing if all are pushed.
+/// Moves the datafiles that were not pushed to `aside/LABEL/` with their checksums, and returns their paths. Does
+/// nothing if all are pushed.
 ///
-/// Also moves what is needed to read them: the journals before them, which hold the names of the files, and committed data that metad will
-/// drop because no committed journal names it, or has dropped (`released`).
+/// Also moves what is needed to read them: the journals before them, which hold the names of the files, and committed
+/// data that metad will drop because no committed journal names it, or has dropped (`released`).
 pub fn set_aside(
     media: &Arc<dyn Media>,
     dir: &StateDir,
@@ -48,7 +49,8 @@ pub fn set_aside(
     saved_records::keep_in(dir, &target);
     let mut moved = Vec::new();
     for name in names.iter().filter(goes) {
-        let (from, to) = (dir.datafile(*name), target.join(name.file_name()));
+        let from = dir.datafile(*name);
+        let to = target.join(name.file_name());
         let side = dir.page_sums(name.id);
         if name.stream == Stream::Data && media.exists(&side) {
             let to = target.join(side.file_name().unwrap_or_default());

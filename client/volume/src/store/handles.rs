@@ -110,7 +110,8 @@ impl Handle {
     }
 }
 
-/// Reads `buf` at `offset` of a file of `bytes` bytes and verifies every page touched. `sums` returns the checksums of a range of pages.
+/// Reads `buf` at `offset` of a file of `bytes` bytes and verifies every page touched. `sums` returns the checksums of
+/// a range of pages.
 pub fn read_verified(
     path: &Path,
     file: &dyn MediaFile,
@@ -134,10 +135,8 @@ pub fn read_verified(
             what,
         });
     };
-    let (from, to) = (
-        offset / page * page,
-        end.div_ceil(page).saturating_mul(page).min(bytes),
-    );
+    let from = offset / page * page;
+    let to = end.div_ceil(page).saturating_mul(page).min(bytes);
     let index = |at: u64| usize::try_from(at / page).unwrap_or(usize::MAX);
     let sums = sums(index(from)..index(to.div_ceil(page) * page)).unwrap_or_default();
     if sums.len() as u64 != (to - from).div_ceil(page) {

@@ -17,7 +17,8 @@
 //! STATE/stranded                     exists if metad may have a report about this directory ([`crate::stranded`])
 //! ```
 //!
-//! The last suffix is the [`Stage`] of the datafile. The push queue is derived from it at every start, so it survives a restart.
+//! The last suffix is the [`Stage`] of the datafile. The push queue is derived from it at every start, so it survives a
+//! restart.
 
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Opening the store, after a clean end or a crash.
 //!
-//! Datafiles that were open when the process or machine stopped are scanned: every journal record must parse, and all data that it names in
-//! an unsealed datafile must match the record's checksum. The journal is cut at the first record that fails, so that a prefix of the
-//! operations remains. Then all open datafiles are sealed.
+//! Datafiles that were open when the process or machine stopped are scanned: every journal record must parse, and all
+//! data that it names in an unsealed datafile must match the record's checksum. The journal is cut at the first record
+//! that fails, so that a prefix of the operations remains. Then all open datafiles are sealed.
 //!
 //! Journals are cut durably before data is sealed, so that a crash in between changes nothing.
 //!
@@ -346,7 +346,8 @@ impl Scan<'_> {
             .and_then(|()| self.media.sync_dir(&self.dir.datafiles()));
         renamed.map_err(|source| io_error("rename", path, source))?;
         let last_used = AtomicU64::new(0);
-        let (checkpoint, dead) = (false, Vec::new());
+        let checkpoint = false;
+        let dead = Vec::new();
         self.catalog.insert(LocalFile {
             name,
             bytes,
@@ -362,8 +363,8 @@ impl Scan<'_> {
     }
 }
 
-/// Writes all bytes again and returns their checksums. After a failed sync the kernel may have marked pages as clean that it could not write:
-/// they read well, but no later sync would store them.
+/// Writes all bytes again and returns their checksums. After a failed sync the kernel may have marked pages as clean
+/// that it could not write: they read well, but no later sync would store them.
 fn renew(file: &dyn MediaFile, bytes: u64) -> std::io::Result<Vec<u32>> {
     let mut sums = PageSums::new();
     let mut buf = vec![0; SUM_BYTES];
@@ -388,7 +389,8 @@ pub fn write_page_sums(
     bytes: u64,
     sums: &[u32],
 ) -> Result<(), StoreError> {
-    let (path, parent) = (dir.page_sums(id), dir.datafiles());
+    let path = dir.page_sums(id);
+    let parent = dir.datafiles();
     super::sealer::write_side_file(media, &path, bytes, sums)
         .map_err(|source| io_error("write", &path, source))?;
     media

@@ -1,7 +1,7 @@
 //! Page checksums of data datafiles: a CRC-32 per 4 KiB page, so that every read detects local bit rot.
 //!
-//! The checksums of an open datafile are in memory. When it is sealed they are written to a side file, which is durable before the
-//! datafile is renamed to `.sealed`:
+//! The checksums of an open datafile are in memory. When it is sealed they are written to a side file, which is durable
+//! before the datafile is renamed to `.sealed`:
 //!
 //! ```text
 //! 0       8        16            24                24+4n   28+4n
@@ -115,7 +115,8 @@ pub fn decode(raw: &[u8]) -> Result<(u64, Vec<u32>), PageSumsError> {
         bytes.copy_from_slice(&raw[at..at + 8]);
         u64::from_le_bytes(bytes)
     };
-    let (bytes, pages) = (word(8), word(16));
+    let bytes = word(8);
+    let pages = word(16);
     if pages != bytes.div_ceil(PAGE_BYTES as u64) {
         return Err(PageSumsError::Damaged);
     }

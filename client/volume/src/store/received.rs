@@ -1,6 +1,7 @@
 //! Data that a follower has received from the tail of the writer, in `STATE/received/`.
 //!
-//! The directory also says that the namespace has operations which no local journal has. The next mount then rebuilds it.
+//! The directory also says that the namespace has operations which no local journal has. The next mount then rebuilds
+//! it.
 
 use super::append::OpenData;
 use super::ids::first_id_after;
@@ -46,7 +47,8 @@ impl LocalStore {
         remove_all(self.media.as_ref(), &self.dir)
     }
 
-    /// Appends what is new of these bytes. If those before them are missing, the datafile is committed, and they are not needed.
+    /// Appends what is new of these bytes. If those before them are missing, the datafile is committed, and they are
+    /// not needed.
     pub(crate) fn receive(
         &self,
         id: DatafileId,

@@ -1,8 +1,9 @@
 //! Resumes the store after a failed sync.
 //!
-//! After a failed fsync the kernel marks pages as clean that it could not write: the next fsync would succeed although data is missing on
-//! the disk. So the store stops. All bytes that are not known to be durable are read back, verified, written again and synced; then the
-//! store resumes. Bytes that do not verify any more are lost, and the next mount names them.
+//! After a failed fsync the kernel marks pages as clean that it could not write: the next fsync would succeed although
+//! data is missing on the disk. So the store stops. All bytes that are not known to be durable are read back, verified,
+//! written again and synced; then the store resumes. Bytes that do not verify any more are lost, and the next mount
+//! names them.
 
 use super::{LocalStore, StoreEvent, datafile_error};
 use qsfs_fs::store_api::StoreError;

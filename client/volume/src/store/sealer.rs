@@ -354,7 +354,8 @@ impl LocalStore {
     }
 
     fn rename_sealed(&self, from: &std::path::Path, name: DatafileName) -> Result<(), StoreError> {
-        let (to, dir) = (self.dir.datafile(name), self.dir.datafiles());
+        let to = self.dir.datafile(name);
+        let dir = self.dir.datafiles();
         // It is renamed already if an earlier attempt could not sync the directory.
         if self.media.exists(from) || !self.media.exists(&to) {
             self.media
@@ -375,7 +376,8 @@ impl LocalStore {
         self.sealer.has_checkpoint()
     }
 
-    /// Waits until everything that was closed before the call is sealed. Returns false if the deadline passed or the store is stopping.
+    /// Waits until everything that was closed before the call is sealed. Returns false if the deadline passed or the
+    /// store is stopping.
     pub fn wait_sealed(&self, deadline: Instant) -> Result<bool, StoreError> {
         let mut state = self.sealer.state.lock();
         let wanted = state.queued;

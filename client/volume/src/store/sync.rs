@@ -1,6 +1,7 @@
 //! Group commit: one round of fdatasync serves all callers that wait.
 //!
-//! A caller needs a round that *starts* after its call. The first caller that waits runs the round; the others sleep until it ends.
+//! A caller needs a round that *starts* after its call. The first caller that waits runs the round; the others sleep
+//! until it ends.
 
 use super::{LocalStore, datafile_error, io_error};
 use parking_lot::{Condvar, Mutex};
@@ -51,8 +52,8 @@ impl LocalStore {
         }
     }
 
-    /// Syncs data, then journals. A journal record may be synced although the data it names came too late for the round. If power fails
-    /// then, the next open cuts the record: it was not acknowledged.
+    /// Syncs data, then journals. A journal record may be synced although the data it names came too late for the
+    /// round. If power fails then, the next open cuts the record: it was not acknowledged.
     fn sync_round(&self) -> Result<(), StoreError> {
         self.counters.sync_rounds.fetch_add(1, Ordering::Relaxed);
         // Before the data is synced: all data that the journals name up to here is appended.

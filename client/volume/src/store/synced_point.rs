@@ -1,8 +1,9 @@
 //! The synced point: how far the journal, and all data it names, is known to be durable.
 //!
-//! After every round of syncs the point it reached is written to a file of its own, which is not synced. After a killed process it is exact,
-//! after a power cut it may be older, and it is never too new. At the next open, bytes before the point that do not verify are damage and
-//! an error; bytes after it that do not verify were never acknowledged and are cut.
+//! After every round of syncs the point it reached is written to a file of its own, which is not synced. After a killed
+//! process it is exact, after a power cut it may be older, and it is never too new. At the next open, bytes before the
+//! point that do not verify are damage and an error; bytes after it that do not verify were never acknowledged and are
+//! cut.
 //!
 //! ```text
 //! 0       8         16       24      28

@@ -94,8 +94,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
-    /// Power fails at any moment. The store then holds a prefix of the operations, at least up to the last sync, and every byte of them can be
-    /// read.
+    /// Power fails at any moment. The store then holds a prefix of the operations, at least up to the last sync, and
+    /// every byte of them can be read.
     #[test]
     fn after_a_power_cut_there_is_a_prefix(steps in steps(), after in 0_u64..160, seed in any::<u64>()) {
         let sim = SimMedia::new();
@@ -159,8 +159,9 @@ enum Harm {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
-    /// The process was killed, then a local file was damaged. Either opening fails and names it, or everything that was synced is there, and reads
-    /// of damaged bytes fail. A cut or flipped `.open` datafile once lost synced data without an error.
+    /// The process was killed, then a local file was damaged. Either opening fails and names it, or everything that was
+    /// synced is there, and reads of damaged bytes fail. A cut or flipped `.open` datafile once lost synced data
+    /// without an error.
     #[test]
     fn harm_after_a_kill_never_costs_what_was_synced_in_silence(
         steps in steps(),
@@ -457,8 +458,8 @@ fn a_fenced_store_takes_no_writes() {
     store.stop();
 }
 
-/// Found by a follower that missed a file: a sync returned before the datafile that it had sealed was in the push queue, and so did not wait
-/// for it.
+/// Found by a follower that missed a file: a sync returned before the datafile that it had sealed was in the push
+/// queue, and so did not wait for it.
 #[test]
 fn a_sealed_datafile_can_be_taken_when_the_wait_for_it_ends() {
     for _ in 0..200 {

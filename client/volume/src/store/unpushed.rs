@@ -1,4 +1,5 @@
-//! Finds the datafiles that are not committed, for the tail. It looks in the order in which they move on, so that none is missed.
+//! Finds the datafiles that are not committed, for the tail. It looks in the order in which they move on, so that none
+//! is missed.
 
 use super::append::meta_header;
 use super::layout::Stage;
@@ -78,10 +79,8 @@ impl LocalStore {
             .get(&id)
             .map(|open| (open.bytes(), open.first_byte_ms()));
         if let Some((bytes, first_byte_ms)) = open {
-            let (limit, age_ms) = (
-                self.settings().datafile_bytes,
-                super::now_ms().abs_diff(first_byte_ms),
-            );
+            let limit = self.settings().datafile_bytes;
+            let age_ms = super::now_ms().abs_diff(first_byte_ms);
             return Some(UnpushedData {
                 bytes,
                 closed: bytes >= limit,

@@ -1,5 +1,5 @@
-//! Data that is not committed and cannot be read from the local disk. No shard can replace it, so it is reported from the first failed read
-//! until it can be read again.
+//! Data that is not committed and cannot be read from the local disk. No shard can replace it, so it is reported from
+//! the first failed read until it can be read again.
 
 use super::{LocalStore, StoreEvent};
 use parking_lot::Mutex;

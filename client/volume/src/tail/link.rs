@@ -16,7 +16,8 @@ use rand::seq::SliceRandom;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Enough for an election. It must be much shorter than the time after which agents remove a segment that is not listed.
+/// Enough for an election. It must be much shorter than the time after which agents remove a segment that is not
+/// listed.
 const SET_LOG_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(crate) struct TailLink {

@@ -46,7 +46,8 @@ impl TailPace {
         allowed: Duration,
         round_trip: Duration,
     ) {
-        let (is_full, size_before) = (bytes >= self.entry_bytes, self.entry_bytes);
+        let is_full = bytes >= self.entry_bytes;
+        let size_before = self.entry_bytes;
         // On a long path, larger entries are the only way to use the link.
         let goal = ENTRY_TIME + round_trip * 4;
         if time.max(allowed) > 2 * goal {
@@ -69,7 +70,8 @@ mod tests {
 
     /// The pace after some entries over a link with this rate for each copy.
     fn settled(bytes_per_s: f64, round_trip_ms: u64) -> TailPace {
-        let (mut pace, round_trip) = (TailPace::default(), Duration::from_millis(round_trip_ms));
+        let mut pace = TailPace::default();
+        let round_trip = Duration::from_millis(round_trip_ms);
         for _ in 0..8 {
             let bytes = pace.entry_bytes();
             let time = round_trip + Duration::from_secs_f64(bytes as f64 / bytes_per_s);

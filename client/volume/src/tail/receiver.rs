@@ -1,7 +1,8 @@
-//! Applies the tail of another writer, and keeps its items until they are committed. A takeover makes them this mount's own.
+//! Applies the tail of another writer, and keeps its items until they are committed. A takeover makes them this mount's
+//! own.
 //!
-//! If a tail is discarded, the volume continues from an earlier state than its followers show. They notice because every writer sends
-//! and pushes everything after the head, and what they get twice must be the same.
+//! If a tail is discarded, the volume continues from an earlier state than its followers show. They notice because
+//! every writer sends and pushes everything after the head, and what they get twice must be the same.
 //!
 //! A tail may also be of another history than the head, if its writer was put back to an earlier image. Such a tail
 //! begins before the head, so it has the last operation of the head in another version, and nothing after that is

@@ -1,4 +1,5 @@
-//! The task of a writer that sends its tail. It works in rounds: sync the local disk, then send all operations up to there.
+//! The task of a writer that sends its tail. It works in rounds: sync the local disk, then send all operations up to
+//! there.
 
 use super::TailOptions;
 use super::link::TailLink;
@@ -25,8 +26,8 @@ const ROUND_EVERY: Duration = Duration::from_millis(200);
 const METAD_RETRY: Duration = Duration::from_secs(2);
 /// Time between two looks at a push that the tail waits for.
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(20);
-/// A journal with so many bytes in the tail is sealed, because only its commit frees them. It is a little less than a datafile of the
-/// default size, which is sealed with it.
+/// A journal with so many bytes in the tail is sealed, because only its commit frees them. It is a little less than a
+/// datafile of the default size, which is sealed with it.
 const SEAL_BYTES: u64 = 60 << 20;
 /// Time after which a segment is dropped if all of it is committed.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -146,7 +147,8 @@ impl Replicator {
         self.tidy().await;
         let remote = self.is_remote();
         let on = remote || !(self.options.off || self.context.backends.hosted().is_empty());
-        let (begun_ms, newest) = (now_ms(), self.namespace.applied_sequence());
+        let begun_ms = now_ms();
+        let newest = self.namespace.applied_sequence();
         let store = Arc::clone(&self.context.store);
         let is_pushed = store.unpushed_journals().is_empty();
         if is_pushed {
@@ -237,7 +239,8 @@ impl Replicator {
         let sent = self.writer.append(journal, &batch.items).await;
         let due_us =
             (sent.as_ref().unwrap_or(&0) * 1_000_000).checked_div(self.options.bytes_per_s);
-        let (time, allowed) = (begun.elapsed(), Duration::from_micros(due_us.unwrap_or(0)));
+        let time = begun.elapsed();
+        let allowed = Duration::from_micros(due_us.unwrap_or(0));
         if sent.is_ok() {
             let members = self.writer.members().iter();
             let round_trips =

@@ -1,4 +1,5 @@
-//! Reads the items of the tail from the local store: each journal record that is not committed, after the data that it names.
+//! Reads the items of the tail from the local store: each journal record that is not committed, after the data that it
+//! names.
 //!
 //! A datafile is sent from its beginning and without holes, until it is committed.
 
@@ -12,8 +13,8 @@ use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// If most of a closed datafile is not sent yet, and at least so many bytes, the tail waits for its push. Sending it twice would only slow
-/// down both.
+/// If most of a closed datafile is not sent yet, and at least so many bytes, the tail waits for its push. Sending it
+/// twice would only slow down both.
 const LEFT_TO_PUSH_BYTES: u64 = 4 << 20;
 /// Most bytes that an item takes besides its contents.
 const ITEM_OVERHEAD_BYTES: usize = 40;
@@ -38,7 +39,8 @@ pub(super) struct BatchLimits {
 pub(super) struct TailBatch {
     pub(super) items: Vec<TailItem>,
     pub(super) bytes: usize,
-    /// Time of an operation that is not younger than any that is left, in ms since the Unix epoch; `None` if none is left.
+    /// Time of an operation that is not younger than any that is left, in ms since the Unix epoch; `None` if none is
+    /// left.
     pub(super) rest_since_ms: Option<u64>,
     /// Whether the open datafile must be sealed, because the rest waits for its push.
     pub(super) wants_seal: bool,
@@ -96,7 +98,8 @@ impl TailSource {
             {
                 let frame = frame.map_err(TailError::local)?;
                 let operation = Operation::decode(&frame.payload).map_err(TailError::local)?;
-                let (sequence, time) = (operation.sequence, operation.time);
+                let sequence = operation.sequence;
+                let time = operation.time;
                 if sequence > limits.sequence {
                     return Ok(TailBatch {
                         rest_since_ms: None,
@@ -146,7 +149,8 @@ impl TailSource {
         batch: &mut TailBatch,
     ) -> Result<bool, TailError> {
         for extent in extents {
-            let (id, end) = (extent.datafile, extent.offset + u64::from(extent.bytes));
+            let id = extent.datafile;
+            let end = extent.offset + u64::from(extent.bytes);
             let sent = self.sent.get(&id).copied().unwrap_or(0);
             let Some(file) = self.store.unpushed_data(id).filter(|_| sent < end) else {
                 continue;

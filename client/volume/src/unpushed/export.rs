@@ -101,7 +101,8 @@ impl Export<'_> {
     }
 
     fn put(&mut self, changed: &ChangedFile) -> Result<(), ExportError> {
-        let (path, attributes) = (&changed.path, &changed.attributes);
+        let path = &changed.path;
+        let attributes = &changed.attributes;
         if attributes.kind() == libc::S_IFDIR {
             return self.directory(path);
         }
@@ -185,7 +186,8 @@ impl Export<'_> {
 
     /// Copies the contents and keeps holes.
     fn copy(&mut self, part: &Path, attributes: &Attributes) -> Result<(), ExportError> {
-        let (ino, filesystem) = (attributes.ino, &self.from.filesystem);
+        let ino = attributes.ino;
+        let filesystem = &self.from.filesystem;
         let file = File::options()
             .write(true)
             .create_new(true)
@@ -221,7 +223,8 @@ impl Export<'_> {
     ) -> Result<(), ExportError> {
         let mut mode = attributes.mode & 0o7777;
         if self.is_root {
-            let (uid, gid) = (Uid::from_raw(attributes.uid), Gid::from_raw(attributes.gid));
+            let uid = Uid::from_raw(attributes.uid);
+            let gid = Gid::from_raw(attributes.gid);
             rustix::fs::chownat(CWD, to, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         } else {
             // The file would run with the rights of the exporting user, not of its owner.

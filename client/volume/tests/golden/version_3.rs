@@ -48,7 +48,8 @@ fn quota(limits: Option<QuotaLimits>, counting: bool) -> Action {
 
 /// The operations after those of version 2.
 fn later_operations() -> Vec<Operation> {
-    let (directory, members) = (Ino(2), vec![Ino(11)]);
+    let directory = Ino(2);
+    let members = vec![Ino(11)];
     let limits = QuotaLimits {
         bytes: 1 << 20,
         files: 9,

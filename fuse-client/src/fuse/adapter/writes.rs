@@ -27,7 +27,8 @@ impl Adapter {
         data: &[u8],
         reply: ReplyWrite,
     ) {
-        let (outcome, bytes) = (write.write(data), data.len());
+        let outcome = write.write(data);
+        let bytes = data.len();
         if wait_for_space(&outcome).is_some() {
             return self.repeat_write(request, write, data.to_vec(), outcome, reply);
         }
@@ -52,7 +53,9 @@ impl Adapter {
         reply: ReplyWrite,
     ) {
         let wait = self.begin_waiting(request, &write);
-        let (retry, write, bytes) = (self.write_retry.clone(), Arc::new(write), data.len());
+        let retry = self.write_retry.clone();
+        let write = Arc::new(write);
+        let bytes = data.len();
         let again = Arc::clone(&write);
         let repeating = async move {
             let Some(outcome) = retry
@@ -147,7 +150,8 @@ impl WriteRequest {
         ) else {
             return reply.error(errno);
         };
-        let (notifier, file) = (Arc::clone(&self.notifier), self.file);
+        let notifier = Arc::clone(&self.notifier);
+        let file = self.file;
         let dropping = self.runtime.spawn_blocking(move || {
             if let Some(Err(error)) = notifier
                 .get()

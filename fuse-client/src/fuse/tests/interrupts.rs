@@ -156,9 +156,8 @@ fn an_interrupted_write_has_written_what_it_reports() {
     let Some(mounted) = Mounted::new() else {
         return;
     };
-    let (store, size) = (&mounted.store, || {
-        fs::read(mounted.path.join("file")).unwrap().len()
-    });
+    let store = &mounted.store;
+    let size = || fs::read(mounted.path.join("file")).unwrap().len();
     let interrupt = |code| {
         let mounted = &mounted;
         move |signal| Waiting::start(mounted, "file", code, &store.appends).interrupt(signal)

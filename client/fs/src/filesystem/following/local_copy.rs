@@ -77,7 +77,8 @@ impl LocalCopy {
         let (_, mut at) = self.progress();
         self.scratch.write_all_at(data, self.region_start + at)?;
         for block in data.chunks(BLOCK_BYTES) {
-            let (bytes, crc) = (block.len(), crc32fast::hash(block));
+            let bytes = block.len();
+            let crc = crc32fast::hash(block);
             self.blocks.write().push(CopiedBlock {
                 start,
                 at,
@@ -114,7 +115,8 @@ impl LocalCopy {
                 );
                 return false;
             }
-            let (from, to) = (block.start.max(offset), block.end().min(end));
+            let from = block.start.max(offset);
+            let to = block.end().min(end);
             buffer[index(from - offset)..index(to - offset)]
                 .copy_from_slice(&data[index(from - block.start)..index(to - block.start)]);
         }
@@ -125,7 +127,8 @@ impl LocalCopy {
 impl Drop for LocalCopy {
     fn drop(&mut self) {
         let punch = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        let (start, bytes) = (self.region_start, region_bytes(self.bytes));
+        let start = self.region_start;
+        let bytes = region_bytes(self.bytes);
         // If this fails, the space returns with that of the last copy.
         let _ = fallocate(
             &*self.scratch,
@@ -174,7 +177,8 @@ impl<'a> Copier<'a> {
         let mut has_copied = false;
         for file in retained.in_use(open_files) {
             let attributes = file.attributes();
-            let (ino, copy) = (attributes.ino, file.copy.get());
+            let ino = attributes.ino;
+            let copy = file.copy.get();
             let missing_bytes = copy.map_or(attributes.allocated, LocalCopy::missing_bytes);
             let rests = |failed: &Instant| failed.elapsed() < RETRY_AFTER;
             if missing_bytes == 0 || self.failed.get(&ino).is_some_and(rests) {

@@ -86,9 +86,12 @@ mod tests {
 
     #[test]
     fn a_removed_name_is_found_only_while_the_kernel_may_have_an_outdated_path() {
-        let (ttl, now) = (Duration::from_secs(1), Instant::now());
+        let ttl = Duration::from_secs(1);
+        let now = Instant::now();
         let names = RemovedNames::new(ttl);
-        let (link, directory, file) = (Ino(2), Ino(3), Ino(4));
+        let link = Ino(2);
+        let directory = Ino(3);
+        let file = Ino(4);
         names.redirect(link, now);
         names.add(directory, b"a", file, now);
         assert_eq!(names.find(directory, b"a", now), None);

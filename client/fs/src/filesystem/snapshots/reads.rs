@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_is_being_read_until_a_pause_after_its_last_handle() {
-        let (reads, begun) = (SnapshotReads::default(), Instant::now());
+        let reads = SnapshotReads::default();
+        let begun = Instant::now();
         reads.open(3, b"s".to_vec(), begun);
         reads.open(3, b"s".to_vec(), begun);
         reads.add_directory(7, 3);

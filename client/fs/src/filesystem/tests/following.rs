@@ -13,12 +13,14 @@ struct Pair {
 
 impl Pair {
     fn new() -> Self {
-        let (dir, store) = (scratch(), Arc::new(MemoryStore::new(1 << 20)));
+        let dir = scratch();
+        let store = Arc::new(MemoryStore::new(1 << 20));
         let open = |name, read_only| {
             let namespace = Namespace::open(&dir.path().join(name)).unwrap();
             filesystem(namespace, &store, read_only)
         };
-        let (writer, follower) = (open("writer", false), open("follower", true));
+        let writer = open("writer", false);
+        let follower = open("follower", true);
         follower.watch_replay(Duration::ZERO).unwrap();
         Self {
             store,
@@ -61,7 +63,8 @@ impl Pair {
 
 #[test]
 fn a_large_file_stays_whole_while_it_is_removed_in_steps() {
-    let (pair, extents) = (Pair::new(), REAP_EXTENTS + 10);
+    let pair = Pair::new();
+    let extents = REAP_EXTENTS + 10;
     let ino = pair.open_new(b"large", extents);
     pair.writer.unlink(Ino::ROOT, b"large", at(2)).unwrap();
     pair.follow(|| assert_eq!(pair.data(ino).len(), extents));
@@ -92,7 +95,8 @@ fn open_files_outlast_a_checkpoint_and_others_become_stale() {
 
 #[test]
 fn open_files_outlast_the_return_to_a_snapshot() {
-    let (pair, now) = (Pair::new(), at(2).now);
+    let pair = Pair::new();
+    let now = at(2).now;
     let returning = pair.open_new(b"returning", 2);
     pair.writer.create_snapshot(b"old", false, now).unwrap();
     pair.writer.unlink(Ino::ROOT, b"returning", at(2)).unwrap();

@@ -525,7 +525,8 @@ impl Model {
             let _ = write!(text, " acl {acl:?}");
         }
         for (name, value) in &inode.xattrs {
-            let (name, first) = (name.escape_ascii(), value.first());
+            let name = name.escape_ascii();
+            let first = value.first();
             let _ = write!(text, " {name}={}x{first:?}", value.len());
         }
         match &inode.node {

@@ -40,7 +40,8 @@ fn quota_steps() -> impl Strategy<Value = Vec<QuotaStep>> {
 
 /// All directories and files that can be reached, directories first.
 fn tree(fs: &FileSystem) -> (Vec<Ino>, Vec<Ino>) {
-    let (mut directories, mut files) = (vec![Ino::ROOT], BTreeSet::new());
+    let mut directories = vec![Ino::ROOT];
+    let mut files = BTreeSet::new();
     let mut next = 0;
     while let Some(&directory) = directories.get(next) {
         next += 1;
@@ -231,7 +232,8 @@ fn entries_of_a_refused_directory_cannot_be_renamed_into_its_copy() {
         let (parent, name) = place_of(&fs, &file);
         fs.mknod(parent, name, libc::S_IFREG, 0, at(1)).unwrap();
         for path in ["tree", "tree/sub", "tree/sub/file", "tree/sub/empty"] {
-            let (from, to) = (format!("{from}/{path}"), format!("{to}/{path}"));
+            let from = format!("{from}/{path}");
+            let to = format!("{to}/{path}");
             assert_eq!(
                 rename(&fs, &from, &to, RenameMode::NoReplace),
                 Err(Errno::EXDEV),

@@ -170,12 +170,11 @@ fn replay_skips_known_records_and_refuses_gaps() {
 #[test]
 fn a_checkpoint_that_is_loaded_in_several_parts_is_whole_and_must_be_in_order() {
     let (fs, _store, dir) = fresh(1 << 20);
-    let (ino, caller) = (file(&fs, b"a"), Caller::current());
+    let ino = file(&fs, b"a");
+    let caller = Caller::current();
     for number in 0..600_u32 {
-        let (name, value) = (
-            format!("user.{number}"),
-            number.to_le_bytes().repeat(16_000),
-        );
+        let name = format!("user.{number}");
+        let value = number.to_le_bytes().repeat(16_000);
         fs.setxattr(
             ino,
             name.as_bytes(),
@@ -188,10 +187,8 @@ fn a_checkpoint_that_is_loaded_in_several_parts_is_whole_and_must_be_in_order() 
     let dump = |namespace: &Namespace| -> Vec<_> {
         namespace.dump().unwrap().map(Result::unwrap).collect()
     };
-    let (batches, other) = (
-        dump(fs.namespace()),
-        Namespace::open(&dir.path().join("other")).unwrap(),
-    );
+    let batches = dump(fs.namespace());
+    let other = Namespace::open(&dir.path().join("other")).unwrap();
     let mut loader = other.load().unwrap();
     loader.rows(&batches[1]).unwrap();
     let refused = loader.rows(&batches[0]).unwrap_err().to_string();
@@ -348,7 +345,9 @@ fn what_many_threads_did_at_once_replays_to_the_same_rows() {
 fn what_was_removed_answers_until_the_kernel_forgets_it() {
     let (fs, _store, _dir) = fresh(1 << 20);
     let dir = |name: &[u8]| fs.mkdir(Ino::ROOT, name, 0o755, at(5)).unwrap().ino;
-    let (removed, replaced, other) = (dir(b"removed"), dir(b"replaced"), dir(b"other"));
+    let removed = dir(b"removed");
+    let replaced = dir(b"replaced");
+    let other = dir(b"other");
     let unlinked = fs.mknod(Ino::ROOT, b"f", libc::S_IFREG | 0o600, 0, at(5));
     let unlinked = unlinked.unwrap().ino;
     let handle = fs.opendir(removed).unwrap();
@@ -415,7 +414,8 @@ fn extended_attributes_are_limited_by_what_can_be_listed() {
 #[test]
 fn shared_bytes_keep_their_datafile_alive_until_the_last_file_goes() {
     let (fs, store, _dir) = fresh(1000);
-    let (first, second) = (file(&fs, b"a"), file(&fs, b"b"));
+    let first = file(&fs, b"a");
+    let second = file(&fs, b"b");
     fs.write(first, 0, &[1; 2500], false, at(6)).unwrap();
     let journal = store.journal().len();
     let copied = fs.copy_range((first, 100), (second, 7), 1 << 40, false, at(7));
@@ -441,7 +441,8 @@ fn shared_bytes_keep_their_datafile_alive_until_the_last_file_goes() {
 #[test]
 fn copies_of_many_extents_are_split() {
     let (fs, _store, _dir) = fresh(1 << 20);
-    let (from, to) = (file(&fs, b"a"), file(&fs, b"b"));
+    let from = file(&fs, b"a");
+    let to = file(&fs, b"b");
     for index in (0..10_000u64).rev() {
         fs.write(from, index * 10, &[3; 4], false, at(6)).unwrap();
     }

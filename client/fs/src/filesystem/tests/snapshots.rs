@@ -123,7 +123,8 @@ fn a_restore_that_an_older_schedule_has_disturbed_ends_in_a_whole_tree() {
 #[test]
 fn a_hold_survives_a_replay_and_keeps_the_snapshot_until_it_is_released() {
     let (first, store, dir) = fresh(1000);
-    let (number, now) = (snapshot(&first, "s"), at(4).now);
+    let number = snapshot(&first, "s");
+    let now = at(4).now;
     first.hold_snapshot(b"s", true, now).unwrap();
     let fs = filesystem(
         replayed(&dir.path().join("next"), &store.journal()),
@@ -144,9 +145,11 @@ fn a_hold_survives_a_replay_and_keeps_the_snapshot_until_it_is_released() {
 fn every_way_to_read_a_removed_snapshot_fails_with_estale() {
     let (fs, _store, _dir) = fresh(1000);
     let today = file(&fs, "f", b"contents");
-    let (number, now) = (snapshot(&fs, "s"), at(4).now);
+    let number = snapshot(&fs, "s");
+    let now = at(4).now;
     snapshot(&fs, "unread");
-    let (root, old) = (Ino::ROOT.in_snapshot(number), today.in_snapshot(number));
+    let root = Ino::ROOT.in_snapshot(number);
+    let old = today.in_snapshot(number);
     let handle = fs.opendir(root).unwrap();
     assert!(!fs.remove_unused_snapshot(number, now).unwrap());
     fs.remove_snapshot(b"s", now).unwrap();
@@ -172,7 +175,8 @@ fn every_way_to_read_a_removed_snapshot_fails_with_estale() {
 #[test]
 fn a_diff_has_no_limit() {
     let (fs, _store, _dir) = fresh(1000);
-    let (ino, number) = (file(&fs, "f", b""), snapshot(&fs, "s"));
+    let ino = file(&fs, "f", b"");
+    let number = snapshot(&fs, "s");
     let directory = fs.mkdir(Ino::ROOT, b"d", 0o755, at(4)).unwrap().ino;
     for name in 0..crate::namespace::CHANGES_MAX {
         fs.link(ino, directory, name.to_string().as_bytes(), at(4))
@@ -222,7 +226,8 @@ fn a_removed_file_with_many_extents_is_measured() {
 
 /// What a user sees at each path of a tree.
 fn described(fs: &Arc<FileSystem>, root: Ino) -> BTreeMap<Vec<u8>, String> {
-    let (mut found, mut pending) = (BTreeMap::new(), vec![(b".".to_vec(), root)]);
+    let mut found = BTreeMap::new();
+    let mut pending = vec![(b".".to_vec(), root)];
     while let Some((path, ino)) = pending.pop() {
         let file = fs.getattr(ino).unwrap();
         let names = fs.namespace().xattrs(ino).unwrap();
@@ -251,7 +256,8 @@ fn check_diff(fs: &Arc<FileSystem>, from: u64, to: Option<u64>) {
     let changes = fs.namespace().changes(from, to).unwrap().unwrap();
     let old = described(fs, Ino::ROOT.in_snapshot(from));
     let new = described(fs, Ino::ROOT.in_snapshot(to.unwrap_or(0)));
-    let (mut listed, mut renamed) = (BTreeSet::<&Vec<u8>>::new(), Vec::<Vec<u8>>::new());
+    let mut listed = BTreeSet::<&Vec<u8>>::new();
+    let mut renamed = Vec::<Vec<u8>>::new();
     for change in &changes {
         let (before, after) = match change {
             Change::Added(path) => (None, Some(path)),
@@ -336,7 +342,8 @@ proptest! {
         for step in &steps {
             run.step(step);
         }
-        let (fs, sizes) = (&run.filesystem, run.filesystem.namespace().snapshot_sizes().unwrap());
+        let fs = &run.filesystem;
+        let sizes = run.filesystem.namespace().snapshot_sizes().unwrap();
         prop_assert_eq!(sizes.len(), run.snapshots.len());
         for (&number, size) in &sizes {
             let inodes = (1..200).filter_map(|ino| fs.namespace().attributes(Ino(ino).in_snapshot(number)).unwrap());

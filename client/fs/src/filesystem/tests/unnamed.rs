@@ -25,7 +25,8 @@ fn after_a_crash_the_file_has_its_name_or_is_gone() {
         "only the link locks older programs out"
     );
     for length in 1..=journal.len() {
-        let (dir, store) = (scratch(), Arc::new(MemoryStore::new(1000)));
+        let dir = scratch();
+        let store = Arc::new(MemoryStore::new(1000));
         let after = filesystem(replayed(dir.path(), &journal[..length]), &store, false);
         let found = after.lookup(Ino::ROOT, b"named").unwrap();
         let wanted = (length == journal.len()).then_some((ino, 1, 5, at(5).now));

@@ -100,7 +100,8 @@ impl Application<'_, '_> {
                 .filter(|&end| end <= FILE_BYTES_MAX)
                 .ok_or(ApplyError::TooBig)
         };
-        let (from_end, to_end) = (end(from_offset)?, end(to_offset)?);
+        let from_end = end(from_offset)?;
+        let to_end = end(to_offset)?;
         let mut inode = self.inode(to)?;
         let source = rows_at(&*self.draft, from)?;
         let source_inode: Option<Inode> = source.get_as(&inode_key(from.today()))?;

@@ -101,13 +101,14 @@ impl Application<'_, '_> {
         Ok(())
     }
 
-    /// Checks that an inode may get a name in this directory. A file with one name changes to the quota of the directory.
-    /// For everything else with another quota, the caller must copy.
+    /// Checks that an inode may get a name in this directory. A file with one name changes to the quota of the
+    /// directory. For everything else with another quota, the caller must copy.
     pub(super) fn enter_directory(&mut self, ino: Ino, parent: Ino, moves: bool) -> Outcome {
         if !self.meta.quotas {
             return Ok(());
         }
-        let (from, to) = (quota_of(self.draft, ino)?, quota_in(self.draft, parent)?);
+        let from = quota_of(self.draft, ino)?;
+        let to = quota_in(self.draft, parent)?;
         if from == to {
             return Ok(());
         }

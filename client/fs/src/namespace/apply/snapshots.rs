@@ -76,7 +76,8 @@ impl Application<'_, '_> {
             return Err(ApplyError::NotFound);
         }
         let older = self.snapshot_before(number)?;
-        let (from, to) = (list_key(number, b""), list_key(number + 1, b""));
+        let from = list_key(number, b"");
+        let to = list_key(number + 1, b"");
         let mut kept = Vec::new();
         self.draft.scan(&from, &to, &mut |key, _| {
             if kept.len() == PRUNED_ROWS {

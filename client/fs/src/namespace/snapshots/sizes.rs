@@ -63,7 +63,8 @@ struct Measurement {
 impl Namespace {
     /// The sizes of all snapshots by their numbers. Operations continue in the meantime.
     pub fn snapshot_sizes(&self) -> Result<BTreeMap<u64, SnapshotSize>, NamespaceError> {
-        let (rows, mut snapshots) = (self.frozen_rows()?, Vec::new());
+        let rows = self.frozen_rows()?;
+        let mut snapshots = Vec::new();
         scan_snapshots(&rows, &mut |number, row| {
             snapshots.extend((!row.removed).then(|| row.limit(number)));
             Continue(())
@@ -91,7 +92,8 @@ impl Measurement {
 
     /// Visits the kept rows of one type.
     fn scan_kept(&self, kind: u8, visit: &mut VisitKept<'_>) -> Result<(), TableError> {
-        let (mut last_key, mut last_end) = (Vec::new(), 0);
+        let mut last_key = Vec::new();
+        let mut last_end = 0;
         self.rows
             .scan(&[b'h', kind], &[b'h', kind + 1], &mut |whole, kept| {
                 let damaged = || rows::undecodable(whole, "no former row".into());
@@ -170,7 +172,8 @@ impl Measurement {
             let (Some(row), 1) = (former, snapshots.len()) else {
                 return Ok(());
             };
-            let (ino, index) = (Ino(number_in(key, 1)?), snapshots.start);
+            let ino = Ino(number_in(key, 1)?);
+            let index = snapshots.start;
             let extent = FileExtent::decode(key, &row)?;
             let mut others = cursors[index + 1].overlapping(ino, extent.start..extent.end())?;
             if index > 0 {
@@ -189,7 +192,8 @@ fn unshared_bytes(extent: &FileExtent, mut others: Vec<FileExtent>) -> u64 {
     let place = |extent: &FileExtent| (extent.datafile, extent.offset.wrapping_sub(extent.start));
     others.retain(|other| place(other) == place(extent));
     others.sort_by_key(|other| other.start);
-    let (mut unshared, mut at) = (0_u64, extent.start);
+    let mut unshared = 0_u64;
+    let mut at = extent.start;
     for other in others {
         unshared += other.start.saturating_sub(at);
         at = at.max(other.end());

@@ -61,7 +61,8 @@ impl Base {
     fn named(db: &Database, name: &str) -> Result<Self, TableError> {
         let rows = db
             .keyspace(name, || {
-                // In one piece, the filter of a large table does not fit into the cache, and every lookup reads all of it.
+                // In one piece, the filter of a large table does not fit into the cache, and every lookup reads all of
+                // it.
                 let after_first_level = PartitioningPolicy::new([false, true]);
                 KeyspaceCreateOptions::default()
                     .max_memtable_size(MEMTABLE_BYTES)

@@ -70,7 +70,8 @@ impl NamespaceTable {
         // Last, because it marks the keyspace as complete.
         new.write(&Layer::from([(META_KEY.to_vec(), Some(meta))]))?;
         self.persist()?;
-        let (live_bytes, held_bytes) = (new.sum(LIVE_KEYS)?, new.sum(HELD_KEYS)?);
+        let live_bytes = new.sum(LIVE_KEYS)?;
+        let held_bytes = new.sum(HELD_KEYS)?;
         let old = self.shared.layers.write().base.replace(new);
         self.shared.live_bytes.store(live_bytes, Ordering::Release);
         self.shared.held_bytes.store(held_bytes, Ordering::Release);

@@ -119,7 +119,8 @@ impl World {
     fn read(&mut self, reader: &mut Reader, now: Instant) -> bool {
         loop {
             while reader.reads.len() < KERNEL_READS && reader.next < reader.file.end {
-                let (read, mut awaited) = (reader.next..reader.next + MIB, Vec::new());
+                let read = reader.next..reader.next + MIB;
+                let mut awaited = Vec::new();
                 reader.next = read.end;
                 self.want(read.clone(), Class::Read, |_| {
                     let (waiter, delivery) = oneshot::channel();
@@ -183,8 +184,8 @@ impl World {
             let (mut connections, mut weights, mut sending) =
                 (BTreeSet::new(), [0.0; 3], Vec::new());
             for transfer in &mut self.transfers {
-                let (backend, class) =
-                    (transfer.request.backend.0 as usize, transfer.request.class);
+                let backend = transfer.request.backend.0 as usize;
+                let class = transfer.request.class;
                 if transfer.begins_s <= now_s
                     && transfer.left_bytes > 0.0
                     && site_room[backend / 2] > 1.0
@@ -269,7 +270,10 @@ impl Case {
             .map(|file| file.end - file.start)
             .sum::<u64>() as f64;
         let best_s = bytes / (self.best_mbit() * 125e3);
-        let (begun, tick_s, mut now_s, mut memory_bytes) = (Instant::now(), best_s / 400.0, 0.0, 0);
+        let begun = Instant::now();
+        let tick_s = best_s / 400.0;
+        let mut now_s = 0.0;
+        let mut memory_bytes = 0;
         loop {
             let now = begun + Duration::from_secs_f64(now_s);
             readers.retain_mut(|reader| !world.read(reader, now));

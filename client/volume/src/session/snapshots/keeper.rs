@@ -80,9 +80,11 @@ impl Mount {
     }
 
     fn make_due_snapshot(&self) -> Result<(), FsError> {
-        let (filesystem, namespace) = (&self.filesystem, self.filesystem.namespace());
+        let filesystem = &self.filesystem;
+        let namespace = self.filesystem.namespace();
         let created = i64::try_from(self.created_ms).ok().map(|ms| ms / 1_000);
-        let (rule, snapshots) = (namespace.keep_rule()?, filesystem.snapshots()?);
+        let rule = namespace.keep_rule()?;
+        let snapshots = filesystem.snapshots()?;
         if is_due(&rule, &snapshots, created, Time::now()) && namespace.changed_since_snapshot()? {
             // Before the attempt, because it may hang.
             self.keeper.note_due(None);
@@ -93,7 +95,8 @@ impl Mount {
     }
 
     fn remove_surplus(&self, cancelled: &CancellationToken) -> Result<(), FsError> {
-        let (filesystem, snapshots) = (&self.filesystem, self.filesystem.snapshots()?);
+        let filesystem = &self.filesystem;
+        let snapshots = self.filesystem.snapshots()?;
         let unwanted = surplus(&filesystem.namespace().keep_rule()?, &snapshots);
         let unused = self.unused(unwanted, cancelled)?;
         // The rule may have changed while the other mounts were waited for.

@@ -40,7 +40,8 @@ async fn stop_event_loop(session: &Session) {
 /// Of many deleted files, a few survivors kept all datafiles alive: 240 MB of deleted files gave back 13 MB.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_files_give_their_space_back_though_others_share_their_datafiles() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     // A snapshot would hold the deleted files.
     let rule = KeepRule::default();
@@ -91,7 +92,8 @@ async fn deleted_files_give_their_space_back_though_others_share_their_datafiles
 /// The datafiles were found unused after the last journal had been closed, and no later journal was ever written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_data_is_released_though_nothing_more_is_written() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     write(&session, "removed", &contents(1, 1_000_000));
     sync(&session).await.unwrap();
@@ -111,7 +113,8 @@ async fn dead_data_is_released_though_nothing_more_is_written() {
 /// After a large deletion, metad refused the request as too long every time, and no space came back any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_datafiles_are_released_than_one_request_holds() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     write(&session, "kept", &contents(1, 1_000));
     sync(&session).await.unwrap();
@@ -149,7 +152,8 @@ async fn more_datafiles_are_released_than_one_request_holds() {
 /// A reader had looked up where the data is, and compaction released that datafile before it was fetched.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_finds_data_that_was_moved_meanwhile() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let data = contents(1, 100_000);
     let ino = write(&session, "kept", &data);
@@ -177,7 +181,8 @@ async fn a_read_finds_data_that_was_moved_meanwhile() {
 /// copies, and around the release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mount_that_is_killed_during_compaction_loses_nothing() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let mut expected = std::collections::BTreeMap::<String, u64>::new();
     let mut released = 0;
     for round in 0..12_u64 {
@@ -187,7 +192,8 @@ async fn a_mount_that_is_killed_during_compaction_loses_nothing() {
             assert!(found == contents(*seed, 150_000), "{name} in round {round}");
         }
         for number in 0..30 {
-            let (name, seed) = (format!("f{number}"), round * 100 + number);
+            let name = format!("f{number}");
+            let seed = round * 100 + number;
             // A tenth of the files is never changed again, so that every datafile keeps live bytes.
             if number % 10 == round % 10 || !expected.contains_key(&name) {
                 write(&session, &name, &contents(seed, 150_000));
@@ -201,7 +207,8 @@ async fn a_mount_that_is_killed_during_compaction_loses_nothing() {
             expected.remove(&name);
         }
         session.filesystem.sync().unwrap();
-        let (mount, cancelled) = (Arc::clone(&session.mount), CancellationToken::new());
+        let mount = Arc::clone(&session.mount);
+        let cancelled = CancellationToken::new();
         let ended = cancelled.clone();
         let compacting = tokio::task::spawn_blocking(move || mount.compact(&ended));
         tokio::time::sleep(Duration::from_millis(round * 7)).await;
@@ -226,7 +233,8 @@ async fn a_mount_that_is_killed_during_compaction_loses_nothing() {
 /// Ten copies of a small file made its datafile look full, and the rest of it was never given back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shared_bytes_do_not_hide_dead_ones() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let data = contents(1, 300_000);
     let original = write(&session, "original", &data);
@@ -252,7 +260,8 @@ async fn shared_bytes_do_not_hide_dead_ones() {
 /// A full volume lost all its scheduled snapshots while the backends were already deleting more than enough.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scheduled_snapshots_are_removed_only_if_no_other_space_returns() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     write(&session, "removed", &contents(1, 100_000));
     session
@@ -286,7 +295,8 @@ async fn scheduled_snapshots_are_removed_only_if_no_other_space_returns() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_do_not_pile_up_in_the_push_queue() {
     const DATAFILE_BYTES: u64 = 100_000;
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     cluster
         .0
         .lock()
@@ -336,7 +346,8 @@ async fn check_after_crash(session: &Session, in_snapshot: Ino, step: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_power_failure_at_any_step_of_compaction_loses_nothing() {
     for step in 0.. {
-        let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+        let cluster = FakeCluster::new("2+1", 0, 1);
+        let temp = tempfile::tempdir().unwrap();
         cluster
             .0
             .lock()
@@ -346,7 +357,8 @@ async fn a_power_failure_at_any_step_of_compaction_loses_nothing() {
             .settings
             .datafile_bytes = 200_000;
         let mount = async |dir, disk: &SimMedia, read_only| {
-            let (media, dir) = (Arc::new(disk.clone()), temp.path().join(dir));
+            let media = Arc::new(disk.clone());
+            let dir = temp.path().join(dir);
             Session::begin(SessionParts {
                 media,
                 read_only,
@@ -396,7 +408,8 @@ async fn a_power_failure_at_any_step_of_compaction_loses_nothing() {
 /// The unfinished copy filled the cache. Writes failed, and compaction gave up and began again for ever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_extent_that_is_larger_than_the_cache_is_copied_while_writes_go_on() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, &temp.path().join("large")).await;
     let rule = KeepRule::default();
     session

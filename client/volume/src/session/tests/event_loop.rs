@@ -13,7 +13,8 @@ async fn until(what: &str, mut is_true: impl FnMut() -> bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn datafiles_are_pushed_after_the_push_interval_and_released_when_dead() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     if let Some(volume) = &mut cluster.0.lock().volume {
         volume.settings.push_interval_ms = 200;
     }
@@ -34,7 +35,8 @@ async fn datafiles_are_pushed_after_the_push_interval_and_released_when_dead() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cache_is_kept_within_its_limit() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let limited = SessionParts {
         cache_limit_bytes: Some(4_000_000),
         ..parts(&cluster, temp.path(), 1)

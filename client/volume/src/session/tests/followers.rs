@@ -18,7 +18,8 @@ async fn paused_follower(cluster: &FakeCluster, dir: &Path, snapshot: Option<&st
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_is_behind_reads_what_the_writer_has_released() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let writer = begin(&cluster, &temp.path().join("writer")).await;
     write(&writer, "a", &contents(1, 500_000));
     sync(&writer).await.unwrap();
@@ -34,11 +35,12 @@ async fn a_follower_that_is_behind_reads_what_the_writer_has_released() {
     writer.stop().await;
 }
 
-/// A follower missed the last journal before a checkpoint and never followed again. When compaction had moved the data of
-/// its files, it could not read them any more.
+/// A follower missed the last journal before a checkpoint and never followed again. When compaction had moved the data
+/// of its files, it could not read them any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_continues_with_a_checkpoint_if_the_journals_before_it_are_gone() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let writer = begin(&cluster, &temp.path().join("writer")).await;
     write(&writer, "a", b"0");
     let name = Some("first".to_owned());

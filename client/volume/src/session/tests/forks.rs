@@ -134,7 +134,8 @@ async fn stop(session: Session) {
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_that_continue_the_same_state_use_different_datafile_ids() {
     let machines = Machines::new();
-    let (backup, mut used) = (machines.cluster.back_up(), BTreeSet::new());
+    let backup = machines.cluster.back_up();
+    let mut used = BTreeSet::new();
     for client in 1..=3 {
         let session = machines.writer(client).await;
         commit(&session, "file").await;
@@ -317,7 +318,8 @@ async fn a_former_follower_that_comes_first_after_a_restore_continues_from_the_b
         commit(&first, "old").await;
         stop(first).await;
         let backup = machines.cluster.back_up();
-        let (writer, follower) = (machines.writer(1).await, machines.follower(2).await);
+        let writer = machines.writer(1).await;
+        let follower = machines.follower(2).await;
         commit(&writer, "newer").await;
         follower.follow_now().await.unwrap();
         stop(follower).await;
@@ -345,7 +347,8 @@ async fn a_follower_keeps_its_state_when_the_volume_goes_on_from_a_backup() {
         let machines = Machines::new();
         let writer = machines.writer(1).await;
         commit(&writer, "old").await;
-        let (backup, follower) = (machines.cluster.back_up(), machines.follower(2).await);
+        let backup = machines.cluster.back_up();
+        let follower = machines.follower(2).await;
         follower.stop_following().await;
         put(&writer, "newer");
         if is_pushed {
@@ -456,7 +459,8 @@ async fn fsck_finds_journals_and_data_of_two_histories() {
     let ino = write(&writer, "file", b"first");
     sync(&writer).await.unwrap();
     let problems = async |client| {
-        let (session, mut problems) = (machines.follower(client).await, Vec::new());
+        let session = machines.follower(client).await;
+        let mut problems = Vec::new();
         let stored_crc = async |extent: DataExtent| {
             let read = session
                 .fetcher()
@@ -469,7 +473,8 @@ async fn fsck_finds_journals_and_data_of_two_histories() {
     };
     assert_eq!(problems(2).await, [""; 0]);
 
-    let (store, namespace) = (writer.local(), writer.filesystem.namespace());
+    let store = writer.local();
+    let namespace = writer.filesystem.namespace();
     let mut extents = store.append_data(b"other").unwrap();
     extents[0].crc = crc32fast::hash(b"meant");
     let write = Action::Write {

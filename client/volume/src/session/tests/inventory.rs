@@ -6,7 +6,8 @@ use qsfs_fs::namespace::{Action, Operation};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_volume_is_used_before_its_records_are_read_and_pushed_after_that() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, &temp.path().join("first")).await;
     write(&session, "kept", b"1");
     sync(&session).await.unwrap();
@@ -64,7 +65,8 @@ async fn a_volume_is_used_before_its_records_are_read_and_pushed_after_that() {
 /// A write stores its data before it appends to the journal, and a push may come in between.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unpushed_journal_may_name_an_evicted_datafile_from_before_the_head() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let ino = write(&session, "file", b"early");
     let extents = session.local().append_data(b" late").unwrap();

@@ -1,5 +1,5 @@
-//! metad is restored from a backup that lacks the newest commits of a client. The client still took them for committed: it evicted the only
-//! copy, and after the next push the volume could not be mounted any more.
+//! metad is restored from a backup that lacks the newest commits of a client. The client still took them for committed:
+//! it evicted the only copy, and after the next push the volume could not be mounted any more.
 
 use super::*;
 use crate::store::layout::Stage;
@@ -46,7 +46,8 @@ async fn check_elsewhere(cluster: &FakeCluster, dir: &Path, files: &[(&str, u64)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_mount_pushes_again_what_a_restored_metad_does_not_know() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let (session, backup) = with_backup(&cluster, &temp.path().join("a")).await;
     let held = session.epoch();
     cluster.restore(&backup);
@@ -74,7 +75,8 @@ async fn a_running_mount_pushes_again_what_a_restored_metad_does_not_know() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metad_gets_the_records_of_evicted_datafiles_again() {
     for killed in [false, true] {
-        let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+        let cluster = FakeCluster::new("2+1", 0, 1);
+        let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a");
         let (mut session, backup) = with_backup(&cluster, &dir).await;
         assert!(session.evict_all().datafiles > 0);
@@ -101,12 +103,13 @@ async fn metad_gets_the_records_of_evicted_datafiles_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_much_older_backup_needs_no_journal_that_is_gone() {
     for killed in [false, true] {
-        let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+        let cluster = FakeCluster::new("2+1", 0, 1);
+        let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a");
         let (mut session, backup) = with_backup(&cluster, &dir).await;
         let taken = {
-            let (store, filesystem) =
-                (Arc::clone(session.local()), Arc::clone(&session.filesystem));
+            let store = Arc::clone(session.local());
+            let filesystem = Arc::clone(&session.filesystem);
             tokio::task::spawn_blocking(move || {
                 checkpoint::take(&store, filesystem.namespace()).unwrap()
             })
@@ -159,11 +162,14 @@ async fn a_much_older_backup_needs_no_journal_that_is_gone() {
     }
 }
 
-/// Another machine writes on top of the restored state, with datafile ids that this client had used. Nothing of either is lost.
+/// Another machine writes on top of the restored state, with datafile ids that this client had used. Nothing of either
+/// is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_another_writer_went_on_without_is_kept_aside() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
-    let (dir, other) = (temp.path().join("a"), temp.path().join("b"));
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("a");
+    let other = temp.path().join("b");
     let (session, backup) = with_backup(&cluster, &dir).await;
     kill(session).await;
     cluster.restore(&backup);
@@ -197,7 +203,8 @@ async fn what_another_writer_went_on_without_is_kept_aside() {
 /// Datafiles without a record, a local copy or a saved record are reported as lost at every mount. All else works.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contents_that_are_nowhere_are_named() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("a");
     let (session, backup) = with_backup(&cluster, &dir).await;
     session.evict_all();
@@ -224,7 +231,8 @@ async fn contents_that_are_nowhere_are_named() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_counts_as_committed_that_has_no_record_after_a_restore() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("a");
     let (session, backup) = with_backup(&cluster, &dir).await;
     let held = session.epoch();
@@ -246,7 +254,8 @@ async fn nothing_counts_as_committed_that_has_no_record_after_a_restore() {
 /// Some journals in the middle have no record, as older versions left it after a restore.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_with_a_gap_is_mounted_up_to_it_and_whole_where_it_was_written() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("a");
     let (session, backup) = with_backup(&cluster, &dir).await;
     write(&session, "later", &contents(3, 4_000_000));
@@ -299,7 +308,8 @@ async fn a_volume_with_a_gap_is_mounted_up_to_it_and_whole_where_it_was_written(
 /// The backup has the old places of shards that moved since.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shards_that_moved_since_the_backup_are_found() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let (session, backup) = with_backup(&cluster, &temp.path().join("a")).await;
     cluster.move_shard(0);
     cluster.move_shard(1);
@@ -315,7 +325,8 @@ async fn shards_that_moved_since_the_backup_are_found() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn datafiles_whose_restored_records_have_no_shards_are_stored_again() {
     for killed in [false, true] {
-        let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+        let cluster = FakeCluster::new("2+1", 0, 1);
+        let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a");
         let (mut session, backup) = with_backup(&cluster, &dir).await;
         let held = session.epoch();
@@ -351,8 +362,10 @@ async fn datafiles_whose_restored_records_have_no_shards_are_stored_again() {
 /// The files were evicted, and only the saved records knew their shards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn evicted_files_that_a_restore_has_undone_are_exported() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
-    let (dir, target) = (temp.path().join("a"), temp.path().join("exported"));
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("a");
+    let target = temp.path().join("exported");
     let (session, backup) = with_backup(&cluster, &dir).await;
     session.evict_all();
     kill(session).await;

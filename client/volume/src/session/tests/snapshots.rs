@@ -11,7 +11,8 @@ async fn follow_schedule(session: &Session) {
 /// A schedule that made no snapshots was noticed only when one was needed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_cannot_be_made_is_reported_until_it_is_not_due_any_more() {
-    let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     session.stop_event_loop().await;
     let long_ago = qsfs_fs::namespace::Time::default();

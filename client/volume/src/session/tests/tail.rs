@@ -39,7 +39,8 @@ fn write_durably(session: &Session, name: &str, data: &[u8]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn any_chain_of_takeovers_keeps_what_fsync_has_confirmed() {
     let (cluster, base) = cluster();
-    let (mut rng, mut files) = (StdRng::seed_from_u64(20), BTreeMap::new());
+    let mut rng = StdRng::seed_from_u64(20);
+    let mut files = BTreeMap::new();
     let follower = follow(&cluster, &base).await;
     for round in 0..30 {
         cluster.0.lock().refuse_commits = rng.random_bool(0.6);

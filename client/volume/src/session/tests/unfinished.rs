@@ -5,7 +5,8 @@ use super::*;
 /// On a full volume, the shards of interrupted pushes held the space that the next push needed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_shards_of_an_interrupted_push_are_deleted_by_the_next_mount() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     cluster.0.lock().refuse_commits = true;
     let data = contents(1, 1_000_000);
@@ -29,7 +30,8 @@ async fn the_shards_of_an_interrupted_push_are_deleted_by_the_next_mount() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_shards_of_a_failed_push_are_deleted_by_the_next_try() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let data = contents(1, 1_000_000);
     write(&session, "file", &data);
@@ -51,7 +53,8 @@ async fn the_shards_of_a_failed_push_are_deleted_by_the_next_try() {
 /// Every try began with a new salt, so a push never ended on a link that failed more often than a datafile took.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_that_lost_its_backends_continues_with_the_pieces_that_they_have() {
-    let (cluster, temp) = (FakeCluster::new("4+2", 0, 2), tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
     let session = begin(&cluster, temp.path()).await;
     let data = contents(1, 1_000_000);
     write(&session, "file", &data);

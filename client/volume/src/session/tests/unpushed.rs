@@ -1,4 +1,5 @@
-//! What a superseded writer had not pushed is exported as files, from local datafiles and from shards. What is missing is reported.
+//! What a superseded writer had not pushed is exported as files, from local datafiles and from shards. What is missing
+//! is reported.
 
 use super::*;
 use crate::backends::Backends;
@@ -6,7 +7,8 @@ use crate::unpushed::{Exported, Kept, Remote, Unpushed, kept_aside, kept_in_plac
 use qsfs_fs::filesystem::Caller;
 use std::collections::BTreeMap;
 
-/// A writer that was killed with unpushed changes. `changed` and `moved` (8 MB each) are on the backends except for a few bytes.
+/// A writer that was killed with unpushed changes. `changed` and `moved` (8 MB each) are on the backends except for a
+/// few bytes.
 struct Killed {
     cluster: FakeCluster,
     temp: tempfile::TempDir,
@@ -15,9 +17,11 @@ struct Killed {
 
 impl Killed {
     async fn new(evict: bool) -> Self {
-        let (cluster, temp) = (FakeCluster::new("2+1", 0, 1), tempfile::tempdir().unwrap());
+        let cluster = FakeCluster::new("2+1", 0, 1);
+        let temp = tempfile::tempdir().unwrap();
         let session = begin(&cluster, &temp.path().join("old")).await;
-        let (mut changed, moved) = (contents(1, 8_000_000), contents(2, 8_000_000));
+        let mut changed = contents(1, 8_000_000);
+        let moved = contents(2, 8_000_000);
         let ino = write(&session, "changed", &changed);
         write(&session, "before", &moved);
         write(&session, "untouched", &moved[..10_000]);
@@ -85,7 +89,9 @@ impl Killed {
 
     async fn load(&self, kept: Kept) -> (Unpushed, tempfile::TempDir) {
         let scratch = tempfile::tempdir().unwrap();
-        let (media, state, names) = (media(), self.state(), scratch.path().to_owned());
+        let media = media();
+        let state = self.state();
+        let names = scratch.path().to_owned();
         let load = move || Unpushed::load(&media, &state, kept, &names).unwrap();
         (tokio::task::spawn_blocking(load).await.unwrap(), scratch)
     }
@@ -133,8 +139,8 @@ async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Another client had removed the files meanwhile. Their contents existed only in the state directory of the first client, which dropped the
-/// unchanged parts.
+/// Another client had removed the files meanwhile. Their contents existed only in the state directory of the first
+/// client, which dropped the unchanged parts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_that_the_new_writer_removed_are_whole_in_the_old_ones_export() {
     let killed = Killed::new(false).await;

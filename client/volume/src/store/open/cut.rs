@@ -35,7 +35,9 @@ impl Scan<'_> {
 
     fn cut_journal(&mut self, id: DatafileId, path: &Path) -> Result<Option<Datafile>, OpenError> {
         let mut cut: Option<u64> = None;
-        let (mut kept, mut dropped, mut checkpoint) = (0_u64, 0_u64, false);
+        let mut kept = 0_u64;
+        let mut dropped = 0_u64;
+        let mut checkpoint = false;
         let mut unreadable = None;
         let media = Arc::clone(&self.media);
         let opened =

@@ -1,4 +1,5 @@
-//! Checks that all durable bytes are there: sealed datafiles up to their marked end, open ones up to the synced point. Changes nothing.
+//! Checks that all durable bytes are there: sealed datafiles up to their marked end, open ones up to the synced point.
+//! Changes nothing.
 
 use super::{CUT_OFF, NOT_VERIFIED, OpenError, Scan, damaged_journal, journal_error};
 use crate::store::append::{KIND_RECORD, meta_header};
@@ -12,8 +13,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 impl Scan<'_> {
-    /// Size of a data datafile when it was sealed, from its side file. If the datafile was cut since, reads of the missing part fail. `None` if
-    /// the side file cannot be read, in which case every read fails.
+    /// Size of a data datafile when it was sealed, from its side file. If the datafile was cut since, reads of the
+    /// missing part fail. `None` if the side file cannot be read, in which case every read fails.
     pub(super) fn sealed_bytes(&self, id: DatafileId) -> Option<u64> {
         let file = self
             .media
@@ -114,7 +115,9 @@ impl Scan<'_> {
         path: &Path,
         durable: u64,
     ) -> Result<(), OpenError> {
-        let (mut records, mut checkpoint, mut bad) = (0_u64, false, None);
+        let mut records = 0_u64;
+        let mut checkpoint = false;
+        let mut bad = None;
         let mut visit = |frame: FrameView<'_>| {
             checkpoint |= frame.kind != KIND_RECORD;
             records += 1;
@@ -158,8 +161,8 @@ impl Scan<'_> {
         self.complaint(extent).is_none()
     }
 
-    /// What is wrong with the data of an extent, if anything. Of a sealed datafile only the length is checked: reads and the push verify its
-    /// contents.
+    /// What is wrong with the data of an extent, if anything. Of a sealed datafile only the length is checked: reads
+    /// and the push verify its contents.
     fn complaint(&self, extent: &DataExtent) -> Option<&'static str> {
         let end = extent.offset.saturating_add(u64::from(extent.bytes));
         let Some(open) = self.open_data.get(&extent.datafile) else {
