@@ -6,9 +6,9 @@ check:
 test:
     cargo test --workspace
 
-# Run the benchmarks, and update the table in docs/benchmarks.md
+# Run the benchmarks, and update the table in docs/reference/benchmarks.md
 bench *ARGS:
-    cargo bench -p qsfs --bench whole -- {{ARGS}} --write "{{justfile_directory()}}/docs/benchmarks.md"
+    cargo bench -p qsfs --bench whole -- {{ARGS}} --write "{{justfile_directory()}}/docs/reference/benchmarks.md"
 
 # Measure pushes, reads and repairs over emulated links, such as `just bench-wan home push`; needs root; --help lists ARGS
 bench-wan *ARGS:
