@@ -13,6 +13,7 @@
 //! - [`placement`]: which backend gets which shard, and which losses a stripe survives
 
 pub mod codec;
+mod compat;
 pub mod id;
 pub mod key;
 pub mod piece;

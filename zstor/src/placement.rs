@@ -12,9 +12,9 @@
 //! - [`survival`], [`meets_policy`]: the losses that a stripe survives, and whether they satisfy its policy
 //! - [`choose`]: a placement for a new stripe, or for the missing shards of an existing one
 //! - [`moves`]: the fewest shards to move so that a stripe returns to its policy
-//! - [`best_survival`]: the most losses that a geometry can survive on these backends
+//! - [`safest_policy`]: the most losses that a geometry can survive on these backends
 //! - [`capacity_per_shard`]: how much more data fits on these backends
-//! - [`policy_for_geometry`], [`smallest_geometry`]: the policy of a new volume; requirements are never relaxed
+//! - [`exact_policy`], [`smallest_policy`]: the policy of a new volume; requirements are never relaxed
 //! - [`narrowed_geometry`]: the geometry of new stripes while too few backends are up for that of the policy
 
 mod capacity;
@@ -28,18 +28,15 @@ use crate::policy::{Geometry, Policy};
 use std::collections::BTreeMap;
 
 pub use capacity::capacity_per_shard;
-pub use choose::{best_survival, choose};
+pub use choose::{choose, safest_policy};
 pub use geometry::{
-    CHOSEN_SHARDS_MAX, RequiredSurvival, narrowed_geometry, policy_for_geometry, smallest_geometry,
+    CHOSEN_SHARDS_MAX, RequiredSurvival, UnmetPolicy, exact_policy, narrowed_geometry,
+    smallest_policy,
 };
 pub use moves::{Moves, moves};
 
-/// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use {
-    self::meets_policy as holds, capacity::capacity_per_shard as room_per_shard,
-    geometry::RequiredSurvival as Survive, geometry::policy_for_geometry as strictly_meets,
-};
+pub use crate::compat::placement::*;
 
 /// A backend and its failure domains.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

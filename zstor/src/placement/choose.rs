@@ -1,7 +1,7 @@
 //! Chooses backends for new stripes and for missing shards.
 
 use super::tree::{Rules, Tree, plural};
-use super::{Candidate, Placement, Unplaceable};
+use super::{Candidate, Placement, UnmetPolicy, Unplaceable};
 use crate::id::BackendId;
 use crate::policy::{Geometry, Policy};
 
@@ -57,8 +57,8 @@ pub fn choose(
 }
 
 /// The policy that survives the most losses with this geometry on these backends, with one backend per shard: first as many locations
-/// as possible, then as many nodes. This is the default of a new volume. The error says what is missing.
-pub fn best_survival(geometry: Geometry, candidates: &[Candidate]) -> Result<Policy, String> {
+/// as possible, then as many nodes. This is the default of a new volume.
+pub fn safest_policy(geometry: Geometry, candidates: &[Candidate]) -> Result<Policy, UnmetPolicy> {
     let tree = tree_with(geometry, 0, candidates, &[]);
     let possible = |locations: usize, nodes: usize| {
         let rules = Rules {
@@ -69,14 +69,10 @@ pub fn best_survival(geometry: Geometry, candidates: &[Candidate]) -> Result<Pol
         tree.completable(1, &tree.thresholds(&rules), geometry.total())
     };
     if !possible(0, 0) {
-        return Err(format!(
-            "{geometry} needs {} backends, one per shard, and {} joined; join more or choose a smaller geometry",
-            geometry.total(),
-            match tree.backends.len() {
-                1 => "1 is".to_owned(),
-                count => format!("{count} are"),
-            },
-        ));
+        return Err(UnmetPolicy::TooFewBackends {
+            geometry,
+            backends: tree.backends.len(),
+        });
     }
     let most = |possible: &dyn Fn(usize) -> bool| {
         (0..=geometry.parity())

@@ -1,9 +1,9 @@
 //! Finds the geometry of a new volume from the losses it must survive. Unlike placement, this never relaxes a requirement.
 
-use super::{Candidate, best_survival, choose};
+use super::{Candidate, choose, safest_policy};
 use crate::policy::{Geometry, Policy};
 
-/// Maximum number of shards that [`smallest_geometry`] chooses. More shards save little space, and each costs a request.
+/// Maximum number of shards that [`smallest_policy`] chooses. More shards save little space, and each costs a request.
 pub const CHOSEN_SHARDS_MAX: usize = 20;
 
 /// Losses that a volume must survive, each kind on its own.
@@ -15,14 +15,40 @@ pub struct RequiredSurvival {
     pub nodes: u32,
 }
 
-/// The policy with this geometry and the required survival, if these backends satisfy it with one backend per shard. The error says
-/// what is missing.
-pub fn policy_for_geometry(
+/// Why the backends cannot meet the policy of a new volume.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum UnmetPolicy {
+    /// The geometry has more shards than there are backends.
+    #[error(
+        "{geometry} needs {} backends, one per shard, and {backends} {} joined; join more or choose a smaller geometry",
+        geometry.total(),
+        if *backends == 1 { "is" } else { "are" }
+    )]
+    TooFewBackends {
+        /// The geometry that was asked for.
+        geometry: Geometry,
+        /// Number of backends that could take a shard.
+        backends: usize,
+    },
+    /// There are fewer than two backends, and every geometry needs at least two.
+    #[error("no geometry fits {backends} backends: join at least two")]
+    NoGeometry {
+        /// Number of backends that could take a shard.
+        backends: usize,
+    },
+    /// No placement survives the required losses. The text says which locations or nodes are missing.
+    #[error("{0}")]
+    Survival(String),
+}
+
+/// The policy with this geometry and the required survival, if these backends satisfy it with one backend per shard.
+pub fn exact_policy(
     geometry: Geometry,
     survive: RequiredSurvival,
     candidates: &[Candidate],
-) -> Result<Policy, String> {
-    best_survival(geometry, candidates)?;
+) -> Result<Policy, UnmetPolicy> {
+    safest_policy(geometry, candidates)?;
     let policy = Policy {
         geometry,
         survive_locations: survive.locations,
@@ -30,17 +56,17 @@ pub fn policy_for_geometry(
     };
     match choose(&policy, geometry, 0, candidates, &[]) {
         Ok(placement) if placement.full_policy => Ok(policy),
-        Ok(placement) => Err(placement.missing),
-        Err(unplaceable) => Err(unplaceable.missing),
+        Ok(placement) => Err(UnmetPolicy::Survival(placement.missing)),
+        Err(unplaceable) => Err(UnmetPolicy::Survival(unplaceable.missing)),
     }
 }
 
 /// The policy with the required survival that takes the least space; of several, the one with the most shards, up to
 /// [`CHOSEN_SHARDS_MAX`]. The error says what is missing for the least demanding geometry.
-pub fn smallest_geometry(
+pub fn smallest_policy(
     survive: RequiredSurvival,
     candidates: &[Candidate],
-) -> Result<Policy, String> {
+) -> Result<Policy, UnmetPolicy> {
     let widest = candidates.len().min(CHOSEN_SHARDS_MAX);
     let mut geometries: Vec<(usize, usize)> = (2..=widest)
         .flat_map(|total| (1..total).map(move |data| (data, total - data)))
@@ -48,10 +74,9 @@ pub fn smallest_geometry(
     // Sorts by parity per data shard. The fractions are compared as products, so that rounding has no effect.
     geometries
         .sort_by(|&(k1, m1), &(k2, m2)| (m1 * k2).cmp(&(m2 * k1)).then((k2 + m2).cmp(&(k1 + m1))));
-    let mut missing = format!(
-        "no geometry fits {} backends: join at least two",
-        candidates.len()
-    );
+    let mut unmet = UnmetPolicy::NoGeometry {
+        backends: candidates.len(),
+    };
     for (data, parity) in geometries {
         let (Ok(data), Ok(parity)) = (u32::try_from(data), u32::try_from(parity)) else {
             continue;
@@ -59,12 +84,12 @@ pub fn smallest_geometry(
         let Ok(geometry) = Geometry::new(data, parity) else {
             continue;
         };
-        match policy_for_geometry(geometry, survive, candidates) {
+        match exact_policy(geometry, survive, candidates) {
             Ok(policy) => return Ok(policy),
-            Err(text) => missing = text,
+            Err(error) => unmet = error,
         }
     }
-    Err(missing)
+    Err(unmet)
 }
 
 /// The geometry of a new stripe while only so many backends are up. A backend may hold at most `m` shards, so fewer
@@ -137,31 +162,30 @@ mod tests {
 
     #[test]
     fn two_locations_of_four_need_twice_the_bytes() {
-        let policy = smallest_geometry(survive(1, 1), &candidates(&[&[2, 2], &[2, 2]])).unwrap();
+        let policy = smallest_policy(survive(1, 1), &candidates(&[&[2, 2], &[2, 2]])).unwrap();
         assert_eq!(policy.geometry.to_string(), "4+4");
     }
 
     #[test]
     fn three_locations_need_half_as_much_again() {
         let all = candidates(&[&[1, 1], &[1, 1], &[1, 1]]);
-        let policy = smallest_geometry(survive(1, 1), &all).unwrap();
+        let policy = smallest_policy(survive(1, 1), &all).unwrap();
         assert_eq!(policy.geometry.to_string(), "4+2");
     }
 
     #[test]
     fn one_location_cannot_survive_its_own_loss() {
-        let missing = smallest_geometry(survive(1, 0), &candidates(&[&[2, 2]])).unwrap_err();
-        assert!(missing.contains("location"), "{missing}");
-        assert!(smallest_geometry(survive(0, 0), &[]).is_err());
+        let missing = smallest_policy(survive(1, 0), &candidates(&[&[2, 2]])).unwrap_err();
+        assert!(missing.to_string().contains("location"), "{missing}");
+        assert!(smallest_policy(survive(0, 0), &[]).is_err());
     }
 
     #[test]
     fn a_geometry_with_more_shards_than_backends_is_refused() {
         let all = candidates(&[&[2, 2], &[2, 1]]);
         let geometry = Geometry::new(4, 4).unwrap();
-        assert!(policy_for_geometry(geometry, survive(0, 0), &all).is_err());
-        let policy =
-            policy_for_geometry(Geometry::new(3, 3).unwrap(), survive(0, 1), &all).unwrap();
+        assert!(exact_policy(geometry, survive(0, 0), &all).is_err());
+        let policy = exact_policy(Geometry::new(3, 3).unwrap(), survive(0, 1), &all).unwrap();
         assert_eq!(policy.survive_nodes, 1);
     }
 }

@@ -372,7 +372,7 @@ proptest! {
 
     #[test]
     fn best_survival_can_be_had_and_no_more(candidates in any_cluster(), geometry in any_policy().prop_map(|policy| policy.geometry)) {
-        match best_survival(geometry, &candidates) {
+        match safest_policy(geometry, &candidates) {
             Err(_) => prop_assert!(candidates.len() < geometry.total()),
             Ok(best) => {
                 let full = |locations, nodes| {
@@ -391,7 +391,7 @@ proptest! {
 #[test]
 fn four_plus_four_on_two_locations_survives_a_location() {
     let candidates = cluster(&[&[2, 2], &[2, 2]], 1 << 40);
-    let best = best_survival(geometry(4, 4), &candidates).unwrap();
+    let best = safest_policy(geometry(4, 4), &candidates).unwrap();
     assert_eq!(best, policy(geometry(4, 4), 1, 2));
     let placement = choose(&best, best.geometry, 1 << 24, &candidates, &[]).unwrap();
     assert!(placement.full_policy);
@@ -488,7 +488,9 @@ fn a_single_backend_is_refused_and_the_text_says_what_is_missing() {
     .unwrap_err()
     .to_string();
     assert!(text.contains("4 full"), "{text}");
-    let text = best_survival(geometry(4, 4), &cluster(&[&[4], &[3]], 0)).unwrap_err();
+    let text = safest_policy(geometry(4, 4), &cluster(&[&[4], &[3]], 0))
+        .unwrap_err()
+        .to_string();
     assert!(
         text.contains("needs 8 backends") && text.contains("7 are joined"),
         "{text}"

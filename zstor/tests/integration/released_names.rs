@@ -1,5 +1,6 @@
 //! Public names of an earlier release. Programs that import them must still compile, even after a name was changed.
 #![expect(unused_imports, reason = "importing the names is the test")]
+#![expect(deprecated, reason = "the former names are deprecated")]
 
 mod codec {
     use qsfs_zstor::codec::{
@@ -33,8 +34,8 @@ mod piece {
 mod placement {
     use qsfs_zstor::placement::{
         CHOSEN_SHARDS_MAX, Candidate, Moves, Placement, Site, Survival, Survive, Unplaceable,
-        best_survival, choose, holds, moves, room_per_shard, smallest_geometry, strictly_meets,
-        survival,
+        best_survival, choose, holds, moves, policy_for_geometry, room_per_shard,
+        smallest_geometry, strictly_meets, survival,
     };
 }
 
@@ -44,4 +45,21 @@ mod policy {
 
 mod record {
     use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
+}
+
+#[test]
+fn former_functions_give_their_errors_as_the_released_texts() {
+    use qsfs_zstor::placement::{
+        Survive, best_survival, policy_for_geometry, smallest_geometry, strictly_meets,
+    };
+    let geometry = "2+1".parse().expect("a valid geometry");
+    let too_few = Err("2+1 needs 3 backends, one per shard, and 0 are joined; join more or choose a smaller geometry".to_owned());
+    assert_eq!(best_survival(geometry, &[]), too_few);
+    assert_eq!(
+        policy_for_geometry(geometry, Survive::default(), &[]),
+        too_few
+    );
+    assert_eq!(strictly_meets(geometry, Survive::default(), &[]), too_few);
+    let no_geometry = Err("no geometry fits 0 backends: join at least two".to_owned());
+    assert_eq!(smallest_geometry(Survive::default(), &[]), no_geometry);
 }

@@ -1,0 +1,60 @@
+//! Names of earlier releases, kept for programs that use them. Each module here is re-exported at its former path.
+
+pub(crate) mod placement {
+    use crate::placement::{
+        Candidate, RequiredSurvival, Survival, capacity_per_shard, exact_policy, meets_policy,
+        safest_policy, smallest_policy,
+    };
+    use crate::policy::{Geometry, Policy};
+
+    /// Former name of [`RequiredSurvival`].
+    #[deprecated = "use `RequiredSurvival`"]
+    pub type Survive = RequiredSurvival;
+
+    /// Former name of [`meets_policy`].
+    #[deprecated = "use `meets_policy`"]
+    pub const fn holds(policy: &Policy, survival: &Survival) -> bool {
+        meets_policy(policy, survival)
+    }
+
+    /// Former name of [`capacity_per_shard`].
+    #[deprecated = "use `capacity_per_shard`"]
+    pub fn room_per_shard(free_bytes: &[u64], geometry: Geometry) -> u64 {
+        capacity_per_shard(free_bytes, geometry)
+    }
+
+    /// [`safest_policy`] with its error as text.
+    #[deprecated = "use `safest_policy`"]
+    pub fn best_survival(geometry: Geometry, candidates: &[Candidate]) -> Result<Policy, String> {
+        safest_policy(geometry, candidates).map_err(|error| error.to_string())
+    }
+
+    /// [`exact_policy`] with its error as text.
+    #[deprecated = "use `exact_policy`"]
+    pub fn policy_for_geometry(
+        geometry: Geometry,
+        survive: RequiredSurvival,
+        candidates: &[Candidate],
+    ) -> Result<Policy, String> {
+        exact_policy(geometry, survive, candidates).map_err(|error| error.to_string())
+    }
+
+    /// [`exact_policy`] with its error as text.
+    #[deprecated = "use `exact_policy`"]
+    pub fn strictly_meets(
+        geometry: Geometry,
+        survive: RequiredSurvival,
+        candidates: &[Candidate],
+    ) -> Result<Policy, String> {
+        exact_policy(geometry, survive, candidates).map_err(|error| error.to_string())
+    }
+
+    /// [`smallest_policy`] with its error as text.
+    #[deprecated = "use `smallest_policy`"]
+    pub fn smallest_geometry(
+        survive: RequiredSurvival,
+        candidates: &[Candidate],
+    ) -> Result<Policy, String> {
+        smallest_policy(survive, candidates).map_err(|error| error.to_string())
+    }
+}
