@@ -6,5 +6,6 @@
 //! - [`atomic_file`]: files that are replaced as a whole.
 
 pub mod atomic_file;
+mod compat;
 pub mod datafile;
 pub mod media;

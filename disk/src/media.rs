@@ -13,9 +13,10 @@ mod disk;
 mod sim;
 
 pub use disk::DiskMedia;
-/// Former name of [`DiskFault`].
-pub use sim::DiskFault as Fault;
 pub use sim::{DiskFault, SimMedia};
+
+#[doc(hidden)]
+pub use crate::compat::media::*;
 
 use std::io;
 use std::path::Path;
@@ -42,9 +43,6 @@ pub struct FileIdentity {
     /// Inode number.
     pub inode: u64,
 }
-
-/// Former name of [`FileIdentity`].
-pub use FileIdentity as Identity;
 
 /// Disk space of a filesystem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -55,9 +55,9 @@ pub(crate) use queue::WriteAnswer;
 pub use read::{KeyVersion, RawEntry};
 pub use settings::{HISTORY_VERSIONS_MAX, NamespaceSettings};
 
-use crate::media::{DiskMedia, Media};
 use catalog::NamespaceCatalog;
 use parking_lot::{Mutex, RwLock};
+use qsfs_disk::media::{DiskMedia, Media};
 use serde::{Deserialize, Serialize};
 use shared_disk::SharedDisk;
 use std::collections::BTreeSet;

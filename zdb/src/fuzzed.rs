@@ -10,14 +10,12 @@
 
 pub mod engine;
 
-pub use qsfs_disk::{datafile, media};
-
-#[path = "server/value_buffers.rs"]
-mod value_buffers;
 #[path = "server/cursor.rs"]
 mod cursor;
 #[path = "server/parser.rs"]
 mod parser;
+#[path = "server/value_buffers.rs"]
+mod value_buffers;
 
 #[path = "../fuzz/src/namespace.rs"]
 pub mod namespace;

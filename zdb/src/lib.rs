@@ -12,12 +12,14 @@
 //! - [`server`]: the 0-db protocol over TCP, TLS and unix sockets. Start with [`server::serve`].
 //! - [`client`]: [`client::ZdbClient`], a client of this server and of the original 0-db.
 //! - [`import`]: copies the namespaces of another 0-db.
-//! - [`datafile`] and [`media`]: the file layer of `qsfs_disk`, re-exported.
+//!
+//! The layers `datafile` and `media` are in the crate `qsfs_disk`.
 //!
 //! The protocol follows the original 0-db 2.0.8, whose behaviour was determined by testing. "The
 //! original" in comments refers to that program.
 
 pub mod client;
+mod compat;
 mod crc32c;
 pub mod engine;
 mod hex;
@@ -25,4 +27,5 @@ pub mod import;
 mod keepalive;
 pub mod server;
 
-pub use qsfs_disk::{datafile, media};
+#[doc(hidden)]
+pub use compat::*;

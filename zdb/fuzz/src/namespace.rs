@@ -1,9 +1,9 @@
 //! Fuzzes data read from disk: entries and the files of a namespace.
 
-use crate::datafile::{Datafile, DatafileHeader, FrameParts};
 use crate::engine::{Engine, EngineOptions, Namespace, NamespaceOptions};
-use crate::media::{Media, OpenMode, SimMedia};
 use bytes::Bytes;
+use qsfs_disk::datafile::{Datafile, DatafileHeader, FrameParts};
+use qsfs_disk::media::{Media, OpenMode, SimMedia};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};

@@ -5,7 +5,7 @@ use super::commit::{PlannedEntry, WriteResult};
 use super::header_copies::HeaderCopies;
 use super::index::EntryLocation;
 use super::store::{ActiveDatafile, DatafileStore, append_counters, file_header, file_name};
-use crate::datafile::{Datafile, DatafileError, FrameParts};
+use qsfs_disk::datafile::{Datafile, DatafileError, FrameParts};
 
 /// A datafile that is mostly garbage is completed at this fraction of its full size, so that
 /// compaction can reclaim it.

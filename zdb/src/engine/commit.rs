@@ -12,10 +12,10 @@ use super::index::{EntryLocation, PhysicalEntry};
 use super::settings::NamespaceSettings;
 use super::store::DatafileStore;
 use super::{EngineError, SyncPolicy};
-use crate::datafile::{SyncHandle, frame_bytes};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use planner::{BatchPlanner, Repeated};
+use qsfs_disk::datafile::{SyncHandle, frame_bytes};
 
 /// The requested change.
 #[derive(Debug, Clone)]

@@ -20,8 +20,10 @@ use super::header_copies::HeaderCopies;
 use super::index::EntryLocation;
 use super::snapshot::{EntryInfo, FrameKind};
 use super::store::{DatafileStore, append_counters, file_header, file_name};
-use crate::datafile::{Datafile, DatafileError, DatafileReader, Frame, FrameParts, frame_bytes};
 use bytes::Bytes;
+use qsfs_disk::datafile::{
+    Datafile, DatafileError, DatafileReader, Frame, FrameParts, frame_bytes,
+};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -7,7 +7,7 @@
 use super::EngineError;
 use super::settings::{MARKER, StoredSettings};
 use super::store::DatafileStore;
-use crate::media::{FileIdentity, Media};
+use qsfs_disk::media::{FileIdentity, Media};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -17,7 +17,7 @@ use super::index::FileUsage;
 use super::store::{ActiveDatafile, DatafileStore};
 use super::threads::{NamespaceInner, unix_seconds};
 use super::{DATAFILE_BYTES_MAX, EngineOptions};
-use crate::media::Space;
+use qsfs_disk::media::Space;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

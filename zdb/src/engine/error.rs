@@ -1,7 +1,7 @@
 //! The errors of the engine.
 
-use crate::datafile::DatafileError;
 use qsfs_disk::atomic_file::ReplaceError;
+use qsfs_disk::datafile::DatafileError;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -143,7 +143,7 @@ impl EngineError {
 
     pub(crate) fn io<'a>(step: &'static str, path: &'a Path) -> impl Fn(io::Error) -> Self + 'a {
         move |source| {
-            if crate::media::is_disk_full(&source) {
+            if qsfs_disk::media::is_disk_full(&source) {
                 return Self::NoSpace;
             }
             Self::Io {

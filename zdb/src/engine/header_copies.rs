@@ -14,7 +14,7 @@ use super::commit::PlannedEntry;
 use super::entry::{EntryHeader, KIND_HEADER_COPIES};
 use super::snapshot::EntryInfo;
 use super::store::ActiveDatafile;
-use crate::datafile::{Datafile, DatafileError, DatafileReader};
+use qsfs_disk::datafile::{Datafile, DatafileError, DatafileReader};
 use std::collections::BTreeMap;
 use std::ops::Range;
 

@@ -21,9 +21,9 @@ pub(super) use paged::id_of;
 pub(super) use record::{EntryLocation, IndexEntry, OFFSET_MAX};
 
 use super::EngineError;
-use crate::media::Media;
 use bytes::Bytes;
 use paged::SequentialKeyTable;
+use qsfs_disk::media::Media;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
@@ -145,7 +145,7 @@ pub(super) struct KeyIndex {
 
 /// Length of the frame of an entry.
 pub(super) fn entry_bytes_of(header_bytes: usize, value_bytes: u32) -> u64 {
-    crate::datafile::frame_bytes(header_bytes as u64 + u64::from(value_bytes))
+    qsfs_disk::datafile::frame_bytes(header_bytes as u64 + u64::from(value_bytes))
 }
 
 fn entry_bytes(key: &[u8], entry: &IndexEntry) -> u64 {

@@ -356,7 +356,7 @@ impl Namespace {
             datafile_bytes: state
                 .readers
                 .values()
-                .map(crate::datafile::DatafileReader::len)
+                .map(qsfs_disk::datafile::DatafileReader::len)
                 .sum(),
             next_id,
         })

@@ -6,8 +6,8 @@ use super::damage::DamageReport;
 use super::entry::{EntryHeader, header_bytes};
 use super::index::{EntryLocation, IndexEntry};
 use super::store::{DatafileStore, StoreState, file_name};
-use crate::datafile::{DatafileError, DatafileReader, Frame};
 use bytes::Bytes;
+use qsfs_disk::datafile::{DatafileError, DatafileReader, Frame};
 use std::sync::Arc;
 
 /// A version of a key.

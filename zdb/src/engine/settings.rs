@@ -5,9 +5,9 @@
 //! directory was removed or replaced.
 
 use super::{EngineError, Mode};
-use crate::datafile::{Datafile, DatafileError, DatafileHeader};
-use crate::media::Media;
 use qsfs_disk::atomic_file;
+use qsfs_disk::datafile::{Datafile, DatafileError, DatafileHeader};
+use qsfs_disk::media::Media;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;

@@ -11,10 +11,10 @@ use super::compact::KeepGoing;
 use super::entry::{EntryHeader, KIND_COUNTERS, NamespaceCounters};
 use super::index::EntryLocation;
 use super::store::DatafileStore;
-use crate::datafile::{
+use qsfs_disk::datafile::{
     Datafile, DatafileError, DatafileHeader, DatafileReader, FrameInfo, frame_bytes,
 };
-use crate::media::Media;
+use qsfs_disk::media::Media;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;

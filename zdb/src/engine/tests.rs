@@ -18,10 +18,10 @@ use super::{
     Engine, EngineError, EngineOptions, Mode, Namespace, NamespaceOptions, NamespaceSettings,
     SyncPolicy,
 };
-use crate::media::{DiskFault, DiskMedia, Media, SimMedia};
 use bytes::Bytes;
 use futures::executor::block_on;
 use proptest::prelude::{Just, ProptestConfig, Strategy, prop, prop_oneof, proptest};
+use qsfs_disk::media::{DiskFault, DiskMedia, Media, SimMedia};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -7,5 +7,6 @@ mod commands;
 mod framing;
 mod import;
 mod namespaces;
+mod released_names;
 mod sessions;
 mod wire;

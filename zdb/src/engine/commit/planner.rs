@@ -1,13 +1,13 @@
 //! Decides the operations of a batch in order, and plans the entries that carry them out.
 
 use super::{PlannedEntry, WriteAction, WriteEffect, WriteOperation, WriteResult};
-use crate::datafile::frame_bytes;
 use crate::engine::entry::{EntryHeader, header_bytes};
 use crate::engine::index::{EntryLocation, id_of};
 use crate::engine::settings::NamespaceSettings;
 use crate::engine::store::{ActiveDatafile, DatafileStore};
 use crate::engine::{EngineError, Mode};
 use bytes::Bytes;
+use qsfs_disk::datafile::frame_bytes;
 use std::collections::HashMap;
 
 /// The effect of an earlier operation in the same batch on a key.

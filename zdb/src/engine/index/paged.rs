@@ -12,8 +12,8 @@
 
 use super::record::{IndexEntry, RECORD_BYTES};
 use crate::engine::EngineError;
-use crate::media::{Media, MediaFile, OpenMode};
 use parking_lot::Mutex;
+use qsfs_disk::media::{Media, MediaFile, OpenMode};
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -3,8 +3,8 @@
 use super::paged::SequentialKeyTable;
 use super::record::{EntryLocation, IndexEntry};
 use super::user::UserKeyTable;
-use crate::media::{Media, SimMedia};
 use proptest::prelude::{ProptestConfig, any, prop, proptest};
+use qsfs_disk::media::{Media, SimMedia};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! Collects what the snapshots and datafiles of a namespace contain into an index.
 
 use super::empty_index;
-use crate::datafile::{Damage, DatafileError, DatafileReader, FrameInfo, FrameView};
 use crate::engine::EngineError;
 use crate::engine::damage::DamageReport;
 use crate::engine::entry::{EntryHeader, KIND_HEADER_COPIES, NamespaceCounters};
@@ -10,8 +9,9 @@ use crate::engine::index::{EntryLocation, KeyIndex, OFFSET_MAX, PhysicalEntry, e
 use crate::engine::settings::StoredSettings;
 use crate::engine::snapshot::{DatafileSnapshot, EntryInfo, FrameKind};
 use crate::engine::store::file_name;
-use crate::media::Media;
 use bytes::Bytes;
+use qsfs_disk::datafile::{Damage, DatafileError, DatafileReader, FrameInfo, FrameView};
+use qsfs_disk::media::Media;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! Opens one datafile of a namespace and adds its entries to the index.
 
 use super::index_loader::IndexLoader;
-use crate::datafile::{Datafile, DatafileError, DatafileId, FILE_HEADER_BYTES, Tail};
 use crate::engine::EngineError;
 use crate::engine::damage::DamageReport;
 use crate::engine::entry::NamespaceCounters;
@@ -9,7 +8,8 @@ use crate::engine::header_copies::HeaderCopies;
 use crate::engine::manifest::ManifestEntry;
 use crate::engine::snapshot::DatafileSnapshot;
 use crate::engine::store::file_header;
-use crate::media::Media;
+use qsfs_disk::datafile::{Datafile, DatafileError, DatafileId, FILE_HEADER_BYTES, Tail};
+use qsfs_disk::media::Media;
 use std::path::Path;
 use std::sync::Arc;
 

@@ -5,7 +5,7 @@ use super::{
     value,
 };
 use crate::engine::{Engine, EngineError, Namespace};
-use crate::media::Media;
+use qsfs_disk::media::Media;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -3,8 +3,8 @@
 
 use super::{DIR, Engine, EngineError, Namespace, SimMedia, datafiles, delete, options, set};
 use crate::engine::{EngineOptions, NamespaceOptions};
-use crate::media::Media;
 use bytes::Bytes;
+use qsfs_disk::media::Media;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

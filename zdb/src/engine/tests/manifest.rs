@@ -4,11 +4,11 @@ use super::{
     DIR, Engine, EngineError, Media, Mode, NamespaceOptions, NamespaceSettings, SimMedia,
     datafiles, delete, opened, options, set,
 };
-use crate::datafile::DatafileHeader;
 use crate::engine::Namespace;
 use crate::engine::settings::save_file;
-use crate::media::OpenMode;
 use bytes::Bytes;
+use qsfs_disk::datafile::DatafileHeader;
+use qsfs_disk::media::OpenMode;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

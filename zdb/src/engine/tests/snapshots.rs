@@ -113,7 +113,7 @@ fn a_shortened_datafile_is_reported() {
     let file = &datafiles(&media)[0];
     let cut = media.contents(file).unwrap().len() as u64 / 2;
     media
-        .open(file, super::super::super::media::OpenMode::ReadWrite)
+        .open(file, qsfs_disk::media::OpenMode::ReadWrite)
         .unwrap()
         .truncate(cut)
         .unwrap();
