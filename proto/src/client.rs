@@ -15,9 +15,8 @@ mod watch;
 
 pub use watch::WatchStream;
 
-/// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use {self::ObservedFreshness as Observed, watch::WatchStream as Watching};
+pub use crate::compat::client::*;
 
 use crate::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,

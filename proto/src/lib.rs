@@ -39,6 +39,7 @@ pub use qsfs_types::{ErrorKind, api, backoff, clock, status, units, watch};
 mod activity;
 mod call_stream;
 mod channel;
+mod compat;
 mod connector;
 mod query;
 mod wire;

@@ -20,9 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use self::{IdentityStore as Home, RenewalState as Situation, RenewalStep as Step};
+pub use crate::compat::renewal::*;
 
 /// Range of the renewal time, as shares of the lifetime. Every process chooses a random time in it, so that processes that joined together
 /// do not all renew together.

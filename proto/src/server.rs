@@ -50,9 +50,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 
-/// Former name of [`ConnectionSlots`].
 #[doc(hidden)]
-pub use self::ConnectionSlots as Places;
+pub use crate::compat::server::*;
 
 /// Limits on the connections of a metad node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,5 +1,6 @@
 //! Public names of an earlier release. Programs that import them must still compile, even after a name was changed.
 #![expect(unused_imports, reason = "importing the names is the test")]
+#![expect(deprecated, reason = "the former names are deprecated")]
 
 mod api {
     use qsfs_proto::api::{
