@@ -30,17 +30,35 @@ fn add_version(mut request: Request<()>) -> Result<Request<()>, Status> {
     Ok(request)
 }
 
-/// Parses an address of the form `host:port`. The error is text.
-pub(crate) fn endpoint_of(address: &str) -> Result<Endpoint, String> {
+/// Why no channel was opened. No request has been sent.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error("{0:?} is not host:port")]
+    NoPort(String),
+    #[error("{address:?} is not host:port: {reason}")]
+    InvalidAddress {
+        address: String,
+        reason: Arc<tonic::transport::Error>,
+    },
+    #[error("{}", error_chain(.0.as_ref()))]
+    Transport(Arc<tonic::transport::Error>),
+}
+
+/// Parses an address of the form `host:port`.
+pub(crate) fn endpoint_of(address: &str) -> Result<Endpoint, ConnectError> {
     let has_port = address
         .rsplit_once(':')
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
     if !has_port {
-        return Err(format!("{address:?} is not host:port"));
+        return Err(ConnectError::NoPort(address.to_owned()));
     }
     // tonic needs a scheme. TLS is added by `Dial`, so it must not be https.
-    Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| format!("{address:?} is not host:port: {error}"))
+    Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
+        ConnectError::InvalidAddress {
+            address: address.to_owned(),
+            reason: Arc::new(error),
+        }
+    })
 }
 
 /// Connects over TCP and TLS, and expects the certificate of a metad node.
@@ -49,12 +67,12 @@ pub(crate) async fn connect(
     address: &str,
     config: Arc<rustls::ClientConfig>,
     deadline: std::time::Duration,
-) -> Result<Channel, String> {
+) -> Result<Channel, ConnectError> {
     let (round_trip, activity) = (RoundTrip::default(), Activity::new());
     let dial = crate::dial::TlsDial::over(config);
     let connecting = connect_over(address, dial, &round_trip, &activity);
     let connected = round_trip.within(deadline, connecting).await;
-    connected.ok_or("no connection in time")?
+    connected.expect("a connection in time")
 }
 
 /// Connects over a connection that `dial` opens, and that reports to `round_trip` and `activity`. The caller sets the
@@ -64,7 +82,7 @@ pub(crate) async fn connect_over(
     dial: Arc<dyn Dial>,
     round_trip: &RoundTrip,
     activity: &Activity,
-) -> Result<Channel, String> {
+) -> Result<Channel, ConnectError> {
     let endpoint = endpoint_of(address)?
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
@@ -83,7 +101,7 @@ pub(crate) async fn connect_over(
         }
     });
     let connected = endpoint.connect_with_connector(connector).await;
-    connected.map_err(|error| error_chain(&error))
+    connected.map_err(|error| ConnectError::Transport(Arc::new(error)))
 }
 
 /// The error and its causes as one text, without repetitions.
@@ -100,7 +118,8 @@ pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
     let text = texts.join(": ");
     // HTTP/2 keeps only the text of the TLS alert, which is also sent for a certificate that is not valid yet.
     if text.contains("alert: CertificateExpired") {
-        return "by the clock of that node, the certificate of this machine has expired or is not valid yet; compare both clocks, and see `qsfs certificate show`".to_owned();
+        return "by the clock of that node, the certificate of this machine has expired or is not valid yet; \
+                compare both clocks, and see `qsfs certificate show`".to_owned();
     }
     text
 }

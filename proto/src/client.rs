@@ -194,7 +194,7 @@ impl MetadClient {
             return Err(MetadError::Invalid("no metad endpoints are given".into()));
         }
         for endpoint in &endpoints {
-            endpoint_of(endpoint).map_err(MetadError::Invalid)?;
+            endpoint_of(endpoint).map_err(|error| MetadError::Invalid(error.to_string()))?;
         }
         let shared = SharedClient {
             nodes: KnownNodes::new(endpoints, dial, cluster, timing),

@@ -5,7 +5,7 @@
 //! the round trip measured. For the same reason a connection that seems dead stays in use until another one is open.
 
 use crate::activity::Activity;
-use crate::channel::connect_over;
+use crate::channel::{ConnectError, connect_over};
 use crate::dial::Dial;
 use crate::round_trip::{RoundTrip, until};
 use futures::future::BoxFuture;
@@ -96,7 +96,7 @@ fn is_running<E>(attempt: &Failure<E>) -> bool {
 impl<S, E> Connector<S, E>
 where
     S: Clone + Send + Sync + 'static,
-    E: Clone + From<String> + Send + Sync + 'static,
+    E: Clone + From<ConnectError> + Send + Sync + 'static,
 {
     pub(crate) fn new(address: &str, dial: Arc<dyn Dial>, greet: Greet<S, E>) -> Self {
         let state = ConnectorState {

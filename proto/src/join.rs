@@ -187,7 +187,7 @@ async fn join_at(
     let channel = until(deadline, connecting)
         .await
         .ok_or_else(|| lost(format!("no connection within {limit:?}"), false))?
-        .map_err(|reason| lost(reason, false))?;
+        .map_err(|error| lost(error.to_string(), false))?;
     let mut stub = JoinClient::new(versioned(channel));
     let message: pb::JoinRequest = request.to_wire();
     match until(deadline, stub.join(message)).await {

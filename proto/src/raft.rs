@@ -1,7 +1,7 @@
 //! Calls between metad nodes. Payloads are opaque messages of the Raft library.
 
 use crate::call_stream::{CallStream, NumberedReply};
-use crate::channel::{VersionedChannel, error_chain, versioned};
+use crate::channel::{ConnectError, VersionedChannel, error_chain, versioned};
 use crate::connector::{Connection, Connector};
 use crate::dial::{Dial, TlsDial};
 use crate::identity::LiveIdentity;
@@ -89,7 +89,7 @@ pub enum RaftCallError {
 pub struct RaftPeer {
     target: MetadId,
     address: String,
-    connector: Arc<Connector<RaftStub, String>>,
+    connector: Arc<Connector<RaftStub, ConnectError>>,
 }
 
 /// The calls of one connection. Clones share its stream.
@@ -109,7 +109,7 @@ impl NumberedReply for RaftAnswer {
 }
 
 impl RaftStub {
-    async fn greet(channel: Channel) -> Result<Self, String> {
+    async fn greet(channel: Channel) -> Result<Self, ConnectError> {
         let stub = Self {
             client: RaftClient::new(versioned(channel))
                 .max_decoding_message_size(RAFT_FRAME_BYTES_MAX)
@@ -188,7 +188,7 @@ impl RaftPeer {
         let connected = self.connector.connect(None, deadline).await;
         let open = connected
             .ok_or_else(|| self.late(deadline))?
-            .map_err(|reason| self.unreachable(reason))?;
+            .map_err(|error| self.unreachable(error.to_string()))?;
         let is_sample = payload.len() <= SMALL_PAYLOAD_BYTES && rpc != RaftRpc::Snapshot;
         let message = RaftMessage {
             target: self.target.to_wire(),

@@ -36,24 +36,34 @@ pub(crate) const PROTOCOL_KEY: &str = "qsfs-protocol";
 /// the one after, so that a cluster can be upgraded one process at a time. Other versions are refused.
 pub(crate) const PROTOCOL_VERSION: u32 = 1;
 
-/// Checks the protocol version of a caller. The error tells the operator what to do.
-pub(crate) fn check_protocol(callers: Option<&str>) -> Result<(), String> {
-    let Some(version) = callers.and_then(|version| version.parse::<u32>().ok()) else {
-        return Err(format!(
-            "this metad uses protocol version {PROTOCOL_VERSION}, but the caller sent no valid version: it is not a QSFS program"
-        ));
-    };
-    if version.abs_diff(PROTOCOL_VERSION) <= 1 {
-        return Ok(());
+/// Why the protocol version of a caller is refused. The text tells the operator what to do.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProtocolMismatch {
+    #[error(
+        "this metad uses protocol version {PROTOCOL_VERSION}, but the caller sent no valid version: \
+         it is not a QSFS program"
+    )]
+    NoVersion,
+    #[error(
+        "this metad uses protocol version {PROTOCOL_VERSION} and accepts adjacent versions, but the caller uses {0}: \
+         upgrade the metad nodes first, one at a time"
+    )]
+    TooNew(u32),
+    #[error(
+        "this metad uses protocol version {PROTOCOL_VERSION} and accepts adjacent versions, but the caller uses {0}: \
+         upgrade the caller first"
+    )]
+    TooOld(u32),
+}
+
+/// Checks the protocol version that a caller has sent.
+pub(crate) fn check_protocol(callers: Option<&str>) -> Result<(), ProtocolMismatch> {
+    match callers.and_then(|version| version.parse::<u32>().ok()) {
+        None => Err(ProtocolMismatch::NoVersion),
+        Some(version) if version.abs_diff(PROTOCOL_VERSION) <= 1 => Ok(()),
+        Some(version) if version > PROTOCOL_VERSION => Err(ProtocolMismatch::TooNew(version)),
+        Some(version) => Err(ProtocolMismatch::TooOld(version)),
     }
-    let first = if version > PROTOCOL_VERSION {
-        "upgrade the metad nodes first, one at a time"
-    } else {
-        "upgrade the caller first"
-    };
-    Err(format!(
-        "this metad uses protocol version {PROTOCOL_VERSION} and accepts adjacent versions, but the caller uses {version}: {first}"
-    ))
 }
 
 /// Maximum number of entries in a list.

@@ -56,8 +56,8 @@ impl NodeConnection {
         let hello = stub.hello(pb::HelloRequest {}).await;
         let hello = hello.map_err(|status| match classify(&status) {
             refused @ AttemptError::Final { .. } => refused,
-            AttemptError::Lost { reason, .. } => reason.into(),
-            _ => String::from("it did not answer the greeting").into(),
+            AttemptError::Lost { reason, .. } => AttemptError::unsent(reason),
+            _ => AttemptError::unsent("it did not answer the greeting".to_owned()),
         })?;
         Ok(Self {
             stub,

@@ -3,7 +3,7 @@
 use super::Timing;
 use super::connection::{NodeConnection, NodeConnector, until_replaced};
 use crate::api::MetadError;
-use crate::channel::error_chain;
+use crate::channel::{ConnectError, error_chain};
 use crate::connector::Connection;
 use crate::dial::Dial;
 use crate::server::CallError;
@@ -86,9 +86,15 @@ pub(super) enum AttemptError {
     Unanswered { reason: String, replaced: bool },
 }
 
-impl From<String> for AttemptError {
+impl From<ConnectError> for AttemptError {
+    fn from(error: ConnectError) -> Self {
+        Self::unsent(error.to_string())
+    }
+}
+
+impl AttemptError {
     /// A failure before the request was sent.
-    fn from(reason: String) -> Self {
+    pub(super) const fn unsent(reason: String) -> Self {
         Self::Lost {
             reason,
             sent: false,
@@ -326,7 +332,8 @@ impl KnownNodes {
         let left = deadline.saturating_duration_since(Instant::now());
         let limit = left.min(self.timing.connect);
         let connected = node.connect(None, limit).await;
-        let open = connected.ok_or_else(|| format!("no connection within {limit:?}"))??;
+        let late = || AttemptError::unsent(format!("no connection within {limit:?}"));
+        let open = connected.ok_or_else(late)??;
         let hello = &open.stub.hello;
         let problem = if ClusterId::from_wire(hello.cluster.clone()) != Ok(self.cluster) {
             "it belongs to another cluster"
@@ -336,7 +343,7 @@ impl KnownNodes {
             return Ok(open);
         };
         node.forget(&open);
-        Err(problem.to_owned().into())
+        Err(AttemptError::unsent(problem.to_owned()))
     }
 
     fn connector(&self, address: &str) -> Arc<NodeConnector> {

@@ -50,7 +50,20 @@ pub(super) struct ConnectedPeer {
     /// Limits shared by its calls; `None` for metad nodes and in simulations.
     pub(super) limits: Option<Arc<ConnectionLimits>>,
     /// Why the connection exceeds a limit. Every request gets this as its error.
-    pub(super) excess: Option<String>,
+    pub(super) excess: Option<TooManyConnections>,
+}
+
+/// The limit that a connection exceeds.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum TooManyConnections {
+    #[error("{role} {subject} has {limit} connections to this metad already, which is the limit")]
+    OfPeer {
+        role: Role,
+        subject: String,
+        limit: usize,
+    },
+    #[error("this metad has {limit} connections of members already, which is the limit")]
+    OfMembers { limit: usize },
 }
 
 /// A connection that is served. It holds its slots until it is dropped.
@@ -329,21 +342,21 @@ impl Acceptor {
     }
 
     /// Takes the slots of an authenticated connection. The error is the answer to its requests.
-    fn take_slots(&self, peer: &PeerIdentity) -> Result<MemberSlots, String> {
+    fn take_slots(&self, peer: &PeerIdentity) -> Result<MemberSlots, TooManyConnections> {
         if peer.role == Role::Metad {
             return Ok((None, None));
         }
         let Some(own) = PeerSlot::take(&self.each, peer, self.slots.each) else {
-            return Err(format!(
-                "{} {} has {} connections to this metad already, which is the limit",
-                peer.role, peer.subject, self.slots.each
-            ));
+            return Err(TooManyConnections::OfPeer {
+                role: peer.role,
+                subject: peer.subject.clone(),
+                limit: self.slots.each,
+            });
         };
         let Ok(slot) = self.members.clone().try_acquire_owned() else {
-            return Err(format!(
-                "this metad has {} connections of members already, which is the limit",
-                self.slots.members
-            ));
+            return Err(TooManyConnections::OfMembers {
+                limit: self.slots.members,
+            });
         };
         Ok((Some(own), Some(slot)))
     }

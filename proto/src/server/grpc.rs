@@ -88,8 +88,9 @@ pub(super) fn check_metad(request: Request<()>) -> Result<Request<()>, Status> {
 fn caller(extensions: &tonic::Extensions) -> Result<PeerIdentity, Status> {
     match extensions.get::<ConnectedPeer>() {
         Some(ConnectedPeer {
-            excess: Some(text), ..
-        }) => Err(refuse(MetadError::Busy(text.clone()))),
+            excess: Some(excess),
+            ..
+        }) => Err(refuse(MetadError::Busy(excess.to_string()))),
         Some(ConnectedPeer {
             peer: Some(peer), ..
         }) => Ok(peer.clone()),

@@ -56,6 +56,7 @@ fn versions_that_are_too_far_apart_are_refused() {
     assert!(
         check_protocol(Some("4294967295"))
             .unwrap_err()
+            .to_string()
             .contains("metad nodes first")
     );
     assert!(check_protocol(Some("-1")).is_err());
