@@ -6,9 +6,10 @@
 //! The CA takes only the public key from a signing request. It sets names, key usage and validity itself.
 
 use crate::api::{Role, Secret};
+use crate::clock;
 use crate::identity::{
     Identity, IdentityError, KeyRequest, PEM_BYTES_MAX, PeerIdentity, Validity,
-    certificate_from_pem, unix_time_ms,
+    certificate_from_pem,
 };
 use crate::tls::{AGENT_SERVER_NAME, METAD_SERVER_NAME};
 use qsfs_zstor::id::ClusterId;
@@ -68,7 +69,7 @@ impl CertificateAuthority {
         params.subject_alt_names = vec![SanType::URI(format!("qsfs://{cluster}").try_into()?)];
         set_validity(
             &mut params,
-            Validity::for_life(unix_time_ms(), ms(CA_VALIDITY)),
+            Validity::for_life(clock::now_ms(), clock::millis(CA_VALIDITY)),
         );
         let certificate = params.self_signed(&key)?;
         Self::from_pem(&certificate.pem(), &Secret(key.serialize_pem()))
@@ -162,8 +163,8 @@ impl CertificateAuthority {
             let usage = ExtendedKeyUsagePurpose::ServerAuth;
             params.extended_key_usages.push(usage);
         }
-        let now_ms = unix_time_ms();
-        let life_ms = ms(life).min(self.expires_ms.saturating_sub(now_ms));
+        let now_ms = clock::now_ms();
+        let life_ms = clock::millis(life).min(self.expires_ms.saturating_sub(now_ms));
         set_validity(&mut params, Validity::for_life(now_ms, life_ms));
         Ok(params.signed_by(&request.public_key, &self.issuer)?.pem())
     }
@@ -202,10 +203,6 @@ fn server_name(role: Role) -> Option<&'static str> {
         Role::Agent => Some(AGENT_SERVER_NAME),
         Role::Client | Role::Admin => None,
     }
-}
-
-fn ms(life: Duration) -> u64 {
-    u64::try_from(life.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn set_validity(params: &mut CertificateParams, validity: Validity) {

@@ -34,7 +34,6 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::time::{SystemTime, UNIX_EPOCH};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 /// Maximum length of a subject in bytes.
@@ -281,12 +280,6 @@ impl Validity {
             ends_ms: ms(validity.not_after.timestamp()),
         })
     }
-}
-
-/// The current time in ms since the epoch.
-pub(crate) fn unix_time_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.map_or(0, |now| u64::try_from(now.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// An [`Identity`] as PEM texts, for embedding in other files (cluster file, recovery kit).

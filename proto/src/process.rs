@@ -21,7 +21,7 @@ pub fn report() -> ProcessReport {
     ProcessReport {
         pid: std::process::id(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        clock_ms: crate::identity::unix_time_ms(),
+        clock_ms: crate::clock::now_ms(),
         ..OWN.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -10,8 +10,9 @@
 
 use crate::api::MetadError;
 use crate::client::MetadClient;
+use crate::clock;
 use crate::context::{Context, ContextError};
-use crate::identity::{Identity, IdentityError, KeyRequest, LiveIdentity, Validity, unix_time_ms};
+use crate::identity::{Identity, IdentityError, KeyRequest, LiveIdentity, Validity};
 use async_trait::async_trait;
 use rand::Rng;
 use std::error::Error;
@@ -147,7 +148,7 @@ pub fn plan(of: RenewalState, now_ms: u64) -> RenewalStep {
     let life = Duration::from_millis(of.validity.life_ms());
     let spread = of.spread.clamp(0.0, 1.0);
     let share = DUE_SHARES.0 + (DUE_SHARES.1 - DUE_SHARES.0) * spread;
-    let left_then_ms = ms(life.mul_f64(1.0 - share));
+    let left_then_ms = clock::millis(life.mul_f64(1.0 - share));
     let (step, mut at_ms) = if of.unkept {
         (RenewalStep::Keep, 0)
     } else {
@@ -161,7 +162,7 @@ pub fn plan(of: RenewalState, now_ms: u64) -> RenewalStep {
         let pause = doubled.min(longest).mul_f64(0.5 + spread / 2.0);
         // The pause must not get longer when the clock is set back.
         let since_ms = of.failed_ms.min(now_ms);
-        at_ms = at_ms.max(since_ms.saturating_add(ms(pause)));
+        at_ms = at_ms.max(since_ms.saturating_add(clock::millis(pause)));
     }
     if now_ms >= at_ms {
         step
@@ -185,14 +186,10 @@ pub async fn request(signer: &dyn Signer, current: &Identity) -> Result<Identity
         .into());
     }
     identity.check_not_ended(
-        unix_time_ms(),
+        clock::now_ms(),
         "the new certificate has expired already; compare the clocks",
     )?;
     Ok(identity)
-}
-
-fn ms(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Renews the certificate of a process while it runs.
@@ -245,7 +242,7 @@ impl Renewal {
     /// Renews the certificate if it is due. Returns the time until the next check.
     pub async fn step(&mut self, renewed: &(impl Fn(&Identity) + Send)) -> Duration {
         let before = self.live.generation();
-        let stepped = self.try_step(unix_time_ms()).await;
+        let stepped = self.try_step(clock::now_ms()).await;
         if self.live.generation() != before {
             let identity = self.live.current();
             tracing::info!(peer = %identity.peer(), "using a new certificate");
@@ -257,7 +254,7 @@ impl Renewal {
             Ok(pause) => pause.clamp(PAUSE_MIN, CHECK_INTERVAL_MAX),
             Err(error) => {
                 self.failures = self.failures.saturating_add(1);
-                self.failed_ms = unix_time_ms();
+                self.failed_ms = clock::now_ms();
                 let current = self.live.current();
                 match current.check_not_ended(self.failed_ms, self.advice) {
                     Err(expired) => {
@@ -342,14 +339,14 @@ mod tests {
         ) {
             let validity = Validity::for_life(issued_ms, life_ms);
             prop_assert_eq!(validity.life_ms(), life_ms);
-            let at = |share: f64| issued_ms + ms(Duration::from_millis(life_ms).mul_f64(share));
+            let at = |share: f64| issued_ms + clock::millis(Duration::from_millis(life_ms).mul_f64(share));
             let of = state(validity, spread);
             let early = plan(of, at(0.599));
             prop_assert!(matches!(early, RenewalStep::Wait(_)), "{:?}", early);
             prop_assert_eq!(plan(of, at(0.701) + 1), RenewalStep::Renew);
             // After the returned wait, the renewal is due.
             let RenewalStep::Wait(wait) = plan(of, issued_ms) else { panic!("just made") };
-            prop_assert_eq!(plan(of, issued_ms + ms(wait)), RenewalStep::Renew);
+            prop_assert_eq!(plan(of, issued_ms + clock::millis(wait)), RenewalStep::Renew);
         }
 
         #[test]
@@ -365,7 +362,7 @@ mod tests {
             let of = RenewalState { failures, failed_ms: now_ms.saturating_add_signed(jump), ..state(validity, spread) };
             if let RenewalStep::Wait(wait) = plan(of, now_ms) {
                 // At least ten tries in the last third.
-                prop_assert!(ms(wait) <= (life_ms / 30).max(100), "{:?}", wait);
+                prop_assert!(clock::millis(wait) <= (life_ms / 30).max(100), "{:?}", wait);
             }
             prop_assert!(plan(of, now_ms + life_ms / 30 + 1_000_000 + 100) == RenewalStep::Renew);
         }

@@ -3,6 +3,7 @@
 use super::Timing;
 use super::connection::{NodeConnection, NodeConnector, until_replaced};
 use crate::api::MetadError;
+use crate::backoff::Backoff;
 use crate::channel::{ConnectError, error_chain};
 use crate::connector::Connection;
 use crate::dial::Dial;
@@ -185,7 +186,7 @@ impl KnownNodes {
         F: Future<Output = Result<T, Status>>,
     {
         let mut history = AttemptHistory::default();
-        let mut pause = self.timing.backoff;
+        let mut backoff = Backoff::new(self.timing.backoff, self.timing.backoff_max);
         let mut next_node = NextNode::default();
         let mut hinted = None;
         let (fast_deadline, mut deadline) = (deadline, deadline);
@@ -194,11 +195,12 @@ impl KnownNodes {
             let (address, round_over) = self.next(hinted.take(), &mut next_node);
             deadline = deadline.max(fast_deadline + self.allowance(&address) * CALL_ALLOWANCES);
             if round_over {
-                let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.5));
+                let jittered = backoff
+                    .next_pause()
+                    .mul_f64(rand::rng().random_range(0.5..1.5));
                 if timeout_at(deadline, sleep(jittered)).await.is_err() {
                     return Err(history.final_error(kind));
                 }
-                pause = (pause * 2).min(self.timing.backoff_max);
             }
             let left = deadline.saturating_duration_since(Instant::now());
             // An attempt that can only time out would hide the errors of earlier ones.

@@ -12,6 +12,7 @@
 use super::SharedClient;
 use super::retry::{AttemptError, OpenNode, classify};
 use crate::api::MetadError;
+use crate::backoff::Backoff;
 use crate::watch::{Change, WatchEvent, WatchRequest};
 use crate::wire::{Wire, pb};
 use pb::watch_event::Kind;
@@ -102,13 +103,15 @@ enum StreamEnd {
 impl WatchTask {
     async fn run(mut self) {
         let timing = self.shared.nodes.timing;
-        let (mut pause, mut refused_rounds) = (timing.backoff, 0);
+        let mut backoff = Backoff::new(timing.backoff, timing.backoff_max);
+        let mut refused_rounds = 0;
         // The node whose stream ended last is tried last.
         let mut last: Option<String> = None;
         loop {
             match self.round(last.as_deref()).await {
                 Ok((address, stream)) => {
-                    (pause, refused_rounds) = (timing.backoff, 0);
+                    backoff.reset();
+                    refused_rounds = 0;
                     match self.read(&address, stream).await {
                         StreamEnd::Unwatched => return,
                         StreamEnd::Resume(reason) => {
@@ -134,11 +137,13 @@ impl WatchTask {
                         let _ = self.sender.send(Err(refusal)).await;
                         return;
                     }
+                    let pause = backoff
+                        .next_pause()
+                        .mul_f64(rand::rng().random_range(0.5..1.5));
                     tokio::select! {
-                        () = sleep(pause.mul_f64(rand::rng().random_range(0.5..1.5))) => {}
+                        () = sleep(pause) => {}
                         () = self.sender.closed() => return,
                     }
-                    pause = (pause * 2).min(timing.backoff_max);
                 }
             }
         }

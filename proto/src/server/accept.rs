@@ -8,8 +8,9 @@ use super::ConnectionSlots;
 use super::connection_slots::{EvictingSlots, Slot};
 use super::limits::ConnectionLimits;
 use crate::api::Role;
+use crate::clock;
 use crate::dial::{ByteStream, configure};
-use crate::identity::{PeerIdentity, unix_time_ms};
+use crate::identity::PeerIdentity;
 use crate::tls;
 use futures::Stream;
 use rustls::ServerConfig;
@@ -307,7 +308,7 @@ impl Acceptor {
             None => (None, None),
         };
         let (lifetime, evicting_slot) = if slots.is_some() {
-            let left_ms = expires_ms.unwrap_or(0).saturating_sub(unix_time_ms());
+            let left_ms = expires_ms.unwrap_or(0).saturating_sub(clock::now_ms());
             (Duration::from_millis(left_ms), None)
         } else {
             (UNAUTHENTICATED_LIFETIME, Some(self.strangers.take()))

@@ -3,9 +3,10 @@
 use super::fake_metad::{TestCluster, TestNode, client_as, revoke};
 use crate::api::{MetadError, Role};
 use crate::ca::CertificateAuthority;
+use crate::clock;
 use crate::context::Context;
 use crate::identity::{
-    CA_FILE, CERT_FILE, Identity, KEY_FILE, LiveIdentity, NEXT_KEY_FILE, Validity, unix_time_ms,
+    CA_FILE, CERT_FILE, Identity, KEY_FILE, LiveIdentity, NEXT_KEY_FILE, Validity,
 };
 use crate::raft::{RaftPeer, RaftRpc};
 use crate::renewal::{
@@ -137,7 +138,7 @@ async fn certificates_are_renewed_under_load_without_a_failed_call() {
     let ends: Vec<u64> = heard.iter().map(|(_, ends_ms)| *ends_ms).collect();
     assert!(ends.is_sorted() && ends.first() < ends.last(), "{ends:?}");
     // The first certificate has expired.
-    assert!(first.expires_ms().unwrap() < unix_time_ms());
+    assert!(first.expires_ms().unwrap() < clock::now_ms());
     let late = client_as(&first, &[&node]);
     let ended = late
         .mutate_within(revoke("a"), Duration::from_secs(1))
@@ -170,7 +171,7 @@ async fn a_connection_is_closed_when_its_certificate_expires() {
     });
     waited.await.unwrap();
     assert!(
-        unix_time_ms() >= agent.expires_ms().unwrap(),
+        clock::now_ms() >= agent.expires_ms().unwrap(),
         "not before its end"
     );
     node.stop().await;
@@ -225,7 +226,7 @@ async fn failures_are_retried_and_a_manual_renewal_is_used() {
     let running = tokio::spawn(renewal.run(|_| {}, stop.clone()));
     // Every renewal fails until the certificate has expired. Then an operator saves a new one.
     let end = agent.current().expires_ms().unwrap();
-    until("the certificate ends", || unix_time_ms() > end).await;
+    until("the certificate ends", || clock::now_ms() > end).await;
     assert_eq!(agent.generation(), 0);
     let by_hand = cluster.ca.issue_for(Role::Agent, "loc1/n1", LIFE).unwrap();
     by_hand.save(&place).unwrap();
