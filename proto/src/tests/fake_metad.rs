@@ -129,6 +129,15 @@ impl TestNode {
         slots: ConnectionSlots,
     ) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
+        Self::start_on(cluster, identity, listener, slots)
+    }
+
+    pub(super) fn start_on(
+        cluster: &Arc<TestCluster>,
+        identity: impl Into<LiveIdentity>,
+        listener: TcpListener,
+        slots: ConnectionSlots,
+    ) -> Self {
         let address = listener.local_addr().unwrap().to_string();
         let shutdown = CancellationToken::new();
         let session = Arc::new(Mutex::new(None));

@@ -8,6 +8,7 @@ use crate::identity::{
 };
 use crate::text;
 use crate::token::{JoinToken, TOKEN_PREFIX, TokenError, secret_hash};
+use data_encoding::{BASE64, HEXLOWER, HEXUPPER};
 use proptest::prelude::{
     Just, ProptestConfig, any, prop_assert, prop_assert_eq, prop_oneof, proptest,
 };
@@ -123,25 +124,62 @@ fn peer_identities_round_trip() {
     }
 }
 
+/// The ways in which `Debug` or a formatter of keys would show these bytes.
+fn spellings(secret: &[u8]) -> [String; 4] {
+    let listed = |list: String| list.trim_matches(['[', ']']).to_owned();
+    [
+        listed(format!("{secret:?}")),
+        listed(format!("{secret:02x?}")),
+        HEXLOWER.encode(secret),
+        HEXUPPER.encode(secret),
+    ]
+}
+
+/// Parts of a private key in all spellings: as PEM text, as the bytes of that text, and as DER.
+fn key_spellings(key: &Secret) -> Vec<String> {
+    let lines: Vec<&str> = key
+        .0
+        .lines()
+        .filter(|line| !line.starts_with('-'))
+        .collect();
+    let der = BASE64.decode(lines.concat().as_bytes()).unwrap();
+    // In PKCS #8, these bytes of a P-256 key are its private scalar.
+    let scalar = &der[36..68];
+    let mut all = vec![lines[0].to_owned(), lines[1].to_owned()];
+    all.extend(spellings(lines[0].as_bytes()));
+    all.extend(spellings(scalar));
+    all
+}
+
 #[test]
 fn secrets_are_in_no_debug_output() {
-    let identity = ca().issue(Role::Admin, "root").unwrap();
-    let context = Context::new(vec!["a:1".into()], identity.clone(), None);
     let ca = ca();
+    let identity = ca.issue(Role::Admin, "root").unwrap();
+    let pem = identity.to_pem();
+    let context = Context::new(vec!["a:1".into()], identity.clone(), None);
+    let mut rng = rand::rngs::StdRng::seed_from_u64(31);
     let token = JoinToken::new(
         Role::Agent,
         ca.cluster(),
         [0; 32],
         vec!["a:1".into()],
-        &mut rand::rng(),
-    );
-    let token = token.unwrap();
-    let shown = format!(
-        "{identity:?} {:?} {context:?} {ca:?} {token:?}",
-        identity.to_pem()
-    );
-    assert!(!shown.contains("PRIVATE"), "{shown}");
-    assert!(!shown.contains(&token.secret().0), "{shown}");
+        &mut rng,
+    )
+    .unwrap();
+    let secret = token.secret();
+
+    let mut forbidden = vec!["PRIVATE".to_owned(), token.to_string(), secret.0.clone()];
+    forbidden.extend(spellings(secret.0.as_bytes()));
+    forbidden.extend(spellings(&HEXLOWER.decode(secret.0.as_bytes()).unwrap()));
+    forbidden.extend(key_spellings(&pem.key));
+    forbidden.extend(key_spellings(ca.key_pem()));
+    let leak = |shown: &str| forbidden.iter().find(|part| shown.contains(*part));
+
+    let shown = format!("{identity:?} {pem:?} {context:?} {ca:?} {token:?} {secret:?}");
+    assert_eq!(leak(&shown), None, "{shown}");
+    // The search does find what a derived `Debug` of the bytes of a key would show.
+    let derived = format!("{:?}", identity.key_der().unwrap().secret_der());
+    assert!(leak(&derived).is_some());
 }
 
 #[test]

@@ -1,11 +1,14 @@
 //! Watches across several nodes: events are ordered, complete and not repeated, and a final error names the reason.
 
-use super::fake_metad::{TestCluster, TestNode, admin, client_as, volume};
+use super::fake_metad::{TIMING, TestCluster, TestNode, admin, client_as, volume};
 use crate::api::{MetadError, Role};
-use crate::client::WatchStream;
+use crate::client::{MetadClient, WatchStream};
+use crate::server::ConnectionSlots;
 use crate::watch::{Change, WatchEvent, WatchRequest};
-use qsfs_zstor::id::{DatafileId, VolumeId};
+use futures::FutureExt as _;
+use qsfs_zstor::id::{ClientId, DatafileId, VolumeId};
 use std::time::Duration;
+use tokio::net::TcpSocket;
 
 fn removed(volume: VolumeId, datafile: u64) -> Change {
     Change::RecordRemoved {
@@ -148,17 +151,28 @@ async fn changes_of_a_volume_are_hidden_without_access_to_it() {
 #[tokio::test]
 async fn a_watch_waits_until_a_node_is_available() {
     let cluster = TestCluster::new();
-    let node = TestNode::start(&cluster, 1).await;
-    let client = admin(&cluster, &[&node]);
-    let (address, identity) = (
-        node.address.clone(),
-        cluster.ca.issue(Role::Metad, "1").unwrap(),
-    );
-    node.stop().await;
+    // A socket that is bound but does not listen refuses connections, and keeps other tests from taking its port.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let endpoints = vec![socket.local_addr().unwrap().to_string()];
+    let root = cluster.ca.issue(Role::Admin, "root").unwrap();
+    let client =
+        MetadClient::with_timing(endpoints, &root, ClientId::from_bytes([1; 16]), TIMING).unwrap();
     let mut watch = client.watch(WatchRequest::everything(Some(4)));
-    let waited = tokio::time::timeout(Duration::from_millis(300), watch.next()).await;
-    assert!(waited.is_err(), "{waited:?}");
-    let node = TestNode::start_at(&cluster, &identity, &address).await;
+    let mut troubles = watch.troubles();
+    // This is more than the rounds after which a watch that is refused gives up.
+    for _ in 0..5 {
+        let failed = tokio::time::timeout(Duration::from_secs(30), troubles.changed()).await;
+        failed
+            .expect("a failed round in time")
+            .expect("the watch goes on");
+    }
+    assert!(watch.trouble().is_some());
+    let early = watch.next().now_or_never();
+    assert!(early.is_none(), "{early:?}");
+    let identity = cluster.ca.issue(Role::Metad, "1").unwrap();
+    let listener = socket.listen(16).unwrap();
+    let node = TestNode::start_on(&cluster, &identity, listener, ConnectionSlots::default());
     assert_eq!(next(&mut watch).await, WatchEvent::Began(4));
     node.stop().await;
 }

@@ -4,7 +4,7 @@ use super::wire::{Raw, Running, framed, plain, start};
 use proptest::prelude::{ProptestConfig, any, prop, proptest};
 use qsfs_zdb::engine::{Engine, EngineOptions, NamespaceOptions};
 use qsfs_zdb::server::{Admin, ServerConfig, serve};
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
@@ -320,9 +320,10 @@ proptest! {
             }
         }
         let _ = raw.stream.get_mut().shutdown(Shutdown::Write);
-        // The connection must end by itself.
-        let mut rest = Vec::new();
-        let _ = raw.stream.read_to_end(&mut rest);
+        // The server must end the connection before the read times out. It sends a reset if input was left unread.
+        if let Err(error) = raw.stream.read_to_end(&mut Vec::new()) {
+            assert_eq!(error.kind(), ErrorKind::ConnectionReset, "the connection hangs: {error}");
+        }
         assert_eq!(Raw::connect(running).say("PING"), "+PONG");
     }
 }

@@ -4,6 +4,8 @@ use super::{
     DIR, DiskFault, Engine, EngineError, Media, Mode, Model, NamespaceOptions, NamespaceSettings,
     SimMedia, assert_same, datafiles, delete, key, opened, options, set, value,
 };
+use crate::engine::entry::NamespaceCounters;
+use crate::engine::snapshot::{self, DatafileSnapshot};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -89,20 +91,50 @@ fn a_snapshot_of_another_datafile_is_ignored() {
     assert_same(&namespace, &model);
 }
 
+/// Everything that opening a namespace takes from a snapshot; `None` if the snapshot is rejected.
+fn loaded(media: &SimMedia, path: &Path) -> Option<(u32, u64, u64, NamespaceCounters, Vec<u8>)> {
+    let file = snapshot::file_number(path.file_name().unwrap().to_str().unwrap()).unwrap();
+    let media: Arc<dyn Media> = Arc::new(media.clone());
+    let found = DatafileSnapshot::open(&media, Path::new(DIR), file)?;
+    let mut entries = Vec::new();
+    found
+        .visit(&mut |entry| entry.encode(&mut entries))
+        .unwrap();
+    Some((
+        found.salt(),
+        found.covered(),
+        found.entries(),
+        found.counters(),
+        entries,
+    ))
+}
+
+/// Opening a namespace for every bit would be slow. So every bit is checked against the reader of snapshots, and one
+/// bit of every third byte against the whole namespace.
 #[test]
 fn every_bit_of_a_snapshot_may_flip() {
     let (media, model) = closed();
-    for snapshot in snapshots(&media) {
-        let bytes = media.contents(&snapshot).unwrap().len() as u64;
+    for path in snapshots(&media) {
+        let intact = loaded(&media, &path).unwrap();
+        let bytes = media.contents(&path).unwrap().len() as u64;
+        for offset in 0..bytes {
+            for bit in 0..8 {
+                media.flip(&path, offset, 1 << bit);
+                if let Some(accepted) = loaded(&media, &path) {
+                    assert_eq!(accepted, intact, "bit {bit} of byte {offset} of {path:?}");
+                }
+                media.flip(&path, offset, 1 << bit);
+            }
+        }
         for offset in (0..bytes).step_by(3) {
-            let mask = 1 << (offset % 8);
-            media.flip(&snapshot, offset, mask);
-            let (engine, namespace) = opened(&media);
+            // The namespace replaces a damaged snapshot, so each flip needs its own copy of the disk.
+            let copy = media.clone_durable();
+            assert!(copy.exists(&path));
+            copy.flip(&path, offset, 1 << (offset % 8));
+            let (engine, namespace) = opened(&copy);
             assert_same(&namespace, &model);
             assert!(namespace.damaged().is_empty());
             engine.close();
-            drop(namespace);
-            media.flip(&snapshot, offset, mask);
         }
     }
 }
