@@ -14,9 +14,5 @@ pub use queue::{
     WINDOW_ROWS_MAX,
 };
 
-/// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use queue::{
-    JobAction as Action, JobEvent as Event, JobId as Ticket, JobLimits as Limits,
-    JobOutcome as Outcome, ShardJob as Job,
-};
+pub use crate::compat::jobs::*;

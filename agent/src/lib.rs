@@ -19,6 +19,7 @@
 
 pub mod backends;
 mod certificate;
+mod compat;
 mod config;
 pub mod control;
 mod error;
@@ -39,10 +40,5 @@ pub use join::{JoinedAgent, join};
 pub use options::{AgentJoinOptions, AgentServeOptions, AttachSpec, BackendSpec};
 pub use serve::serve;
 
-/// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use {
-    backends::store, join::JoinedAgent as Joined, metad as cluster,
-    options::AgentJoinOptions as JoinOptions, options::AgentServeOptions as ServeOptions,
-    scrub::orphans,
-};
+pub use crate::compat::root::*;

@@ -15,9 +15,8 @@ pub(crate) mod fence;
 pub(crate) mod registration;
 pub(crate) mod session;
 
-/// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use self::{MetadApi as Cluster, MetadSession as Session, ShardSwap as Swap};
+pub use crate::compat::metad::*;
 
 /// The agent's session with the leader. It ends when the leader changes.
 #[derive(Debug)]

@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use self::{AgentJoinOptions as JoinOptions, AgentServeOptions as ServeOptions};
+pub use crate::compat::options::*;
 
 /// Smallest capacity of a backend in bytes. Less would not hold even a few pieces.
 pub const CAPACITY_BYTES_MIN: u64 = 16 << 20;

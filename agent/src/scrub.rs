@@ -8,8 +8,5 @@ pub(crate) mod state_file;
 
 pub use planner::{RETRY_MS_MAX, RETRY_MS_MIN, ScrubAction, ScrubCursor, ScrubEvent, ScrubPlanner};
 
-/// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use planner::{
-    ScrubAction as Action, ScrubCursor as Cursor, ScrubEvent as Event, ScrubPlanner as Tour,
-};
+pub use crate::compat::scrub::*;

@@ -10,7 +10,7 @@ use crate::backends::attached::AttachedProbe;
 use crate::backends::hosted::{HostedBackend, HostedProbe};
 use crate::backends::reachability::{CheckResults, ReachabilityChecker};
 use crate::backends::remote::{self, RemoteBackend, connect_plain};
-use crate::backends::store::{BackendStore, BackendStores, CheckAddress};
+use crate::backends::store::{AddressProbe, BackendStore, BackendStores};
 use crate::backends::{attached, authorization, local_socket};
 use crate::certificate;
 use crate::config::{AgentConfig, AgentDir};
@@ -111,7 +111,7 @@ async fn serve_with(
     let stores = BackendStores::new(Box::new(move |address| {
         Arc::new(RemoteBackend(remote::connect(address, &tls))) as Arc<dyn BackendStore>
     }));
-    let stores = Arc::new(stores.with_check(check));
+    let stores = Arc::new(stores.with_address_probe(check));
     let mut backends = Vec::new();
     open_backends(&engine, &config, &stores, &mut backends);
     let fenced = FencedClients::load(data.path())?;
@@ -176,17 +176,17 @@ async fn serve_with(
 
 /// Checks the identity behind an address: the certificate of an agent, or the marker of an attached 0-db. An address where something else
 /// answers counts as unreachable.
-fn check_addresses(tls: ClientTls, cluster: ClusterId) -> CheckAddress {
+fn check_addresses(tls: ClientTls, cluster: ClusterId) -> AddressProbe {
     let probe = AgentProbe::new(tls.config);
     Box::new(move |backend| {
         let (probe, backend) = (probe.clone(), backend.clone());
         async move {
             if !backend.address.tls {
                 let owner = attached::owner(cluster, &backend.location, &backend.node);
-                return attached::check_address(&backend.address, &owner).await;
+                let marked = attached::check_address(&backend.address, &owner).await;
+                return marked.map_err(std::io::Error::other);
             }
-            let reached = probe.check(&backend).await;
-            reached.map_err(|error| error.to_string())
+            probe.check(&backend).await
         }
         .boxed()
     })

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use qsfs_proto::api::{AddressCheck, Backend, ClusterSettings, Intent};
 use qsfs_zstor::id::AgentId;
 use std::collections::{BTreeMap, HashMap};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -82,7 +83,7 @@ impl AddressHistory {
         }
     }
 
-    fn record(&mut self, answer: Result<(), String>, began: Instant, settings: &ClusterSettings) {
+    fn record(&mut self, answer: io::Result<()>, began: Instant, settings: &ClusterSettings) {
         self.reached = answer.is_ok();
         let pause_ms = match answer {
             Ok(()) => {
@@ -94,7 +95,7 @@ impl AddressHistory {
                     self.since = began;
                 }
                 self.failures += 1;
-                self.problem = problem;
+                self.problem = problem.to_string();
                 // Checks soon again, so that the address counts as reachable again quickly.
                 settings.heartbeat_ms * 2
             }
@@ -154,9 +155,12 @@ impl ReachabilityChecker {
                 seen.next <= now
             });
             let checks = due.map(|target| {
-                let (name, check) = (name(target), self.stores.check(target));
+                let (name, check) = (name(target), self.stores.probe_address(target));
                 async move {
-                    let late = |_| Err(format!("no answer within {} s", DEADLINE.as_secs()));
+                    let late = |_| {
+                        let text = format!("no answer within {} s", DEADLINE.as_secs());
+                        Err(io::Error::new(io::ErrorKind::TimedOut, text))
+                    };
                     (name, timeout(DEADLINE, check).await.unwrap_or_else(late))
                 }
             });
@@ -236,7 +240,7 @@ mod tests {
         let begin = Instant::now();
         let mut seen = AddressHistory::new(begin);
         assert_eq!(seen.verdict(begin, &settings), None);
-        let refused = || Err("refused".to_owned());
+        let refused = || Err(io::Error::other("refused"));
         seen.record(refused(), begin, &settings);
         assert_eq!(
             seen.verdict(begin + patience, &settings),

@@ -10,15 +10,11 @@ use parking_lot::Mutex;
 use qsfs_proto::api::{Backend, BackendAddress, Intent, Verdict};
 use qsfs_zstor::id::BackendId;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
-/// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use self::{
-    BackendStore as PieceStore, BackendStoreError as StoreError, BackendStores as Stores,
-    CheckAddress as Check, ConnectStore as Connect, DamagedPiece as Noticed,
-    StoredKeyPage as KeyPage,
-};
+pub use crate::compat::store::*;
 
 /// Why a piece could not be read or written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -76,6 +72,7 @@ pub trait BackendStore: Send + Sync + 'static {
     async fn drop_caches(&self) {}
     /// Former name of [`Self::drop_caches`].
     #[doc(hidden)]
+    #[deprecated = "use `drop_caches`"]
     async fn forget_cached(&self) {
         self.drop_caches().await;
     }
@@ -85,6 +82,7 @@ pub trait BackendStore: Send + Sync + 'static {
     }
     /// Former name of [`Self::damaged`].
     #[doc(hidden)]
+    #[deprecated = "use `damaged`"]
     async fn noticed(&self) -> Vec<DamagedPiece> {
         self.damaged().await
     }
@@ -95,14 +93,13 @@ pub trait BackendStore: Send + Sync + 'static {
 /// Makes a client for a backend of another agent.
 pub type ConnectStore = Box<dyn Fn(&BackendAddress) -> Arc<dyn BackendStore> + Send + Sync>;
 
-/// Checks whether a backend can be reached at its address; the error is text. The caller sets the deadline.
-pub type CheckAddress =
-    Box<dyn Fn(&Backend) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+/// Checks whether a backend can be reached at its address. The caller sets the deadline.
+pub type AddressProbe = Box<dyn Fn(&Backend) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
 
 /// Access to all backends of the cluster: directly to those of this agent, through clients to all others.
 pub struct BackendStores {
     connect: ConnectStore,
-    check: CheckAddress,
+    address_probe: AddressProbe,
     own: Mutex<BTreeMap<BackendId, Arc<dyn BackendStore>>>,
     known: Mutex<BTreeMap<BackendId, KnownBackend>>,
     listed: Mutex<Arc<Vec<Backend>>>,
@@ -121,7 +118,7 @@ impl BackendStores {
     pub fn new(connect: ConnectStore) -> Self {
         Self {
             connect,
-            check: Box::new(|_| ready(Ok(())).boxed()),
+            address_probe: Box::new(|_| ready(Ok(())).boxed()),
             own: Mutex::new(BTreeMap::new()),
             known: Mutex::new(BTreeMap::new()),
             listed: Mutex::default(),
@@ -131,13 +128,16 @@ impl BackendStores {
     }
 
     /// Sets the check of addresses. Without it, every address counts as reachable.
-    pub fn with_check(self, check: CheckAddress) -> Self {
-        Self { check, ..self }
+    pub fn with_address_probe(self, address_probe: AddressProbe) -> Self {
+        Self {
+            address_probe,
+            ..self
+        }
     }
 
-    /// Runs the [`CheckAddress`] for a backend.
-    pub async fn check(&self, backend: &Backend) -> Result<(), String> {
-        (self.check)(backend).await
+    /// Runs the [`AddressProbe`] for a backend.
+    pub async fn probe_address(&self, backend: &Backend) -> io::Result<()> {
+        (self.address_probe)(backend).await
     }
 
     /// All backends of the cluster, from the last [`Self::update`]. Each update makes a new list.

@@ -15,9 +15,8 @@ use qsfs_zstor::id::BackendId;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Former name of [`ShardClaim`].
 #[doc(hidden)]
-pub use self::ShardClaim as Claim;
+pub use crate::compat::orphans::*;
 
 /// Shortest time in ms from finding an orphan to deleting it.
 pub const ORPHAN_GRACE_MS: u64 = 24 * 3_600_000;

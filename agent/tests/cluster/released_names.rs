@@ -1,5 +1,6 @@
 //! Public names of an earlier release. Programs that import them must still compile, even after a name was changed.
 #![expect(unused_imports, reason = "importing the names is the test")]
+#![expect(deprecated, reason = "the former names are deprecated")]
 
 mod root {
     use qsfs_agent::{
@@ -34,5 +35,7 @@ mod scrub {
 }
 
 mod store {
-    use qsfs_agent::store::{Connect, KeyPage, Noticed, PieceStore, StoreError, StoredKey, Stores};
+    use qsfs_agent::store::{
+        Check, CheckAddress, Connect, KeyPage, Noticed, PieceStore, StoreError, StoredKey, Stores,
+    };
 }
