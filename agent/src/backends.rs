@@ -1,5 +1,6 @@
 //! The backends of this agent: their stores, their health, and the facts that heartbeats report about them.
 
+use crate::backends::problem::BackendProblem;
 use crate::backends::store::BackendStore;
 use crate::scrub::scrubber::ScrubProgress;
 use async_trait::async_trait;
@@ -15,6 +16,7 @@ pub(crate) mod authorization;
 pub(crate) mod disks;
 pub(crate) mod hosted;
 pub(crate) mod local_socket;
+mod problem;
 pub(crate) mod reachability;
 pub(crate) mod remote;
 pub mod store;
@@ -25,7 +27,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Usage of a healthy backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct BackendUsage {
-    /// Used bytes.
     pub(crate) used_bytes: u64,
     /// Bytes that can still be stored.
     pub(crate) free_bytes: u64,
@@ -38,20 +39,19 @@ pub(crate) struct BackendUsage {
 /// Checks the health of a backend.
 #[async_trait]
 pub(crate) trait HealthProbe: Send + Sync + 'static {
-    /// Its usage, or the problem as text.
-    async fn probe(&self) -> Result<BackendUsage, String>;
+    /// Returns the usage of the backend if it is healthy.
+    async fn probe(&self) -> Result<BackendUsage, BackendProblem>;
 }
 
 /// One backend of this agent.
 #[derive(Clone)]
 pub(crate) struct OwnBackend {
-    /// Id of the backend.
     pub(crate) id: BackendId,
-    /// Access to its pieces.
+    /// Reads and writes the pieces of the backend.
     pub(crate) store: Arc<dyn BackendStore>,
-    /// Check of its health.
+    /// Checks the health of the backend for each heartbeat.
     pub(crate) probe: Arc<dyn HealthProbe>,
-    /// Progress of its scrubs.
+    /// Written by the scrubber, and read for each heartbeat.
     pub(crate) progress: Arc<Mutex<ScrubProgress>>,
     /// Last logged problem, so that each change is logged once; empty when healthy.
     pub(crate) last_problem: Arc<Mutex<String>>,
@@ -75,16 +75,11 @@ impl OwnBackend {
 
     /// Probes the backend and returns the facts for a heartbeat.
     pub(crate) async fn facts(&self) -> BackendFacts {
-        let probed = match tokio::time::timeout(PROBE_TIMEOUT, self.probe.probe()).await {
-            Ok(probed) => probed,
-            Err(_) => Err(format!(
-                "does not answer within {} s",
-                PROBE_TIMEOUT.as_secs()
-            )),
-        };
+        let probed = tokio::time::timeout(PROBE_TIMEOUT, self.probe.probe()).await;
+        let probed = probed.unwrap_or(Err(BackendProblem::NoAnswer(PROBE_TIMEOUT)));
         let (usage, problem) = match probed {
             Ok(usage) => (usage, String::new()),
-            Err(problem) => (BackendUsage::default(), problem),
+            Err(problem) => (BackendUsage::default(), problem.to_string()),
         };
         self.log_change(&problem);
         let progress = *self.progress.lock();
@@ -105,7 +100,7 @@ impl OwnBackend {
             age_ms: Some(0),
             unsynced: usage.unsynced,
             orphaned_bytes: progress.orphaned_bytes,
-            // Only metad knows them.
+            // Only metad knows how many bytes wait for deletion.
             deleting_bytes: 0,
         };
         set_gauges(&facts);

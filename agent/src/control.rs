@@ -29,27 +29,38 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
 pub enum AgentChange {
     /// Add a backend.
     Attach {
-        /// Its absolute directory.
+        /// Absolute path of the directory of the new backend.
         dir: PathBuf,
-        /// Its size.
+        /// Capacity of the new backend.
         capacity_bytes: u64,
-        /// The backend whose place it takes.
+        /// The backend that the new backend replaces.
         replaces: Option<BackendId>,
     },
     /// Change the size of a backend.
     Resize {
-        /// The backend.
+        /// A hosted backend of this agent.
         backend: BackendId,
-        /// Its new size.
+        /// The new capacity, which must hold what the backend stores already.
         capacity_bytes: u64,
     },
     /// Change the addresses of the agent.
     SetAddress {
-        /// `host:port` at which others reach it.
+        /// `host:port` at which others reach the agent.
         advertise: String,
         /// Address to listen on, if that changes too.
         listen: Option<SocketAddr>,
     },
+}
+
+/// The agent's answer to an [`AgentChange`]. Released programs expect the JSON of a `Result`.
+#[derive(Serialize, Deserialize)]
+enum ChangeAnswer {
+    /// What the change does, as text for the operator.
+    #[serde(rename = "Ok")]
+    Plan(String),
+    /// Why the change was not made.
+    #[serde(rename = "Err")]
+    Failure(String),
 }
 
 /// The socket's path through a descriptor of its directory, which always fits the 108 bytes of `sun_path`.
@@ -85,11 +96,17 @@ pub async fn ask(data: &Path, change: AgentChange, apply: bool) -> Result<String
         let dir = File::open(data)?;
         let mut stream = UnixStream::connect(short_path(&dir)).await?;
         send(&mut stream, &(change, apply)).await?;
-        receive::<Result<String, String>>(&mut stream, ANSWER_DEADLINE).await
+        receive::<ChangeAnswer>(&mut stream, ANSWER_DEADLINE).await
     };
-    let answer = asking.await.unwrap_or_else(|error| Err(format!(
-"no answer from an agent with the data directory {}: {error}; run this as root on the machine of a running agent, with --data DIR if it has another directory", data.display())));
-    answer.map_err(AgentError::Change)
+    match asking.await {
+        Ok(ChangeAnswer::Plan(plan)) => Ok(plan),
+        Ok(ChangeAnswer::Failure(reason)) => Err(AgentError::Change(reason)),
+        Err(error) => Err(AgentError::Change(format!(
+            "no answer from an agent with the data directory {}: {error}; run this as root on the machine of a \
+             running agent, with --data DIR if it has another directory",
+            data.display()
+        ))),
+    }
 }
 
 /// The agent's end of the socket. If it cannot be created, for example on a full disk, the agent works without it.
@@ -139,11 +156,24 @@ impl ControlSocket {
 
 impl ChangeRequest {
     pub(crate) async fn answer(mut self, outcome: Result<String, AgentError>) {
-        // The command may have been interrupted.
-        let _ = send(
-            &mut self.stream,
-            &outcome.map_err(|error| error.to_string()),
-        )
-        .await;
+        let answer = match outcome {
+            Ok(plan) => ChangeAnswer::Plan(plan),
+            Err(error) => ChangeAnswer::Failure(error.to_string()),
+        };
+        // Sending fails if the command was interrupted. Nobody waits for the answer then.
+        let _ = send(&mut self.stream, &answer).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    #[test]
+    fn answers_have_the_released_json() {
+        let json = |answer| serde_json::to_string(&answer).unwrap();
+        assert_eq!(json(ChangeAnswer::Plan("a".into())), r#"{"Ok":"a"}"#);
+        assert_eq!(json(ChangeAnswer::Failure("b".into())), r#"{"Err":"b"}"#);
     }
 }

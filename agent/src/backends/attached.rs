@@ -1,9 +1,10 @@
 //! Attached backends: namespaces of separate 0-db servers that this agent manages.
 //!
-//! Each has a marker under one key that names its agent, like the marker file of a hosted backend. A namespace attached to two agents would
+//! Each namespace has a marker under one key that identifies its agent, like the marker file of a hosted backend. A namespace attached to two agents would
 //! count as two backends: a stripe on both would lose two shards at once, and each agent would delete the other's shards as orphans.
 
 use crate::AgentError;
+use crate::backends::problem::BackendProblem;
 use crate::backends::remote::connect_plain;
 use crate::backends::{BackendUsage, HealthProbe};
 use crate::config::AttachedConfig;
@@ -23,26 +24,27 @@ pub(crate) fn owner(cluster: ClusterId, location: &LocationName, node: &NodeName
     format!("agent {location}/{node} of cluster {cluster}")
 }
 
-/// Refuses a namespace whose marker names another agent.
-async fn check_owner(client: &ZdbClient, owner: &str) -> Result<(), String> {
-    match client.get(MARKER_KEY).await {
-        Ok(Some(found)) if found != owner.as_bytes() => {
-            let found: String = String::from_utf8_lossy(&found).chars().take(200).collect();
-            Err(format!(
-                "it is a backend of {found}; attach another namespace, or join with the name of that agent if this node replaces it"
-            ))
+/// Refuses a namespace that has the marker of another agent.
+async fn check_owner(client: &ZdbClient, owner: &str) -> Result<(), BackendProblem> {
+    match client.get(MARKER_KEY).await? {
+        Some(found) if found != owner.as_bytes() => {
+            let owner = String::from_utf8_lossy(&found).chars().take(200).collect();
+            Err(BackendProblem::OtherOwner { owner })
         }
-        Ok(_) => Ok(()),
-        Err(error) => Err(error.to_string()),
+        _ => Ok(()),
     }
 }
 
 /// Checks that the attached backend of an agent can be reached and has the marker of that agent.
-pub(crate) async fn check_address(address: &BackendAddress, owner: &str) -> Result<(), String> {
-    match connect_plain(address).get(MARKER_KEY).await {
-        Ok(Some(found)) if found == owner.as_bytes() => Ok(()),
-        Ok(_) => Err(format!("the namespace there is no backend of {owner}")),
-        Err(error) => Err(error.to_string()),
+pub(crate) async fn check_address(
+    address: &BackendAddress,
+    owner: &str,
+) -> Result<(), BackendProblem> {
+    match connect_plain(address).get(MARKER_KEY).await? {
+        Some(found) if found == owner.as_bytes() => Ok(()),
+        _ => Err(BackendProblem::NotOwnedBy {
+            owner: owner.to_owned(),
+        }),
     }
 }
 
@@ -53,12 +55,12 @@ pub(crate) async fn mark(attached: &AttachedConfig, owner: &str) -> Result<(), A
         check_owner(&client, owner).await?;
         let marker = Bytes::copy_from_slice(owner.as_bytes());
         let set = client.set(MARKER_KEY, marker).await;
-        set.map_err(|error| error.to_string())
+        set.map_err(BackendProblem::from)
     };
-    marked.await.map_err(|reason| AgentError::Attach {
+    marked.await.map_err(|problem| AgentError::Attach {
         endpoint: attached.endpoint.clone(),
         namespace: attached.namespace.clone(),
-        reason,
+        reason: problem.to_string(),
     })
 }
 
@@ -95,7 +97,9 @@ pub(crate) async fn inspect(spec: &AttachSpec, owner: &str) -> Result<AttachedCo
             "it chooses keys by itself (mode seq); QSFS needs mode user".to_owned(),
         ));
     }
-    check_owner(&client, owner).await.map_err(refused)?;
+    check_owner(&client, owner)
+        .await
+        .map_err(|problem| refused(problem.to_string()))?;
     if !config.synced && !syncs(&client).await {
         tracing::warn!(
             endpoint = config.endpoint,
@@ -133,14 +137,10 @@ pub(crate) struct AttachedProbe {
 
 #[async_trait]
 impl HealthProbe for AttachedProbe {
-    async fn probe(&self) -> Result<BackendUsage, String> {
-        let info = self
-            .client
-            .nsinfo()
-            .await
-            .map_err(|error| error.to_string())?;
+    async fn probe(&self) -> Result<BackendUsage, BackendProblem> {
+        let info = self.client.nsinfo().await?;
         if info.locked {
-            return Err("the namespace is locked or frozen".to_owned());
+            return Err(BackendProblem::Locked);
         }
         check_owner(&self.client, &self.owner).await?;
         let left = self.capacity_bytes.saturating_sub(info.data_size_bytes);

@@ -12,6 +12,7 @@
 //! unhealthy. It is never created again: an empty backend would answer that its pieces do not exist.
 
 use crate::AgentError;
+use crate::backends::problem::{BackendProblem, MarkerError};
 use crate::backends::store::{
     BackendStore, BackendStoreError, DamagedPiece, StoredKey, StoredKeyPage,
 };
@@ -68,13 +69,10 @@ impl BackendMarker {
         }
     }
 
-    fn read(dir: &Path) -> Result<Option<Self>, String> {
+    fn read(dir: &Path) -> Result<Option<Self>, MarkerError> {
         match fs::read_to_string(dir.join(MARKER_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error.to_string()),
-            Ok(text) => toml::from_str(&text)
-                .map(Some)
-                .map_err(|error| error.to_string()),
+            text => Ok(Some(toml::from_str(&text?)?)),
         }
     }
 }
@@ -87,9 +85,9 @@ pub(crate) fn check_dir(config: &AgentConfig, backend: &HostedConfig) -> Result<
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         other => other.map_err(AgentError::io("list", dir))?,
     };
-    let marker = BackendMarker::read(dir).map_err(|reason| AgentError::Config {
+    let marker = BackendMarker::read(dir).map_err(|error| AgentError::Config {
         path: dir.join(MARKER_FILE),
-        reason,
+        reason: error.to_string(),
     })?;
     match marker {
         Some(marker) if marker == BackendMarker::of(config, backend) => Ok(()),
@@ -111,7 +109,7 @@ pub(crate) fn check_dir(config: &AgentConfig, backend: &HostedConfig) -> Result<
     }
 }
 
-/// The namespace that the marker of a directory names, if it has one.
+/// Returns the namespace in the marker of a directory, if the directory has a marker.
 pub(crate) fn marked_namespace(dir: &Path) -> Option<String> {
     Some(BackendMarker::read(dir).ok()??.namespace)
 }
@@ -165,8 +163,8 @@ pub(crate) struct HostedBackend {
     marker: BackendMarker,
     dir: PathBuf,
     /// The open namespace, or the reason why it is closed.
-    opened: RwLock<Result<Arc<Namespace>, String>>,
-    /// Open while the namespace is.
+    opened: RwLock<Result<Arc<Namespace>, BackendProblem>>,
+    /// The copies of tails. They are open while the namespace is open.
     tails: RwLock<Result<Arc<ReplicaStore>, ReplicaError>>,
     /// Locked during a check. A failing disk may block the check forever; the lock keeps further heartbeats from blocking more threads.
     disk: Mutex<DiskChecks>,
@@ -181,7 +179,7 @@ struct DiskChecks {
     /// Time of the next write test.
     write_at: Instant,
     /// Error of the last write test.
-    write_error: Option<String>,
+    write_error: Option<BackendProblem>,
 }
 
 impl HostedBackend {
@@ -192,7 +190,7 @@ impl HostedBackend {
             marker: BackendMarker::of(config, backend),
             dir: backend.dir.clone(),
             tails: RwLock::new(Err(ReplicaError::Unknown)),
-            opened: RwLock::new(Err("it has not been opened yet".to_owned())),
+            opened: RwLock::new(Err(BackendProblem::NotOpened)),
             disk: Mutex::new(DiskChecks {
                 reopen_at: Instant::now(),
                 pause: REOPEN_PAUSE_MIN,
@@ -202,11 +200,11 @@ impl HostedBackend {
         }
     }
 
-    /// Returns the usage, or the problem as text. Closes the namespace when the disk fails and reopens it when the disk works again. Blocks
-    /// while the disk does.
-    pub(crate) fn check(&self) -> Result<BackendUsage, String> {
+    /// Returns the usage of a healthy backend. Closes the namespace when the disk fails and reopens it when the disk works again. Blocks
+    /// as long as the disk does not respond.
+    pub(crate) fn check(&self) -> Result<BackendUsage, BackendProblem> {
         let Some(mut disk) = self.disk.try_lock() else {
-            return Err("its disk does not respond, or its files are still being read".to_owned());
+            return Err(BackendProblem::DiskBusy);
         };
         let marker = self.check_marker();
         let opened = self.opened.read().clone();
@@ -220,8 +218,8 @@ impl HostedBackend {
             (Ok(()), Ok(namespace)) => match usage(namespace) {
                 Ok(usage) => return self.check_writes(&mut disk).map(|()| usage),
                 // The agent is shutting down.
-                Err(EngineError::Closed) => return Err(EngineError::Closed.to_string()),
-                Err(error) => error.to_string(),
+                Err(EngineError::Closed) => return Err(EngineError::Closed.into()),
+                Err(error) => error.into(),
             },
         };
         if Instant::now() < disk.reopen_at {
@@ -239,7 +237,7 @@ impl HostedBackend {
         let usage = reopened
             .as_ref()
             .map_err(Clone::clone)
-            .and_then(|namespace| usage(namespace).map_err(|error| error.to_string()));
+            .and_then(|namespace| Ok(usage(namespace)?));
         if reopened.is_ok() {
             let tails = ReplicaStore::open(
                 Arc::new(DiskMedia),
@@ -254,7 +252,7 @@ impl HostedBackend {
 
     /// Tests periodically whether the disk accepts writes. A disk may become read-only after an error, and the engine notices only when it
     /// has something to write.
-    fn check_writes(&self, disk: &mut DiskChecks) -> Result<(), String> {
+    fn check_writes(&self, disk: &mut DiskChecks) -> Result<(), BackendProblem> {
         if Instant::now() >= disk.write_at {
             disk.write_error = self.try_write(false).err();
             let pause = match disk.write_error {
@@ -273,7 +271,7 @@ impl HostedBackend {
     }
 
     /// Writes the probe file. A full disk is no error here, because the usage shows it.
-    fn try_write(&self, sync: bool) -> Result<(), String> {
+    fn try_write(&self, sync: bool) -> Result<(), BackendProblem> {
         let path = self.dir.join(PROBE_FILE);
         let written = create_probe_file(&self.dir).and_then(|mut file| {
             file.write_all(b"Shows that this disk takes writes.\n")?;
@@ -286,17 +284,21 @@ impl HostedBackend {
                     ErrorKind::StorageFull | ErrorKind::QuotaExceeded
                 ) =>
             {
-                Err(format!("cannot write {}: {error}", path.display()))
+                Err(BackendProblem::CannotWrite {
+                    path,
+                    source: Arc::new(error),
+                })
             }
             _ => Ok(()),
         }
     }
 
-    fn close(&self, reason: &str) {
-        *self.tails.write() = Err(ReplicaError::failed(reason));
+    fn close(&self, problem: &BackendProblem) {
+        let reason = problem.to_string();
+        *self.tails.write() = Err(ReplicaError::failed(&reason));
         let mut opened = self.opened.write();
         let was_open = opened.is_ok();
-        *opened = Err(reason.to_owned());
+        *opened = Err(problem.clone());
         drop(opened);
         if !was_open {
             return;
@@ -307,28 +309,25 @@ impl HostedBackend {
         }
     }
 
-    fn gone(&self) -> String {
-        format!("directory {} is gone", self.dir.display())
-    }
-
     /// Checks that the directory exists and has the marker of this backend. When its disk is not mounted, the mount point is usually an
     /// empty directory.
-    fn check_marker(&self) -> Result<(), String> {
-        let dir = self.dir.display();
-        if !self.dir.is_dir() {
-            return Err(self.gone());
+    fn check_marker(&self) -> Result<(), BackendProblem> {
+        let dir = self.dir.clone();
+        if !dir.is_dir() {
+            return Err(BackendProblem::DirectoryGone(dir));
         }
-        match BackendMarker::read(&self.dir) {
+        match BackendMarker::read(&dir) {
             Ok(Some(marker)) if marker == self.marker => Ok(()),
-            Ok(Some(_)) => Err(format!("directory {dir} belongs to another backend")),
-            Ok(None) => Err(format!(
-                "directory {dir} is empty or not a backend: is its disk mounted?"
-            )),
-            Err(error) => Err(format!("cannot read the marker of {dir}: {error}")),
+            Ok(Some(_)) => Err(BackendProblem::OtherBackend(dir)),
+            Ok(None) => Err(BackendProblem::NoMarker(dir)),
+            Err(error) => Err(BackendProblem::UnreadableMarker {
+                dir,
+                source: Arc::new(error),
+            }),
         }
     }
 
-    fn open(&self) -> Result<Arc<Namespace>, String> {
+    fn open(&self) -> Result<Arc<Namespace>, BackendProblem> {
         let pieces = self.dir.join(PIECES_DIR);
         // After a failed sync the kernel marks pages as clean although they were not written. Reads would still return their content.
         if let Err(error) = drop_page_cache(&pieces) {
@@ -338,8 +337,8 @@ impl HostedBackend {
         self.engine
             .add_namespace(options)
             .map_err(|error| match error {
-                EngineError::Gone { .. } => self.gone(),
-                other => other.to_string(),
+                EngineError::Gone { .. } => BackendProblem::DirectoryGone(self.dir.clone()),
+                other => other.into(),
             })
     }
 
@@ -356,7 +355,7 @@ impl HostedBackend {
 
     fn namespace(&self) -> Result<Arc<Namespace>, BackendStoreError> {
         let opened = self.opened.read().clone();
-        opened.map_err(BackendStoreError::Unavailable)
+        opened.map_err(|problem| BackendStoreError::Unavailable(problem.to_string()))
     }
 }
 
@@ -472,12 +471,12 @@ pub(crate) struct HostedProbe(pub(crate) Arc<HostedBackend>);
 
 #[async_trait]
 impl HealthProbe for HostedProbe {
-    async fn probe(&self) -> Result<BackendUsage, String> {
+    async fn probe(&self) -> Result<BackendUsage, BackendProblem> {
         let backend = Arc::clone(&self.0);
         // A failing disk may block in a system call. The caller can still time out.
         match tokio::task::spawn_blocking(move || backend.check()).await {
             Ok(usage) => usage,
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(BackendProblem::ProbeAborted(Arc::new(error))),
         }
     }
 }

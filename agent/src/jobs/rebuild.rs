@@ -8,9 +8,9 @@
 //! only after a fresh read shows that no record places the shard there; memory holds a few rows, never the whole shard. A crash leaves at
 //! most pieces that belong to no record, which the next job for the shard uses or a later scrub deletes.
 
-use crate::backends::store::{BackendStore, BackendStores};
+use crate::backends::store::{BackendStore, BackendStoreError, BackendStores};
 use crate::jobs::leftovers::{Fate, Leftover, LeftoverHold, Leftovers};
-use crate::jobs::source_shards::{SourceShards, present};
+use crate::jobs::source_shards::{SourceShards, TooFewSources, present};
 use crate::jobs::{JobOutcome, ShardKey, traffic};
 use crate::metad::{MetadApi, ShardSwap};
 use crate::scrub::scrubber::verify_shard;
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream;
 use qsfs_proto::api::{MetadError, REPAIR_STORE, RebuildJob};
-use qsfs_zstor::codec::{RebuildError, ShardRebuilder, Stripe};
+use qsfs_zstor::codec::{RebuildError, ShardRebuilder, Stripe, StripeError};
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::piece::PieceKey;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
@@ -45,13 +45,22 @@ enum JobError {
     #[error("the shard was moved to backend {0} meanwhile")]
     Moved(BackendId),
     #[error("cannot read enough shards: {0}")]
-    SourceShards(String),
+    SourceShards(TooFewSources),
     #[error("cannot store on backend {backend}: {reason}")]
     Store { backend: BackendId, reason: String },
     #[error(transparent)]
     Rebuild(#[from] RebuildError),
     #[error("the record changed {SWAP_TRIES_MAX} times while the new backend was being recorded")]
     Contended,
+}
+
+/// Why the pieces of a shard were not all deleted.
+#[derive(Debug, thiserror::Error)]
+enum DeleteError {
+    #[error(transparent)]
+    Record(#[from] StripeError),
+    #[error(transparent)]
+    Store(#[from] BackendStoreError),
 }
 
 /// Carries out rebuilds and deletions.
@@ -254,7 +263,7 @@ impl Rebuilder {
         }
     }
 
-    /// Deletes the pieces of a leftover, unless a record names them or, with `may_keep`, a job may still come for them.
+    /// Deletes the pieces of a leftover, unless a record refers to them or, with `may_keep`, a job may still come for them.
     async fn settle(&self, leftover: &mut Leftover, may_keep: bool) {
         if leftover.stored_at.is_none() {
             return;
@@ -315,7 +324,7 @@ impl Rebuilder {
                 tracing::debug!(volume = %record.volume, datafile = %record.datafile, shard, %backend, pieces, "deleted shard");
                 JobOutcome::Deleted
             }
-            Err(error) => failed(error),
+            Err(error) => failed(error.to_string()),
         }
     }
 }
@@ -362,7 +371,7 @@ async fn make_shard(
                 }
             }
             for piece in pieces {
-                // This fails only after the writer, whose error is returned.
+                // Sending fails only if the writer has failed, and then the error of the writer is returned.
                 drop(sender.send((piece.header.key(), piece.value)).await);
             }
         }
@@ -392,18 +401,18 @@ async fn make_shard(
 }
 
 /// Deletes all pieces of a shard. Returns how many there were.
-pub(crate) async fn delete_shard(
+async fn delete_shard(
     store: &Arc<dyn BackendStore>,
     record: &EncodingRecord,
     shard: u32,
-) -> Result<u64, String> {
-    let stripe = Stripe::of(record).map_err(|error| error.to_string())?;
+) -> Result<u64, DeleteError> {
+    let stripe = Stripe::of(record)?;
     let mut deletions = stream::iter(stripe.shard_keys(shard))
         .map(|key| async move { store.delete(&key.to_bytes()).await })
         .buffer_unordered(DELETES_IN_FLIGHT);
     let mut pieces = 0;
     while let Some(deleted) = deletions.next().await {
-        pieces += u64::from(deleted.map_err(|error| error.to_string())?);
+        pieces += u64::from(deleted?);
     }
     Ok(pieces)
 }

@@ -5,27 +5,48 @@
 //! are stored. The file is kept for a while: if this agent or another one fails, the next attempt fetches only the rows
 //! that are missing.
 
-use super::source_shards::{RowPayloads, SourceShards, present};
+use super::source_shards::{RowPayloads, SourceShards, TooFewSources, present};
 use super::{JobLimits, WINDOW_ROWS_MAX};
-use crate::backends::store::BackendStores;
-use anyhow::Result;
+use crate::backends::store::{BackendStoreError, BackendStores};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use qsfs_proto::api::AgentReport;
-use qsfs_zstor::codec::{ShardHashes, ShardRebuilder, Stripe, StripeEncoder};
-use qsfs_zstor::id::ShardHash;
+use qsfs_zstor::codec::{
+    RebuildError, ShardHashes, ShardRebuilder, Stripe, StripeEncoder, StripeError,
+};
+use qsfs_zstor::id::{BackendId, ShardHash};
 use qsfs_zstor::piece::PIECE_HEADER_BYTES;
 use qsfs_zstor::record::EncodingRecord;
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::Instant;
 
 /// Time for which the file of an object waits for another attempt.
 const KEEP_FOR: Duration = Duration::from_secs(600);
+
+/// Why an object was not re-encoded. The text is reported to metad.
+#[derive(Debug, thiserror::Error)]
+enum ReencodeError {
+    #[error("backend {0} is not open")]
+    NotOpen(BackendId),
+    #[error(transparent)]
+    Record(#[from] StripeError),
+    #[error(transparent)]
+    Sources(#[from] TooFewSources),
+    #[error(transparent)]
+    Rebuild(#[from] RebuildError),
+    #[error(transparent)]
+    Spool(#[from] io::Error),
+    #[error(transparent)]
+    Store(#[from] BackendStoreError),
+    #[error(transparent)]
+    Aborted(#[from] JoinError),
+}
 
 /// The rows of an object that were fetched so far.
 struct Spool {
@@ -36,7 +57,7 @@ struct Spool {
 }
 
 impl Spool {
-    fn append(&self, row: u32, payloads: &RowPayloads) -> Result<()> {
+    fn append(&self, row: u32, payloads: &RowPayloads) -> Result<(), ReencodeError> {
         let (written, rebuilders) = &mut *self.rows.lock();
         // An attempt that was aborted may still have written this row.
         if row < *written {
@@ -76,7 +97,7 @@ impl ObjectReencoder {
         let working = async { store_shards(&self.stores, to, &self.fetch(from).await?).await };
         let (hashes, error) = match working.await {
             Ok(hashes) => (hashes, None),
-            Err(error) => (Vec::new(), Some(format!("{error:#}"))),
+            Err(error) => (Vec::new(), Some(error.to_string())),
         };
         AgentReport::Reencoded {
             salt: to.salt,
@@ -96,12 +117,12 @@ impl ObjectReencoder {
     }
 
     /// The spool of the last attempt if that was for the same stripe, otherwise an empty one.
-    fn spool(&self, record: &EncodingRecord, stripe: Stripe) -> Result<Arc<Spool>> {
+    fn spool(&self, record: &EncodingRecord, stripe: Stripe) -> Result<Arc<Spool>, ReencodeError> {
         let kept = self.kept.lock().take();
         let spool = match kept.filter(|(spool, _)| spool.stripe == stripe) {
             Some((spool, _)) => spool,
             None => {
-                let shards = 0..u32::try_from(record.geometry.data())?;
+                let shards = 0..u32::try_from(record.geometry.data()).expect("at most SHARDS_MAX");
                 let rebuilders = shards.map(|shard| ShardRebuilder::new(record, shard));
                 Arc::new(Spool {
                     stripe,
@@ -115,7 +136,7 @@ impl ObjectReencoder {
     }
 
     /// Returns the complete and verified object.
-    async fn fetch(&self, record: &EncodingRecord) -> Result<Arc<Spool>> {
+    async fn fetch(&self, record: &EncodingRecord) -> Result<Arc<Spool>, ReencodeError> {
         let stripe = Stripe::of(record)?;
         let sources = &SourceShards::new(record, stripe, None, &self.stores);
         let row_bytes = record.geometry.data() as u64 * u64::from(record.piece_bytes);
@@ -126,9 +147,10 @@ impl ObjectReencoder {
             let written = spool.rows.lock().0;
             let mut rows = stream::iter(written..stripe.layout().pieces_per_shard())
                 .map(|row| async move { (row, sources.fetch_row(row).await) })
-                .buffered(usize::try_from(window)?);
+                .buffered(usize::try_from(window).expect("at most WINDOW_ROWS_MAX"));
             while let Some((row, payloads)) = rows.next().await {
-                let (spool, payloads) = (Arc::clone(&spool), payloads.map_err(anyhow::Error::msg)?);
+                let spool = Arc::clone(&spool);
+                let payloads = payloads?;
                 spawn_blocking(move || spool.append(row, &payloads)).await??;
             }
             let verified = spool
@@ -152,10 +174,10 @@ async fn store_shards(
     stores: &BackendStores,
     record: &EncodingRecord,
     spool: &Arc<Spool>,
-) -> Result<Vec<ShardHash>> {
+) -> Result<Vec<ShardHash>, ReencodeError> {
     let encoder = Arc::new(StripeEncoder::new(Stripe::of(record)?));
     let mut hashes = ShardHashes::new(encoder.stripe());
-    // metad relies on this agent for all backends that it lists for it, also for one that an interrupted attach has not opened.
+    // metad expects this agent to store the shards of all its listed backends. That includes a backend that an interrupted attach has not opened.
     let listed = stores.listed();
     let agent = listed
         .iter()
@@ -173,11 +195,9 @@ async fn store_shards(
         .map(|shard| stores.own(shard.backend))
         .collect();
     for (shard, target) in record.shards.iter().zip(&targets) {
-        anyhow::ensure!(
-            target.is_some() || is_elsewhere(shard.backend),
-            "backend {} is not open",
-            shard.backend
-        );
+        if target.is_none() && !is_elsewhere(shard.backend) {
+            return Err(ReencodeError::NotOpen(shard.backend));
+        }
     }
     for row in 0..encoder.rows() {
         stores.traffic.heal.pass().await;
@@ -204,7 +224,7 @@ mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
     use super::*;
     use crate::testing::Bench;
-    use qsfs_zstor::id::{BackendId, Salt};
+    use qsfs_zstor::id::Salt;
 
     #[tokio::test]
     async fn a_second_attempt_fetches_only_the_missing_rows_and_local_parity_replaces_distant_data()

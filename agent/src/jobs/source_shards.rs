@@ -1,8 +1,8 @@
 //! Reads the shards from which a lost shard is rebuilt. For each row it chooses the backends to read from.
 //!
 //! A copy of the wanted piece comes first, then the shards at this location. The rest of a row comes from the other
-//! locations that have room first, so that each contributes what its link and its limit allow. A much slower one is
-//! asked only for what no other has.
+//! locations that have room first, so that each contributes what its link and its limit allow. A much slower location is
+//! asked only for pieces that no other location has.
 //!
 //! Invariants: every returned payload was verified and belongs to the requested piece; when a shard's piece is damaged or its backend does
 //! not answer, another shard replaces it for that row, and it is read last for further rows.
@@ -25,6 +25,29 @@ use tokio::time::Instant;
 
 /// A source that is this many times slower than another is avoided, because its rows would hold up all others.
 const SLOW_FACTOR: usize = 4;
+
+/// Fewer than `k` shards gave an intact piece of a row.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "row {row}: {good} good shards of {needed} needed; {usable} other shards are on usable backends{}",
+    problems.iter().map(|problem| format!("; {problem}")).collect::<String>()
+)]
+pub(crate) struct TooFewSources {
+    row: u32,
+    good: usize,
+    needed: usize,
+    usable: usize,
+    problems: Vec<SourceProblem>,
+}
+
+/// Why one shard did not contribute to a row.
+#[derive(Debug, thiserror::Error)]
+#[error("shard {shard} on backend {backend}: {problem}")]
+struct SourceProblem {
+    shard: u32,
+    backend: BackendId,
+    problem: PieceProblem,
+}
 
 /// Why a piece cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -216,7 +239,7 @@ impl SourceShards {
         sources
     }
 
-    /// Whether this location has enough shards to make every other.
+    /// Whether this location has enough shards to compute every other shard.
     fn is_local(&self) -> bool {
         self.neighbours.len() >= self.record.geometry.data()
     }
@@ -243,7 +266,7 @@ impl SourceShards {
     }
 
     /// The wanted piece itself if a copy has it undamaged, otherwise the pieces of `k` other shards.
-    pub(crate) async fn fetch_wanted(&self, row: u32) -> Result<FetchedRow, String> {
+    pub(crate) async fn fetch_wanted(&self, row: u32) -> Result<FetchedRow, TooFewSources> {
         // Computing a piece from this location's shards is cheaper than fetching it from another location.
         let is_cheap = |copy: &&SourceShard| copy.route.is_none() || !self.is_local();
         let (cheap, distant): (Vec<_>, Vec<_>) = self.copies.iter().partition(is_cheap);
@@ -284,7 +307,7 @@ impl SourceShards {
     }
 
     /// Payloads of one row from any `k` shards other than the wanted one. The error lists every problem that was met.
-    pub(crate) async fn fetch_row(&self, row: u32) -> Result<RowPayloads, String> {
+    pub(crate) async fn fetch_row(&self, row: u32) -> Result<RowPayloads, TooFewSources> {
         let needed = self.stripe.layout().geometry().data();
         let mut unasked = self.order(row);
         let (mut waiting, mut asked) = (FuturesUnordered::new(), FuturesUnordered::new());
@@ -308,7 +331,10 @@ impl SourceShards {
                     asked.push(async move { (source, self.fetch(source, slot, row).await) });
                 }
                 Some((source, got)) = asked.next() => self.take(source, got, &mut good, &mut problems),
-                else => return Err(self.too_few(row, good.len(), &problems)),
+                else => {
+                    let usable = self.sources.len();
+                    return Err(TooFewSources { row, good: good.len(), needed, usable, problems });
+                }
             }
         }
         Ok(good)
@@ -319,28 +345,19 @@ impl SourceShards {
         source: &SourceShard,
         got: Result<Bytes, PieceProblem>,
         good: &mut RowPayloads,
-        problems: &mut Vec<String>,
+        problems: &mut Vec<SourceProblem>,
     ) {
         match got {
             Ok(payload) => good.push((source.shard as usize, payload)),
             Err(problem) => {
                 self.learn(source.shard, &problem);
-                problems.push(format!(
-                    "shard {} on backend {}: {problem}",
-                    source.shard, source.backend
-                ));
+                problems.push(SourceProblem {
+                    shard: source.shard,
+                    backend: source.backend,
+                    problem,
+                });
             }
         }
-    }
-
-    fn too_few(&self, row: u32, good: usize, problems: &[String]) -> String {
-        let needed = self.stripe.layout().geometry().data();
-        let known = self.sources.len();
-        format!(
-            "row {row}: {good} good shards of {needed} needed; {known} other shards are on usable backends{}{}",
-            if problems.is_empty() { "" } else { "; " },
-            problems.join("; ")
-        )
     }
 
     fn piece_bytes(&self, row: u32) -> u64 {

@@ -3,7 +3,7 @@
 //! Invariants: pieces are read from the disk and not from a cache, as far as the backend can; a shard that looks damaged is compared with
 //! its current record before it is reported, because it may have moved meanwhile; the scrub waits while metad does not answer.
 
-use crate::backends::store::BackendStore;
+use crate::backends::store::{BackendStore, BackendStoreError};
 use crate::gate::Gate;
 use crate::jobs::ShardKey;
 use crate::jobs::source_shards::{PieceProblem, verify_value};
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream;
 use parking_lot::Mutex;
-use qsfs_proto::api::{ClusterSettings, ShardReport};
+use qsfs_proto::api::{ClusterSettings, MetadError, ShardReport};
 use qsfs_zstor::codec::{ShardHashes, Stripe};
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use qsfs_zstor::piece::PieceKey;
@@ -38,6 +38,15 @@ pub(crate) fn now_ms() -> u64 {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Why the search for orphans was interrupted. It is repeated after a pause.
+#[derive(Debug, thiserror::Error)]
+enum SweepError {
+    #[error(transparent)]
+    Store(#[from] BackendStoreError),
+    #[error(transparent)]
+    Metad(#[from] MetadError),
 }
 
 /// Progress of the scrubs of a backend, for heartbeats.
@@ -242,8 +251,8 @@ impl Scrubber {
     }
 
     /// Looks for shards that belong to no record, and deletes those that have been orphans for long enough. Returns the bytes of the
-    /// others.
-    async fn sweep(&self, orphans: &mut Orphans) -> Result<u64, String> {
+    /// orphans that remain.
+    async fn sweep(&self, orphans: &mut Orphans) -> Result<u64, SweepError> {
         let grace_ms = self
             .settings
             .borrow()
@@ -256,11 +265,7 @@ impl Scrubber {
         let mut from = None;
         loop {
             self.gate.pass().await;
-            let page = self
-                .store
-                .keys(from)
-                .await
-                .map_err(|error| error.to_string())?;
+            let page = self.store.keys(from).await?;
             let mut shards: BTreeMap<ShardKey, StoredShard> = BTreeMap::new();
             for stored in page.keys {
                 // In an attached 0-db, other keys may belong to another program.
@@ -275,10 +280,7 @@ impl Scrubber {
                 let deleted = shards.entry(key).or_default();
                 deleted.bytes = 0;
                 for piece in &deleted.keys {
-                    self.store
-                        .delete(piece)
-                        .await
-                        .map_err(|error| error.to_string())?;
+                    self.store.delete(piece).await?;
                 }
                 tracing::info!(volume = %key.volume, datafile = %key.datafile, shard = key.shard, "deleted a shard that belongs to no record");
             }
@@ -295,13 +297,13 @@ impl Scrubber {
         Ok(orphaned_bytes)
     }
 
-    /// The shards among the given ones that may be deleted now.
+    /// Returns the keys in `shards` whose pieces may be deleted now.
     async fn find_deletable(
         &self,
         shards: &BTreeMap<ShardKey, StoredShard>,
         orphans: &mut Orphans,
         grace_ms: u64,
-    ) -> Result<Vec<ShardKey>, String> {
+    ) -> Result<Vec<ShardKey>, SweepError> {
         let mut datafiles: BTreeMap<VolumeId, BTreeSet<DatafileId>> = BTreeMap::new();
         for key in shards.keys() {
             datafiles
@@ -312,23 +314,15 @@ impl Scrubber {
         let mut deletable = Vec::new();
         for (volume, wanted) in datafiles {
             let wanted: Vec<DatafileId> = wanted.into_iter().collect();
-            let records = self
-                .cluster
-                .records(volume, &wanted)
-                .await
-                .map_err(|error| error.to_string())?;
+            let records = self.cluster.records(volume, &wanted).await?;
             let records: BTreeMap<DatafileId, EncodingRecord> = records
                 .into_iter()
                 .map(|record| (record.datafile, record))
                 .collect();
             for (key, stored) in shards.range(first_of(volume)..=last_of(volume)) {
                 let record = records.get(&key.datafile);
-                let later = record.is_none()
-                    && self
-                        .cluster
-                        .has_later_record(volume, key.datafile)
-                        .await
-                        .map_err(|error| error.to_string())?;
+                let later =
+                    record.is_none() && self.cluster.has_later_record(volume, key.datafile).await?;
                 let claim = claim(key, self.backend, record, later);
                 let restored_ms = self.cluster.began_anew_s().saturating_mul(1_000);
                 let restored = restored_ms > 0 && now_ms() < restored_ms + RESTORED_GRACE_MS;

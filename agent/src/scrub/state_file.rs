@@ -17,6 +17,17 @@ use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
 
+/// Why one of the two files cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum StateFileError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Cursor(#[from] toml::de::Error),
+    #[error("{0:?} is not an orphan")]
+    NotAnOrphan(String),
+}
+
 /// Paths of the two files.
 #[derive(Debug, Clone)]
 pub(crate) struct ScrubStateFile {
@@ -33,11 +44,11 @@ impl ScrubStateFile {
         }
     }
 
-    /// Reads both files. A missing or unreadable one gives the default.
+    /// Reads both files. A file that is missing or unreadable gives the default.
     pub(crate) fn load(&self) -> (ScrubCursor, Orphans) {
         let cursor = read(&self.cursor).and_then(|text| match text.as_str() {
             "" => Ok(ScrubCursor::default()),
-            text => toml::from_str(text).map_err(|error| error.to_string()),
+            text => Ok(toml::from_str(text)?),
         });
         let orphans = read(&self.orphans).and_then(|text| parse(&text));
         (
@@ -69,16 +80,16 @@ impl ScrubStateFile {
     }
 }
 
-fn read(path: &Path) -> Result<String, String> {
+fn read(path: &Path) -> Result<String, StateFileError> {
     match std::fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        other => other.map_err(|error| error.to_string()),
+        other => Ok(other?),
     }
 }
 
-fn or_default<T: Default>(path: &Path, read: Result<T, String>) -> T {
+fn or_default<T: Default>(path: &Path, read: Result<T, StateFileError>) -> T {
     read.unwrap_or_else(|error| {
-        tracing::warn!(path = %path.display(), error, "cannot read the saved state of a scrub; it starts over");
+        tracing::warn!(path = %path.display(), %error, "cannot read the saved state of a scrub; it starts over");
         T::default()
     })
 }
@@ -89,13 +100,14 @@ fn save(path: &Path, text: &str) {
     }
 }
 
-fn parse(text: &str) -> Result<Orphans, String> {
-    let entries: Result<Vec<(ShardKey, u64)>, String> = text.lines().map(parse_line).collect();
+fn parse(text: &str) -> Result<Orphans, StateFileError> {
+    let entries: Result<Vec<(ShardKey, u64)>, StateFileError> =
+        text.lines().map(parse_line).collect();
     Ok(Orphans::new(entries?))
 }
 
-fn parse_line(line: &str) -> Result<(ShardKey, u64), String> {
-    let bad = || format!("{line:?} is not an orphan");
+fn parse_line(line: &str) -> Result<(ShardKey, u64), StateFileError> {
+    let bad = || StateFileError::NotAnOrphan(line.to_owned());
     let fields: Vec<&str> = line.split(' ').collect();
     let [volume, datafile, salt, shard, seen_ms] = fields[..] else {
         return Err(bad());
