@@ -1,4 +1,4 @@
-//! `qsfs certificate renew --data DIR` for an agent. A running agent renews its certificate by itself ([`serve`](fn@crate::serve)); with a
+//! `qsfs certificate renew --data DIR` for an agent. A running agent renews its certificate automatically ([`serve`](fn@crate::serve)); with a
 //! token, this also works after the certificate has expired.
 //!
 //! The agent may be running: it starts to use the new certificate. Its location, node name and backends stay the same.
@@ -8,22 +8,21 @@ use crate::config::{AgentConfig, AgentDir};
 use crate::join::parse_token;
 use qsfs_proto::api::Role;
 use qsfs_proto::client::MetadClient;
+use qsfs_proto::clock;
 use qsfs_proto::identity::{Identity, IdentityError};
 use qsfs_proto::join::Joiner;
 use qsfs_proto::renewal::{self, IdentityDir, IdentityStore, RenewalError};
 use qsfs_zstor::id::ClientId;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// What the operator has to do when the certificate has expired.
-pub(crate) const REJOIN_ADVICE: &str = "make a token with `qsfs token create --role agent`, give it with `qsfs certificate renew --data DIR --token-file FILE`, \
-                                 and start the agent again; its backends stay as they are";
+pub(crate) const REJOIN_ADVICE: &str = "make a token with `qsfs token create --role agent`, \
+    give it with `qsfs certificate renew --data DIR --token-file FILE`, \
+    and start the agent again; its backends stay as they are";
 
 /// Refuses an expired certificate, which no other process would accept.
 pub(crate) fn check(identity: &Identity) -> Result<(), AgentError> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now_ms = now.map_or(0, |now| u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
-    Ok(identity.check_not_ended(now_ms, REJOIN_ADVICE)?)
+    Ok(identity.check_not_ended(clock::now_ms(), REJOIN_ADVICE)?)
 }
 
 /// Gets a new certificate for the agent of a data directory: with its present certificate, or with a join token if that has expired.

@@ -25,6 +25,7 @@ use nix::sys::stat::fstatat;
 use parking_lot::{Mutex, RwLock};
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::media::DiskMedia;
+use qsfs_proto::backoff::Backoff;
 use qsfs_tail::protocol::ReplicaError;
 use qsfs_tail::replica::{ReplicaLimits, ReplicaStore};
 use qsfs_zdb::engine::{Engine, EngineError, Mode, Namespace, NamespaceOptions, NamespaceSettings};
@@ -174,8 +175,8 @@ pub(crate) struct HostedBackend {
 struct DiskChecks {
     /// Earliest time of the next attempt to reopen the namespace.
     reopen_at: Instant,
-    /// Pause after that attempt.
-    pause: Duration,
+    /// Pauses between the attempts to reopen the namespace.
+    backoff: Backoff,
     /// Time of the next write test.
     write_at: Instant,
     /// Error of the last write test.
@@ -193,7 +194,7 @@ impl HostedBackend {
             opened: RwLock::new(Err(BackendProblem::NotOpened)),
             disk: Mutex::new(DiskChecks {
                 reopen_at: Instant::now(),
-                pause: REOPEN_PAUSE_MIN,
+                backoff: Backoff::new(REOPEN_PAUSE_MIN, REOPEN_PAUSE_MAX),
                 write_at: Instant::now(),
                 write_error: None,
             }),
@@ -225,8 +226,7 @@ impl HostedBackend {
         if Instant::now() < disk.reopen_at {
             return Err(problem);
         }
-        disk.reopen_at = Instant::now() + disk.pause;
-        disk.pause = (disk.pause * 2).min(REOPEN_PAUSE_MAX);
+        disk.reopen_at = Instant::now() + disk.backoff.next_pause();
         // While the disk accepts no writes, the namespace stays open, so that its pieces can still be read.
         if opened.is_ok() && self.try_write(true).is_err() {
             return Err(problem);
@@ -265,7 +265,7 @@ impl HostedBackend {
             return Err(error.clone());
         }
         if disk.reopen_at.elapsed() > REOPEN_PAUSE_MAX {
-            disk.pause = REOPEN_PAUSE_MIN;
+            disk.backoff.reset();
         }
         Ok(())
     }

@@ -8,6 +8,8 @@ use crate::backends::reachability::CheckResults;
 use crate::metad::{MetadApi, MetadSession};
 use futures::future::join_all;
 use qsfs_proto::api::{AddressCheck, AgentOrder, AgentReport, BackendFacts, ClusterSettings};
+use qsfs_proto::backoff::Backoff;
+use qsfs_proto::clock;
 use qsfs_zstor::id::AgentId;
 use rand::Rng;
 use std::sync::Arc;
@@ -18,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 /// First pause after a lost session.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// Longest pause.
+/// Longest pause between two attempts to open a session.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Shortest time between two heartbeats, whatever the settings say.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
@@ -62,7 +64,7 @@ impl SessionTask {
     }
 
     async fn run_loop(&mut self) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             match self.cluster.session(self.agent).await {
                 Ok(session) => {
@@ -80,13 +82,12 @@ impl SessionTask {
             // The next leader orders the same jobs again and gets new reports.
             while self.reports.try_recv().is_ok() {}
             let spread = rand::rng().random_range(0.5..1.5);
-            tokio::time::sleep(backoff.mul_f64(spread)).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            tokio::time::sleep(backoff.next_pause().mul_f64(spread)).await;
         }
     }
 
     /// Sends reports and receives orders until the session ends. Returns why it ended.
-    async fn exchange(&mut self, mut session: MetadSession, backoff: &mut Duration) -> String {
+    async fn exchange(&mut self, mut session: MetadSession, backoff: &mut Backoff) -> String {
         let mut heartbeat_ms = self.heartbeat_ms();
         let mut ticks = ticks(heartbeat_ms);
         // A deletion was reported after the last heartbeat.
@@ -109,7 +110,7 @@ impl SessionTask {
                 order = session.orders.recv() => {
                     match order {
                         Some(Ok(order)) => {
-                            *backoff = BACKOFF_MIN;
+                            backoff.reset();
                             if self.events.send(SessionEvent::Order(order)).await.is_err() {
                                 return "the agent stops".to_owned();
                             }
@@ -172,7 +173,7 @@ impl SessionTask {
         let began = Instant::now();
         let mut all = join_all(self.backends.iter().map(OwnBackend::facts)).await;
         // All facts are sent together, so each may be as old as the slowest probe.
-        let age_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let age_ms = clock::millis(began.elapsed());
         for facts in &mut all {
             facts.age_ms = Some(age_ms);
         }

@@ -16,10 +16,13 @@
 //! - An order during a scrub restarts it, so that everything is read after the order.
 
 use qsfs_proto::api::{ClusterSettings, ShardReport};
+use qsfs_proto::backoff::Backoff;
+use qsfs_proto::clock;
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use std::time::Duration;
 
 /// Pause in ms after the first time that metad or the backend did not answer. Doubles with every further failure.
 pub const RETRY_MS_MIN: u64 = 500;
@@ -146,7 +149,7 @@ pub struct ScrubPlanner {
     interval_ms: u64,
     bytes_per_s: u64,
     not_before_ms: u64,
-    retry_ms: u64,
+    retry: Backoff,
     found: u64,
 }
 
@@ -164,7 +167,10 @@ impl ScrubPlanner {
             interval_ms: 0,
             bytes_per_s: ClusterSettings::default().scrub_bytes_per_s,
             not_before_ms: 0,
-            retry_ms: RETRY_MS_MIN,
+            retry: Backoff::new(
+                Duration::from_millis(RETRY_MS_MIN),
+                Duration::from_millis(RETRY_MS_MAX),
+            ),
             found: 0,
         }
     }
@@ -209,8 +215,7 @@ impl ScrubPlanner {
             }
             ScrubEvent::Unavailable => {
                 self.doing = Activity::Nothing;
-                self.not_before_ms = now_ms + self.retry_ms;
-                self.retry_ms = (self.retry_ms * 2).min(RETRY_MS_MAX);
+                self.not_before_ms = now_ms + clock::millis(self.retry.next_pause());
             }
         }
         if self.doing == Activity::Nothing {
@@ -221,7 +226,7 @@ impl ScrubPlanner {
 
     fn paged(&mut self, shards: Vec<(EncodingRecord, u32)>) {
         self.doing = Activity::Nothing;
-        self.retry_ms = RETRY_MS_MIN;
+        self.retry.reset();
         self.at_end = shards.is_empty();
         self.page = shards.into();
     }
@@ -234,7 +239,7 @@ impl ScrubPlanner {
         actions: &mut Vec<ScrubAction>,
     ) {
         self.doing = Activity::Nothing;
-        self.retry_ms = RETRY_MS_MIN;
+        self.retry.reset();
         let (record, shard) = self
             .page
             .pop_front()
@@ -269,7 +274,7 @@ impl ScrubPlanner {
 
     fn swept(&mut self, now_ms: u64, orphaned_bytes: u64, actions: &mut Vec<ScrubAction>) {
         self.doing = Activity::Nothing;
-        self.retry_ms = RETRY_MS_MIN;
+        self.retry.reset();
         self.at_end = false;
         self.cursor = ScrubCursor {
             last_scrub_ms: now_ms,

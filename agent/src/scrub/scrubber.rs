@@ -16,13 +16,14 @@ use futures::StreamExt;
 use futures::stream;
 use parking_lot::Mutex;
 use qsfs_proto::api::{ClusterSettings, MetadError, ShardReport};
+use qsfs_proto::clock::now_ms;
 use qsfs_zstor::codec::{ShardHashes, Stripe};
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use qsfs_zstor::piece::PieceKey;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
@@ -31,14 +32,6 @@ use tracing::{Instrument, Span};
 const PAGE_RECORDS: u32 = 64;
 /// Number of pieces read ahead.
 const READ_AHEAD: usize = 3;
-
-/// The current time in ms since the epoch.
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
 
 /// Why the search for orphans was interrupted. It is repeated after a pause.
 #[derive(Debug, thiserror::Error)]
