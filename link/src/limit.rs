@@ -19,6 +19,7 @@ const UNITS: [(&str, u64); 7] = [
 
 /// Why a text is not a [`Limit`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum LimitError {
     /// A rate cannot be read.
     #[error("{0:?} is not a rate: write 1MB, 500KiB, 8Mbit or off, or 08:00=1MB,23:00=off")]

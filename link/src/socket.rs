@@ -42,6 +42,7 @@ struct RawTcpInfo {
 
 /// The state of a TCP connection at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct TcpState {
     /// The smoothed round trip, which includes the time in the queues of the path.
     pub round_trip: Duration,

@@ -4,6 +4,7 @@ use std::io;
 
 /// Why a network cannot be described or made.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum WanError {
     /// A part of a profile is neither a name nor a parameter.
     #[error(

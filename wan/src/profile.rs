@@ -43,6 +43,7 @@ impl AccessLink {
 /// Parameters after the name change the links of all hosts: `home,up=2,down=16,rtt=600,buffer=2000,loss=2`, in Mbit/s,
 /// ms and percent. `rtt` and `loss` are those between two hosts. Without a name, the parameters change `metro`.
 #[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
 pub struct LinkProfile {
     /// The link of a client.
     pub client: AccessLink,

@@ -12,6 +12,7 @@ const SAMPLE_TIME: Duration = Duration::from_millis(100);
 
 /// The measurements of all connections of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Traffic {
     /// The smallest round trip of the last minutes; `None` before the first TCP connection.
     pub round_trip: Option<Duration>,
