@@ -317,6 +317,7 @@ async fn blocking<T: Send + 'static>(
 mod tests {
     use super::*;
     use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
+    use proptest::test_runner::RngSeed;
 
     fn state(validity: Validity, spread: f64) -> RenewalState {
         RenewalState {
@@ -329,7 +330,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(512))]
+        #![proptest_config(ProptestConfig { cases: 512, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
         #[test]
         fn renewal_is_due_between_three_and_seven_tenths_of_the_lifetime(

@@ -141,7 +141,8 @@ pub(crate) async fn sleep_until_moving(time: impl Fn() -> Instant) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::{prop_assert, proptest};
+    use proptest::prelude::{ProptestConfig, prop_assert, proptest};
+    use proptest::test_runner::RngSeed;
 
     #[test]
     fn a_fast_network_gets_no_allowance_and_a_slow_one_a_limited_one() {
@@ -175,6 +176,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
+
         /// Compared with a list of all samples, which arrive at most four seconds apart.
         #[test]
         fn the_peak_covers_recent_samples_and_forgets_old_ones(

@@ -129,6 +129,7 @@ impl PacketQueues {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     const MS: Duration = Duration::from_millis(1);
 
@@ -158,6 +159,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
+
         #[test]
         fn a_burst_takes_both_delays_and_the_time_of_the_slower_link(packets in 1..200_u32) {
             let times = burst(&[LINK; 2], &[1], packets);

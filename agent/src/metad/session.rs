@@ -218,10 +218,12 @@ mod tests {
     #[test]
     fn news_are_always_sent_and_two_heartbeats_in_a_row_are_never_left_out() {
         let mut repetitions = Repetitions::default();
+        let mut age_ms = 0;
         let spare = [7, 7, 7, 7, 7, 7, 8, 9, 9, 9].map(|free_bytes| {
+            age_ms += 1;
             let facts = BackendFacts {
                 free_bytes,
-                age_ms: Some(rand::random()),
+                age_ms: Some(age_ms),
                 ..BackendFacts::default()
             };
             u8::from(repetitions.is_spare(&[facts], &[]))

@@ -116,6 +116,7 @@ mod tests {
     use super::*;
     use crate::testing::record;
     use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
     use qsfs_zstor::id::Salt;
 
     fn any_claim() -> impl Strategy<Value = ShardClaim> {
@@ -152,6 +153,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
+
         /// Simple model: the shard must have been an orphan in every scrub of at least the last grace period.
         #[test]
         fn only_what_was_an_orphan_for_the_whole_grace_is_deleted(

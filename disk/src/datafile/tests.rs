@@ -3,6 +3,7 @@
 use super::{Datafile, DatafileError, DatafileHeader, FrameParts, ScanReport, Tail};
 use crate::media::{DiskFault, DiskMedia, Media, SimMedia};
 use proptest::prelude::{ProptestConfig, any, prop, proptest};
+use proptest::test_runner::RngSeed;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -291,7 +292,7 @@ fn a_crash_anywhere_leaves_a_prefix_with_everything_synced() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
     #[test]
     fn arbitrary_bytes_after_the_header_never_yield_a_frame_or_a_panic(

@@ -12,6 +12,7 @@ use data_encoding::{BASE64, HEXLOWER, HEXUPPER};
 use proptest::prelude::{
     Just, ProptestConfig, any, prop_assert, prop_assert_eq, prop_oneof, proptest,
 };
+use proptest::test_runner::RngSeed;
 use qsfs_zstor::id::{ClusterId, VolumeId};
 use rand::SeedableRng;
 use std::fs;
@@ -288,7 +289,7 @@ fn files_are_read_as_editors_and_mail_programs_leave_them() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(128))]
+    #![proptest_config(ProptestConfig { cases: 128, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
     #[test]
     fn tokens_survive_being_carried_and_a_slip_is_noticed(

@@ -18,7 +18,8 @@ use crate::status::{
     StatusVerdict, VolumeStatus,
 };
 use crate::watch::{Change, WatchRequest};
-use proptest::prelude::{any, proptest};
+use proptest::prelude::{ProptestConfig, any, proptest};
+use proptest::test_runner::RngSeed;
 use prost::Message;
 use qsfs_zstor::id::{
     AgentId, BackendId, ClientId, ClusterId, DatafileId, Epoch, KeyId, LocationName, MetadId,
@@ -701,6 +702,8 @@ fn hostile<P: Message + Default, D: Wire<P>>(bytes: &[u8]) {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
+
     #[test]
     fn every_message_says_what_was_meant(seed: u64) {
         let rng = &mut StdRng::seed_from_u64(seed);

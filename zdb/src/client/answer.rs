@@ -95,7 +95,8 @@ fn closed() -> io::Error {
 mod tests {
     use super::{ANSWER_BYTES_MAX, Value, closed, read_answer, too_large};
     use futures::executor::block_on;
-    use proptest::prelude::{Just, Strategy, any, prop, prop_oneof, proptest};
+    use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop, prop_oneof, proptest};
+    use proptest::test_runner::RngSeed;
     use tokio::io::BufReader;
 
     /// The answers in these bytes, which arrive `step` at a time, and the error after the last one.
@@ -164,6 +165,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
+
         #[test]
         fn answers_are_those_of_the_redis_crate_however_the_bytes_are_split(
             answers in prop::collection::vec(encoded_answer(), 0..5), step in 1..40_usize,

@@ -21,6 +21,7 @@ use super::{
 use bytes::Bytes;
 use futures::executor::block_on;
 use proptest::prelude::{Just, ProptestConfig, Strategy, prop, prop_oneof, proptest};
+use proptest::test_runner::RngSeed;
 use qsfs_disk::media::{DiskFault, DiskMedia, Media, SimMedia};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -133,7 +134,7 @@ fn assert_same(namespace: &Namespace, model: &Model) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 48, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
     #[test]
     fn the_engine_behaves_like_a_map(steps in prop::collection::vec(step(), 1..120)) {

@@ -27,9 +27,12 @@ pub(super) fn decode(namespace: &str, cursor: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::{decode, encode};
-    use proptest::prelude::{any, prop, proptest};
+    use proptest::prelude::{ProptestConfig, any, prop, proptest};
+    use proptest::test_runner::RngSeed;
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
+
         #[test]
         fn a_cursor_decodes_to_its_position(position in any::<u64>()) {
             let cursor = encode("ns", position);

@@ -219,7 +219,8 @@ mod tests {
 
     use super::{Malformed, Parser};
     use bytes::{Bytes, BytesMut};
-    use proptest::prelude::{any, prop, proptest};
+    use proptest::prelude::{ProptestConfig, any, prop, proptest};
+    use proptest::test_runner::RngSeed;
 
     fn feed(bytes: &[u8], step: usize) -> Result<Vec<Vec<Bytes>>, Malformed> {
         let (mut parser, mut buffer) = (Parser::default(), BytesMut::new());
@@ -234,6 +235,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
+
         #[test]
         fn requests_are_parsed_however_the_bytes_are_split(
             requests in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..5), 0..6),

@@ -95,8 +95,8 @@ fn large_values_are_pipelined() {
     let media = SimMedia::new();
     let running = start_on(Arc::new(media.clone()), ServerConfig::default());
     let (mut raw, mut other) = (Raw::connect(&running), Raw::connect(&running));
-    for _ in 0..SETS {
-        let value: [u8; 8] = rand::random();
+    for number in 0..SETS {
+        let value = number.to_le_bytes();
         raw.send(&[b"SET", b"k", &value]);
         assert_eq!(raw.answer(), "\"k\"");
     }

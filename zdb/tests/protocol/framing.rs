@@ -2,6 +2,7 @@
 
 use super::wire::{Raw, Running, framed, plain, start};
 use proptest::prelude::{ProptestConfig, any, prop, proptest};
+use proptest::test_runner::RngSeed;
 use qsfs_zdb::engine::{Engine, EngineOptions, NamespaceOptions};
 use qsfs_zdb::server::{Admin, ServerConfig, serve};
 use std::io::{ErrorKind, Read, Write};
@@ -302,7 +303,7 @@ fn unselected_connections_are_limited_in_size_and_time() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 24, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
     #[test]
     fn arbitrary_input_neither_hangs_nor_stops_the_server(

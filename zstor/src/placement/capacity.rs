@@ -32,6 +32,7 @@ mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
     use super::*;
     use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     fn fits(free: &[u64], geometry: Geometry, room: u64) -> bool {
         let most = room * geometry.parity() as u64;
@@ -40,6 +41,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
+
         #[test]
         fn it_is_the_greatest_that_fits(free in proptest::collection::vec(0_u64..200, 0..12), k in 1_u32..6, m in 1_u32..5) {
             let geometry = Geometry::new(k, m).unwrap();

@@ -5,6 +5,7 @@ use super::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
+use proptest::test_runner::RngSeed;
 use std::collections::BTreeSet;
 
 fn geometry(data: u32, parity: u32) -> Geometry {
@@ -295,7 +296,7 @@ fn brute_moves(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig { cases: 400, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
     #[test]
     fn survival_is_what_brute_force_finds(candidates in any_cluster(), policy in any_policy(), picks in vec(any::<Option<Index>>(), 8)) {

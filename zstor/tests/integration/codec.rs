@@ -5,6 +5,7 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::subsequence;
+use proptest::test_runner::RngSeed;
 use qsfs_zstor::codec::{
     ChunkOpener, ChunkSealer, CoderError, EncodedPiece, Layout, ObjectError, ObjectHeader,
     ObjectIds, PieceRef, ReadPlan, RebuildError, ShardHashes, ShardRebuilder, Stripe, StripeCoder,
@@ -180,7 +181,7 @@ fn scenario() -> impl Strategy<Value = (Stored, Vec<u8>, Vec<usize>, std::ops::R
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(96))]
+    #![proptest_config(ProptestConfig { cases: 96, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
     #[test]
     fn any_range_reads_back_with_any_m_shards_lost((mut stored, plain, lost, range) in scenario()) {

@@ -2,6 +2,7 @@
 use super::*;
 use crate::testing::record;
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 fn rebuild(datafile: u64, shard: u32, to: u64, data: u32) -> ShardJob {
     ShardJob::Rebuild(RebuildJob {
@@ -168,7 +169,7 @@ fn conflicts(old: &ShardJob, new: &ShardJob) -> bool {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+    #![proptest_config(ProptestConfig { cases: 200, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
     #[test]
     fn the_queue_behaves_like_a_plain_list_of_orders(steps in prop::collection::vec(any_do(), 1..80)) {
         let limits = JobLimits { rebuilds_max: 2, deletions_max: 1, bytes_max: 60 << 20, job_bytes_max: 40 << 20 };

@@ -2,6 +2,7 @@
 use super::*;
 use crate::testing::record;
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 const BACKEND: BackendId = BackendId(7);
 
@@ -114,7 +115,7 @@ fn an_order_during_a_scrub_restarts_it() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+    #![proptest_config(ProptestConfig { cases: 200, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
     /// Simple model: a scrub reads every shard once and in order, whatever failures and restarts happen meanwhile.
     #[test]
     fn a_scrub_reads_every_shard_once_and_reports_damage(

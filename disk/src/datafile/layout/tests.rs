@@ -5,6 +5,7 @@ use crate::datafile::tests::{HEADER, path, payloads, sim};
 use crate::datafile::{Datafile, FrameParts, ScanReport, Tail};
 use crate::media::{DiskFault, DiskMedia, Media};
 use proptest::prelude::{ProptestConfig, any, prop, proptest};
+use proptest::test_runner::RngSeed;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::path::Path;
@@ -41,7 +42,12 @@ fn frame<'a>(prefix: &'a [u8], parts: &'a [&'a [u8]]) -> FrameParts<'a> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 200,
+        failure_persistence: None,
+        rng_seed: RngSeed::Fixed(31),
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn large_values_are_aligned_for_direct_io(

@@ -4,6 +4,7 @@ use super::paged::SequentialKeyTable;
 use super::record::{EntryLocation, IndexEntry};
 use super::user::UserKeyTable;
 use proptest::prelude::{ProptestConfig, any, prop, proptest};
+use proptest::test_runner::RngSeed;
 use qsfs_disk::media::{Media, SimMedia};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -68,7 +69,7 @@ fn assert_ordered(table: &UserKeyTable, model: &Model) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 32, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
     #[test]
     fn the_user_table_behaves_like_a_map(
