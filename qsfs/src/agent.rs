@@ -8,7 +8,7 @@ use crate::table::print_plan;
 use crate::token::TokenArgument;
 use clap::{Args, Subcommand};
 use qsfs_agent::control::{self, AgentChange};
-use qsfs_agent::{AttachSpec, BackendSpec, JoinOptions, ServeOptions};
+use qsfs_agent::{AgentJoinOptions, AgentServeOptions, AttachSpec, BackendSpec};
 use qsfs_zstor::id::{LocationName, NodeName};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -127,7 +127,7 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
             advertise,
             metrics,
         } => (
-            ServeOptions {
+            AgentServeOptions {
                 data,
                 listen,
                 advertise,
@@ -154,7 +154,7 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
                 None => crate::client::host_name().parse()?,
             };
             let dirs: Vec<_> = backends.iter().map(|backend| backend.dir.clone()).collect();
-            let joined = qsfs_agent::join(JoinOptions {
+            let joined = qsfs_agent::join(AgentJoinOptions {
                 token,
                 name,
                 location,
@@ -175,9 +175,9 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
                 return crate::daemon::print_how_to_start("agent", &data);
             }
             (
-                ServeOptions {
+                AgentServeOptions {
                     data,
-                    ..ServeOptions::default()
+                    ..AgentServeOptions::default()
                 },
                 metrics,
             )

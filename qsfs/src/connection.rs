@@ -7,7 +7,7 @@ use qsfs_proto::api::{Member, MetadError, Mutation, Volume};
 use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::{Identity, KeyRequest};
-use qsfs_proto::renewal::{ClusterFile, Home, Situation, Step, plan, request};
+use qsfs_proto::renewal::{ClusterFile, IdentityStore, RenewalState, RenewalStep, plan, request};
 use qsfs_zstor::id::{ClientId, VolumeId, VolumeName};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -185,14 +185,15 @@ pub(crate) async fn renew_if_due(cluster: Option<&Path>) {
     let Ok(validity) = identity.validity() else {
         return;
     };
-    let situation = Situation {
+    let situation = RenewalState {
         validity,
         unkept: false,
         failures: 0,
         failed_ms: 0,
         spread: 1.0,
     };
-    if plan(situation, units::now_ms()) != Step::Renew || validity.ends_ms <= units::now_ms() {
+    if plan(situation, units::now_ms()) != RenewalStep::Renew || validity.ends_ms <= units::now_ms()
+    {
         return;
     }
     let Ok(client) = new_client(&context, reads_within(RENEWAL_DEADLINE)) else {

@@ -19,7 +19,7 @@ use qsfs_proto::api::{Applied, Mutation, Volume, VolumeSettings};
 
 use qsfs_zstor::id::{KeyId, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
-use qsfs_zstor::placement::Survive;
+use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::{Geometry, Policy};
 use serde_json::{Value, json};
 use std::io::Write as _;
@@ -115,7 +115,7 @@ pub(crate) struct CreateArguments {
     /// Failures that data must survive at the same time, such as location=1,node=1 [default: the most that
     /// --policy allows]
     #[arg(long, value_name = "location=N,node=N", value_parser = parse_survive)]
-    survive: Option<Survive>,
+    survive: Option<RequiredSurvival>,
     /// File to write the recovery kit to [default: ./NAME.kit]
     #[arg(long, value_name = "FILE")]
     kit: Option<PathBuf>,
@@ -131,7 +131,7 @@ pub(crate) struct PolicyChange {
     policy: Option<Geometry>,
     /// Failures that data must survive from now on, as for `volume create`
     #[arg(long, value_name = "location=N,node=N", value_parser = parse_survive)]
-    survive: Option<Survive>,
+    survive: Option<RequiredSurvival>,
     /// Carry out a change of the policy; without this option its plan is only printed
     #[arg(long)]
     apply: bool,
@@ -199,9 +199,9 @@ fn warn_of_push_interval(name: &VolumeName, settings: &VolumeSettings) {
     }
 }
 
-pub(crate) fn parse_survive(text: &str) -> Result<Survive, String> {
+pub(crate) fn parse_survive(text: &str) -> Result<RequiredSurvival, String> {
     let bad = || format!("{text:?} is not of the form location=1,node=1");
-    let mut survive = Survive::default();
+    let mut survive = RequiredSurvival::default();
     for part in text.split(',') {
         let (what, count) = part.split_once('=').ok_or_else(bad)?;
         let count: u32 = count.trim().parse().map_err(|_| bad())?;
@@ -257,7 +257,7 @@ pub(crate) struct NewVolume {
     /// Number of data and parity shards; chosen automatically if `None`.
     pub(crate) geometry: Option<Geometry>,
     /// Failures that must be survivable; the most that the geometry allows if `None`.
-    pub(crate) survive: Option<Survive>,
+    pub(crate) survive: Option<RequiredSurvival>,
     /// Settings.
     pub(crate) settings: VolumeSettings,
     /// Path of the recovery kit.
@@ -330,7 +330,7 @@ pub(crate) async fn write_kit(
 async fn choose_policy(
     connection: &ClusterConnection,
     geometry: Option<Geometry>,
-    survive: Option<Survive>,
+    survive: Option<RequiredSurvival>,
 ) -> anyhow::Result<Policy> {
     let chosen = policy::choose(connection, geometry, survive).await?;
     if let Some(warning) = chosen.warning {

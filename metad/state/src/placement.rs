@@ -4,7 +4,7 @@ use qsfs_types::api::{Backend, Intent, PlacementAnswer, Verdict, Volume};
 use qsfs_types::status::LossBudget;
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::piece::PIECE_HEADER_BYTES;
-use qsfs_zstor::placement::{self, Candidate, Site, Survival, Survive};
+use qsfs_zstor::placement::{self, Candidate, RequiredSurvival, Site, Survival};
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeMap;
@@ -80,7 +80,7 @@ pub fn budget(survival: Option<Survival>) -> LossBudget {
 
 /// Whether a record that survives this meets the policy.
 pub fn holds(policy: &Policy, survival: Option<Survival>) -> bool {
-    survival.is_some_and(|survival| placement::holds(policy, &survival))
+    survival.is_some_and(|survival| placement::meets_policy(policy, &survival))
 }
 
 /// The number of shards of a record on each of its backends, by backend id.
@@ -113,11 +113,12 @@ pub fn check_creation(policy: &Policy, backends: &[Backend]) -> Result<(), Strin
         .filter(|b| b.intent == Intent::Serve && b.verdict != Verdict::Lost)
         .map(|backend| candidate(backend, u64::MAX))
         .collect();
-    let survive = Survive {
+    let survive = RequiredSurvival {
         locations: policy.survive_locations,
         nodes: policy.survive_nodes,
     };
-    placement::strictly_meets(policy.geometry, survive, &candidates).map(drop)
+    let checked = placement::exact_policy(policy.geometry, survive, &candidates);
+    checked.map(drop).map_err(|unmet| unmet.to_string())
 }
 
 /// Checks that all policies that the backends can meet can also be met without the one that is `leaving`.

@@ -2,7 +2,7 @@
 
 use super::*;
 use qsfs_proto::api::Freshness;
-use qsfs_proto::client::{Timing, Watching};
+use qsfs_proto::client::{Timing, WatchStream};
 use qsfs_proto::watch::{Change, WatchEvent, WatchRequest};
 
 async fn set_rebuilds(client: &MetadClient, rebuilds_max: u32) {
@@ -14,13 +14,13 @@ async fn set_rebuilds(client: &MetadClient, rebuilds_max: u32) {
     client.mutate(mutation).await.unwrap();
 }
 
-async fn next(watch: &mut Watching) -> WatchEvent {
+async fn next(watch: &mut WatchStream) -> WatchEvent {
     let event = tokio::time::timeout(DEADLINE, watch.next()).await;
     event.expect("an event in time").expect("no end").unwrap()
 }
 
 /// Settings reported by a watch, with their indexes, up to those with this many rebuilds.
-async fn told_until(watch: &mut Watching, last: u32) -> Vec<(u64, u32)> {
+async fn told_until(watch: &mut WatchStream, last: u32) -> Vec<(u64, u32)> {
     let mut told = Vec::new();
     loop {
         if let WatchEvent::Changes { index, changes } = next(watch).await {

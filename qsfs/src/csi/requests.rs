@@ -4,7 +4,7 @@ use crate::volume::{self, VolumeSettingArguments};
 use clap::Parser;
 use qsfs_csi::{Capability, CapacityRange, Listing, Mode};
 use qsfs_fuse_client::namespace::KeepRule;
-use qsfs_zstor::placement::Survive;
+use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -88,7 +88,7 @@ pub(super) struct Parameters {
     #[arg(long)]
     pub(super) policy: Option<Geometry>,
     #[arg(long, value_parser = volume::parse_survive)]
-    pub(super) survive: Option<Survive>,
+    pub(super) survive: Option<RequiredSurvival>,
     #[arg(long, value_parser = crate::snapshot::parse_keep)]
     pub(super) snapshot_schedule: Option<KeepRule>,
     #[command(flatten)]
@@ -113,7 +113,7 @@ impl Parameters {
             Status::invalid_argument(format!("parameter of the storage class: {}", cause.trim()))
         })?;
         if parameters.policy.is_none() {
-            parameters.survive.get_or_insert(Survive {
+            parameters.survive.get_or_insert(RequiredSurvival {
                 locations: 1,
                 nodes: 1,
             });

@@ -4,7 +4,7 @@ use crate::connection::ClusterConnection;
 use crate::table::print;
 use clap::Args;
 use qsfs_proto::api::MetadError;
-use qsfs_proto::client::Watching;
+use qsfs_proto::client::WatchStream;
 use qsfs_proto::watch::{Change, WatchEvent, WatchRequest};
 use qsfs_zstor::id::VolumeName;
 use serde_json::json;
@@ -66,7 +66,7 @@ pub(super) async fn run(
 }
 
 /// Waits for the next event. While no node serves the watch, each new reason is logged once.
-async fn next(watch: &mut Watching) -> Option<Result<WatchEvent, MetadError>> {
+async fn next(watch: &mut WatchStream) -> Option<Result<WatchEvent, MetadError>> {
     let mut reported = None;
     loop {
         tokio::select! {

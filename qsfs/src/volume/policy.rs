@@ -4,7 +4,9 @@ use crate::connection::ClusterConnection;
 use crate::exit::{self, CommandError};
 use qsfs_proto::api::{Intent, Verdict};
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::placement::{Candidate, Survive, best_survival, smallest_geometry, strictly_meets};
+use qsfs_zstor::placement::{
+    Candidate, RequiredSurvival, exact_policy, safest_policy, smallest_policy,
+};
 use qsfs_zstor::policy::{Geometry, Policy};
 use std::collections::BTreeMap;
 
@@ -18,15 +20,15 @@ pub(crate) struct ChosenPolicy {
 pub(crate) async fn choose(
     connection: &ClusterConnection,
     geometry: Option<Geometry>,
-    survive: Option<Survive>,
+    survive: Option<RequiredSurvival>,
 ) -> anyhow::Result<ChosenPolicy> {
     let all = in_service(connection).await?;
     let choose_with = |counts: fn(Verdict) -> bool| {
         let candidates = with_verdict(&all, counts);
         match (geometry, survive) {
-            (Some(geometry), None) => best_survival(geometry, &candidates),
-            (Some(geometry), Some(survive)) => strictly_meets(geometry, survive, &candidates),
-            (None, survive) => smallest_geometry(survive.unwrap_or_default(), &candidates),
+            (Some(geometry), None) => safest_policy(geometry, &candidates),
+            (Some(geometry), Some(survive)) => exact_policy(geometry, survive, &candidates),
+            (None, survive) => smallest_policy(survive.unwrap_or_default(), &candidates),
         }
     };
     let policy = choose_with(|verdict| verdict != Verdict::Lost).map_err(|missing| {

@@ -71,7 +71,7 @@ fn below_policy(key: &str, volume: &FinalVolume, end: &FinalState) -> Result<u64
             }
         }
         let stored = survival(record, end, |state| state == ShardState::Stored);
-        let holds = stored.is_some_and(|stored| placement::holds(&volume.policy, &stored));
+        let holds = stored.is_some_and(|stored| placement::meets_policy(&volume.policy, &stored));
         below += u64::from(!holds);
     }
     Ok(below)
