@@ -1,5 +1,5 @@
-//! `qsfs certificate renew --data DIR` for an agent. A running agent renews its certificate automatically ([`serve`](fn@crate::serve)); with a
-//! token, this also works after the certificate has expired.
+//! `qsfs certificate renew --data DIR` for an agent. A running agent renews its certificate automatically
+//! ([`serve`](fn@crate::serve)); with a token, this also works after the certificate has expired.
 //!
 //! The agent may be running: it starts to use the new certificate. Its location, node name and backends stay the same.
 
@@ -25,7 +25,8 @@ pub(crate) fn check(identity: &Identity) -> Result<(), AgentError> {
     Ok(identity.check_not_ended(clock::now_ms(), REJOIN_ADVICE)?)
 }
 
-/// Gets a new certificate for the agent of a data directory: with its present certificate, or with a join token if that has expired.
+/// Gets a new certificate for the agent of a data directory: with its present certificate, or with a join token if that
+/// has expired.
 pub async fn renew_certificate(data: &Path, token: Option<&str>) -> Result<Identity, AgentError> {
     let config = AgentDir::read(data)?.ok_or_else(|| AgentError::NotJoined(data.to_owned()))?;
     let home = IdentityDir(AgentDir::identity_of(data));

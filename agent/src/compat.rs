@@ -3,7 +3,8 @@
 //! The compiler does not warn about a deprecated re-export. Traits, modules, enums and tuple structs are re-exported
 //! nevertheless, because a type alias cannot be implemented, imported from or called as a constructor.
 //!
-//! The former methods `forget_cached` and `noticed` must stay in the trait [`BackendStore`](crate::backends::store::BackendStore).
+//! The former methods `forget_cached` and `noticed` must stay in the trait
+//! [`BackendStore`](crate::backends::store::BackendStore).
 
 pub(crate) mod root {
     /// Former name of [`JoinedAgent`](crate::JoinedAgent).

@@ -1,6 +1,7 @@
 //! The control socket, through which commands change a running agent.
 //!
-//! It is in the data directory, and only root and the agent's own user may use it. A connection carries one request and one answer in JSON.
+//! It is in the data directory, and only root and the agent's own user may use it. A connection carries one request and
+//! one answer in JSON.
 
 pub(crate) mod change;
 

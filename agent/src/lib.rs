@@ -7,8 +7,8 @@
 //!                          └──orders──▶ scrubbers, one per backend
 //! ```
 //!
-//! The agent finds damage and carries out repairs; metad decides what is repaired and where. The agent has no volume keys: it
-//! verifies pieces by their headers and by the hashes in the encoding record.
+//! The agent finds damage and carries out repairs; metad decides what is repaired and where. The agent has no volume
+//! keys: it verifies pieces by their headers and by the hashes in the encoding record.
 //!
 //! - [`options`]: options of `qsfs agent join` and `qsfs agent serve`
 //! - [`join`](fn@join), [`serve`](fn@serve): join a cluster, and run the agent

@@ -47,8 +47,8 @@ pub struct ShardSwap {
 /// Calls of an agent to metad. Every call ends within a deadline of its own.
 #[async_trait]
 pub trait MetadApi: Send + Sync + 'static {
-    /// When the cluster was last restored from a backup or recovered from a single node, in seconds since the epoch; 0 is never. It is up
-    /// to date before the first answer of such a cluster arrives.
+    /// When the cluster was last restored from a backup or recovered from a single node, in seconds since the epoch; 0
+    /// is never. It is up to date before the first answer of such a cluster arrives.
     fn began_anew_s(&self) -> u64 {
         0
     }
@@ -62,15 +62,16 @@ pub trait MetadApi: Send + Sync + 'static {
     async fn swap_shard(&self, swap: ShardSwap) -> Result<(), MetadError>;
     /// Reports damaged and missing shards.
     async fn report_shards(&self, reports: Vec<ShardReport>) -> Result<(), MetadError>;
-    /// One page of the shards that records place on a backend, starting after the given record. All shards of one record are in one page.
+    /// One page of the shards that records place on a backend, starting after the given record. All shards of one
+    /// record are in one page.
     async fn backend_shards(
         &self,
         backend: BackendId,
         after: (VolumeId, DatafileId),
         limit: u32,
     ) -> Result<Vec<(EncodingRecord, u32)>, MetadError>;
-    /// The records of these datafiles. Datafiles without a record are left out, so that a removed volume has none. The read is
-    /// linearizable.
+    /// The records of these datafiles. Datafiles without a record are left out, so that a removed volume has none. The
+    /// read is linearizable.
     async fn records(
         &self,
         volume: VolumeId,

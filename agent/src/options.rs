@@ -102,8 +102,9 @@ impl FromStr for BackendSpec {
     }
 }
 
-/// A namespace of a separate 0-db server, given as `--attach zdb://HOST:PORT/NAMESPACE?password-file=FILE&capacity=SIZE&sync=yes`.
-/// Connections to it do not use TLS; the stored data is encrypted in any case.
+/// A namespace of a separate 0-db server, given as
+/// `--attach zdb://HOST:PORT/NAMESPACE?password-file=FILE&capacity=SIZE&sync=yes`. Connections to it do not use TLS;
+/// the stored data is encrypted in any case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttachSpec {
     /// `host:port` of the server.
@@ -114,7 +115,8 @@ pub struct AttachSpec {
     pub password_file: Option<PathBuf>,
     /// Capacity in bytes; by default the server's quota or free disk space.
     pub capacity_bytes: Option<u64>,
-    /// The server was started with `--sync`, so that it acknowledges only durable data. The original 0-db does not report this.
+    /// The server was started with `--sync`, so that it acknowledges only durable data. The original 0-db does not
+    /// report this.
     pub synced: bool,
 }
 
@@ -176,7 +178,8 @@ pub fn parse_capacity(text: &str) -> Result<u64, OptionError> {
     Ok(bytes)
 }
 
-/// Parses a size such as `4TiB`, `1.5G`, `500 GB` or `1048576` into bytes. As in GNU coreutils, `G` is 1024³ and `GB` is 1000³.
+/// Parses a size such as `4TiB`, `1.5G`, `500 GB` or `1048576` into bytes. As in GNU coreutils, `G` is 1024³ and `GB`
+/// is 1000³.
 pub fn parse_size(text: &str) -> Result<u64, OptionError> {
     let units = parse_size::Config::new();
     let units = if text.trim().ends_with(['b', 'B']) {

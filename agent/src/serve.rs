@@ -1,7 +1,7 @@
 //! `qsfs agent serve`: serves the hosted backends and runs the tasks of the agent.
 //!
-//! Invariants: a backend that cannot be opened is reported to metad and opened when its disk works again, and all others are served
-//! meanwhile; backends are served whether or not metad answers; every task ends at shutdown.
+//! Invariants: a backend that cannot be opened is reported to metad and opened when its disk works again, and all
+//! others are served meanwhile; backends are served whether or not metad answers; every task ends at shutdown.
 
 mod supervisor;
 
@@ -145,7 +145,14 @@ async fn serve_with(
     );
     let on_renewal = Arc::clone(&renewed);
     tasks.spawn(renewal.run(move |_| on_renewal.notify_one(), stop.clone()));
-    tracing::info!(%agent, location = %config.location, node = %config.node, listen = %config.listen, backends = backends.len(), "serving backends");
+    tracing::info!(
+        %agent,
+        location = %config.location,
+        node = %config.node,
+        listen = %config.listen,
+        backends = backends.len(),
+        "serving backends"
+    );
     let local_socket = local_socket::serve(data.path(), Arc::clone(&engine), stop.clone());
     let serving = async {
         let served =
@@ -174,12 +181,13 @@ async fn serve_with(
     Ok(changed)
 }
 
-/// Checks the identity behind an address: the certificate of an agent, or the marker of an attached 0-db. An address where something else
-/// answers counts as unreachable.
+/// Checks the identity behind an address: the certificate of an agent, or the marker of an attached 0-db. An address
+/// where something else answers counts as unreachable.
 fn check_addresses(tls: ClientTls, cluster: ClusterId) -> AddressProbe {
     let probe = AgentProbe::new(tls.config);
     Box::new(move |backend| {
-        let (probe, backend) = (probe.clone(), backend.clone());
+        let probe = probe.clone();
+        let backend = backend.clone();
         async move {
             if !backend.address.tls {
                 let owner = attached::owner(cluster, &backend.location, &backend.node);

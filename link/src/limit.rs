@@ -102,7 +102,8 @@ impl FromStr for Limit {
 /// Parses `8:00` or `08:00` into the minute of the day. `24:00` is midnight.
 fn parse_minute(time: &str) -> Option<u32> {
     let (hour, minute) = time.trim().split_once(':')?;
-    let (hour, minute) = (hour.parse::<u8>().ok()?, minute.parse::<u8>().ok()?);
+    let hour = hour.parse::<u8>().ok()?;
+    let minute = minute.parse::<u8>().ok()?;
     let is_valid = hour < 24 && minute < 60 || (hour, minute) == (24, 0);
     is_valid.then(|| u32::from(hour % 24) * 60 + u32::from(minute))
 }

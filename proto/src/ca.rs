@@ -1,9 +1,10 @@
-//! The cluster's certificate authority: a self-signed ECDSA P-256 certificate, created at bootstrap. Every metad node has a copy of its
-//! key, so that the key is not lost with a single node.
+//! The cluster's certificate authority: a self-signed ECDSA P-256 certificate, created at bootstrap. Every metad node
+//! has a copy of its key, so that the key is not lost with a single node.
 //!
-//! Signatures are classical, because TLS libraries do not support ML-DSA certificates yet. To forge one, an attacker needs a quantum
-//! computer *during* the handshake. Traffic recorded today stays secret, because the key exchange is hybrid post-quantum ([`crate::tls`]).
-//! The CA takes only the public key from a signing request. It sets names, key usage and validity itself.
+//! Signatures are classical, because TLS libraries do not support ML-DSA certificates yet. To forge one, an attacker
+//! needs a quantum computer *during* the handshake. Traffic recorded today stays secret, because the key exchange is
+//! hybrid post-quantum ([`crate::tls`]). The CA takes only the public key from a signing request. It sets names, key
+//! usage and validity itself.
 
 use crate::api::{Role, Secret};
 use crate::clock;
@@ -108,7 +109,8 @@ impl CertificateAuthority {
         self.expires_ms
     }
 
-    /// PEM key of the CA. Only files of metad nodes with mode 0600, and the grant for a joining metad node, may contain it.
+    /// PEM key of the CA. Only files of metad nodes with mode 0600, and the grant for a joining metad node, may contain
+    /// it.
     pub fn key_pem(&self) -> &Secret {
         &self.key_pem
     }
@@ -118,8 +120,8 @@ impl CertificateAuthority {
         *blake3::hash(&self.certificate).as_bytes()
     }
 
-    /// Checks the signature of a signing request and certifies its public key for the given identity. The certificate is valid for `life`,
-    /// but not longer than the CA. Returns PEM.
+    /// Checks the signature of a signing request and certifies its public key for the given identity. The certificate
+    /// is valid for `life`, but not longer than the CA. Returns PEM.
     pub fn sign(
         &self,
         csr_pem: &str,
@@ -174,7 +176,8 @@ impl CertificateAuthority {
         self.issue_for(role, subject, LEAF_VALIDITY)
     }
 
-    /// Creates a new key and certificate for the same identity, with the same lifetime. For processes that have the CA key.
+    /// Creates a new key and certificate for the same identity, with the same lifetime. For processes that have the CA
+    /// key.
     pub fn renew(&self, identity: &Identity) -> Result<Identity, CaError> {
         if identity.cluster() != self.cluster {
             return Err(CaError::KeyMismatch);
@@ -196,7 +199,8 @@ impl CertificateAuthority {
     }
 }
 
-/// DNS name in the certificates of a role. Only servers have one, so that a stolen client certificate cannot be used by a server.
+/// DNS name in the certificates of a role. Only servers have one, so that a stolen client certificate cannot be used by
+/// a server.
 fn server_name(role: Role) -> Option<&'static str> {
     match role {
         Role::Metad => Some(METAD_SERVER_NAME),

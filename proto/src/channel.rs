@@ -68,7 +68,8 @@ pub(crate) async fn connect(
     config: Arc<rustls::ClientConfig>,
     deadline: std::time::Duration,
 ) -> Result<Channel, ConnectError> {
-    let (round_trip, activity) = (RoundTrip::default(), Activity::new());
+    let round_trip = RoundTrip::default();
+    let activity = Activity::new();
     let dial = crate::dial::TlsDial::over(config);
     let connecting = connect_over(address, dial, &round_trip, &activity);
     let connected = round_trip.within(deadline, connecting).await;

@@ -1,8 +1,9 @@
 //! The metad client: finds the leader, retries lost requests, and returns within a deadline.
 //!
-//! Every method has an overall deadline ([`Timing`]). Until then it tries one endpoint after another and follows leader hints, with a
-//! deadline per attempt and randomized pauses. A mutation keeps its [`RequestId`] in all attempts, so that metad applies it once. If no
-//! attempt succeeds, the error is `NoQuorum` or `Unreachable` when the mutation was certainly not applied, and `Unknown` otherwise.
+//! Every method has an overall deadline ([`Timing`]). Until then it tries one endpoint after another and follows leader
+//! hints, with a deadline per attempt and randomized pauses. A mutation keeps its [`RequestId`] in all attempts, so
+//! that metad applies it once. If no attempt succeeds, the error is `NoQuorum` or `Unreachable` when the mutation was
+//! certainly not applied, and `Unknown` otherwise.
 //!
 //! All deadlines hold on a fast network. A slow link prolongs them by its [allowance](crate::round_trip), and an
 //! attempt goes on while a large request or answer moves.
@@ -99,8 +100,8 @@ pub struct MetadClient {
 pub struct ObservedFreshness(Arc<Mutex<Option<Freshness>>>);
 
 impl ObservedFreshness {
-    /// The lowest index and the highest age of all answers so far; `None` before the first. After a listing of several pages, a watch from
-    /// this index misses no change; it may repeat changes that the listing contains already.
+    /// The lowest index and the highest age of all answers so far; `None` before the first. After a listing of several
+    /// pages, a watch from this index misses no change; it may repeat changes that the listing contains already.
     pub fn freshness(&self) -> Option<Freshness> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -158,8 +159,8 @@ pub type AgentSession = (
 );
 
 impl MetadClient {
-    /// Creates a client, which connects at its first call. `endpoints` are addresses `host:port` of metad nodes; the client learns those of
-    /// other nodes from leader hints and [`Self::members`].
+    /// Creates a client, which connects at its first call. `endpoints` are addresses `host:port` of metad nodes; the
+    /// client learns those of other nodes from leader hints and [`Self::members`].
     pub fn new(
         endpoints: Vec<String>,
         identity: impl Into<LiveIdentity>,
@@ -249,8 +250,8 @@ impl MetadClient {
         read(self.clone()).await
     }
 
-    /// Watches changes until the returned stream is dropped. When a node fails, is silent or cannot keep up, the watch continues at another
-    /// one. It ends with an error when it is denied or its start is too old. See [`crate::watch`].
+    /// Watches changes until the returned stream is dropped. When a node fails, is silent or cannot keep up, the watch
+    /// continues at another one. It ends with an error when it is denied or its start is too old. See [`crate::watch`].
     pub fn watch(&self, request: WatchRequest) -> WatchStream {
         WatchStream::start(self.shared.clone(), request)
     }
@@ -260,9 +261,9 @@ impl MetadClient {
         self.shared.applied.load(Ordering::Relaxed)
     }
 
-    /// When the cluster was last restored from a backup or recovered from a single node, in seconds since the epoch; 0 is never, or not
-    /// known yet. It is updated before the first answer from the restored cluster, so that a caller can tell from which state an answer
-    /// came.
+    /// When the cluster was last restored from a backup or recovered from a single node, in seconds since the epoch; 0
+    /// is never, or not known yet. It is updated before the first answer from the restored cluster, so that a caller
+    /// can tell from which state an answer came.
     pub fn began_anew(&self) -> u64 {
         self.shared.nodes.began_anew()
     }
@@ -273,8 +274,8 @@ impl MetadClient {
         self.mutate_within(mutation, deadline).await
     }
 
-    /// Applies a mutation exactly once, within `deadline`. After the error `Unknown` it may have been applied or not; this call does not
-    /// try again.
+    /// Applies a mutation exactly once, within `deadline`. After the error `Unknown` it may have been applied or not;
+    /// this call does not try again.
     pub async fn mutate_within(
         &self,
         mutation: Mutation,
@@ -292,8 +293,8 @@ impl MetadClient {
         shared.send(pending.id, &mutation, deadline).await
     }
 
-    /// Applies a mutation under an id chosen by the caller. A repeated call with the same id gets the first answer again, until a later id
-    /// of the session has a higher `oldest_pending`. The session must not be this client's own.
+    /// Applies a mutation under an id chosen by the caller. A repeated call with the same id gets the first answer
+    /// again, until a later id of the session has a higher `oldest_pending`. The session must not be this client's own.
     pub async fn mutate_as(
         &self,
         id: RequestId,
@@ -356,8 +357,8 @@ impl MetadClient {
         }
     }
 
-    /// Reads a page of records after `after`, in ascending order, of one stream or both. A page has at most [`PAGE_MAX`] records; an empty
-    /// page is the end.
+    /// Reads a page of records after `after`, in ascending order, of one stream or both. A page has at most
+    /// [`PAGE_MAX`] records; an empty page is the end.
     pub async fn list_records(
         &self,
         volume: VolumeId,
@@ -401,7 +402,8 @@ impl MetadClient {
         }
     }
 
-    /// Reads a page of the shards that records place on a backend. A page has about [`PAGE_MAX`] shards at most; an empty page is the end.
+    /// Reads a page of the shards that records place on a backend. A page has about [`PAGE_MAX`] shards at most; an
+    /// empty page is the end.
     pub async fn backend_shards(
         &self,
         backend: BackendId,
@@ -443,8 +445,8 @@ impl MetadClient {
         }
     }
 
-    /// Reads the metad nodes. The client also remembers their addresses. Call this periodically, so that the client finds the cluster when
-    /// the initial nodes are gone.
+    /// Reads the metad nodes. The client also remembers their addresses. Call this periodically, so that the client
+    /// finds the cluster when the initial nodes are gone.
     pub async fn members(&self) -> Result<Vec<Member>, MetadError> {
         match self.ask(Query::Members).await? {
             Answer::Members(members) => {
@@ -488,8 +490,8 @@ impl MetadClient {
         }
     }
 
-    /// Gets a new certificate (PEM) for this process, with the key of the signing request. The identity is that of the connection's
-    /// certificate.
+    /// Gets a new certificate (PEM) for this process, with the key of the signing request. The identity is that of the
+    /// connection's certificate.
     pub async fn renew_certificate(&self, csr_pem: &str) -> Result<String, MetadError> {
         match self
             .ask(Query::RenewCertificate(csr_pem.to_owned()))
@@ -573,8 +575,8 @@ impl MetadClient {
         self.request(Query::TransferLeader(to)).await
     }
 
-    /// Opens an agent's session with the leader. It ends when the leader changes or the connection breaks: the receiver then returns
-    /// `None`, maybe after an error. The caller opens a new session after a pause.
+    /// Opens an agent's session with the leader. It ends when the leader changes or the connection breaks: the receiver
+    /// then returns `None`, maybe after an error. The caller opens a new session after a pause.
     pub async fn agent_session(&self, agent: AgentId) -> Result<AgentSession, MetadError> {
         let nodes = &self.shared.nodes;
         let deadline = Instant::now() + nodes.timing.read;
@@ -606,7 +608,8 @@ impl MetadClient {
             _ => CallKind::Read,
         };
         let reply = shared.nodes.run(kind, deadline, |at| {
-            let (mut stub, request) = (at.open.stub.stub, message.clone());
+            let mut stub = at.open.stub.stub;
+            let request = message.clone();
             async move { Ok(stub.ask(request).await?.into_inner()) }
         });
         let reply = reply.await?;

@@ -208,11 +208,15 @@ where
         limit: Duration,
         report: watch::Sender<Option<E>>,
     ) -> impl Future<Output = ()> + use<S, E> {
-        let (address, dial, greet) = (self.address.clone(), Arc::clone(&self.dial), self.greet);
-        let (round_trip, state) = (self.round_trip.clone(), Arc::downgrade(&self.state));
+        let address = self.address.clone();
+        let dial = Arc::clone(&self.dial);
+        let greet = self.greet;
+        let round_trip = self.round_trip.clone();
+        let state = Arc::downgrade(&self.state);
         async move {
             let opening = async {
-                let (generation, activity) = (dial.generation(), Activity::new());
+                let generation = dial.generation();
+                let activity = Activity::new();
                 let channel =
                     connect_over(&address, Arc::clone(&dial), &round_trip, &activity).await?;
                 let local = dial.local_address();

@@ -9,9 +9,11 @@
 //! | client | id of the volume that it may access, `*` for all, or [`provisioner`] |
 //! | admin | name |
 //!
-//! Invariant: the certificate of an [`Identity`] is valid, was signed by its CA, and belongs to its key. It may have expired.
+//! Invariant: the certificate of an [`Identity`] is valid, was signed by its CA, and belongs to its key. It may have
+//! expired.
 //!
-//! [`LiveIdentity`] is the identity of a running process. It changes when the certificate is renewed ([`crate::renewal`]).
+//! [`LiveIdentity`] is the identity of a running process. It changes when the certificate is renewed
+//! ([`crate::renewal`]).
 
 mod client_name;
 mod files;
@@ -76,7 +78,8 @@ pub enum IdentityError {
     OtherCa,
     /// The certificate has expired.
     #[error(
-        "the certificate of {whose} ended {days} days ago (or the clock here is wrong), and nobody accepts it any more: {advice}"
+        "the certificate of {whose} ended {days} days ago (or the clock here is wrong), and nobody accepts it any \
+         more: {advice}"
     )]
     Ended {
         /// Role and subject of the certificate.
@@ -389,7 +392,8 @@ impl Identity {
         Ok(*blake3::hash(&ca).as_bytes())
     }
 
-    /// The certificate and the CA certificate. Servers send both, because a joining process knows only the hash of the CA certificate.
+    /// The certificate and the CA certificate. Servers send both, because a joining process knows only the hash of the
+    /// CA certificate.
     pub(crate) fn chain(&self) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
         Ok(vec![
             certificate_from_pem("certificate", &self.pem.certificate)?,

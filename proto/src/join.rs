@@ -1,7 +1,7 @@
 //! Joining a cluster: a process gets a certificate in exchange for a join token.
 //!
-//! The private key is created here and is never sent. The token contains the hash of the CA certificate, with which the client verifies the
-//! server before it sends the secret of the token.
+//! The private key is created here and is never sent. The token contains the hash of the CA certificate, with which the
+//! client verifies the server before it sends the secret of the token.
 
 use crate::activity::Activity;
 use crate::api::{JoinGrant, JoinRequest, MetadError, Role};
@@ -50,8 +50,8 @@ pub struct Joiner {
     pub address: String,
 }
 
-/// Joins a cluster through any endpoint of the token. After a lost answer, the request is repeated with the same key. The error is
-/// [`MetadError::Unknown`] when the request may have been carried out although no answer arrived.
+/// Joins a cluster through any endpoint of the token. After a lost answer, the request is repeated with the same key.
+/// The error is [`MetadError::Unknown`] when the request may have been carried out although no answer arrived.
 pub async fn join(token: &JoinToken, joiner: Joiner) -> Result<(Identity, JoinGrant), MetadError> {
     join_within(token, joiner, DEADLINES).await
 }
@@ -166,7 +166,8 @@ async fn join_any_endpoint(
     }
     Err(uncertain.map_or(last, |reason| {
         MetadError::Unknown(format!(
-            "{reason}; the token may have been used: if another attempt is refused, create a new token with `qsfs token create`"
+            "{reason}; the token may have been used: if another attempt is refused, \
+             create a new token with `qsfs token create`"
         ))
     }))
 }

@@ -4,7 +4,8 @@
 //! MetadClient --gRPC over TLS 1.3 (X25519MLKEM768), client certificate--> server::serve -> dyn MetadService
 //! ```
 //!
-//! - [`api`]: requests and answers as domain types; [`watch`]: streams of changes; [`status`]: the output of `qsfs status --json`
+//! - [`api`]: requests and answers as domain types; [`watch`]: streams of changes; [`status`]: the output of
+//!   `qsfs status --json`
 //! - [`identity`], [`ca`], [`token`], [`tls`]: certificates, their authority, join tokens, and TLS configurations
 //! - [`renewal`]: automatic renewal of a process's certificate
 //! - [`context`]: `cluster.toml`, with the addresses of the cluster and a certificate
@@ -12,8 +13,10 @@
 //! - [`process`]: what a daemon reports about itself; [`ticket`]: logins to the web page
 //! - [`dial`]: opens connections; simulations replace it; [`agent_probe`]: checks that agents answer
 //! - [`round_trip`]: deadlines that follow the link
-//! - [`client`]: calls the leader, and retries without applying a mutation twice; [`join`]: joins a cluster with a token
-//! - [`server`]: serves a [`server::MetadService`] with TLS, limits and authorization; [`raft`]: calls between metad nodes
+//! - [`client`]: calls the leader, and retries without applying a mutation twice; [`join`]: joins a cluster with a
+//!   token
+//! - [`server`]: serves a [`server::MetadService`] with TLS, limits and authorization; [`raft`]: calls between metad
+//!   nodes
 //!
 //! The protobuf types (`proto/qsfs.proto`) are private. Messages are parsed into domain types when they arrive.
 

@@ -196,7 +196,8 @@ impl RaftPeer {
             payload,
         };
         let on_stream = matches!(rpc, RaftRpc::Append | RaftRpc::ReadIndex);
-        let (sent, round_trip) = (Instant::now(), open.round_trip.clone());
+        let sent = Instant::now();
+        let round_trip = open.round_trip.clone();
         let calling = open.stub.clone().call(message, on_stream);
         let mut calling = Box::pin(calling.inspect(move |reply| {
             let kind = reply.as_ref().ok().and_then(|reply| reply.kind.as_ref());

@@ -1,12 +1,14 @@
 //! Automatic renewal of a process's certificate, without a restart.
 //!
 //! ```text
-//! after about two thirds of the lifetime: new key -> signing request -> Signer -> LiveIdentity (new connections) -> IdentityStore
+//! after about two thirds of the lifetime:
+//! new key -> signing request -> Signer -> LiveIdentity (new connections) -> IdentityStore
 //! ```
 //!
-//! The pure function [`plan`] decides when. The signer is metad, which takes the identity from the present certificate ([`MetadClient`]),
-//! or on a metad node the CA itself. A failed renewal is repeated with growing pauses; a third of the lifetime is left for that. If the
-//! store has a newer certificate, it is used instead of a new one: another process that shares the store, or an operator, has renewed it.
+//! The pure function [`plan`] decides when. The signer is metad, which takes the identity from the present certificate
+//! ([`MetadClient`]), or on a metad node the CA itself. A failed renewal is repeated with growing pauses; a third of
+//! the lifetime is left for that. If the store has a newer certificate, it is used instead of a new one: another
+//! process that shares the store, or an operator, has renewed it.
 
 use crate::api::MetadError;
 use crate::client::MetadClient;
@@ -24,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 #[doc(hidden)]
 pub use crate::compat::renewal::*;
 
-/// Range of the renewal time, as shares of the lifetime. Every process chooses a random time in it, so that processes that joined together
-/// do not all renew together.
+/// Range of the renewal time, as shares of the lifetime. Every process chooses a random time in it, so that processes
+/// that joined together do not all renew together.
 const DUE_SHARES: (f64, f64) = (0.60, 0.70);
 /// First pause after a failure: the lifetime divided by this. It doubles with every further failure.
 const RETRY_SHARE: u32 = 1_000;

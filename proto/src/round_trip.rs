@@ -183,7 +183,9 @@ mod tests {
         fn the_peak_covers_recent_samples_and_forgets_old_ones(
             steps in proptest::collection::vec((0_u64..4_000, 0_u64..3_000), 1..200),
         ) {
-            let (mut now, mut peak, mut all) = (Instant::now(), RecentPeak::default(), Vec::new());
+            let mut now = Instant::now();
+            let mut peak = RecentPeak::default();
+            let mut all = Vec::new();
             for (pause_ms, sample_ms) in steps {
                 now += Duration::from_millis(pause_ms);
                 peak.record(Duration::from_millis(sample_ms), now);

@@ -1,7 +1,8 @@
 //! Serves a [`MetadService`] over gRPC: TLS, limits, authorization, and conversion of messages.
 //!
-//! Invariants: without a client certificate, only the body of a join request is read; every request is checked by `server/authorization.rs`
-//! before the service gets it; a slow or hostile connection takes at most one of the [`ConnectionSlots`], and ends after a deadline.
+//! Invariants: without a client certificate, only the body of a join request is read; every request is checked by
+//! `server/authorization.rs` before the service gets it; a slow or hostile connection takes at most one of the
+//! [`ConnectionSlots`], and ends after a deadline.
 
 mod accept;
 mod answer;
@@ -125,14 +126,15 @@ pub enum CallError {
     },
 }
 
-/// The requests that a metad node answers. `caller` is the identity in the client's certificate. Its role and volume were checked already;
-/// checks that need the state, such as whether an agent id belongs to the caller, are left to the service.
+/// The requests that a metad node answers. `caller` is the identity in the client's certificate. Its role and volume
+/// were checked already; checks that need the state, such as whether an agent id belongs to the caller, are left to the
+/// service.
 ///
 /// The future of a method may be dropped at the caller's deadline. Work that must be completed needs a task of its own.
 #[async_trait]
 pub trait MetadService: Send + Sync + 'static {
-    /// Lets a process without a certificate join. After a lost answer the request may be repeated with the same signing request, and must
-    /// succeed again although the token is used.
+    /// Lets a process without a certificate join. After a lost answer the request may be repeated with the same signing
+    /// request, and must succeed again although the token is used.
     async fn join(&self, request: JoinRequest) -> Result<JoinGrant, CallError>;
 
     /// Applies a mutation exactly once per `id`.
@@ -143,8 +145,8 @@ pub trait MetadService: Send + Sync + 'static {
         mutation: Mutation,
     ) -> Result<Applied, CallError>;
 
-    /// Called before every read. Returns when the local state is fresh enough, and how fresh it is. A linearizable read on a node that is
-    /// not the leader fails with `NotLeader`.
+    /// Called before every read. Returns when the local state is fresh enough, and how fresh it is. A linearizable read
+    /// on a node that is not the leader fails with `NotLeader`.
     async fn barrier(&self, consistency: Consistency) -> Result<Freshness, CallError>;
 
     /// [`Self::barrier`] for the periodic report of a process. Only the leader answers, but a majority need not confirm
@@ -170,7 +172,8 @@ pub trait MetadService: Send + Sync + 'static {
         datafiles: &[DatafileId],
     ) -> Result<Vec<EncodingRecord>, CallError>;
 
-    /// Reads a page of at most `limit` records after `after`, in ascending order (0 < limit <= [`crate::client::PAGE_MAX`]).
+    /// Reads a page of at most `limit` records after `after`, in ascending order (0 < limit <=
+    /// [`crate::client::PAGE_MAX`]).
     async fn list_records(
         &self,
         caller: &PeerIdentity,
@@ -189,8 +192,8 @@ pub trait MetadService: Send + Sync + 'static {
     /// Reads all agents.
     async fn agents(&self, caller: &PeerIdentity) -> Result<Vec<Agent>, CallError>;
 
-    /// Reads a page of the shards that records place on a backend, after `after`, ascending by (volume, datafile). All shards of one record
-    /// are in one page, so that it may have slightly more than `limit`.
+    /// Reads a page of the shards that records place on a backend, after `after`, ascending by (volume, datafile). All
+    /// shards of one record are in one page, so that it may have slightly more than `limit`.
     async fn backend_shards(
         &self,
         caller: &PeerIdentity,
@@ -227,8 +230,8 @@ pub trait MetadService: Send + Sync + 'static {
         volume: Option<VolumeId>,
     ) -> Result<String, CallError>;
 
-    /// Signs a new certificate for the caller, with the role and subject of its present one. Refused when the agent or volume of the
-    /// certificate was removed. Returns PEM.
+    /// Signs a new certificate for the caller, with the role and subject of its present one. Refused when the agent or
+    /// volume of the certificate was removed. Returns PEM.
     async fn renew_certificate(
         &self,
         caller: &PeerIdentity,
@@ -269,9 +272,9 @@ pub trait MetadService: Send + Sync + 'static {
     /// Called when a process connects, with the expiry of its certificate in ms since the epoch.
     fn heard_certificate(&self, caller: &PeerIdentity, expires_ms: u64);
 
-    /// When the cluster was last restored from a backup or recovered from a single node, in seconds since the epoch; 0 is never, `None`
-    /// when this node does not know it yet. Nodes from before a restore may start again; clients recognize them by this time and ignore
-    /// them.
+    /// When the cluster was last restored from a backup or recovered from a single node, in seconds since the epoch; 0
+    /// is never, `None` when this node does not know it yet. Nodes from before a restore may start again; clients
+    /// recognize them by this time and ignore them.
     fn began_anew(&self) -> Option<u64>;
 
     /// Starts a scrub of one backend, or of all.
@@ -287,13 +290,14 @@ pub trait MetadService: Send + Sync + 'static {
     /// Makes another voter the leader.
     async fn transfer_leader(&self, caller: &PeerIdentity, to: MetadId) -> Result<(), CallError>;
 
-    /// Streams changes as this node applies them. `request` is already restricted to what the caller may watch, and the server removes
-    /// changes that it may not see. The service must end the watch of a reader that is too slow.
+    /// Streams changes as this node applies them. `request` is already restricted to what the caller may watch, and the
+    /// server removes changes that it may not see. The service must end the watch of a reader that is too slow.
     async fn watch(&self, caller: &PeerIdentity, request: WatchRequest)
     -> Result<Watch, CallError>;
 
-    /// Opens an agent's session with the leader. `reports` closes when the agent disconnects. The service ends the session by dropping the
-    /// sender of the returned channel, for example when it is not the leader any more. It must check that `agent` belongs to the caller.
+    /// Opens an agent's session with the leader. `reports` closes when the agent disconnects. The service ends the
+    /// session by dropping the sender of the returned channel, for example when it is not the leader any more. It must
+    /// check that `agent` belongs to the caller.
     async fn agent_session(
         &self,
         caller: &PeerIdentity,
@@ -302,7 +306,8 @@ pub trait MetadService: Send + Sync + 'static {
     ) -> Result<mpsc::Receiver<AgentOrder>, CallError>;
 }
 
-/// The clients and running processes of a cluster. `name` is the [name](fn@crate::identity::client_name) of the caller's certificate.
+/// The clients and running processes of a cluster. `name` is the [name](fn@crate::identity::client_name) of the
+/// caller's certificate.
 #[async_trait]
 pub trait Directory: Send + Sync {
     /// Refuses a fenced client. Called before each of its requests.
@@ -364,8 +369,8 @@ pub enum ServeError {
     Transport(#[from] tonic::transport::Error),
 }
 
-/// Serves until `shutdown`. Open calls then have a short time to finish. New connections use the newest certificate of `identity`. A
-/// connection is closed when the client's certificate expires.
+/// Serves until `shutdown`. Open calls then have a short time to finish. New connections use the newest certificate of
+/// `identity`. A connection is closed when the client's certificate expires.
 pub async fn serve(
     listener: TcpListener,
     identity: impl Into<LiveIdentity>,

@@ -1,7 +1,9 @@
-//! Converts domain types to protobuf messages and back. Received messages are validated here, so that domain values are always valid.
+//! Converts domain types to protobuf messages and back. Received messages are validated here, so that domain values are
+//! always valid.
 //!
-//! The messages are defined in `proto/qsfs.proto`. Every domain type has one [`Wire`] implementation. The macros name each field once, so
-//! that no field can be forgotten in one direction. Limits are checked before a list or text is converted.
+//! The messages are defined in `proto/qsfs.proto`. Every domain type has one [`Wire`] implementation. The macros name
+//! each field once, so that no field can be forgotten in one direction. Limits are checked before a list or text is
+//! converted.
 
 mod calls;
 mod types;
@@ -32,8 +34,9 @@ pub(crate) mod pb {
 
 /// Key of [`PROTOCOL_VERSION`] in the metadata of a request.
 pub(crate) const PROTOCOL_KEY: &str = "qsfs-protocol";
-/// Version of the protocol. It is raised when the meaning of a message changes. Every program accepts its own version, the one before and
-/// the one after, so that a cluster can be upgraded one process at a time. Other versions are refused.
+/// Version of the protocol. It is raised when the meaning of a message changes. Every program accepts its own version,
+/// the one before and the one after, so that a cluster can be upgraded one process at a time. Other versions are
+/// refused.
 pub(crate) const PROTOCOL_VERSION: u32 = 1;
 
 /// Why the protocol version of a caller is refused. The text tells the operator what to do.
@@ -70,7 +73,8 @@ pub(crate) fn check_protocol(callers: Option<&str>) -> Result<(), ProtocolMismat
 pub(crate) const LIST_MAX: usize = 1 << 16;
 /// Maximum length of a text in bytes. The longest texts are PEM texts.
 pub(crate) const TEXT_BYTES_MAX: usize = 64 << 10;
-/// Maximum length in bytes of a text in an error. Longer texts are truncated, because errors are sent in HTTP/2 trailers of limited size.
+/// Maximum length in bytes of a text in an error. Longer texts are truncated, because errors are sent in HTTP/2
+/// trailers of limited size.
 pub(crate) const ERROR_TEXT_BYTES_MAX: usize = 4 << 10;
 
 /// Why a received message is invalid.
@@ -298,8 +302,8 @@ macro_rules! wire_list {
     };
 }
 
-/// Implements [`Wire`] for an enum whose message is a oneof `kind`. Variants with named fields are messages of their own, variants with one
-/// unnamed value contain it directly, and variants without a value contain `Unit`.
+/// Implements [`Wire`] for an enum whose message is a oneof `kind`. Variants with named fields are messages of their
+/// own, variants with one unnamed value contain it directly, and variants without a value contain `Unit`.
 macro_rules! wire_oneof {
     ($domain:ident in $module:ident;
      fields { $($s:ident = $message:ident { $($field:ident),* }),* $(,)? }

@@ -1,13 +1,15 @@
-//! Decides which backend gets which shard, and computes which losses a stripe survives. Commits, repairs and audits all use these
-//! functions.
+//! Decides which backend gets which shard, and computes which losses a stripe survives. Commits, repairs and audits all
+//! use these functions.
 //!
-//! A policy requires that a stripe survives the loss of any `L` locations and of any `N` nodes. Besides, every shard should have
-//! its own backend. When not all of this is possible, requirements are relaxed in this order: survival of locations (one by one),
-//! survival of nodes (one by one), one backend per shard (two shards per backend, then three, ...). The loss of any one backend
-//! must always be survivable. A stripe is not below policy merely because some of its shards share a backend.
+//! A policy requires that a stripe survives the loss of any `L` locations and of any `N` nodes. Besides, every shard
+//! should have its own backend. When not all of this is possible, requirements are relaxed in this order: survival of
+//! locations (one by one), survival of nodes (one by one), one backend per shard (two shards per backend, then three,
+//! ...). The loss of any one backend must always be survivable. A stripe is not below policy merely because some of its
+//! shards share a backend.
 //!
-//! Invariants: the functions are pure and deterministic, whatever the order of the candidates; a placement is at full policy
-//! whenever that is possible; shards are spread evenly over locations, then nodes, then backends, then by free space.
+//! Invariants: the functions are pure and deterministic, whatever the order of the candidates; a placement is at full
+//! policy whenever that is possible; shards are spread evenly over locations, then nodes, then backends, then by free
+//! space.
 //!
 //! - [`survival`], [`meets_policy`]: the losses that a stripe survives, and whether they satisfy its policy
 //! - [`choose`]: a placement for a new stripe, or for the missing shards of an existing one
@@ -103,8 +105,8 @@ pub struct Unplaceable {
     pub missing: String,
 }
 
-/// The losses that a stripe survives with its shards at `sites`; missing shards are `None`. Returns `None` when fewer than `k` shards
-/// are left.
+/// The losses that a stripe survives with its shards at `sites`; missing shards are `None`. Returns `None` when fewer
+/// than `k` shards are left.
 pub fn survival(geometry: Geometry, sites: &[Option<Site>]) -> Option<Survival> {
     let alive: Vec<&Site> = sites.iter().flatten().collect();
     let spare = alive.len().checked_sub(geometry.data())?;

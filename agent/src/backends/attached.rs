@@ -1,7 +1,8 @@
 //! Attached backends: namespaces of separate 0-db servers that this agent manages.
 //!
-//! Each namespace has a marker under one key that identifies its agent, like the marker file of a hosted backend. A namespace attached to two agents would
-//! count as two backends: a stripe on both would lose two shards at once, and each agent would delete the other's shards as orphans.
+//! Each namespace has a marker under one key that identifies its agent, like the marker file of a hosted backend. A
+//! namespace attached to two agents would count as two backends: a stripe on both would lose two shards at once, and
+//! each agent would delete the other's shards as orphans.
 
 use crate::AgentError;
 use crate::backends::problem::BackendProblem;
@@ -115,8 +116,8 @@ pub(crate) async fn inspect(spec: &AttachSpec, owner: &str) -> Result<AttachedCo
     Ok(config)
 }
 
-/// Whether the server is known to acknowledge only durable data. The server of QSFS says so in INFO. The original 0-db does not report
-/// whether it was started with `--sync`, and it has no command to sync: its FLUSH deletes all keys.
+/// Whether the server is known to acknowledge only durable data. The server of QSFS says so in INFO. The original 0-db
+/// does not report whether it was started with `--sync`, and it has no command to sync: its FLUSH deletes all keys.
 async fn syncs(client: &ZdbClient) -> bool {
     let info = client.command(&[b"INFO"]).await;
     let info = info.map_or(String::new(), |answer| format!("{answer:?}"));

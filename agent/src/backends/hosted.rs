@@ -1,4 +1,5 @@
-//! Hosted backends: each is a directory with a namespace of the storage engine and a marker file that identifies the backend.
+//! Hosted backends: each is a directory with a namespace of the storage engine and a marker file that identifies the
+//! backend.
 //!
 //! ```text
 //! DIR/qsfs-backend.toml     cluster, location, node, namespace
@@ -8,8 +9,9 @@
 //! DIR/qsfs-probe            written periodically to test whether the disk accepts writes
 //! ```
 //!
-//! Invariant: only `join` and `backend attach` create directories and namespaces. If the directory of a registered backend is missing, the backend is
-//! unhealthy. It is never created again: an empty backend would answer that its pieces do not exist.
+//! Invariant: only `join` and `backend attach` create directories and namespaces. If the directory of a registered
+//! backend is missing, the backend is unhealthy. It is never created again: an empty backend would answer that its
+//! pieces do not exist.
 
 use crate::AgentError;
 use crate::backends::problem::{BackendProblem, MarkerError};
@@ -78,8 +80,8 @@ impl BackendMarker {
     }
 }
 
-/// Checks that a directory can become this backend: it is missing, empty, or already has its marker. `join` calls this before it uses the
-/// token.
+/// Checks that a directory can become this backend: it is missing, empty, or already has its marker. `join` calls this
+/// before it uses the token.
 pub(crate) fn check_dir(config: &AgentConfig, backend: &HostedConfig) -> Result<(), AgentError> {
     let dir = &backend.dir;
     let mut entries = match fs::read_dir(dir) {
@@ -157,8 +159,8 @@ fn create_probe_file(dir: &Path) -> io::Result<fs::File> {
     Ok(openat(&dir, PROBE_FILE, flags, mode)?.into())
 }
 
-/// A hosted backend. Its namespace is open while the directory exists and the disk works, and is reopened when they return: a disk may be
-/// mounted after the agent has started, or unmounted while it is running.
+/// A hosted backend. Its namespace is open while the directory exists and the disk works, and is reopened when they
+/// return: a disk may be mounted after the agent has started, or unmounted while it is running.
 pub(crate) struct HostedBackend {
     engine: Arc<Engine>,
     marker: BackendMarker,
@@ -167,7 +169,8 @@ pub(crate) struct HostedBackend {
     opened: RwLock<Result<Arc<Namespace>, BackendProblem>>,
     /// The copies of tails. They are open while the namespace is open.
     tails: RwLock<Result<Arc<ReplicaStore>, ReplicaError>>,
-    /// Locked during a check. A failing disk may block the check forever; the lock keeps further heartbeats from blocking more threads.
+    /// Locked during a check. A failing disk may block the check forever; the lock keeps further heartbeats from
+    /// blocking more threads.
     disk: Mutex<DiskChecks>,
 }
 
@@ -201,8 +204,8 @@ impl HostedBackend {
         }
     }
 
-    /// Returns the usage of a healthy backend. Closes the namespace when the disk fails and reopens it when the disk works again. Blocks
-    /// as long as the disk does not respond.
+    /// Returns the usage of a healthy backend. Closes the namespace when the disk fails and reopens it when the disk
+    /// works again. Blocks as long as the disk does not respond.
     pub(crate) fn check(&self) -> Result<BackendUsage, BackendProblem> {
         let Some(mut disk) = self.disk.try_lock() else {
             return Err(BackendProblem::DiskBusy);
@@ -250,8 +253,8 @@ impl HostedBackend {
         usage
     }
 
-    /// Tests periodically whether the disk accepts writes. A disk may become read-only after an error, and the engine notices only when it
-    /// has something to write.
+    /// Tests periodically whether the disk accepts writes. A disk may become read-only after an error, and the engine
+    /// notices only when it has something to write.
     fn check_writes(&self, disk: &mut DiskChecks) -> Result<(), BackendProblem> {
         if Instant::now() >= disk.write_at {
             disk.write_error = self.try_write(false).err();
@@ -309,8 +312,8 @@ impl HostedBackend {
         }
     }
 
-    /// Checks that the directory exists and has the marker of this backend. When its disk is not mounted, the mount point is usually an
-    /// empty directory.
+    /// Checks that the directory exists and has the marker of this backend. When its disk is not mounted, the mount
+    /// point is usually an empty directory.
     fn check_marker(&self) -> Result<(), BackendProblem> {
         let dir = self.dir.clone();
         if !dir.is_dir() {
@@ -329,7 +332,8 @@ impl HostedBackend {
 
     fn open(&self) -> Result<Arc<Namespace>, BackendProblem> {
         let pieces = self.dir.join(PIECES_DIR);
-        // After a failed sync the kernel marks pages as clean although they were not written. Reads would still return their content.
+        // After a failed sync the kernel marks pages as clean although they were not written. Reads would still return
+        // their content.
         if let Err(error) = drop_page_cache(&pieces) {
             tracing::debug!(dir = %pieces.display(), %error, "cannot drop cached pages before the backend is opened");
         }
@@ -419,7 +423,11 @@ impl BackendStore for HostedBackend {
         // A failing disk may block in a system call, which must not block the runtime.
         let dropped = tokio::task::spawn_blocking(move || drop_page_cache(&dir)).await;
         if let Err(error) = dropped.map_err(io::Error::other).and_then(|result| result) {
-            tracing::debug!(dir = %self.dir.display(), %error, "cannot drop cached pages; the scrub reads some pieces from memory");
+            tracing::debug!(
+                dir = %self.dir.display(),
+                %error,
+                "cannot drop cached pages; the scrub reads some pieces from memory"
+            );
         }
     }
 

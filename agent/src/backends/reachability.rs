@@ -1,8 +1,9 @@
 //! Checks whether other agents can be reached at their registered addresses.
 //!
-//! An agent with a wrong address or behind a firewall still sends heartbeats, but its backends cannot be used. Every address is therefore
-//! checked by a few agents, preferably at other locations. All agents compute the same assignment, so the work of one agent does not grow
-//! with the cluster. Heartbeats carry the results to metad, which decides whether a backend is down.
+//! An agent with a wrong address or behind a firewall still sends heartbeats, but its backends cannot be used. Every
+//! address is therefore checked by a few agents, preferably at other locations. All agents compute the same assignment,
+//! so the work of one agent does not grow with the cluster. Heartbeats carry the results to metad, which decides
+//! whether a backend is down.
 
 use crate::backends::store::BackendStores;
 use futures::future::join_all;
@@ -29,7 +30,8 @@ const CHECKS_PER_DOWN: u32 = 3;
 /// Newest results, for the next heartbeat.
 pub(crate) type CheckResults = Arc<Mutex<Vec<AddressCheck>>>;
 
-/// Order in which agents are assigned to check an address: agents at other locations come first, those on the same node last.
+/// Order in which agents are assigned to check an address: agents at other locations come first, those on the same node
+/// last.
 fn rank(checker: &Backend, target: &Backend) -> (bool, bool, u64, AgentId) {
     let same_location = checker.location == target.location;
     let same_node = same_location && checker.node == target.node;
@@ -138,7 +140,8 @@ impl ReachabilityChecker {
     async fn run_loop(self) {
         let mut seen: HashMap<(AgentId, String), AddressHistory> = HashMap::new();
         let name = |target: &Backend| (target.agent, target.address.endpoint.clone());
-        let (mut backends, mut targets) = (Arc::default(), Vec::new());
+        let mut backends = Arc::default();
+        let mut targets = Vec::new();
         loop {
             let settings = self.settings.borrow().clone().unwrap_or_default();
             let now_listed = self.stores.listed();
@@ -155,7 +158,8 @@ impl ReachabilityChecker {
                 seen.next <= now
             });
             let checks = due.map(|target| {
-                let (name, check) = (name(target), self.stores.probe_address(target));
+                let name = name(target);
+                let check = self.stores.probe_address(target);
                 async move {
                     let late = |_| {
                         let text = format!("no answer within {} s", DEADLINE.as_secs());

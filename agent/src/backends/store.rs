@@ -1,5 +1,5 @@
-//! The interface to backends, which store pieces. It is implemented by hosted backends, whose storage engine runs in this process, and by a
-//! 0-db client.
+//! The interface to backends, which store pieces. It is implemented by hosted backends, whose storage engine runs in
+//! this process, and by a 0-db client.
 
 use crate::jobs::traffic::{RepairTraffic, Route};
 use async_trait::async_trait;
@@ -193,7 +193,8 @@ impl BackendStores {
         })
     }
 
-    /// The store of any backend and its rank as a source of reads; lower is better. `None` when the backend is unknown, lost or retired.
+    /// The store of any backend and its rank as a source of reads; lower is better. `None` when the backend is unknown,
+    /// lost or retired.
     pub fn source(&self, backend: BackendId) -> Option<(u8, Arc<dyn BackendStore>)> {
         if let Some(own) = self.own(backend) {
             return Some((0, own));

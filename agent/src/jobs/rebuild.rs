@@ -1,12 +1,13 @@
 //! Rebuilds and deletes shards as ordered by metad.
 //!
 //! ```text
-//! read the record ─▶ for each row: fetch k pieces ─▶ reconstruct ─▶ store ─▶ compare the shard's hash ─▶ swap ─▶ report
+//! read the record ─▶ for each row: fetch k pieces ─▶ reconstruct ─▶ store ─▶ compare the hash ─▶ swap ─▶ report
 //! ```
 //!
-//! Invariants: the new backend is recorded only when all pieces are durable and the shard's hash matches the record; pieces are deleted
-//! only after a fresh read shows that no record places the shard there; memory holds a few rows, never the whole shard. A crash leaves at
-//! most pieces that belong to no record, which the next job for the shard uses or a later scrub deletes.
+//! Invariants: the new backend is recorded only when all pieces are durable and the shard's hash matches the record;
+//! pieces are deleted only after a fresh read shows that no record places the shard there; memory holds a few rows,
+//! never the whole shard. A crash leaves at most pieces that belong to no record, which the next job for the shard uses
+//! or a later scrub deletes.
 
 use crate::backends::store::{BackendStore, BackendStoreError, BackendStores};
 use crate::jobs::leftovers::{Fate, Leftover, LeftoverHold, Leftovers};
@@ -28,7 +29,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-/// Maximum number of attempts to record the new backend. An attempt fails when another shard of the same record was changed meanwhile.
+/// Maximum number of attempts to record the new backend. An attempt fails when another shard of the same record was
+/// changed meanwhile.
 const SWAP_TRIES_MAX: u32 = 16;
 /// Maximum number of concurrent deletions of pieces of one shard.
 const DELETES_IN_FLIGHT: usize = 8;
@@ -127,7 +129,14 @@ impl Rebuilder {
                 let Some(Err(error)) = failed else {
                     return JobOutcome::Cancelled;
                 };
-                tracing::warn!(volume = %job.record.volume, datafile = %job.record.datafile, shard = job.shard, backend = %job.to, %error, "rebuild failed");
+                tracing::warn!(
+                    volume = %job.record.volume,
+                    datafile = %job.record.datafile,
+                    shard = job.shard,
+                    backend = %job.to,
+                    %error,
+                    "rebuild failed"
+                );
                 JobOutcome::Failed {
                     error: error.to_string(),
                 }
@@ -180,7 +189,12 @@ impl Rebuilder {
         // Only after the swap, because a report changes the version of the record.
         let reports = sources.reports();
         if !reports.is_empty() {
-            tracing::warn!(count = reports.len(), volume = %job.record.volume, datafile = %job.record.datafile, "found damaged shards");
+            tracing::warn!(
+                count = reports.len(),
+                volume = %job.record.volume,
+                datafile = %job.record.datafile,
+                "found damaged shards"
+            );
             if let Err(error) = self.cluster.report_shards(reports).await {
                 tracing::warn!(%error, "cannot report damaged shards; the next scrub will find them again");
             }
@@ -263,7 +277,8 @@ impl Rebuilder {
         }
     }
 
-    /// Deletes the pieces of a leftover, unless a record refers to them or, with `may_keep`, a job may still come for them.
+    /// Deletes the pieces of a leftover, unless a record refers to them or, with `may_keep`, a job may still come for
+    /// them.
     async fn settle(&self, leftover: &mut Leftover, may_keep: bool) {
         if leftover.stored_at.is_none() {
             return;
@@ -279,7 +294,13 @@ impl Rebuilder {
                 if let Some(store) = self.stores.own(leftover.backend)
                     && let Err(error) = delete_shard(&store, &leftover.record, leftover.shard).await
                 {
-                    tracing::warn!(%error, datafile = %leftover.record.datafile, shard = leftover.shard, backend = %leftover.backend, "cannot delete unused pieces of a rebuild; a later scrub deletes them");
+                    tracing::warn!(
+                        %error,
+                        datafile = %leftover.record.datafile,
+                        shard = leftover.shard,
+                        backend = %leftover.backend,
+                        "cannot delete unused pieces of a rebuild; a later scrub deletes them"
+                    );
                 }
             }
         }
@@ -294,7 +315,14 @@ impl Rebuilder {
         shard: u32,
     ) -> JobOutcome {
         let failed = |error: String| {
-            tracing::warn!(volume = %record.volume, datafile = %record.datafile, shard, %backend, error, "cannot delete the shard");
+            tracing::warn!(
+                volume = %record.volume,
+                datafile = %record.datafile,
+                shard,
+                %backend,
+                error,
+                "cannot delete the shard"
+            );
             JobOutcome::Failed { error }
         };
         let records = match self
@@ -321,7 +349,14 @@ impl Rebuilder {
         };
         match delete_shard(&store, record, shard).await {
             Ok(pieces) => {
-                tracing::debug!(volume = %record.volume, datafile = %record.datafile, shard, %backend, pieces, "deleted shard");
+                tracing::debug!(
+                    volume = %record.volume,
+                    datafile = %record.datafile,
+                    shard,
+                    %backend,
+                    pieces,
+                    "deleted shard"
+                );
                 JobOutcome::Deleted
             }
             Err(error) => failed(error.to_string()),
@@ -339,7 +374,8 @@ async fn make_shard(
     wanted: &mut Leftover,
     spares: &mut [LeftoverHold<'_>],
 ) -> Result<u64, JobError> {
-    let (shard, backend) = (wanted.shard, wanted.backend);
+    let shard = wanted.shard;
+    let backend = wanted.backend;
     let cannot_store = |reason: String| JobError::Store { backend, reason };
     let mut rebuilder = ShardRebuilder::new(record, shard)?;
     let stored_bytes = rebuilder.stripe().layout().stored_shard_bytes();

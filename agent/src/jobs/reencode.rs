@@ -177,7 +177,8 @@ async fn store_shards(
 ) -> Result<Vec<ShardHash>, ReencodeError> {
     let encoder = Arc::new(StripeEncoder::new(Stripe::of(record)?));
     let mut hashes = ShardHashes::new(encoder.stripe());
-    // metad expects this agent to store the shards of all its listed backends. That includes a backend that an interrupted attach has not opened.
+    // metad expects this agent to store the shards of all its listed backends. That includes a backend that an
+    // interrupted attach has not opened.
     let listed = stores.listed();
     let agent = listed
         .iter()
@@ -201,7 +202,8 @@ async fn store_shards(
     }
     for row in 0..encoder.rows() {
         stores.traffic.heal.pass().await;
-        let (encoder, spool) = (Arc::clone(&encoder), Arc::clone(spool));
+        let encoder = Arc::clone(&encoder);
+        let spool = Arc::clone(spool);
         let encode = move || {
             encoder.encode_row(row, |offset, buffer| {
                 spool.file.read_exact_at(buffer, offset)

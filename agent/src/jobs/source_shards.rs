@@ -1,11 +1,11 @@
 //! Reads the shards from which a lost shard is rebuilt. For each row it chooses the backends to read from.
 //!
 //! A copy of the wanted piece comes first, then the shards at this location. The rest of a row comes from the other
-//! locations that have room first, so that each contributes what its link and its limit allow. A much slower location is
-//! asked only for pieces that no other location has.
+//! locations that have room first, so that each contributes what its link and its limit allow. A much slower location
+//! is asked only for pieces that no other location has.
 //!
-//! Invariants: every returned payload was verified and belongs to the requested piece; when a shard's piece is damaged or its backend does
-//! not answer, another shard replaces it for that row, and it is read last for further rows.
+//! Invariants: every returned payload was verified and belongs to the requested piece; when a shard's piece is damaged
+//! or its backend does not answer, another shard replaces it for that row, and it is read last for further rows.
 
 use super::lane::LaneSlot;
 use super::traffic::{self, RepairTraffic, Route};
@@ -183,7 +183,8 @@ impl SourceShards {
         wanted: Option<u32>,
         stores: &BackendStores,
     ) -> Self {
-        let (mut sources, mut neighbours) = (Vec::new(), Vec::new());
+        let mut sources = Vec::new();
+        let mut neighbours = Vec::new();
         for (index, shard) in (0u32..)
             .zip(&record.shards)
             .filter(|(index, _)| Some(*index) != wanted)
@@ -310,7 +311,8 @@ impl SourceShards {
     pub(crate) async fn fetch_row(&self, row: u32) -> Result<RowPayloads, TooFewSources> {
         let needed = self.stripe.layout().geometry().data();
         let mut unasked = self.order(row);
-        let (mut waiting, mut asked) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut waiting = FuturesUnordered::new();
+        let mut asked = FuturesUnordered::new();
         let mut good: RowPayloads = Vec::with_capacity(needed);
         let mut problems = Vec::new();
         while good.len() < needed {

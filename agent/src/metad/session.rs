@@ -1,7 +1,8 @@
 //! The session with the leader of metad: sends heartbeats and reports, receives orders, and reconnects when it ends.
 //!
-//! Invariants: the rest of the agent works without a session; pauses between attempts are randomized and grow to a limit, so that agents do
-//! not all reconnect at once; reports that could not be sent are dropped, because a new leader orders the same jobs again.
+//! Invariants: the rest of the agent works without a session; pauses between attempts are randomized and grow to a
+//! limit, so that agents do not all reconnect at once; reports that could not be sent are dropped, because a new leader
+//! orders the same jobs again.
 
 use crate::backends::OwnBackend;
 use crate::backends::reachability::CheckResults;
@@ -24,7 +25,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Shortest time between two heartbeats, whatever the settings say.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
-/// Longest time from the report of a deletion to the next heartbeat, which shows the free space. metad and clients wait for that space.
+/// Longest time from the report of a deletion to the next heartbeat, which shows the free space. metad and clients wait
+/// for that space.
 const FREED_HEARTBEAT: Duration = Duration::from_millis(200);
 /// Time after which the session counts as broken when its stream accepts no report.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -97,7 +99,8 @@ impl SessionTask {
             let report = tokio::select! {
                 _ = ticks.tick() => {
                     freed = false;
-                    let (facts, checks) = (self.facts().await, self.checks());
+                    let facts = self.facts().await;
+                    let checks = self.checks();
                     if repetitions.is_spare(&facts, &checks) && self.may_skip_heartbeats() {
                         continue;
                     }
@@ -203,7 +206,8 @@ impl Repetitions {
     }
 }
 
-/// Heartbeat timer. The first tick is immediate, so that metad learns the state of the backends when the session starts.
+/// Heartbeat timer. The first tick is immediate, so that metad learns the state of the backends when the session
+/// starts.
 fn ticks(heartbeat_ms: u64) -> tokio::time::Interval {
     let period = Duration::from_millis(heartbeat_ms).max(HEARTBEAT_MIN);
     let mut ticks = interval_at(Instant::now(), period);

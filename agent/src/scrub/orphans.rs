@@ -2,12 +2,15 @@
 //!
 //! Deleting a shard that is still needed cannot be undone. A shard is therefore deleted only if all of these hold:
 //!
-//! - The record of its datafile has another salt or places the shard elsewhere, or the datafile has no record but a later one of the volume
-//!   has. Shards of unknown volumes, and of datafiles later than every record, are kept: metad may have been restored from an older backup.
+//! - The record of its datafile has another salt or places the shard elsewhere, or the datafile has no record but a
+//!   later one of the volume has. Shards of unknown volumes, and of datafiles later than every record, are kept: metad
+//!   may have been restored from an older backup.
 //! - It was written longer ago than the grace period. Shards that are being pushed have no record yet.
-//! - An earlier scrub found it to be an orphan, longer ago than the grace period. A released datafile keeps its pieces for some time.
+//! - An earlier scrub found it to be an orphan, longer ago than the grace period. A released datafile keeps its pieces
+//!   for some time.
 //!
-//! For a month after a cluster was restored, the caller deletes no orphans: a client that was offline may still commit their records again.
+//! For a month after a cluster was restored, the caller deletes no orphans: a client that was offline may still commit
+//! their records again.
 
 use crate::jobs::ShardKey;
 pub use qsfs_proto::api::RESTORED_GRACE_MS;
@@ -36,7 +39,8 @@ pub enum ShardClaim {
     Unknown,
 }
 
-/// Evaluates the record of a stored shard's datafile. `later_record`: whether a later datafile of the volume has a record.
+/// Evaluates the record of a stored shard's datafile. `later_record`: whether a later datafile of the volume has a
+/// record.
 pub fn claim(
     key: &ShardKey,
     backend: BackendId,
@@ -76,8 +80,8 @@ impl Orphans {
         self.first_seen_ms.iter().map(|(key, seen)| (key, *seen))
     }
 
-    /// Evaluates a shard that the running scrub found. `set_ms` is the newest time at which one of its keys was written. Returns whether
-    /// the shard may be deleted now.
+    /// Evaluates a shard that the running scrub found. `set_ms` is the newest time at which one of its keys was
+    /// written. Returns whether the shard may be deleted now.
     pub fn judge(
         &mut self,
         key: ShardKey,
@@ -164,7 +168,8 @@ mod tests {
         ) {
             let key = ShardKey::of(&record(1, 4), 0);
             let mut orphans = Orphans::default();
-            let (mut now, mut run_began) = (0u64, None::<u64>);
+            let mut now = 0u64;
+            let mut run_began = None::<u64>;
             for (pause, claim) in tours {
                 now += pause;
                 let orphan = matches!(claim, ShardClaim::Elsewhere | ShardClaim::Released);

@@ -1,8 +1,8 @@
-//! Plans the scrub of one backend: which shard is verified next, and when. Pure: [`ScrubPlanner::step`] takes an event and returns what to
-//! do.
+//! Plans the scrub of one backend: which shard is verified next, and when. Pure: [`ScrubPlanner::step`] takes an event
+//! and returns what to do.
 //!
 //! ```text
-//! idle ──due or ordered──▶ page of records ──▶ shard, shard, … ──▶ next page … ──empty page──▶ sweep for orphans ──▶ idle
+//! idle ──due or ordered──▶ page of records ──▶ each shard ──▶ next page … ──empty page──▶ sweep for orphans ──▶ idle
 //!                                 │ metad or the backend does not answer
 //!                                 └──▶ wait, then continue at the cursor
 //! ```
@@ -47,7 +47,8 @@ pub struct ScrubCursor {
     pub last_scrub_ms: u64,
     /// When the backend was first scheduled, in ms since the epoch. The first scrub is due one interval later.
     pub since_ms: u64,
-    /// Bytes of shards that belong to no record, as the last complete scrub found. Left out if 0, because older versions do not know it.
+    /// Bytes of shards that belong to no record, as the last complete scrub found. Left out if 0, because older
+    /// versions do not know it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub orphaned_bytes: u64,
 }
@@ -154,8 +155,8 @@ pub struct ScrubPlanner {
 }
 
 impl ScrubPlanner {
-    /// Continues at a saved cursor. Until the settings of the cluster arrive, the read rate has its default limit and no periodic scrub
-    /// starts.
+    /// Continues at a saved cursor. Until the settings of the cluster arrive, the read rate has its default limit and
+    /// no periodic scrub starts.
     pub fn new(backend: BackendId, cursor: ScrubCursor) -> Self {
         Self {
             backend,

@@ -1,7 +1,8 @@
 //! Scrubs a backend: one task per backend that carries out the actions of its [`ScrubPlanner`].
 //!
-//! Invariants: pieces are read from the disk and not from a cache, as far as the backend can; a shard that looks damaged is compared with
-//! its current record before it is reported, because it may have moved meanwhile; the scrub waits while metad does not answer.
+//! Invariants: pieces are read from the disk and not from a cache, as far as the backend can; a shard that looks
+//! damaged is compared with its current record before it is reported, because it may have moved meanwhile; the scrub
+//! waits while metad does not answer.
 
 use crate::backends::store::{BackendStore, BackendStoreError};
 use crate::gate::Gate;
@@ -85,7 +86,8 @@ impl Scrubber {
         let shutdown = self.shutdown.clone();
         let mut event = ScrubEvent::Tick;
         let mut until_ms = None;
-        let (mut span, mut span_started_ms) = (Span::none(), 0);
+        let mut span = Span::none();
+        let mut span_started_ms = 0;
         if self.settings.borrow().is_some() {
             self.settings.mark_changed();
         }
@@ -131,7 +133,14 @@ impl Scrubber {
     }
 
     async fn report(&self, report: ShardReport) {
-        tracing::warn!(volume = %report.volume, datafile = %report.datafile, shard = report.shard, backend = %report.backend, state = ?report.state, "scrub found a damaged shard");
+        tracing::warn!(
+            volume = %report.volume,
+            datafile = %report.datafile,
+            shard = report.shard,
+            backend = %report.backend,
+            state = ?report.state,
+            "scrub found a damaged shard"
+        );
         if let Err(error) = self.cluster.report_shards(vec![report]).await {
             tracing::warn!(%error, "cannot report a damaged shard; the next scrub will find it again");
         }
@@ -243,8 +252,8 @@ impl Scrubber {
         }
     }
 
-    /// Looks for shards that belong to no record, and deletes those that have been orphans for long enough. Returns the bytes of the
-    /// orphans that remain.
+    /// Looks for shards that belong to no record, and deletes those that have been orphans for long enough. Returns the
+    /// bytes of the orphans that remain.
     async fn sweep(&self, orphans: &mut Orphans) -> Result<u64, SweepError> {
         let grace_ms = self
             .settings
@@ -275,7 +284,12 @@ impl Scrubber {
                 for piece in &deleted.keys {
                     self.store.delete(piece).await?;
                 }
-                tracing::info!(volume = %key.volume, datafile = %key.datafile, shard = key.shard, "deleted a shard that belongs to no record");
+                tracing::info!(
+                    volume = %key.volume,
+                    datafile = %key.datafile,
+                    shard = key.shard,
+                    "deleted a shard that belongs to no record"
+                );
             }
             shards.retain(|key, _| orphans.contains(key));
             orphaned_bytes += shards.values().map(|shard| shard.bytes).sum::<u64>();
@@ -367,7 +381,12 @@ pub(crate) async fn verify_shard(
         Ok(stripe) => stripe,
         Err(error) => {
             // The record is wrong, not the backend. The shard is skipped, so that the scrub can continue.
-            tracing::error!(volume = %record.volume, datafile = %record.datafile, %error, "invalid record; its shard is not scrubbed");
+            tracing::error!(
+                volume = %record.volume,
+                datafile = %record.datafile,
+                %error,
+                "invalid record; its shard is not scrubbed"
+            );
             return Ok(0);
         }
     };

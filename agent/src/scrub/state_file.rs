@@ -5,8 +5,8 @@
 //! orphans-7        one line per orphan: volume datafile salt shard first-seen-ms
 //! ```
 //!
-//! Both are replaced atomically. When a file is lost, the scrub starts over, or the grace period of the orphans does. A file that cannot be
-//! read is therefore only logged and ignored.
+//! Both are replaced atomically. When a file is lost, the scrub starts over, or the grace period of the orphans does. A
+//! file that cannot be read is therefore only logged and ignored.
 
 use crate::jobs::ShardKey;
 use crate::scrub::ScrubCursor;
@@ -96,7 +96,11 @@ fn or_default<T: Default>(path: &Path, read: Result<T, StateFileError>) -> T {
 
 fn save(path: &Path, text: &str) {
     if let Err(error) = atomic_file::replace(path, text.as_bytes(), FileMode::Private) {
-        tracing::warn!(path = %path.display(), error = %error.source, "cannot save the state of a scrub; after a restart it continues at an earlier point");
+        tracing::warn!(
+            path = %path.display(),
+            error = %error.source,
+            "cannot save the state of a scrub; after a restart it continues at an earlier point"
+        );
     }
 }
 

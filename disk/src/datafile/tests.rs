@@ -348,7 +348,9 @@ fn listing_frames_does_not_read_large_ones_that_follow_small_ones() {
     for bytes in [1 << 20, 300, 300].repeat(16) {
         datafile.append(1, &[&vec![7; bytes]]).unwrap();
     }
-    let (mut frames, mut listed, before) = (datafile.reader().frame_infos(0), 0, bytes_read());
+    let mut frames = datafile.reader().frame_infos(0);
+    let mut listed = 0;
+    let before = bytes_read();
     while let Some(frame) = frames.next_info() {
         listed += usize::from(frame.is_ok());
     }

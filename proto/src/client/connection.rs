@@ -117,7 +117,8 @@ async fn until_overtaken(node: &NodeConnector, open: &Connection<NodeConnection>
     let mut start = Instant::now();
     loop {
         sleep_until_moving(|| silent_since(start) + quiet + open.round_trip.longest() * 2).await;
-        let (asked, mut stub) = (Instant::now(), open.stub.stub.clone());
+        let asked = Instant::now();
+        let mut stub = open.stub.stub.clone();
         let replacing = async {
             let due = || silent_since(asked) + GREETING_PATIENCE + open.round_trip.allowance();
             loop {

@@ -1,4 +1,5 @@
-//! The retry loop of every call: chooses the next node, pauses between rounds, and derives the final error from all attempts.
+//! The retry loop of every call: chooses the next node, pauses between rounds, and derives the final error from all
+//! attempts.
 
 use super::Timing;
 use super::connection::{NodeConnection, NodeConnector, until_replaced};
@@ -61,8 +62,8 @@ struct NodesState {
 }
 
 impl NodesState {
-    /// Whether a node that reports this time of the last restore belongs to the current cluster. A node with an older one was left behind
-    /// by a restore.
+    /// Whether a node that reports this time of the last restore belongs to the current cluster. A node with an older
+    /// one was left behind by a restore.
     fn is_current(&mut self, began_anew: Option<u64>) -> bool {
         let Some(began_anew) = began_anew else {
             return true;
@@ -75,8 +76,8 @@ impl NodesState {
 /// Why an attempt has no result.
 #[derive(Clone)]
 pub(super) enum AttemptError {
-    /// The request was refused. `decided`: the refusal is the cluster's final answer to this request; otherwise it is that of one node,
-    /// which says nothing about earlier attempts.
+    /// The request was refused. `decided`: the refusal is the cluster's final answer to this request; otherwise it is
+    /// that of one node, which says nothing about earlier attempts.
     Final { error: MetadError, decided: bool },
     /// The node is not the leader; with a hint if it knows the leader.
     Redirected(Option<String>),
@@ -128,7 +129,8 @@ struct NextNode {
 }
 
 impl AttemptHistory {
-    /// The final error after a refusal. The outcome is unknown if an earlier attempt may have succeeded and only one node refused.
+    /// The final error after a refusal. The outcome is unknown if an earlier attempt may have succeeded and only one
+    /// node refused.
     fn refused(self, kind: CallKind, error: MetadError, decided: bool) -> MetadError {
         match (kind, self.uncertain) {
             (CallKind::Mutation, Some(reason)) if !decided => MetadError::Unknown(format!(
@@ -189,7 +191,8 @@ impl KnownNodes {
         let mut backoff = Backoff::new(self.timing.backoff, self.timing.backoff_max);
         let mut next_node = NextNode::default();
         let mut hinted = None;
-        let (fast_deadline, mut deadline) = (deadline, deadline);
+        let fast_deadline = deadline;
+        let mut deadline = deadline;
         let mut attempt_max = self.timing.attempt;
         loop {
             let (address, round_over) = self.next(hinted.take(), &mut next_node);
@@ -251,8 +254,8 @@ impl KnownNodes {
         }
     }
 
-    /// The next node: the hinted one, else for the first attempt the known leader, else the next in the list. Also returns whether a round
-    /// is complete, so that the call has to pause.
+    /// The next node: the hinted one, else for the first attempt the known leader, else the next in the list. Also
+    /// returns whether a round is complete, so that the call has to pause.
     fn next(&self, hinted: Option<String>, next_node: &mut NextNode) -> (String, bool) {
         let state = self.lock();
         let known = state.known.len().max(1);
@@ -264,7 +267,8 @@ impl KnownNodes {
         };
         next_node.tries += 1;
         let address = hinted.or(first).unwrap_or_else(|| {
-            // Hints do not advance the cursor. Otherwise a follower that keeps naming a dead leader could hide other nodes.
+            // Hints do not advance the cursor. Otherwise a follower that keeps naming a dead leader could hide other
+            // nodes.
             let next = state.known.get(next_node.cursor % known).cloned();
             next_node.cursor += 1;
             next.unwrap_or_default()
@@ -489,8 +493,8 @@ mod tests {
         }
     }
 
-    /// After many replaced nodes, a mount tried all dead ones before the current ones, each for seconds, and learned no address after the
-    /// 32nd.
+    /// After many replaced nodes, a mount tried all dead ones before the current ones, each for seconds, and learned no
+    /// address after the 32nd.
     #[test]
     fn current_members_are_tried_before_former_ones() {
         let cluster = ClusterId::from_bytes([1; 16]);

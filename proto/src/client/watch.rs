@@ -5,9 +5,9 @@
 //!    ^----------- broken, silent, or ended by the node -----------'
 //! ```
 //!
-//! Invariant: events are passed on in ascending order, and all changes of one index together. When a stream breaks within an index, the
-//! next node is asked for everything after the last complete one. A node that is silent for [`SILENCE_MAX`] counts as dead; a live one
-//! sends something every few seconds.
+//! Invariant: events are passed on in ascending order, and all changes of one index together. When a stream breaks
+//! within an index, the next node is asked for everything after the last complete one. A node that is silent for
+//! [`SILENCE_MAX`] counts as dead; a live one sends something every few seconds.
 
 use super::SharedClient;
 use super::retry::{AttemptError, OpenNode, classify};
@@ -24,14 +24,15 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
-/// Maximum number of events that wait for the watcher. When the queue is full, the client stops reading; the node then ends the stream
-/// after some time, and the watch continues with a new one.
+/// Maximum number of events that wait for the watcher. When the queue is full, the client stops reading; the node then
+/// ends the stream after some time, and the watch continues with a new one.
 const WATCH_QUEUE_MAX: usize = 64;
 /// Time without any event after which a stream counts as dead on a fast network.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of changes accepted for one index. The largest log entry makes fewer.
 const INDEX_CHANGES_MAX: usize = 1 << 20;
-/// Number of rounds in which some nodes refuse and the others cannot be reached, after which the watch ends with the refusal.
+/// Number of rounds in which some nodes refuse and the others cannot be reached, after which the watch ends with the
+/// refusal.
 const REFUSED_ROUNDS_MAX: u32 = 3;
 
 /// A running watch. Dropping it ends the watch.
@@ -60,7 +61,8 @@ impl WatchStream {
         }
     }
 
-    /// Why there has been no event since the newest one, as text; `None` when there is no problem. The watch keeps trying.
+    /// Why there has been no event since the newest one, as text; `None` when there is no problem. The watch keeps
+    /// trying.
     pub fn trouble(&self) -> Option<String> {
         self.trouble.borrow().clone()
     }
@@ -71,8 +73,8 @@ impl WatchStream {
         self.trouble.clone()
     }
 
-    /// Waits for the next event. An error is the last item. There is no deadline, but while nodes can be reached, an event arrives every
-    /// few seconds. The call can be cancelled without losing an event.
+    /// Waits for the next event. An error is the last item. There is no deadline, but while nodes can be reached, an
+    /// event arrives every few seconds. The call can be cancelled without losing an event.
     pub async fn next(&mut self) -> Option<Result<WatchEvent, MetadError>> {
         self.events.recv().await
     }

@@ -1,8 +1,9 @@
 //! Accepts connections and completes their TLS handshakes.
 //!
-//! Handshakes run concurrently, each with a deadline, so that a slow client does not block others. Handshakes and connections without a
-//! client certificate have a short lifetime and few slots; when all slots are taken, the oldest connection is closed ([`EvictingSlots`]).
-//! An authenticated connection is closed when its certificate expires. All connections are closed when `kill` is cancelled.
+//! Handshakes run concurrently, each with a deadline, so that a slow client does not block others. Handshakes and
+//! connections without a client certificate have a short lifetime and few slots; when all slots are taken, the oldest
+//! connection is closed ([`EvictingSlots`]). An authenticated connection is closed when its certificate expires. All
+//! connections are closed when `kill` is cancelled.
 
 use super::ConnectionSlots;
 use super::connection_slots::{EvictingSlots, Slot};
@@ -36,7 +37,8 @@ use tracing::{debug, warn};
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 /// Lifetime of a connection without a client certificate or above a limit. It has to suffice for a join on a slow link.
 const UNAUTHENTICATED_LIFETIME: Duration = Duration::from_secs(60);
-/// Pause after a failed accept. Without it, the next one would fail too, for example when there are no file descriptors left.
+/// Pause after a failed accept. Without it, the next one would fail too, for example when there are no file descriptors
+/// left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The client of a connection. It is in the extensions of every request.
@@ -240,7 +242,8 @@ async fn accept_all(
         match listener.accept().await {
             Ok((stream, from)) => {
                 let handshake = acceptor.handshakes.take();
-                let (acceptor, ready) = (acceptor.clone(), ready.clone());
+                let acceptor = acceptor.clone();
+                let ready = ready.clone();
                 tokio::spawn(async move {
                     let kill = acceptor.kill.clone();
                     let finished = kill

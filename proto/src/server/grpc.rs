@@ -197,13 +197,15 @@ impl pb::raft_server::Raft for GrpcService {
         request: Request<Streaming<pb::RaftCall>>,
     ) -> Result<Response<Self::CallsStream>, Status> {
         let from = peer_id(request.extensions())?;
-        let (own, raft) = (Arc::new(self.own.clone()), self.raft.clone());
+        let own = Arc::new(self.own.clone());
+        let raft = self.raft.clone();
         let span = Span::current();
         let calls = request
             .into_inner()
             .take_until(self.shutdown.clone().cancelled_owned());
         let answers = calls.map(move |call| {
-            let (own, raft) = (own.clone(), raft.clone());
+            let own = own.clone();
+            let raft = raft.clone();
             async move {
                 let pb::RaftCall { call, message } = call?;
                 let Some(message) = message else {
@@ -281,8 +283,11 @@ impl pb::metad_server::Metad for GrpcService {
             .into_inner()
             .take_until(self.shutdown.clone().cancelled_owned());
         let replies = calls.map(move |call| {
-            let (peer, name, service) = (peer.clone(), name.clone(), service.clone());
-            let (account, slot) = (account.clone(), slot.clone());
+            let peer = peer.clone();
+            let name = name.clone();
+            let service = service.clone();
+            let account = account.clone();
+            let slot = slot.clone();
             async move {
                 let _slot = slot;
                 let call = call?;
@@ -353,7 +358,8 @@ impl pb::metad_server::Metad for GrpcService {
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let peer = caller(request.extensions())?;
-        let (name, service) = (client_name(request.extensions()), self.service.clone());
+        let name = client_name(request.extensions());
+        let service = self.service.clone();
         let check =
             move || check_fence(&*service, name.as_deref()).map_err(|error| status_of(&error));
         check()?;
@@ -405,7 +411,8 @@ impl pb::metad_server::Metad for GrpcService {
     }
 }
 
-/// Forwards reports to the service. Ends when the agent disconnects or sends an invalid report, or when the service closes the session.
+/// Forwards reports to the service. Ends when the agent disconnects or sends an invalid report, or when the service
+/// closes the session.
 async fn forward_reports(
     mut frames: Streaming<pb::SessionFrame>,
     reports: mpsc::Sender<AgentReport>,

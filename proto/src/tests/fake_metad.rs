@@ -530,7 +530,8 @@ impl MetadService for Fake {
         // A test ends the session by removing this sender.
         let own = sender.downgrade();
         *self.session.lock().unwrap() = Some(sender);
-        let (sink, newest) = (self.report.clone(), self.session.clone());
+        let sink = self.report.clone();
+        let newest = self.session.clone();
         tokio::spawn(async move {
             while let Some(report) = reports.recv().await {
                 if sink.send(report).await.is_err() {

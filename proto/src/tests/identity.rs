@@ -41,7 +41,8 @@ fn an_identity_survives_its_files_which_only_the_owner_reads() {
 
 #[test]
 fn parts_that_do_not_belong_together_are_refused() {
-    let (first, second) = (ca(), ca());
+    let first = ca();
+    let second = ca();
     let good = first.issue(Role::Admin, "root").unwrap().to_pem();
     let other = first.issue(Role::Admin, "root").unwrap().to_pem();
     let mut swapped = good.clone();

@@ -266,12 +266,15 @@ fn ca() -> CertificateAuthority {
 /// A step of saving an identity: its name, and its effect on the directory.
 type SaveStep<'a> = (&'static str, &'a dyn Fn(&Path));
 
-/// Stops after each step of saving. The directory must then have the complete old or new identity, and the next save must succeed.
+/// Stops after each step of saving. The directory must then have the complete old or new identity, and the next save
+/// must succeed.
 #[test]
 fn an_interrupted_save_leaves_the_old_or_the_new_identity() {
     let ca = ca();
     let issue = || ca.issue(Role::Agent, "loc1/n1").unwrap();
-    let (old, new, newest) = (issue(), issue(), issue());
+    let old = issue();
+    let new = issue();
+    let newest = issue();
     let pem = new.to_pem();
     let steps: [SaveStep<'_>; 6] = [
         ("nothing", &|_| {}),
@@ -326,7 +329,8 @@ fn an_older_certificate_never_replaces_a_newer_one() {
         let life = Duration::from_secs(hours * 3_600);
         ca.issue_for(Role::Client, "*", life).unwrap()
     };
-    let (older, newer) = (issue(1), issue(2));
+    let older = issue(1);
+    let newer = issue(2);
     let file = dir.path().join("cluster.toml");
     let context = Context::new(vec!["a:1".into()], older.clone(), Some("/state".into()));
     context.save(&file).unwrap();

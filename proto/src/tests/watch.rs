@@ -49,10 +49,8 @@ async fn end(watch: &mut WatchStream) -> MetadError {
 #[tokio::test]
 async fn a_watch_continues_at_another_node() {
     let cluster = TestCluster::new();
-    let (first, second) = (
-        TestNode::start(&cluster, 1).await,
-        TestNode::start(&cluster, 2).await,
-    );
+    let first = TestNode::start(&cluster, 1).await;
+    let second = TestNode::start(&cluster, 2).await;
     let mut watch = admin(&cluster, &[&first, &second]).watch(WatchRequest::everything(Some(0)));
     assert_eq!(next(&mut watch).await, WatchEvent::Began(0));
     tell(&cluster, at(3, 1));
@@ -107,7 +105,8 @@ async fn a_watch_is_too_old_when_no_node_has_the_changes() {
 async fn changes_of_a_volume_are_hidden_without_access_to_it() {
     let cluster = TestCluster::new();
     let node = TestNode::start(&cluster, 1).await;
-    let (own, foreign) = (volume(1).id, volume(2).id);
+    let own = volume(1).id;
+    let foreign = volume(2).id;
     let bound = cluster.ca.issue(Role::Client, &own.to_string()).unwrap();
     let bound = client_as(&bound, &[&node]);
     let mut watch = bound.watch(WatchRequest::volume_only(foreign, None));

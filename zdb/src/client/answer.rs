@@ -1,7 +1,7 @@
 //! Reads one answer. Its size is limited, so that a faulty server cannot exhaust the client's memory.
 //!
-//! This follows the headers to find the end of the answer, and the redis crate parses it. An answer that is a single value is read
-//! directly into its own memory instead.
+//! This follows the headers to find the end of the answer, and the redis crate parses it. An answer that is a single
+//! value is read directly into its own memory instead.
 
 use redis::Value;
 use std::io;
@@ -15,7 +15,9 @@ const ANSWER_PARTS_MAX: usize = 1 << 18;
 pub(super) const LINE_END: &[u8] = b"\r\n";
 
 pub(super) async fn read_answer(stream: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Value> {
-    let (mut raw, mut parts, mut parts_read) = (Vec::new(), 1_usize, 0);
+    let mut raw = Vec::new();
+    let mut parts = 1_usize;
+    let mut parts_read = 0;
     while parts_read < parts {
         let header = read_header(stream, &mut raw).await?;
         parts_read += 1;
@@ -101,7 +103,8 @@ mod tests {
 
     /// The answers in these bytes, which arrive `step` at a time, and the error after the last one.
     fn read_all(bytes: &[u8], step: usize) -> (Vec<Value>, String) {
-        let (mut stream, mut answers) = (BufReader::with_capacity(step, bytes), Vec::new());
+        let mut stream = BufReader::with_capacity(step, bytes);
+        let mut answers = Vec::new();
         loop {
             match block_on(read_answer(&mut stream)) {
                 Ok(answer) => answers.push(answer),
@@ -181,7 +184,8 @@ mod tests {
             mut answer in encoded_answer(), at: prop::sample::Index, byte: u8, step in 1..40_usize,
         ) {
             *at.get_mut(&mut answer) = byte;
-            let (split, whole) = (read_all(&answer, step), read_all(&answer, answer.len()));
+            let split = read_all(&answer, step);
+            let whole = read_all(&answer, answer.len());
             assert_eq!(split, whole);
         }
     }

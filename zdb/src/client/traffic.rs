@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_client_is_fast_only_while_it_moves_many_bytes() {
-        let (meter, start) = (TrafficMeter::default(), Instant::now());
+        let meter = TrafficMeter::default();
+        let start = Instant::now();
         let after = |ms, bytes| {
             meter.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
             meter.is_fast(start + Duration::from_millis(ms))

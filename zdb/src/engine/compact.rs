@@ -93,7 +93,10 @@ impl DatafileStore {
         let Some(victim) = self.compaction_victim() else {
             let must = self.must_drop_history();
             if must {
-                tracing::info!(dir = %self.dir.display(), "the disk is nearly full; dropping half of the older versions of keys");
+                tracing::info!(
+                    dir = %self.dir.display(),
+                    "the disk is nearly full; dropping half of the older versions of keys"
+                );
                 self.state.write().index.halve_history();
             }
             return Ok(must);
@@ -132,7 +135,11 @@ impl DatafileStore {
             if left > 0 {
                 // Live entries could not be read. Keep the file, so that reading them reports
                 // corruption.
-                tracing::warn!(file = %reader.path().display(), damaged = pass.damaged, "cannot compact a damaged datafile");
+                tracing::warn!(
+                    file = %reader.path().display(),
+                    damaged = pass.damaged,
+                    "cannot compact a damaged datafile"
+                );
                 state.blocked.insert(victim, left);
                 return Ok(left < before);
             }

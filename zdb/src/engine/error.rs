@@ -65,7 +65,11 @@ pub enum EngineError {
     #[error("the mode cannot change after the first write to the namespace")]
     InUseMode,
     /// The directory has datafiles, but the settings needed to read them are missing.
-    #[error("directory {dir} has datafiles but no settings (file `namespace`): restore that file from a backup, or move the datafiles away to start with an empty namespace", dir = dir.display())]
+    #[error(
+        "directory {dir} has datafiles but no settings (file `namespace`): restore that file from a backup, or move \
+         the datafiles away to start with an empty namespace",
+        dir = dir.display()
+    )]
     SettingsLost {
         /// The directory.
         dir: PathBuf,

@@ -185,7 +185,8 @@ impl Namespace {
     /// the rest.
     pub(super) fn remove_files(&self) -> Result<(), EngineError> {
         let store = &self.shared.store;
-        let (marker, deleted) = (store.dir.join(MARKER), store.dir.join(DELETED));
+        let marker = store.dir.join(MARKER);
+        let deleted = store.dir.join(DELETED);
         // The namespace counts as deleted from here on, even if files remain.
         atomic_file::rename(&*store.media, &marker, &deleted)?;
         remove_deleted(&store.media, &store.dir)

@@ -111,7 +111,12 @@ pub(super) fn load(
     }
     loader.index.shrink();
     for report in &loader.damaged {
-        tracing::warn!(path = %report.path.display(), offset = report.offset, bytes = report.bytes, "a datafile is damaged");
+        tracing::warn!(
+            path = %report.path.display(),
+            offset = report.offset,
+            bytes = report.bytes,
+            "a datafile is damaged"
+        );
     }
     Ok(LoadedNamespace {
         index: loader.index,

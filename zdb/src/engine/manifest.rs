@@ -95,7 +95,12 @@ impl Manifest {
         match load_file(media, dir, NAME, HEADER, &Self::decode) {
             Ok(found) => found.unwrap_or_default(),
             Err(error) => {
-                tracing::warn!(dir = %dir.display(), %error, "cannot read the manifest of the datafiles; it is written again, but a missing datafile would not be detected now");
+                tracing::warn!(
+                    dir = %dir.display(),
+                    %error,
+                    "cannot read the manifest of the datafiles; it is written again, but a missing datafile would \
+                     not be detected now"
+                );
                 Self::default()
             }
         }

@@ -227,7 +227,11 @@ impl StoredSettings {
         let Ok(Some(settings)) = found(COPY) else {
             return Err(EngineError::Datafile(damage));
         };
-        tracing::warn!(dir = %dir.display(), %damage, "the namespace settings are damaged; restoring them from their copy");
+        tracing::warn!(
+            dir = %dir.display(),
+            %damage,
+            "the namespace settings are damaged; restoring them from their copy"
+        );
         settings.write(media, dir, MARKER)?;
         Ok(Some(settings))
     }
@@ -267,7 +271,10 @@ pub(super) fn load_file<T>(
         stored = decode(frame.kind, frame.payload).or(stored.take());
     })?;
     if !report.damaged.is_empty() {
-        tracing::warn!(path = %path.display(), "one of two records in a small namespace file is damaged; using the other one");
+        tracing::warn!(
+            path = %path.display(),
+            "one of two records in a small namespace file is damaged; using the other one"
+        );
     }
     stored.map(Some).ok_or_else(|| {
         EngineError::from(DatafileError::Damaged {

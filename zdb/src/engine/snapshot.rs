@@ -201,7 +201,9 @@ impl DatafileSnapshot {
         if !media.exists(&path) {
             return None;
         }
-        let (mut end, mut behind_end, mut entries) = (None, false, 0);
+        let mut end = None;
+        let mut behind_end = false;
+        let mut entries = 0;
         let opened = Datafile::inspect(media, &path, header(file), &mut |frame| {
             behind_end |= end.is_some();
             match frame.kind {
@@ -393,7 +395,11 @@ impl DatafileStore {
             && !self.was_low_on_space()
             && let Err(error) = write(&self.media, &self.dir, file, reader)
         {
-            tracing::info!(file, %error, "cannot write the snapshot of a datafile; the datafile is read at the next start");
+            tracing::info!(
+                file,
+                %error,
+                "cannot write the snapshot of a datafile; the datafile is read at the next start"
+            );
         }
         // Also if there is no snapshot: the datafile is damaged or the disk is full, so retrying
         // does not help.

@@ -165,22 +165,21 @@ impl DatafileStore {
             .map_err(EngineError::io("measure the disk of", dir))?;
         let options = fit_to_disk(options, space.total_bytes);
         let mut loaded = load::load(&media, dir, stored)?;
-        let (number, active) = match choose_active(
-            &media,
-            dir,
-            options.datafile_bytes / 2,
-            &mut loaded,
-        ) {
-            Err(full) if full.is_disk_full() => {
-                tracing::warn!(dir = %dir.display(), "the disk is full; removing the snapshots of datafiles to free space");
-                // Snapshots hold no data of their own.
-                for file in std::mem::take(&mut loaded.snapshots).into_keys() {
-                    snapshot::remove(&media, dir, file)?;
+        let (number, active) =
+            match choose_active(&media, dir, options.datafile_bytes / 2, &mut loaded) {
+                Err(full) if full.is_disk_full() => {
+                    tracing::warn!(
+                        dir = %dir.display(),
+                        "the disk is full; removing the snapshots of datafiles to free space"
+                    );
+                    // Snapshots hold no data of their own.
+                    for file in std::mem::take(&mut loaded.snapshots).into_keys() {
+                        snapshot::remove(&media, dir, file)?;
+                    }
+                    choose_active(&media, dir, u64::MAX, &mut loaded)?
                 }
-                choose_active(&media, dir, u64::MAX, &mut loaded)?
-            }
-            begun => begun?,
-        };
+                begun => begun?,
+            };
         loaded.readers.insert(number, active.reader());
         Self::assemble(&options, dir, stored, lock, loaded, (number, active))
     }
@@ -364,7 +363,10 @@ impl DatafileStore {
         drop(old);
         if let Err(error) = self.write_manifest_with(counters, |file| file == active) {
             // Flushed entries are ignored everywhere, and compaction removes their datafiles later.
-            tracing::warn!(%error, "cannot write the manifest of the datafiles; the flushed datafiles are removed later");
+            tracing::warn!(
+                %error,
+                "cannot write the manifest of the datafiles; the flushed datafiles are removed later"
+            );
             return;
         }
         let all: BTreeSet<u32> = files.into_iter().chain(unreadable).collect();

@@ -42,7 +42,11 @@ mod tests {
         }
 
         #[test]
-        fn invalid_cursors_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..40), at in 0..17_usize, flip in 1..=255_u8) {
+        fn invalid_cursors_are_rejected(
+            bytes in prop::collection::vec(any::<u8>(), 0..40),
+            at in 0..17_usize,
+            flip in 1..=255_u8,
+        ) {
             assert_eq!(decode("ns", &bytes), None);
             let mut changed = encode("ns", 7).to_vec();
             changed[at] ^= flip;

@@ -223,7 +223,8 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     fn feed(bytes: &[u8], step: usize) -> Result<Vec<Vec<Bytes>>, Malformed> {
-        let (mut parser, mut buffer) = (Parser::default(), BytesMut::new());
+        let mut parser = Parser::default();
+        let mut buffer = BytesMut::new();
         let mut requests = Vec::new();
         for part in bytes.chunks(step) {
             buffer.extend_from_slice(part);
@@ -267,7 +268,8 @@ mod tests {
     /// partial requests of a thousand connections took 377 MiB.
     #[test]
     fn arguments_of_a_partial_request_do_not_keep_the_read_buffer() {
-        let (mut parser, mut buffer) = (Parser::default(), BytesMut::new());
+        let mut parser = Parser::default();
+        let mut buffer = BytesMut::new();
         buffer.extend_from_slice(b"*101\r\n");
         for _ in 0..100 {
             buffer.reserve(4096);

@@ -94,7 +94,8 @@ fn large_values_are_pipelined() {
     const BYTES: usize = 1 << 20;
     let media = SimMedia::new();
     let running = start_on(Arc::new(media.clone()), ServerConfig::default());
-    let (mut raw, mut other) = (Raw::connect(&running), Raw::connect(&running));
+    let mut raw = Raw::connect(&running);
+    let mut other = Raw::connect(&running);
     for number in 0..SETS {
         let value = number.to_le_bytes();
         raw.send(&[b"SET", b"k", &value]);

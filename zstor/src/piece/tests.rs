@@ -81,7 +81,8 @@ fn piece_keys_round_trip_and_foreign_keys_are_none() {
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
-    /// Random fields with a correct checksum: every accepted header is valid and encodes to the same bytes, and nothing panics.
+    /// Random fields with a correct checksum: every accepted header is valid and encodes to the same bytes, and nothing
+    /// panics.
     #[test]
     fn what_decodes_encodes_to_the_same_bytes(changes in vec((8_usize..CRC_AT, any::<u8>()), 0..4)) {
         let mut value = value();

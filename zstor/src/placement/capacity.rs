@@ -2,17 +2,20 @@
 
 use crate::policy::Geometry;
 
-/// Bytes per shard that stripes of this geometry can still store on backends with these free bytes, such that every stripe survives the
-/// loss of any one backend. It is the greatest `T` for which the backends, each taking at most `m` shards of a stripe, offer
-/// `(k + m) * T` bytes together. With too few backends for that, only the sum of free bytes counts.
+/// Bytes per shard that stripes of this geometry can still store on backends with these free bytes, such that every
+/// stripe survives the loss of any one backend. It is the greatest `T` for which the backends, each taking at most `m`
+/// shards of a stripe, offer `(k + m) * T` bytes together. With too few backends for that, only the sum of free bytes
+/// counts.
 pub fn capacity_per_shard(free_bytes: &[u64], geometry: Geometry) -> u64 {
-    let (shards, on_one) = (geometry.total(), geometry.parity());
+    let shards = geometry.total();
+    let on_one = geometry.parity();
     let mut free = free_bytes.to_vec();
     free.sort_unstable_by(|a, b| b.cmp(a));
     let mut rest: u128 = free.iter().map(|bytes| u128::from(*bytes)).sum();
     let mut room = rest / shards as u128;
     if shards <= on_one * free.len() {
-        // The largest backends may have more space than they can use. They then take `m` shards each, and the others need the rest.
+        // The largest backends may have more space than they can use. They then take `m` shards each, and the others
+        // need the rest.
         for (largest, bytes) in (1..).zip(&free) {
             rest -= u128::from(*bytes);
             let Some(left) = shards
@@ -44,7 +47,11 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
         #[test]
-        fn it_is_the_greatest_that_fits(free in proptest::collection::vec(0_u64..200, 0..12), k in 1_u32..6, m in 1_u32..5) {
+        fn it_is_the_greatest_that_fits(
+            free in proptest::collection::vec(0_u64..200, 0..12),
+            k in 1_u32..6,
+            m in 1_u32..5,
+        ) {
             let geometry = Geometry::new(k, m).unwrap();
             let room = capacity_per_shard(&free, geometry);
             if geometry.total() > geometry.parity() * free.len() {

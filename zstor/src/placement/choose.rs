@@ -7,9 +7,9 @@ use crate::policy::{Geometry, Policy};
 
 /// Chooses backends for the `k + m` shards of a stripe.
 ///
-/// `shard_bytes` is the space that one shard takes on a backend (`Layout::stored_shard_bytes`). `keep` is empty for a new stripe.
-/// Otherwise it has one entry per shard: `Some` for a shard that stays where it is, `None` for one to be placed. The backends in
-/// `keep` must be among the candidates, even when they are full.
+/// `shard_bytes` is the space that one shard takes on a backend (`Layout::stored_shard_bytes`). `keep` is empty for a
+/// new stripe. Otherwise it has one entry per shard: `Some` for a shard that stays where it is, `None` for one to be
+/// placed. The backends in `keep` must be among the candidates, even when they are full.
 pub fn choose(
     policy: &Policy,
     geometry: Geometry,
@@ -56,8 +56,8 @@ pub fn choose(
     })
 }
 
-/// The policy that survives the most losses with this geometry on these backends, with one backend per shard: first as many locations
-/// as possible, then as many nodes. This is the default of a new volume.
+/// The policy that survives the most losses with this geometry on these backends, with one backend per shard: first as
+/// many locations as possible, then as many nodes. This is the default of a new volume.
 pub fn safest_policy(geometry: Geometry, candidates: &[Candidate]) -> Result<Policy, UnmetPolicy> {
     let tree = tree_with(geometry, 0, candidates, &[]);
     let possible = |locations: usize, nodes: usize| {
@@ -149,7 +149,8 @@ pub(super) fn unplaceable(
     let least = geometry.total().div_ceil(geometry.parity());
     Unplaceable {
         missing: format!(
-            "the {} shards of a {geometry} stripe{kept} cannot be placed so that any one backend may be lost: at least {} with room for up to \
+            "the {} shards of a {geometry} stripe{kept} cannot be placed so that any one backend may be lost: \
+             at least {} with room for up to \
              {} of {shard_bytes} bytes each are needed; {}",
             geometry.total(),
             plural(least, "backend"),

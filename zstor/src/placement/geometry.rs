@@ -1,4 +1,5 @@
-//! Finds the geometry of a new volume from the losses it must survive. Unlike placement, this never relaxes a requirement.
+//! Finds the geometry of a new volume from the losses it must survive. Unlike placement, this never relaxes a
+//! requirement.
 
 use super::{Candidate, choose, safest_policy};
 use crate::policy::{Geometry, Policy};

@@ -103,7 +103,8 @@ fn brute_survival(geometry: Geometry, sites: &[Option<Site>]) -> Option<Survival
     })
 }
 
-/// How good a placement is: fewest shards on one backend, then nodes, then locations, no better than asked. Higher is better.
+/// How good a placement is: fewest shards on one backend, then nodes, then locations, no better than asked. Higher is
+/// better.
 type Rank = (std::cmp::Reverse<usize>, u32, u32);
 
 fn rank(
@@ -174,7 +175,8 @@ fn shapes() -> Vec<&'static [&'static [usize]]> {
     ]
 }
 
-/// Every geometry up to 4+3, every policy up to 2 locations and 3 nodes, on every shape, with backends of plenty, tight and mixed room.
+/// Every geometry up to 4+3, every policy up to 2 locations and 3 nodes, on every shape, with backends of plenty, tight
+/// and mixed room.
 #[test]
 fn choose_is_as_strict_as_brute_force_on_every_small_cluster() {
     for shape in shapes() {
@@ -299,7 +301,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, rng_seed: RngSeed::Fixed(31), ..ProptestConfig::default() })]
 
     #[test]
-    fn survival_is_what_brute_force_finds(candidates in any_cluster(), policy in any_policy(), picks in vec(any::<Option<Index>>(), 8)) {
+    fn survival_is_what_brute_force_finds(
+        candidates in any_cluster(),
+        policy in any_policy(),
+        picks in vec(any::<Option<Index>>(), 8),
+    ) {
         let backends: Vec<Option<BackendId>> = picks.iter().take(policy.geometry.total())
             .map(|pick| pick.map(|pick| pick.get(&candidates).backend)).collect();
         let sites = sites(&candidates, &backends);
@@ -307,7 +313,11 @@ proptest! {
     }
 
     #[test]
-    fn kept_shards_stay_and_the_rest_is_as_strict_as_brute_force(candidates in any_cluster(), policy in any_policy(), picks in vec(any::<Option<Index>>(), 8)) {
+    fn kept_shards_stay_and_the_rest_is_as_strict_as_brute_force(
+        candidates in any_cluster(),
+        policy in any_policy(),
+        picks in vec(any::<Option<Index>>(), 8),
+    ) {
         let geometry = policy.geometry;
         let keep: Vec<Option<BackendId>> = (0..geometry.total())
             .map(|shard| picks[shard].map(|pick| pick.get(&candidates).backend)).collect();
@@ -332,7 +342,11 @@ proptest! {
     }
 
     #[test]
-    fn moves_are_the_fewest_that_reach_the_best_placement(candidates in any_cluster(), policy in any_policy(), picks in vec(any::<Option<Index>>(), 8)) {
+    fn moves_are_the_fewest_that_reach_the_best_placement(
+        candidates in any_cluster(),
+        policy in any_policy(),
+        picks in vec(any::<Option<Index>>(), 8),
+    ) {
         let current: Vec<Option<BackendId>> = (0..policy.geometry.total())
             .map(|shard| picks[shard].map(|pick| pick.get(&candidates).backend)).collect();
         let best = brute_moves(&policy, &candidates, &current);
@@ -363,7 +377,11 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_candidates_does_not_matter(candidates in any_cluster(), policy in any_policy(), turn in any::<Index>()) {
+    fn the_order_of_candidates_does_not_matter(
+        candidates in any_cluster(),
+        policy in any_policy(),
+        turn in any::<Index>(),
+    ) {
         let mut turned = candidates.clone();
         turned.rotate_left(turn.index(candidates.len()));
         turned.reverse();
@@ -372,7 +390,10 @@ proptest! {
     }
 
     #[test]
-    fn best_survival_can_be_had_and_no_more(candidates in any_cluster(), geometry in any_policy().prop_map(|policy| policy.geometry)) {
+    fn the_safest_policy_can_be_met_and_no_stricter_one(
+        candidates in any_cluster(),
+        geometry in any_policy().prop_map(|policy| policy.geometry),
+    ) {
         match safest_policy(geometry, &candidates) {
             Err(_) => prop_assert!(candidates.len() < geometry.total()),
             Ok(best) => {
@@ -537,7 +558,8 @@ fn more_free_space_is_taken_first_within_a_node() {
     assert_eq!(placement.backends, vec![BackendId(2), BackendId(6)]);
 }
 
-/// Placement on a large cluster must be fast enough for every push. The test checks no time, but exponential work would make it hang.
+/// Placement on a large cluster must be fast enough for every push. The test checks no time, but exponential work would
+/// make it hang.
 #[test]
 fn placement_on_a_large_cluster_is_fast() {
     let nodes = [4; 10];

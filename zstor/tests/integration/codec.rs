@@ -1,4 +1,5 @@
-//! Property tests of the codec: a datafile is a byte string, and every range of it reads back equal after any tolerated loss.
+//! Property tests of the codec: a datafile is a byte string, and every range of it reads back equal after any tolerated
+//! loss.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
@@ -116,7 +117,8 @@ impl Stored {
         let record = &self.record;
         let stripe = Stripe::of(record).unwrap();
         let bytes = self.object_range(0..stripe.object_header_bytes() as u64)?;
-        let (chunk_bytes, plain_bytes) = (record.chunk_bytes, record.plain_bytes);
+        let chunk_bytes = record.chunk_bytes;
+        let plain_bytes = record.plain_bytes;
         let header =
             ObjectHeader::decode(key, stripe.ids(), chunk_bytes, plain_bytes, &bytes).ok()?;
         let opener = ChunkOpener::new(key, stripe.ids());
@@ -192,7 +194,10 @@ proptest! {
     }
 
     #[test]
-    fn damaged_pieces_are_replaced_row_by_row((mut stored, plain, lost, range) in scenario(), at in any::<prop::sample::Index>()) {
+    fn damaged_pieces_are_replaced_row_by_row(
+        (mut stored, plain, lost, range) in scenario(),
+        at in any::<prop::sample::Index>(),
+    ) {
         // Different m shards are damaged in each row, so no shard may be complete.
         let total = stored.record.geometry.total();
         for row in 0..stored.rows() {
@@ -254,7 +259,10 @@ proptest! {
     }
 
     #[test]
-    fn a_mutated_object_never_opens_as_something_else((stored, plain, _, _) in scenario(), flips in vec((any::<prop::sample::Index>(), 1_u8..), 1..4)) {
+    fn a_mutated_object_never_opens_as_something_else(
+        (stored, plain, _, _) in scenario(),
+        flips in vec((any::<prop::sample::Index>(), 1_u8..), 1..4),
+    ) {
         // Without the key, valid pieces can be made for any content, but the content cannot be decrypted.
         let stripe = Stripe::of(&stored.record).unwrap();
         let mut object = stored.object_range(0..u64::MAX).unwrap();
@@ -272,7 +280,11 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_are_no_object_header(bytes in vec(any::<u8>(), 0..300), plain_bytes in any::<u64>(), chunk_bytes in any::<u32>()) {
+    fn random_bytes_are_no_object_header(
+        bytes in vec(any::<u8>(), 0..300),
+        plain_bytes in any::<u64>(),
+        chunk_bytes in any::<u32>(),
+    ) {
         prop_assert!(ObjectHeader::decode(&key(), &ids(), chunk_bytes, plain_bytes, &bytes).is_err());
     }
 }
@@ -281,10 +293,8 @@ proptest! {
 fn every_flipped_bit_of_a_header_and_a_chunk_is_detected() {
     let (header, object) = object_of(&[b"abc".repeat(30), (0..=255).collect()].concat(), 300);
     let opener = ChunkOpener::new(&key(), &ids());
-    let (plain_bytes, header_bytes) = (
-        header.plain_bytes(),
-        ObjectHeader::encoded_len(header.chunks()),
-    );
+    let plain_bytes = header.plain_bytes();
+    let header_bytes = ObjectHeader::encoded_len(header.chunks());
     for bit in 0..object.len() * 8 {
         let mut object = object.clone();
         object[bit / 8] ^= 1 << (bit % 8);

@@ -53,7 +53,8 @@ fn former_functions_give_their_errors_as_the_released_texts() {
         Survive, best_survival, policy_for_geometry, smallest_geometry, strictly_meets,
     };
     let geometry = "2+1".parse().expect("a valid geometry");
-    let too_few = Err("2+1 needs 3 backends, one per shard, and 0 are joined; join more or choose a smaller geometry".to_owned());
+    let text = "2+1 needs 3 backends, one per shard, and 0 are joined; join more or choose a smaller geometry";
+    let too_few = Err(text.to_owned());
     assert_eq!(best_survival(geometry, &[]), too_few);
     assert_eq!(
         policy_for_geometry(geometry, Survive::default(), &[]),

@@ -51,7 +51,10 @@ proptest! {
 
     #[test]
     fn large_values_are_aligned_for_direct_io(
-        begin in 8..4_000_u64, prefix in 0..300_usize, residue in 0..PAGE_BYTES, bytes in (LARGE_BYTES - 2)..(LARGE_BYTES + 9_000),
+        begin in 8..4_000_u64,
+        prefix in 0..300_usize,
+        residue in 0..PAGE_BYTES,
+        bytes in (LARGE_BYTES - 2)..(LARGE_BYTES + 9_000),
     ) {
         let begin = begin * 8;
         let value = Placed::new(bytes, residue, 1);
@@ -97,7 +100,8 @@ proptest! {
 
     #[test]
     fn values_survive_any_memory_alignment(
-        values in prop::collection::vec((0..40_usize, prop::bool::ANY, 0..PAGE_BYTES, any::<u8>()), 1..6), batches in 1..3_usize,
+        values in prop::collection::vec((0..40_usize, prop::bool::ANY, 0..PAGE_BYTES, any::<u8>()), 1..6),
+        batches in 1..3_usize,
     ) {
         let dir = tempfile::tempdir().unwrap();
         let media: Arc<dyn Media> = Arc::new(DiskMedia);

@@ -232,7 +232,11 @@ impl SequentialKeyTable {
                     // This page exists only in memory, so exceed the cache limit instead of losing
                     // it.
                     page.used = true;
-                    tracing::warn!(path = %self.path.display(), %error, "cannot write an index page to its file; keeping it in memory");
+                    tracing::warn!(
+                        path = %self.path.display(),
+                        %error,
+                        "cannot write an index page to its file; keeping it in memory"
+                    );
                     return Ok(cache.pages.len());
                 }
                 page.dirty = false;

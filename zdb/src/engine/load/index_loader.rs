@@ -293,7 +293,8 @@ impl IndexLoader<'_> {
         readers: &BTreeMap<u32, DatafileReader>,
     ) -> Result<(), EngineError> {
         let flushed_before = self.flushed_before;
-        let (index, failed) = (&mut self.index, &mut self.index_error);
+        let index = &mut self.index;
+        let failed = &mut self.index_error;
         let mut offer = |entry: &EntryInfo<'_>| {
             if entry.header.version >= flushed_before
                 && index.accepts(entry.header.key)

@@ -59,7 +59,11 @@ pub(super) fn open_file(
         });
     }
     if report.torn_bytes_cut > 0 {
-        tracing::info!(path = %path.display(), bytes = report.torn_bytes_cut, "cut writes that were never acknowledged");
+        tracing::info!(
+            path = %path.display(),
+            bytes = report.torn_bytes_cut,
+            "cut writes that were never acknowledged"
+        );
     }
     loader.add_damage(number, &datafile.reader(), from, &report.damaged)?;
     if let Some(snapshot) = &snapshot {

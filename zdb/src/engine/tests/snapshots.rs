@@ -231,7 +231,8 @@ fn a_flush_restarts_ids() {
         ..NamespaceOptions::new("ns", DIR)
     };
     let namespace = engine.add_namespace(sequential).unwrap();
-    let (mut engine, mut namespace) = (engine, namespace);
+    let mut engine = engine;
+    let mut namespace = namespace;
     for reopened in [false, true, true] {
         for number in 0..5_u64 {
             let id = set(&namespace, b"", &value(300, 1)).unwrap().unwrap();
