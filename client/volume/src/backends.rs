@@ -16,7 +16,7 @@ use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, Traffic, ZdbClient};
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::placement::{Candidate, Site, narrowed_geometry, room_per_shard};
+use qsfs_zstor::placement::{Candidate, Site, capacity_per_shard, narrowed_geometry};
 use qsfs_zstor::policy::Geometry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -534,8 +534,9 @@ impl Backends {
             free.push(left.min(backend.capacity_bytes));
         }
         let geometry = narrowed_geometry(geometry, total.len());
-        let plain =
-            |bytes: &[u64]| room_per_shard(bytes, geometry).saturating_mul(geometry.data() as u64);
+        let plain = |bytes: &[u64]| {
+            capacity_per_shard(bytes, geometry).saturating_mul(geometry.data() as u64)
+        };
         (!total.is_empty()).then(|| VolumeSpace {
             total_bytes: plain(&total),
             left_bytes: plain(&free),

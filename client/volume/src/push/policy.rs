@@ -3,7 +3,7 @@
 use super::transfer::TransferContext;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::id::DatafileId;
-use qsfs_zstor::placement::{choose, holds, survival};
+use qsfs_zstor::placement::{self, choose, survival};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,7 +43,8 @@ pub fn meets_policy(context: &TransferContext, record: &EncodingRecord) -> bool 
             .flatten()
     };
     let sites: Vec<_> = record.shards.iter().map(site).collect();
-    survival(record.geometry, &sites).is_some_and(|survival| holds(&context.policy(), &survival))
+    survival(record.geometry, &sites)
+        .is_some_and(|survival| placement::meets_policy(&context.policy(), &survival))
 }
 
 /// Whether a datafile of full size could be placed at full policy on the backends that are up, as far as this client
