@@ -7,6 +7,7 @@
 pub mod client;
 mod limits;
 mod path;
+pub mod requests;
 pub mod server;
 
 pub use crate::backlog::{BacklogStatus, MaxAtRisk};

@@ -1,4 +1,4 @@
-//! Errors of a mount, with their exit codes.
+//! The error of opening, serving and closing a volume.
 
 mod fuse;
 
@@ -10,11 +10,12 @@ use crate::push::SettleError;
 use crate::store::open::OpenError;
 use qsfs_fs::namespace::NamespaceError;
 use qsfs_fs::store_api::StoreError;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_tail::TailError;
 use std::path::PathBuf;
 
-/// See the module.
+/// Why a volume could not be opened, served or closed.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
     /// Some data still has a former key.
@@ -23,9 +24,9 @@ pub enum MountError {
     /// metad refused a call or did not answer.
     #[error("{step}: {reason}")]
     Metad {
-        /// Verb phrase.
+        /// What was attempted, as a verb phrase.
         step: &'static str,
-        /// Why.
+        /// The cause of the failure.
         reason: MetadError,
     },
     /// The recovery kit cannot be used.
@@ -64,10 +65,16 @@ pub enum MountError {
         reason: String,
     },
     /// Another mount uses the state directory.
-    #[error("state directory {} is in use by another mount; unmount that one or choose another --state-dir", .0.display())]
+    #[error(
+        "state directory {} is in use by another mount; unmount that one or choose another --state-dir",
+        .0.display()
+    )]
     StateDirBusy(PathBuf),
     /// The state directory belongs to another volume or cluster.
-    #[error("state directory {} belongs to {what} {found}, not to {wanted}: choose another --state-dir", path.display())]
+    #[error(
+        "state directory {} belongs to {what} {found}, not to {wanted}: choose another --state-dir",
+        path.display()
+    )]
     Foreign {
         /// The state directory.
         path: PathBuf,
@@ -81,11 +88,11 @@ pub enum MountError {
     /// A file of the state directory cannot be used.
     #[error("{step} {}: {reason}", path.display())]
     StateFile {
-        /// Verb phrase.
+        /// What was attempted, as a verb phrase.
         step: &'static str,
         /// Path of the file.
         path: PathBuf,
-        /// Why, and what to do.
+        /// The cause, and what to do about it.
         reason: String,
     },
     /// The local store cannot be opened.
@@ -100,17 +107,17 @@ pub enum MountError {
     /// A meta datafile cannot be fetched.
     #[error("recover datafile {datafile}: {reason}")]
     Fetch {
-        /// Its id.
+        /// The id of the datafile.
         datafile: u64,
-        /// Why.
+        /// The cause of the failure.
         reason: FetchError,
     },
     /// A meta datafile cannot be replayed.
     #[error("recover the namespace from datafile {datafile}: {reason}")]
     Meta {
-        /// Its id.
+        /// The id of the datafile.
         datafile: u64,
-        /// Why.
+        /// The cause of the failure.
         reason: String,
     },
     /// The tail cannot be followed or adopted.
@@ -118,7 +125,8 @@ pub enum MountError {
     Tail(#[from] TailError),
     /// A takeover would lose changes of the former writer.
     #[error(
-        "the last changes of the former writer cannot be read from its tail ({0}); start the agents that have it, or mount with --discard-tail to continue without these changes"
+        "the last changes of the former writer cannot be read from its tail ({0}); \
+         start the agents that have it, or mount with --discard-tail to continue without these changes"
     )]
     TailUnreadable(TailError),
     /// A standby cannot become the writer.
@@ -132,7 +140,8 @@ pub enum MountError {
     FileSystem(#[from] qsfs_fs::filesystem::FsError),
     /// Not everything was pushed before the mount ended.
     #[error(
-        "not everything could be pushed before the mount ended: {0}; the rest stays in the state directory, and the next mount pushes it"
+        "not everything could be pushed before the mount ended: {0}; \
+         the rest stays in the state directory, and the next mount pushes it"
     )]
     Settle(#[from] SettleError),
     /// The client's certificate or key cannot be used.
@@ -149,34 +158,46 @@ impl MountError {
         move |reason| Self::Metad { step, reason }
     }
 
-    /// The exit code of a mount that ends with this error, as listed in `docs/commands.md`.
-    pub fn exit_code(&self) -> u8 {
+    /// Returns the kind of this error.
+    pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::TailUnreadable(_) => 14,
+            Self::TailUnreadable(_) => ErrorKind::DataUnavailable,
             Self::Metad { reason, .. } | Self::Tail(TailError::Metad(reason)) => {
-                metad_exit_code(reason)
+                kind_for_mount(reason)
             }
-            Self::WrongKey { .. } => 12,
-            Self::Settle(SettleError::Fenced(_)) | Self::Store(StoreError::Fenced(_)) => 11,
+            Self::WrongKey { .. } => ErrorKind::WrongKey,
+            Self::Settle(SettleError::Fenced(_)) | Self::Store(StoreError::Fenced(_)) => {
+                ErrorKind::Held
+            }
             Self::Fetch { reason, .. } => match reason {
-                FetchError::TooFewShards(..) | FetchError::Deadline => 14,
-                FetchError::Metad(error) => metad_exit_code(error),
-                FetchError::Header(_) | FetchError::Chunk(_) => 12,
+                FetchError::TooFewShards(..) | FetchError::Deadline => ErrorKind::DataUnavailable,
+                FetchError::Metad(error) => kind_for_mount(error),
+                FetchError::Header(_) | FetchError::Chunk(_) => ErrorKind::WrongKey,
                 FetchError::NoRecord(_)
                 | FetchError::Stripe(_)
                 | FetchError::PastEnd(_)
-                | FetchError::Lost => 1,
+                | FetchError::Lost => ErrorKind::Other,
             },
-            _ => 1,
+            _ => ErrorKind::Other,
         }
+    }
+
+    /// Returns the exit code of a mount that ends with this error.
+    pub fn exit_code(&self) -> u8 {
+        self.kind().exit_code()
     }
 }
 
-/// Exit code of a mount that metad refused or did not answer.
-pub const fn metad_exit_code(error: &MetadError) -> u8 {
+/// Returns the kind of a call to metad that has failed while a volume was opened.
+const fn kind_for_mount(error: &MetadError) -> ErrorKind {
     match error {
         // No majority confirmed the lease in time. Unlike after other commands, trying again is always safe.
-        MetadError::Unknown(_) => 13,
-        _ => error.exit_code(),
+        MetadError::Unknown(_) => ErrorKind::NoQuorum,
+        _ => error.kind(),
     }
+}
+
+/// Returns the exit code of a mount that metad refused or did not answer.
+pub const fn metad_exit_code(error: &MetadError) -> u8 {
+    kind_for_mount(error).exit_code()
 }

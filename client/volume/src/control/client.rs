@@ -1,8 +1,9 @@
 //! Client of the control socket, for commands.
 
+use super::requests::Call;
 use super::{Answer, LINE_BYTES_MAX, Line, Progress, Request, short_path};
 use qsfs_fs::filesystem::CONTROL_XATTR;
-use std::ffi::CString;
+use qsfs_proto::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -38,11 +39,20 @@ pub enum ControlError {
 }
 
 impl ControlError {
-    /// Exit code for the command.
+    /// Returns the kind of this error.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Refused { exit_code, .. } => ErrorKind::from_exit_code(*exit_code),
+            Self::NotMounted(_) | Self::Unreachable { .. } | Self::Answer(_) => ErrorKind::Other,
+        }
+    }
+
+    /// Returns the exit code of a command that ends with this error.
     pub const fn exit_code(&self) -> u8 {
         match self {
+            // A newer mount may send a code that this version has no kind for.
             Self::Refused { exit_code, .. } => *exit_code,
-            _ => 1,
+            _ => self.kind().exit_code(),
         }
     }
 }
@@ -78,22 +88,10 @@ pub fn find(path: &Path) -> Result<MountLocation, ControlError> {
     Err(not_mounted())
 }
 
-#[expect(unsafe_code, reason = "neither std nor nix has getxattr")]
 fn control_xattr(dir: &Path) -> Option<PathBuf> {
-    let path = CString::new(dir.as_os_str().as_bytes()).ok()?;
-    let name = CString::new(CONTROL_XATTR).ok()?;
-    let mut value = vec![0_u8; 4096];
-    // SAFETY: both strings end with NUL and outlive the call; the length passed is that of the buffer.
-    let bytes = unsafe {
-        libc::getxattr(
-            path.as_ptr(),
-            name.as_ptr(),
-            value.as_mut_ptr().cast(),
-            value.len(),
-        )
-    };
-    value.truncate(usize::try_from(bytes).ok()?);
-    Some(PathBuf::from(std::ffi::OsStr::from_bytes(&value)))
+    let mut value = [0_u8; 4096];
+    let bytes = rustix::fs::getxattr(dir, CONTROL_XATTR, &mut value).ok()?;
+    Some(PathBuf::from(std::ffi::OsStr::from_bytes(&value[..bytes])))
 }
 
 /// Sends requests to one mount.
@@ -115,7 +113,23 @@ impl Client {
         Ok(Self::new(find(path)?.socket))
     }
 
-    /// Sends a request and waits for the answer. `progress` is called for every progress line.
+    /// Sends one of the [`super::requests`] and waits for its answer.
+    pub async fn call<C: Call>(&self, request: C) -> Result<C::Output, ControlError> {
+        self.call_with_progress(request, |_| {}).await
+    }
+
+    /// As [`Self::call`], and calls `progress` whenever the mount reports progress.
+    pub async fn call_with_progress<C: Call>(
+        &self,
+        request: C,
+        progress: impl FnMut(Progress),
+    ) -> Result<C::Output, ControlError> {
+        let answer = self.ask(&request.into(), progress).await?;
+        C::output(answer)
+            .ok_or_else(|| ControlError::Answer("it belongs to another request".to_owned()))
+    }
+
+    /// Sends a request in its wire form and waits for the answer. `progress` is called for every progress line.
     pub async fn ask(
         &self,
         request: &Request,

@@ -2,6 +2,7 @@
 
 use super::{Answer, ChangedPath, LINE_BYTES_MAX, Line, Progress, Request, short_path};
 use async_trait::async_trait;
+use qsfs_proto::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -29,6 +30,17 @@ pub struct Refusal {
     pub text: String,
     /// Exit code for the command.
     pub exit_code: u8,
+}
+
+impl Refusal {
+    /// Describes an error for the client, whose exit code follows from `kind`.
+    pub(crate) fn new(code: &'static str, kind: ErrorKind, error: impl ToString) -> Self {
+        Self {
+            code,
+            text: error.to_string(),
+            exit_code: kind.exit_code(),
+        }
+    }
 }
 
 /// Answers the requests of the control socket.
@@ -100,11 +112,11 @@ async fn answer(stream: UnixStream, handler: Arc<dyn Handler>) -> std::io::Resul
     let handling = async move {
         match request {
             Ok(request) => handler.handle(request, sender).await,
-            Err(error) => Err(Refusal {
-                code: "INVALID",
-                text: format!("invalid request: {error}"),
-                exit_code: 2,
-            }),
+            Err(error) => Err(Refusal::new(
+                "INVALID",
+                ErrorKind::Usage,
+                format!("invalid request: {error}"),
+            )),
         }
     };
     tokio::pin!(handling);

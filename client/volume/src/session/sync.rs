@@ -9,6 +9,7 @@ use crate::lease;
 use crate::push::policy::{below_policy, can_meet_policy};
 use crate::push::{Pusher, SettleError, seal_now};
 use crate::store::layout::Stage;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::id::DatafileId;
 use std::sync::Arc;
@@ -53,6 +54,20 @@ pub enum SyncError {
     /// Everything is committed, but metad does not answer whether at full policy.
     #[error("everything is committed, but metad does not say whether at full policy: {0}")]
     Policy(MetadError),
+}
+
+impl SyncError {
+    /// Returns the kind of this error.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::ReadOnly => ErrorKind::ReadOnly,
+            Self::Settle(SettleError::Fenced(_)) => ErrorKind::Held,
+            Self::Seal(_) | Self::Settle(_) => ErrorKind::Other,
+            Self::BelowPolicy { .. } => ErrorKind::PolicyUnmet,
+            Self::Missing(_) => ErrorKind::DataUnavailable,
+            Self::Policy(_) => ErrorKind::NoQuorum,
+        }
+    }
 }
 
 impl Session {
