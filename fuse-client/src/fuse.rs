@@ -32,7 +32,6 @@ mod tests;
 mod waits;
 #[doc(hidden)] // Public only for the benchmark, whose memory filesystem waits in the same way.
 pub mod workers;
-mod write_retry;
 
 #[doc(hidden)]
 pub use crate::compat::fuse::*;

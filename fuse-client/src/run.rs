@@ -1,45 +1,29 @@
 //! Mounts a volume and serves it until it is unmounted or cancelled.
 //!
 //! ```text
-//! start: lock state directory -> check kit, volume, certificate -> session (lease, recovery) -> FUSE -> control socket
-//! end:   unmount -> push what is at risk while time permits -> release the lease
+//! start: check the mount point -> open the volume, with FUSE as its front end
+//! end:   unmount -> close the volume
 //! ```
 
-#![expect(clippy::result_large_err, reason = "a mount fails once")]
-
-mod control_handler;
-mod report;
-
-use crate::fuse::{self, MoreMountFlags, MountFlags, MountHandle};
-use control_handler::ControlHandler;
-use qsfs_disk::media::DiskMedia;
-use qsfs_fs::filesystem::Caller;
-use qsfs_proto::api::{MetadError, Volume};
-use qsfs_proto::client::MetadClient;
+use crate::fuse::{self, FuseError, MoreMountFlags, MountFlags, MountHandle};
+use qsfs_fs::filesystem::FileSystem;
 use qsfs_proto::context::Context;
-use qsfs_proto::identity::LiveIdentity;
-use qsfs_proto::renewal::{ClusterFile, IdentityStore, Renewal};
-use qsfs_volume::backends::ZdbConnector;
 use qsfs_volume::backlog::WaitLimit;
-use qsfs_volume::certificate::{self, KitIdentityStore};
-use qsfs_volume::cluster::Cluster;
-use qsfs_volume::control::{LimitsChange, Progress, server};
+use qsfs_volume::control::{LimitsChange, Progress};
 use qsfs_volume::error::MountError;
-use qsfs_volume::kit::{KitError, RecoveryKit};
-use qsfs_volume::session::{Session, SessionParts};
-use qsfs_volume::state::{ClientFile, StateLock, lock, set_aside_deleted};
-use qsfs_volume::store::layout::StateDir;
+use qsfs_volume::session::Session;
 use qsfs_volume::tail::TailOptions;
-use qsfs_zstor::id::{ClientId, Epoch, VolumeName};
-use report::MountReporter;
+use qsfs_volume::{CloseOptions, DetachError, Frontend, Volume, VolumeOptions};
+use qsfs_zstor::id::{Epoch, VolumeName};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-/// Default of [`MountOptions::shutdown_timeout`]. systemd kills a service that takes longer than 90 s to stop.
-pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+pub use qsfs_volume::SHUTDOWN_TIMEOUT;
+
 /// One part of the shutdown time is for the unmount, in which programs may close their files, and one for stopping the
 /// local store and releasing the lease. The rest is for the push.
 const SHUTDOWN_PART: u32 = 6;
@@ -121,6 +105,22 @@ impl MountOptions {
             on_progress: None,
         }
     }
+
+    /// Returns the options that do not concern FUSE.
+    pub fn volume_options(&self) -> VolumeOptions {
+        let mut options = VolumeOptions::new(self.volume.clone(), &self.state_dir);
+        options.context = self.context.clone();
+        options.cluster_file = self.cluster_file.clone();
+        options.kit = self.kit.clone();
+        options.takeover = self.takeover;
+        options.read_only = self.read_only;
+        options.snapshot = self.snapshot.clone();
+        options.hide_snapshots = self.hide_snapshots;
+        options.tail = self.tail;
+        options.cache_limit_bytes = self.cache_limit_bytes;
+        options.shutdown_timeout = self.shutdown_timeout;
+        options
+    }
 }
 
 /// Options of a mount beside [`MountOptions`].
@@ -154,29 +154,12 @@ pub async fn run_unmounted<T>(
     options: MountOptions,
     command: impl AsyncFnOnce(&Session) -> T,
 ) -> Result<T, MountError> {
-    let (dir, _held) = lock_state(&options).await?;
-    let (parts, ..) = prepare(&options, &dir).await?;
-    let session = Session::begin(parts).await?;
-    let done = command(&session).await;
-    let limit = WaitLimit::NoProgressFor(options.shutdown_timeout);
-    session.end_within(limit, &|_| {}).await?;
+    let mut options = options.volume_options();
+    options.tail = TailOptions::default();
+    let volume = Volume::open_for_command(options).await?;
+    let done = command(volume.session()).await;
+    volume.close().await?;
     Ok(done)
-}
-
-/// Locks the state directory until the returned lock is dropped.
-async fn lock_state(options: &MountOptions) -> Result<(StateDir, StateLock), MountError> {
-    // Commands that ask for the socket run in other directories, so the path must be absolute.
-    let state_dir =
-        std::path::absolute(&options.state_dir).map_err(|error| MountError::StateFile {
-            step: "find",
-            path: options.state_dir.clone(),
-            reason: error.to_string(),
-        })?;
-    let dir = StateDir::new(state_dir);
-    let locking = dir.clone();
-    let held = tokio::task::spawn_blocking(move || lock(&locking)).await;
-    let held = held.map_err(|error| MountError::Task(error.to_string()))??;
-    Ok((dir, held))
 }
 
 /// Mounts a volume and returns after it was unmounted. Sends to `ready` when the mount accepts requests. Must run in a
@@ -196,210 +179,60 @@ pub async fn run_with(
     ready: oneshot::Sender<Mounted>,
     shutdown: CancellationToken,
 ) -> Result<(), MountError> {
-    // Recovery already fetches data.
-    more.limits.set_rates();
     let mountpoint = fuse::check_mount_point(&options.mountpoint)?.path;
-    let (dir, _held) = lock_state(&options).await?;
-    let (parts, renewal, reporter) = prepare(&options, &dir).await?;
-    let session = tokio::select! {
-        session = Session::begin_with(parts, options.tail) => Arc::new(session?),
-        () = shutdown.cancelled() => return Ok(()),
-    };
-    session.change_limits(&more.limits);
-    let mounted = mount(&options, more.flags, mountpoint, &session).await;
-    let handle = match mounted {
-        Ok(handle) => handle,
-        Err(error) => {
-            let _ = session
-                .end(Instant::now() + Duration::from_secs(1), &|_| {})
-                .await;
-            return Err(error);
+    let mut volume_options = options.volume_options();
+    volume_options.limits = more.limits.clone();
+    volume_options.stop_serving = shutdown.clone();
+    let is_recovered = AtomicBool::new(false);
+    let opening = Volume::open_with(volume_options, async |filesystem| {
+        is_recovered.store(true, Ordering::Relaxed);
+        mount(&options, more.flags, mountpoint, filesystem).await
+    });
+    // Recovery can be abandoned at any point. After it, the volume must be closed, so that the lease is released.
+    let abandoned = async {
+        shutdown.cancelled().await;
+        if is_recovered.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
         }
     };
-    let stop = shutdown.child_token();
-    let renewing = CancellationToken::new();
-    let _renewed_to_the_end = renewing.clone().drop_guard();
-    tokio::spawn(renewal.run(|_| {}, renewing));
-    let served = serve_control(&dir, &session, &handle, &stop);
-    if let Err(error) = served {
-        shut_down(&options, &more, &session, &handle).await?;
-        return Err(error);
-    }
-    tokio::spawn(
-        stop.clone()
-            .run_until_cancelled_owned(reporter.run(Arc::clone(&session))),
-    );
+    let (volume, handle) = tokio::select! {
+        opened = opening => opened?,
+        () = abandoned => return Ok(()),
+    };
     qsfs_proto::process::notify_ready();
     let _ = ready.send(Mounted {
         mountpoint: handle.mount_point().to_owned(),
-        control_socket: dir.control_socket(),
-        epoch: session.epoch(),
-        set_aside: session.recovery.set_aside.clone(),
+        control_socket: volume.control_socket(),
+        epoch: volume.session().epoch(),
+        set_aside: volume.session().recovery.set_aside.clone(),
     });
-    let ending = stop.child_token();
-    let serving = async {
-        ending.run_until_cancelled(handle.ended()).await;
-        ending.cancel();
-    };
-    let write_back = || {
-        if let Err(error) = handle.drop_kernel_pages() {
-            tracing::warn!(%error, "changes through mappings may miss a handover or a snapshot");
-        }
-    };
-    tokio::join!(
-        serving,
-        session.change_roles(write_back, &ending),
-        ending.run_until_cancelled(session.serve_snapshot_requests(write_back))
-    );
-    let outcome = shut_down(&options, &more, &session, &handle).await;
-    stop.cancel();
-    let _ = std::fs::remove_file(dir.control_socket());
-    outcome
+    shutdown.run_until_cancelled(handle.ended()).await;
+    shut_down(&options, &more, volume, &handle).await
 }
 
-/// Loads the kit, context, volume and state directory, and checks that they belong together.
-async fn prepare(
-    options: &MountOptions,
-    dir: &StateDir,
-) -> Result<(SessionParts, Renewal, MountReporter), MountError> {
-    let kit = newest_kit(load_kit(options, dir)?, dir);
-    let context = options.context.clone().unwrap_or_else(|| kit.context());
-    let context = if kit.identity.supersedes(context.identity()) {
-        context.with_identity(kit.identity.clone())
-    } else {
-        context
-    };
-    certificate::check(context.identity())?;
-    let identity = LiveIdentity::from(context.identity());
-    if context.cluster() != kit.cluster {
-        return Err(MountError::Foreign {
-            path: options.kit.clone().unwrap_or_else(|| dir.kit()),
-            what: "cluster",
-            found: kit.cluster.to_string(),
-            wanted: context.cluster().to_string(),
-        });
+impl Frontend for MountHandle {
+    fn mount_point(&self) -> Option<&Path> {
+        Some(Self::mount_point(self))
     }
-    let known = ClientFile::load(dir)?;
-    let client = match &known {
-        Some(file) => file.client(&dir.client_file())?,
-        None => ClientId::random(&mut rand::rng()),
-    };
-    let metad = MetadClient::new(context.endpoints().to_vec(), &identity, client)
-        .map_err(MountError::metad("connect to metad"))?;
-    let signer = Arc::new(metad.clone());
-    let reporter = MountReporter {
-        metad: metad.clone(),
-        kit: kit.identity.client_name().unwrap_or_default(),
-    };
-    let cluster: Arc<dyn Cluster> = Arc::new(metad);
-    let volume = cluster
-        .volume(&options.volume)
-        .await
-        .map_err(MountError::metad("look up the volume"))?;
-    check_kit(&kit, &volume)?;
-    let client_file = match known {
-        Some(file) if !belongs_to_deleted_volume(&file, cluster.as_ref(), &volume, dir).await? => {
-            file
-        }
-        _ => ClientFile::new(client, context.cluster(), volume.id, &volume.name),
-    };
-    client_file.check(dir, context.cluster(), volume.id)?;
-    client_file.save(dir)?;
-    if options.kit.is_some() {
-        kit.save(&dir.kit())?;
-    }
-    let tls = qsfs_proto::tls::client_config(&identity)
-        .map_err(|error| MountError::Identity(error.to_string()))?;
-    let home: Arc<dyn IdentityStore> = match &options.cluster_file {
-        Some(file) => Arc::new(ClusterFile(file.clone())),
-        None => Arc::new(KitIdentityStore(dir.kit())),
-    };
-    let renewal = Renewal::new(identity, home, signer, certificate::ADVICE);
-    let parts = SessionParts {
-        cluster,
-        connector: Arc::new(ZdbConnector { tls }),
-        volume,
-        key: kit.key,
-        dir: dir.clone(),
-        media: Arc::new(DiskMedia),
-        client,
-        client_file,
-        takeover: options.takeover,
-        read_only: options.read_only,
-        cache_limit_bytes: options.cache_limit_bytes,
-        founder: Caller::current(),
-        snapshot: options.snapshot.clone(),
-        hide_snapshots: options.hide_snapshots,
-    };
-    Ok((parts, renewal, reporter))
-}
 
-/// Whether the state directory belongs to a deleted volume whose name was used again. If so, its contents are moved to
-/// a subdirectory.
-async fn belongs_to_deleted_volume(
-    file: &ClientFile,
-    cluster: &dyn Cluster,
-    volume: &Volume,
-    dir: &StateDir,
-) -> Result<bool, MountError> {
-    let Some(former) = file.namesake(volume) else {
-        return Ok(false);
-    };
-    if !matches!(
-        cluster.volume_by_id(former).await,
-        Err(MetadError::NoSuchVolume(_))
-    ) {
-        return Ok(false);
+    fn flush(&self) -> std::io::Result<usize> {
+        self.drop_kernel_pages().map_err(std::io::Error::other)
     }
-    let kept = set_aside_deleted(dir, former)?;
-    tracing::warn!(
-        path = %kept.display(),
-        "the state directory belonged to a deleted volume of the same name; its contents were moved to this path, which you can remove if you do not need them"
-    );
-    Ok(true)
-}
 
-/// Returns the kit with the newest key and certificate. An earlier mount may have replaced them in the state
-/// directory's copy of the kit.
-fn newest_kit(kit: RecoveryKit, dir: &StateDir) -> RecoveryKit {
-    match RecoveryKit::load(&dir.kit()) {
-        Ok(kept) if kept.key_id != kit.key_id && kept.has_key_of(&kit) => kept,
-        Ok(kept) if kept.identity.supersedes(&kit.identity) => RecoveryKit {
-            identity: kept.identity,
-            ..kit
-        },
-        _ => kit,
+    fn detach(&self) -> Result<(), DetachError> {
+        self.unmount(false).map_err(|error| match error {
+            FuseError::Busy(_) => DetachError::Busy(error.into()),
+            _ => DetachError::Failed(error.into()),
+        })
     }
-}
-
-fn load_kit(options: &MountOptions, dir: &StateDir) -> Result<RecoveryKit, MountError> {
-    let path = options.kit.clone().unwrap_or_else(|| dir.kit());
-    match RecoveryKit::load(&path) {
-        Err(KitError::Io { reason, .. })
-            if options.kit.is_none() && reason.kind() == std::io::ErrorKind::NotFound =>
-        {
-            Err(MountError::NoKey {
-                volume: options.volume.to_string(),
-                state_dir: dir.root().to_owned(),
-            })
-        }
-        loaded => Ok(loaded?),
-    }
-}
-
-fn check_kit(kit: &RecoveryKit, volume: &Volume) -> Result<(), MountError> {
-    kit.verify(volume).map_err(|error| MountError::WrongKey {
-        volume: volume.name.to_string(),
-        reason: error.to_string(),
-    })
 }
 
 async fn mount(
     options: &MountOptions,
     more: MoreMountFlags,
     mountpoint: PathBuf,
-    session: &Arc<Session>,
-) -> Result<Arc<MountHandle>, MountError> {
+    filesystem: Arc<FileSystem>,
+) -> Result<MountHandle, MountError> {
     let fuse_options = fuse::FuseOptions {
         mount_point: mountpoint,
         volume: match &options.snapshot {
@@ -413,44 +246,23 @@ async fn mount(
             ..options.flags
         },
     };
-    let filesystem = Arc::clone(&session.filesystem);
     let runtime = tokio::runtime::Handle::current();
     let mount = move || fuse::mount_with(&fuse_options, more, filesystem, runtime);
     let mounted = tokio::task::spawn_blocking(mount)
         .await
         .map_err(|error| MountError::Task(error.to_string()))?;
-    Ok(Arc::new(mounted?))
+    Ok(mounted?)
 }
 
-fn serve_control(
-    dir: &StateDir,
-    session: &Arc<Session>,
-    handle: &Arc<MountHandle>,
-    stop: &CancellationToken,
-) -> Result<(), MountError> {
-    let path = dir.control_socket();
-    let bind = |path: &Path| server::bind(path);
-    let listener = bind(&path).map_err(|error| MountError::StateFile {
-        step: "bind the control socket",
-        path,
-        reason: error.to_string(),
-    })?;
-    let handler = ControlHandler {
-        session: Arc::clone(session),
-        handle: Arc::clone(handle),
-    };
-    tokio::spawn(server::serve(listener, Arc::new(handler), stop.clone()));
-    Ok(())
-}
-
-/// Unmounts, pushes what is at risk and ends the session, within the shutdown timeout. It unmounts first, because the
+/// Unmounts, pushes what is at risk and closes the volume, within the shutdown timeout. It unmounts first, because the
 /// push may wait for an unreachable cluster, and a process killed during that time must not leave a dead mount.
 async fn shut_down(
     options: &MountOptions,
     more: &RunOptions,
-    session: &Arc<Session>,
+    mut volume: Volume,
     handle: &Arc<MountHandle>,
 ) -> Result<(), MountError> {
+    volume.keep_role().await;
     let begun = Instant::now();
     let part = options.shutdown_timeout / SHUTDOWN_PART;
     let unmounting = async {
@@ -468,52 +280,23 @@ async fn shut_down(
             "programs still have files open; access to them will fail when this process ends"
         );
     }
-    let on_progress = options.on_progress.clone();
-    let progress = move |step: Progress| {
-        if let Some(tell) = &on_progress {
-            tell(step);
-        }
-    };
     let push_time = options.shutdown_timeout - part;
     let limit = match more.finish_slow_push {
         true => WaitLimit::NoProgressFor(push_time.saturating_sub(begun.elapsed())),
         false => WaitLimit::Until(begun + push_time),
     };
-    let pushing = Instant::now();
-    let overdue = async {
-        let deadline = || limit.deadline(session.local().backlog().progressed(pushing)) + part;
-        while Instant::now() < deadline() {
-            tokio::time::sleep_until(deadline().into()).await;
-        }
-    };
-    let ending = async {
-        tokio::select! {
-            ended = session.end_within(limit, &progress) => ended,
-            () = options.end_at_once.cancelled() => {
-                tracing::warn!("asked again to stop: the push is aborted");
-                session.end(Instant::now(), &progress).await
-            }
-        }
-    };
-    tokio::select! {
-        biased;
-        ended = ending => ended,
-        () = overdue => Err(MountError::StateFile {
-            step: "shut down the mount with state directory",
-            path: options.state_dir.clone(),
-            reason: format!(
-                "the local store or the cluster did not finish within {} s; data that is not pushed remains there and is pushed by the next mount",
-                options.shutdown_timeout.as_secs()
-            ),
-        }),
-    }
+    let mut close = CloseOptions::new(limit);
+    close.grace = Some(part);
+    close.abort = options.end_at_once.clone();
+    close.on_progress = options.on_progress.clone();
+    volume.close_with(close).await
 }
 
 /// Unmounts, lazily if files are open. Failures are only logged, so that the push still happens.
 async fn unmount(handle: &Arc<MountHandle>) {
     let handle = Arc::clone(handle);
     let unmount = move || match handle.unmount(false) {
-        Err(fuse::FuseError::Busy(path)) => {
+        Err(FuseError::Busy(path)) => {
             tracing::warn!(
                 path = %path.display(),
                 "the mount is in use and is unmounted lazily; open files remain usable during the push"

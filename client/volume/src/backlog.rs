@@ -72,7 +72,7 @@ pub enum WaitLimit {
 
 impl WaitLimit {
     /// When the wait ends if there is no more progress after `progressed`.
-    pub fn deadline(self, progressed: Instant) -> Instant {
+    pub(crate) fn deadline(self, progressed: Instant) -> Instant {
         match self {
             Self::Until(deadline) => deadline,
             Self::NoProgressFor(time) => progressed + time,
@@ -152,7 +152,7 @@ impl Backlog {
     }
 
     /// When the push last moved bytes or committed a datafile, but not before `since`.
-    pub fn progressed(&self, since: Instant) -> Instant {
+    pub(crate) fn progressed(&self, since: Instant) -> Instant {
         since.max(self.started + self.throttle.lock().gauge.moved_at())
     }
 

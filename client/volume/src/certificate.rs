@@ -8,22 +8,20 @@ use crate::kit::RecoveryKit;
 use qsfs_proto::identity::Identity;
 use qsfs_proto::renewal::{IdentityStore, RenewalError};
 use std::path::PathBuf;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Advice for an expired certificate.
-pub const ADVICE: &str = "create a token (`qsfs token create --role client`), then run `qsfs certificate renew --token-file FILE` or, without a cluster \
-                          file, `qsfs client join --token-file FILE`; the volume key in a recovery kit remains valid";
+pub(crate) const ADVICE: &str = "create a token (`qsfs token create --role client`), then run \
+    `qsfs certificate renew --token-file FILE` or, without a cluster file, `qsfs client join --token-file FILE`; \
+    the volume key in a recovery kit remains valid";
 
 /// Refuses an expired identity, which metad and the agents would refuse anyway.
-pub fn check(identity: &Identity) -> Result<(), MountError> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now_ms = now.map_or(0, |now| u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
-    let checked = identity.check_not_ended(now_ms, ADVICE);
+pub(crate) fn check(identity: &Identity) -> Result<(), MountError> {
+    let checked = identity.check_not_ended(qsfs_proto::clock::now_ms(), ADVICE);
     checked.map_err(|error| MountError::Identity(error.to_string()))
 }
 
 /// The copy of the recovery kit in a state directory. Only the mount that holds the directory's lock writes it.
-pub struct KitIdentityStore(pub PathBuf);
+pub(crate) struct KitIdentityStore(pub(crate) PathBuf);
 
 fn failed(error: crate::kit::KitError) -> RenewalError {
     RenewalError::Home(Box::new(error))

@@ -1,11 +1,12 @@
 //! A volume on a client: session, local store, push, fetch, compaction and tail. It has no FUSE.
 //!
+//! [`Volume::open`] is the entry point, and `examples/files.rs` shows how to use it.
 //! `docs/architecture.md` shows how a write and a read pass through the modules.
 
 pub mod backends;
 pub mod backlog;
 pub mod cache;
-pub mod certificate;
+mod certificate;
 pub mod cluster;
 pub mod compaction;
 pub mod control;
@@ -27,4 +28,9 @@ pub mod tail;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod unpushed;
+mod volume;
 pub mod volume_store;
+
+pub use volume::{
+    CloseOptions, DetachError, Frontend, SHUTDOWN_TIMEOUT, Volume, VolumeOptions, WriteRetry,
+};

@@ -68,7 +68,7 @@ use qsfs_zstor::id::{ClientId, Epoch};
 use qsfs_zstor::key::VolumeKey;
 use renewal::KeptLease;
 use roles::RoleTasks;
-pub use snapshots::reported_reads;
+pub(crate) use snapshots::reported_reads;
 pub use snapshots::snapshot_error;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -33,7 +33,7 @@ pub struct LimitsChange {
 
 impl LimitsChange {
     /// Applies the limits of the rates, which hold for the whole process.
-    pub fn set_rates(&self) {
+    pub(crate) fn set_rates(&self) {
         if let Some(limit) = &self.upload {
             scheduler().upload().set_limit(limit.clone());
         }

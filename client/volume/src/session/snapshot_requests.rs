@@ -15,7 +15,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 impl Session {
     /// Runs until it is dropped. `write_back` is as for [`Self::change_roles`].
-    pub async fn serve_snapshot_requests(&self, write_back: impl Fn()) {
+    pub(crate) async fn serve_snapshot_requests(&self, write_back: impl Fn()) {
         let mut views = self.views.subscribe();
         while views.changed().await.is_ok() && self.local().fenced().is_none() {
             let request = views.borrow_and_update().tail.snapshot_request.clone();

@@ -1,7 +1,7 @@
 //! Snapshots of a mounted volume, on request. `keeper` follows the schedule.
 
 mod keeper;
-pub mod reported_reads;
+pub(crate) mod reported_reads;
 
 pub(super) use keeper::SnapshotKeeper;
 

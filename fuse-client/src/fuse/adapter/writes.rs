@@ -5,18 +5,18 @@ use super::answers::forget_attributes;
 use crate::fuse::convert::{answer, ino};
 use crate::fuse::signals::WaitKind;
 use crate::fuse::waits::Wait;
-use crate::fuse::write_retry::wait_for_space;
 use fuser::{Errno, INodeNo, Notifier, ReplyWrite, Request};
 use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
 use qsfs_fs::namespace::Time;
 use qsfs_metrics::HistogramTimer;
+use qsfs_volume::WriteRetry;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tracing::Instrument;
 
-/// Longest wait for the kernel to drop the pages of a refused write. It may keep the last one locked until it has the
-/// answer.
+/// Longest wait for the kernel to drop the pages of a refused write. The kernel may keep the last page locked
+/// until we reply, so we must not wait for it forever.
 const DROP_PAGES_WAIT: Duration = Duration::from_millis(20);
 
 impl Adapter {
@@ -29,7 +29,7 @@ impl Adapter {
     ) {
         let outcome = write.write(data);
         let bytes = data.len();
-        if wait_for_space(&outcome).is_some() {
+        if WriteRetry::is_worthwhile(&outcome) {
             return self.repeat_write(request, write, data.to_vec(), outcome, reply);
         }
         let delay = write.delay(bytes, &outcome);
@@ -59,7 +59,12 @@ impl Adapter {
         let again = Arc::clone(&write);
         let repeating = async move {
             let Some(outcome) = retry
-                .repeat(refusal, bytes, &wait, move || again.write(&data))
+                .repeat(
+                    refusal,
+                    bytes,
+                    |room| wait.unless_interrupted(room),
+                    move || again.write(&data),
+                )
                 .await
             else {
                 return write.refuse(bytes, Errno::EINTR, reply);

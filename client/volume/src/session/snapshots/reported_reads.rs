@@ -10,7 +10,7 @@ const PREFIX: &str = "read-snapshot-";
 const SNAPSHOTS_MAX: usize = 512;
 
 /// The entries for the report of a mount that reads the snapshots with these numbers.
-pub fn encode(numbers: BTreeSet<u64>) -> impl Iterator<Item = OperationTotal> {
+pub(crate) fn encode(numbers: BTreeSet<u64>) -> impl Iterator<Item = OperationTotal> {
     let entry = |number: u64| OperationTotal {
         operation: format!("{PREFIX}{number}"),
         ..OperationTotal::default()

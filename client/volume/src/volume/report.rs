@@ -1,17 +1,17 @@
 //! Sets the gauges of the mount, and reports its requests to metad for `qsfs top`.
 
+use crate::session::{Session, reported_reads};
 use qsfs_metrics::gauges;
 use qsfs_proto::api::{OperationTotal, ProcessReport};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::process::{self, REPORT_INTERVAL};
-use qsfs_volume::session::{Session, reported_reads};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time after which a report is sent although nothing has changed. metad forgets a report after 10 seconds.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
 
-/// The task.
+/// The task that sends the reports of one mount.
 pub(super) struct MountReporter {
     pub(super) metad: MetadClient,
     /// Name of the certificate in the recovery kit.
@@ -26,7 +26,7 @@ impl MountReporter {
         loop {
             let session = Arc::clone(&session);
             let snapshots = reported_reads::encode(session.filesystem.snapshots_being_read());
-            // It takes locks that are held while the disk is used.
+            // The report takes locks that are held while the disk is used.
             let Ok(state) = tokio::task::spawn_blocking(move || session.report()).await else {
                 return;
             };

@@ -1,15 +1,16 @@
 //! Answers the requests of the control socket.
 
-use crate::fuse::{FuseError, MountHandle};
+use super::{DetachError, Frontend};
+use crate::backlog::WaitLimit;
+use crate::control::server::{Handler, Refusal};
+use crate::control::{Answer, BUSY, Progress, Request};
+use crate::error::MountError;
+use crate::push::SettleError;
+use crate::session::{Session, SyncError, snapshot_error};
 use async_trait::async_trait;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::ApplyError;
-use qsfs_volume::backlog::WaitLimit;
-use qsfs_volume::control::server::{Handler, Refusal};
-use qsfs_volume::control::{Answer, BUSY, Progress, Request};
-use qsfs_volume::error::MountError;
-use qsfs_volume::push::SettleError;
-use qsfs_volume::session::{Session, SyncError, snapshot_error};
+use qsfs_proto::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,7 +29,7 @@ const BUSY_LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Answers requests for one mount.
 pub(super) struct ControlHandler {
     pub(super) session: Arc<Session>,
-    pub(super) handle: Arc<MountHandle>,
+    pub(super) frontend: Arc<dyn Frontend>,
 }
 
 #[async_trait]
@@ -73,11 +74,11 @@ impl Handler for ControlHandler {
             }
             Request::Space => match self.session.space_report().await {
                 Ok(report) => Ok(Answer::Space(report)),
-                Err(error) => Err(failed(error.to_string())),
+                Err(error) => Err(failed(error)),
             },
             Request::Quota { path, change } => match self.session.quota(path, change).await {
                 Ok(quota) => Ok(Answer::Quota { quota }),
-                Err(error) => Err(failed(error.to_string())),
+                Err(error) => Err(failed(error)),
             },
             Request::Changes { from, to } => match self.session.changes(from, to).await {
                 Ok(changes) => Ok(Answer::Changes { changes }),
@@ -94,7 +95,11 @@ impl Handler for ControlHandler {
 impl ControlHandler {
     fn report(&self) -> Answer {
         let mut report = self.session.report();
-        report.mountpoint = self.handle.mount_point().to_owned();
+        report.mountpoint = self
+            .frontend
+            .mount_point()
+            .map(Path::to_owned)
+            .unwrap_or_default();
         Answer::Report(Box::new(report))
     }
 
@@ -119,51 +124,45 @@ impl ControlHandler {
     async fn unmount(&self) -> Result<Answer, Refusal> {
         let deadline = Instant::now() + BUSY_PATIENCE;
         loop {
-            let handle = Arc::clone(&self.handle);
-            let unmounted = tokio::task::spawn_blocking(move || handle.unmount(false)).await;
-            match unmounted.map_err(|error| failed(error.to_string()))? {
+            let frontend = Arc::clone(&self.frontend);
+            let unmounted = tokio::task::spawn_blocking(move || frontend.detach()).await;
+            match unmounted.map_err(failed)? {
                 Ok(()) => return Ok(Answer::Unmounting),
-                Err(FuseError::Busy(_)) if Instant::now() < deadline => {
+                Err(DetachError::Busy(_)) if Instant::now() < deadline => {
                     tokio::time::sleep(BUSY_LOOK_EVERY).await;
                 }
-                Err(error @ FuseError::Busy(_)) => {
-                    return Err(Refusal {
-                        code: BUSY,
-                        text: error.to_string(),
-                        exit_code: 1,
-                    });
+                Err(DetachError::Busy(error)) => {
+                    return Err(Refusal::new(BUSY, ErrorKind::Busy, error));
                 }
-                Err(error) => return Err(failed(error.to_string())),
+                Err(error) => return Err(failed(error)),
             }
         }
     }
 
     async fn evict(&self) -> Result<Answer, Refusal> {
         let session = Arc::clone(&self.session);
-        let handle = Arc::clone(&self.handle);
+        let frontend = Arc::clone(&self.frontend);
         let evict = move || {
             let mut evicted = session.evict_all();
-            match handle.drop_kernel_pages() {
+            match frontend.flush() {
                 Ok(files) => evicted.kernel_files = files as u64,
                 Err(error) => evicted.kept.push(format!("pages in the kernel: {error}")),
             }
             evicted
         };
         let evicted = tokio::task::spawn_blocking(evict).await;
-        evicted
-            .map(Answer::Evicted)
-            .map_err(|error| failed(error.to_string()))
+        evicted.map(Answer::Evicted).map_err(failed)
     }
 
     async fn info(&self, path: &Path) -> Result<Answer, Refusal> {
         match self.session.info(path).await {
             Ok(Some(info)) => Ok(Answer::Info(info)),
-            Ok(None) => Err(Refusal {
-                code: "NOT_FOUND",
-                text: format!("no such file in the volume: {}", path.display()),
-                exit_code: 1,
-            }),
-            Err(error) => Err(failed(error.to_string())),
+            Ok(None) => Err(Refusal::new(
+                "NOT_FOUND",
+                ErrorKind::NotFound,
+                format!("no such file in the volume: {}", path.display()),
+            )),
+            Err(error) => Err(failed(error)),
         }
     }
 }
@@ -175,42 +174,24 @@ fn snapshot_refusal(error: &FsError) -> Refusal {
         FsError::ReadOnly(_) => "READ_ONLY",
         _ => "FAILED",
     };
-    Refusal {
-        code,
-        text: snapshot_error(error),
-        exit_code: 1,
-    }
+    Refusal::new(code, ErrorKind::Other, snapshot_error(error))
 }
 
 fn mount_refusal(error: &MountError) -> Refusal {
-    Refusal {
-        exit_code: error.exit_code(),
-        ..failed(error.to_string())
-    }
+    Refusal::new("FAILED", error.kind(), error)
 }
 
-const fn failed(text: String) -> Refusal {
-    Refusal {
-        code: "FAILED",
-        text,
-        exit_code: 1,
-    }
+fn failed(error: impl ToString) -> Refusal {
+    Refusal::new("FAILED", ErrorKind::Other, error)
 }
 
 fn refusal(error: &SyncError) -> Refusal {
-    let (code, exit_code) = match error {
-        SyncError::ReadOnly => ("READ_ONLY", 1),
-        SyncError::Seal(_) => ("FAILED", 1),
-        SyncError::Settle(SettleError::Fenced(_)) => ("FENCED", 11),
-        SyncError::Settle(SettleError::Deadline { .. }) => ("DEADLINE", 1),
-        SyncError::Settle(SettleError::Ended) => ("FAILED", 1),
-        SyncError::BelowPolicy { .. } => ("POLICY", 15),
-        SyncError::Policy(_) => ("POLICY", 13),
-        SyncError::Missing(_) => ("POLICY", 14),
+    let code = match error {
+        SyncError::ReadOnly => "READ_ONLY",
+        SyncError::Seal(_) | SyncError::Settle(SettleError::Ended) => "FAILED",
+        SyncError::Settle(SettleError::Fenced(_)) => "FENCED",
+        SyncError::Settle(SettleError::Deadline { .. }) => "DEADLINE",
+        SyncError::BelowPolicy { .. } | SyncError::Policy(_) | SyncError::Missing(_) => "POLICY",
     };
-    Refusal {
-        code,
-        text: error.to_string(),
-        exit_code,
-    }
+    Refusal::new(code, error.kind(), error)
 }

@@ -1,16 +1,15 @@
 //! Retries writes that were refused because the local disk is full, or because the backends still hold deleted data.
 //!
-//! They wait outside of the worker threads, which remain free for reads, and are repeated when space may have been
-//! freed. They wait for as long as the push moves bytes. [`WRITER_WAIT_MAX`] after that, or [`RETURN_WAIT_MAX`] for the
-//! backends, the program gets ENOSPC.
+//! A refused write is repeated when space may have been freed, for as long as the push moves bytes. If the push has
+//! moved nothing for [`WRITER_WAIT_MAX`], or the backends have freed nothing for [`RETURN_WAIT_MAX`], the write fails.
 //!
 //! Only writes wait. For any other change, the kernel locks the directory until it is answered, which would also block
 //! `ls` and `stat`.
 
-use super::waits::Wait;
+use crate::store::WRITER_WAIT_MAX;
+use futures::future::BoxFuture;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::store_api::{Store, StoreError};
-use qsfs_volume::store::WRITER_WAIT_MAX;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -21,9 +20,9 @@ const WAITING_BYTES_MAX: usize = 1 << 30;
 /// Most writes that wait at the same time, however small they are.
 const WAITING_MAX: usize = 4096;
 
-/// Repeats refused writes.
+/// Repeats writes that were refused for lack of space, within a limit on the memory of the waiting writes.
 #[derive(Clone)]
-pub(super) struct WriteRetry {
+pub struct WriteRetry {
     store: Arc<dyn Store>,
     /// One permit per byte.
     memory: Arc<Semaphore>,
@@ -32,8 +31,8 @@ pub(super) struct WriteRetry {
 /// Longest wait for the space of deleted data: the backends delete it after ten seconds, and report that.
 const RETURN_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// How long to wait for space if the operation failed for lack of it and there may soon be some.
-pub(super) fn wait_for_space<T>(outcome: &Result<T, FsError>) -> Option<Duration> {
+/// Returns how long a write that has failed for lack of space waits for it, or `None` after any other outcome.
+fn wait_for_space<T>(outcome: &Result<T, FsError>) -> Option<Duration> {
     match outcome {
         Err(FsError::Store(StoreError::NoSpace(_))) => Some(WRITER_WAIT_MAX),
         Err(FsError::Store(StoreError::SpaceReturns(_))) => Some(RETURN_WAIT_MAX),
@@ -42,20 +41,29 @@ pub(super) fn wait_for_space<T>(outcome: &Result<T, FsError>) -> Option<Duration
 }
 
 impl WriteRetry {
-    pub(super) fn new(store: Arc<dyn Store>) -> Self {
+    /// Whether a write has failed for lack of space that may soon be there.
+    pub fn is_worthwhile<T>(outcome: &Result<T, FsError>) -> bool {
+        wait_for_space(outcome).is_some()
+    }
+
+    /// Prepares to repeat writes to this store.
+    pub fn new(store: Arc<dyn Store>) -> Self {
         Self {
             store,
             memory: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
         }
     }
 
-    /// Repeats a refused write of so many bytes until it succeeds or no room is coming. Returns `None` if it is
-    /// interrupted. That happens only between two attempts, so nothing was written then.
-    pub(super) async fn repeat<T: Send + 'static>(
+    /// Repeats a refused write of `bytes` bytes until it succeeds or no room is coming. `outcome` is the result of the
+    /// first attempt.
+    ///
+    /// Each pause is passed through `interruptible`, which returns `None` if the program was interrupted. Then this
+    /// returns `None` too, and nothing was written.
+    pub async fn repeat<T: Send + 'static, P: Future<Output = Option<()>>>(
         &self,
         mut outcome: Result<T, FsError>,
         bytes: usize,
-        wait: &Wait,
+        interruptible: impl Fn(BoxFuture<'static, ()>) -> P,
         write: impl Fn() -> Result<T, FsError> + Send + Sync + 'static,
     ) -> Option<Result<T, FsError>> {
         let share = u32::try_from(bytes.max(WAITING_BYTES_MAX / WAITING_MAX)).unwrap_or(u32::MAX);
@@ -65,7 +73,7 @@ impl WriteRetry {
         let write = Arc::new(write);
         let mut last_progress = Instant::now();
         while wait_for_space(&outcome).is_some_and(|at_most| last_progress.elapsed() < at_most) {
-            wait.unless_interrupted(self.store.room_made()).await?;
+            interruptible(self.store.room_made()).await?;
             let write = Arc::clone(&write);
             let span = Span::current();
             match tokio::task::spawn_blocking(move || span.in_scope(|| write())).await {

@@ -1,0 +1,263 @@
+//! The entry point of the crate: an open volume, with everything that keeps it working.
+//!
+//! ```text
+//! open:  lock the state directory -> check kit, volume and certificate -> session (lease, recovery) -> front end
+//!        -> control socket, certificate renewal, reports, changes of the role, snapshot requests
+//! close: push what is at risk while time permits -> release the lease -> unlock the state directory
+//! ```
+
+mod contents;
+mod control_handler;
+mod frontend;
+mod options;
+mod prepare;
+mod report;
+mod write_retry;
+
+pub use frontend::{DetachError, Frontend};
+pub use options::{CloseOptions, SHUTDOWN_TIMEOUT, VolumeOptions};
+pub use write_retry::WriteRetry;
+
+use crate::backlog::WaitLimit;
+use crate::control::{Progress, server};
+use crate::error::MountError;
+use crate::session::Session;
+use crate::state::StateLock;
+use crate::store::layout::StateDir;
+use control_handler::ControlHandler;
+use frontend::NoFrontend;
+use qsfs_fs::filesystem::FileSystem;
+use qsfs_proto::renewal::Renewal;
+use report::MountReporter;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// How long a volume whose front end cannot start may push before it gives the lease back.
+const FAILED_START_PUSH: Duration = Duration::from_secs(1);
+
+/// An open volume. It must be used within a multi-threaded Tokio runtime.
+///
+/// End it with [`Self::close`]. Dropping it is like a crash: the changes stay in the state directory, and the lease
+/// expires.
+pub struct Volume {
+    session: Arc<Session>,
+    write_retry: WriteRetry,
+    dir: StateDir,
+    shutdown_timeout: Duration,
+    /// The task that changes the role and serves snapshot requests, with the guard that stops it.
+    roles: Option<(JoinHandle<()>, DropGuard)>,
+    /// Dropping the guards stops the other tasks.
+    tasks: Vec<DropGuard>,
+    _lock: StateLock,
+}
+
+/// The tasks that a volume needs when it stays open for long.
+struct Services {
+    renewal: Renewal,
+    reporter: MountReporter,
+}
+
+impl std::fmt::Debug for Volume {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Volume").field(&self.session).finish()
+    }
+}
+
+impl Volume {
+    /// Opens a volume for a program that uses the filesystem directly.
+    ///
+    /// Until it is closed, the volume renews its lease and its certificate, pushes, answers commands on its control
+    /// socket, reports to metad, and hands over or takes over, as a mount does.
+    pub async fn open(options: VolumeOptions) -> Result<Self, MountError> {
+        let (volume, _) = Self::open_with(options, async |_| Ok(NoFrontend)).await?;
+        Ok(volume)
+    }
+
+    /// As [`Self::open`], with a front end. `start` gets the filesystem when it is recovered, and starts the front end.
+    pub async fn open_with<F: Frontend>(
+        options: VolumeOptions,
+        start: impl AsyncFnOnce(Arc<FileSystem>) -> Result<F, MountError>,
+    ) -> Result<(Self, Arc<F>), MountError> {
+        // The rates are set first, because recovery already fetches data.
+        options.limits.set_rates();
+        let (mut volume, services) = Self::recover(&options).await?;
+        volume.session.change_limits(&options.limits);
+        let started = start(Arc::clone(volume.filesystem())).await;
+        let served = started.map(Arc::new).and_then(|frontend| {
+            volume.serve(services, frontend.clone(), &options.stop_serving)?;
+            Ok(frontend)
+        });
+        match served {
+            Ok(frontend) => Ok((volume, frontend)),
+            Err(error) => {
+                // The session logs a failed push, and the first error says more.
+                let _ = volume
+                    .session
+                    .end(Instant::now() + FAILED_START_PUSH, &|_| {})
+                    .await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Opens a volume for one command, such as a check. The volume renews its lease and pushes, but it has no control
+    /// socket, sends no reports and keeps its role.
+    pub async fn open_for_command(options: VolumeOptions) -> Result<Self, MountError> {
+        let (volume, _) = Self::recover(&options).await?;
+        Ok(volume)
+    }
+
+    async fn recover(options: &VolumeOptions) -> Result<(Self, Services), MountError> {
+        let (dir, lock) = prepare::lock_state(options).await?;
+        let (parts, services) = prepare::prepare(options, &dir).await?;
+        // The future is large, and would make the futures of all callers large too.
+        let session = Box::pin(Session::begin_with(parts, options.tail)).await?;
+        let volume = Self {
+            write_retry: WriteRetry::new(Arc::clone(session.filesystem.store())),
+            session: Arc::new(session),
+            dir,
+            shutdown_timeout: options.shutdown_timeout,
+            roles: None,
+            tasks: Vec::new(),
+            _lock: lock,
+        };
+        Ok((volume, services))
+    }
+
+    fn serve(
+        &mut self,
+        services: Services,
+        frontend: Arc<dyn Frontend>,
+        stop: &CancellationToken,
+    ) -> Result<(), MountError> {
+        let path = self.control_socket();
+        let listener = server::bind(&path).map_err(|error| MountError::StateFile {
+            step: "bind the control socket",
+            path,
+            reason: error.to_string(),
+        })?;
+        let serving = stop.child_token();
+        let handler = ControlHandler {
+            session: Arc::clone(&self.session),
+            frontend: Arc::clone(&frontend),
+        };
+        tokio::spawn(server::serve(listener, Arc::new(handler), serving.clone()));
+        let reporting = services.reporter.run(Arc::clone(&self.session));
+        tokio::spawn(serving.clone().run_until_cancelled_owned(reporting));
+        // The last push may outlast the certificate, so `stop` does not end the renewal.
+        let renewing = CancellationToken::new();
+        tokio::spawn(services.renewal.run(|_| {}, renewing.clone()));
+        self.tasks = vec![serving.drop_guard(), renewing.drop_guard()];
+
+        let changing = stop.child_token();
+        let roles = follow_requests(Arc::clone(&self.session), frontend, changing.clone());
+        self.roles = Some((tokio::spawn(roles), changing.drop_guard()));
+        Ok(())
+    }
+
+    /// Returns the filesystem. Its methods block, and file contents are better read and written with
+    /// [`Self::read_at`] and [`Self::write_at`].
+    pub fn filesystem(&self) -> &Arc<FileSystem> {
+        &self.session.filesystem
+    }
+
+    /// Returns the session, which offers what the commands do: sync, snapshots, quotas and reports.
+    pub fn session(&self) -> &Session {
+        &self.session
+    }
+
+    /// Returns the path of the control socket.
+    pub fn control_socket(&self) -> PathBuf {
+        self.dir.control_socket()
+    }
+
+    /// Waits until no handover or takeover is in progress, and begins no further one. A front end calls this before it
+    /// stops.
+    pub async fn keep_role(&mut self) {
+        if let Some((task, stop)) = self.roles.take() {
+            drop(stop);
+            if let Err(error) = task.await {
+                tracing::error!(%error, "the task that changes the role of this mount has failed");
+            }
+        }
+    }
+
+    /// Pushes all changes and releases the lease. After an error, what is not pushed stays in the state directory, and
+    /// is pushed when the volume is opened there again.
+    pub async fn close(self) -> Result<(), MountError> {
+        let limit = WaitLimit::NoProgressFor(self.shutdown_timeout);
+        self.close_with(CloseOptions::new(limit)).await
+    }
+
+    /// As [`Self::close`], with other limits.
+    pub async fn close_with(mut self, options: CloseOptions) -> Result<(), MountError> {
+        self.keep_role().await;
+        let session = &self.session;
+        let progress = |step: Progress| {
+            if let Some(on_progress) = &options.on_progress {
+                on_progress(step);
+            }
+        };
+        let ending = async {
+            tokio::select! {
+                ended = session.end_within(options.limit, &progress) => ended,
+                () = options.abort.cancelled() => {
+                    tracing::warn!("asked again to stop: the push is aborted");
+                    session.end(Instant::now(), &progress).await
+                }
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            ended = ending => ended,
+            error = self.until_overdue(&options) => Err(error),
+        };
+        if !self.tasks.is_empty() {
+            self.tasks.clear();
+            let _ = std::fs::remove_file(self.control_socket());
+        }
+        outcome
+    }
+
+    /// Completes when the limit of the last push and the grace after it are over.
+    async fn until_overdue(&self, options: &CloseOptions) -> MountError {
+        let Some(grace) = options.grace else {
+            return std::future::pending().await;
+        };
+        let begun = Instant::now();
+        let backlog = self.session.local().backlog();
+        let deadline = || options.limit.deadline(backlog.progressed(begun)) + grace;
+        while Instant::now() < deadline() {
+            tokio::time::sleep_until(deadline().into()).await;
+        }
+        MountError::StateFile {
+            step: "shut down the mount with state directory",
+            path: self.dir.root().to_owned(),
+            reason: format!(
+                "the local store or the cluster did not finish within {} s; data that is not pushed remains there and \
+                 is pushed by the next mount",
+                self.shutdown_timeout.as_secs()
+            ),
+        }
+    }
+}
+
+/// Carries out the handovers, takeovers and snapshots that are due or requested through metad.
+async fn follow_requests(
+    session: Arc<Session>,
+    frontend: Arc<dyn Frontend>,
+    stop: CancellationToken,
+) {
+    let flush = || {
+        if let Err(error) = frontend.flush() {
+            tracing::warn!(%error, "changes through mappings may miss a handover or a snapshot");
+        }
+    };
+    tokio::join!(
+        session.change_roles(flush, &stop),
+        stop.run_until_cancelled(session.serve_snapshot_requests(flush))
+    );
+}

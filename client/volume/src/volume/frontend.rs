@@ -1,0 +1,46 @@
+//! What a volume needs from the front end through which programs use it.
+
+use std::error::Error;
+use std::io;
+use std::path::Path;
+
+/// A way for programs to reach the files of a volume, such as a FUSE mount. All methods may block.
+///
+/// The defaults suit a front end that caches nothing. A front end that caches the names or attributes of a follower
+/// keeps them for [`crate::session::FOLLOWER_CACHE_MAX`] at most.
+pub trait Frontend: Send + Sync + 'static {
+    /// Returns the directory at which programs see the volume, if there is one.
+    fn mount_point(&self) -> Option<&Path> {
+        None
+    }
+
+    /// Writes the changes that the front end holds back to the filesystem, and drops the file contents that it caches.
+    /// Returns the number of files. The volume calls this before a handover, a requested snapshot and an eviction.
+    fn flush(&self) -> io::Result<usize> {
+        Ok(0)
+    }
+
+    /// Stops serving programs, because `qsfs umount` has asked for that. The front end then closes the volume.
+    fn detach(&self) -> Result<(), DetachError> {
+        Err(DetachError::Failed(
+            "the volume is open in a program, not mounted; stop that program".into(),
+        ))
+    }
+}
+
+/// Why a front end goes on serving programs.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DetachError {
+    /// A program still uses the volume. A later attempt may succeed.
+    #[error(transparent)]
+    Busy(Box<dyn Error + Send + Sync>),
+    /// The front end cannot stop.
+    #[error(transparent)]
+    Failed(Box<dyn Error + Send + Sync>),
+}
+
+/// The front end of a program that uses the filesystem directly.
+pub(super) struct NoFrontend;
+
+impl Frontend for NoFrontend {}

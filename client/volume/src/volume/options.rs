@@ -1,0 +1,106 @@
+//! The options of opening and closing a volume.
+
+use crate::backlog::WaitLimit;
+use crate::control::{LimitsChange, Progress};
+use crate::tail::TailOptions;
+use qsfs_proto::context::Context;
+use qsfs_zstor::id::VolumeName;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// The default of [`VolumeOptions::shutdown_timeout`]. systemd kills a service that takes longer than 90 s to stop.
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Which volume to open, and how.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct VolumeOptions {
+    /// The name of the volume.
+    pub volume: VolumeName,
+    /// The directory of the local store, the namespace and the control socket.
+    pub state_dir: PathBuf,
+    /// The cluster and the identity of this client. If `None`, they are taken from the recovery kit.
+    pub context: Option<Context>,
+    /// The file that `context` was read from. A renewed certificate is written there, or, if this is `None`, to the
+    /// copy of the recovery kit in the state directory.
+    pub cluster_file: Option<PathBuf>,
+    /// The recovery kit. It is needed only when a state directory is used for the first time.
+    pub kit: Option<PathBuf>,
+    /// Whether to take the volume over even if another writer holds the lease.
+    pub takeover: bool,
+    /// Whether to open the volume read-only, as a follower.
+    pub read_only: bool,
+    /// A snapshot to show instead of the present state. It needs `read_only`.
+    pub snapshot: Option<String>,
+    /// Whether to leave out the hidden entry `.snapshots` of directories.
+    pub hide_snapshots: bool,
+    /// The options for the tail and for failover.
+    pub tail: TailOptions,
+    /// The most bytes of local datafiles. If `None`, a default applies.
+    pub cache_limit_bytes: Option<u64>,
+    /// The limits of rates and of data at risk that differ from the defaults.
+    pub limits: LimitsChange,
+    /// How long [`super::Volume::close`] waits for a push that makes no progress.
+    pub shutdown_timeout: Duration,
+    /// Cancelling this token ends the control socket, the reports and the changes of the role, before the volume is
+    /// closed.
+    pub stop_serving: CancellationToken,
+}
+
+impl std::fmt::Debug for VolumeOptions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("VolumeOptions")
+            .field("volume", &self.volume)
+            .field("state_dir", &self.state_dir)
+            .finish_non_exhaustive()
+    }
+}
+
+impl VolumeOptions {
+    /// Returns the options of a writer that has the default settings.
+    pub fn new(volume: VolumeName, state_dir: impl Into<PathBuf>) -> Self {
+        Self {
+            volume,
+            state_dir: state_dir.into(),
+            context: None,
+            cluster_file: None,
+            kit: None,
+            takeover: false,
+            read_only: false,
+            snapshot: None,
+            hide_snapshots: false,
+            tail: TailOptions::default(),
+            cache_limit_bytes: None,
+            limits: LimitsChange::default(),
+            shutdown_timeout: SHUTDOWN_TIMEOUT,
+            stop_serving: CancellationToken::new(),
+        }
+    }
+}
+
+/// How long the last push of a volume may take, and who watches it.
+#[non_exhaustive]
+pub struct CloseOptions {
+    /// When the push is given up. What is not pushed then stays in the state directory.
+    pub limit: WaitLimit,
+    /// How long the local disk and metad may take after the limit. If `None`, only their own deadlines apply.
+    pub grace: Option<Duration>,
+    /// Cancelling this token gives the push up at once.
+    pub abort: CancellationToken,
+    /// Receives the progress of the push.
+    pub on_progress: Option<Arc<dyn Fn(Progress) + Send + Sync>>,
+}
+
+impl CloseOptions {
+    /// Returns options with this limit and nothing else.
+    pub fn new(limit: WaitLimit) -> Self {
+        Self {
+            limit,
+            grace: None,
+            abort: CancellationToken::new(),
+            on_progress: None,
+        }
+    }
+}
