@@ -23,7 +23,7 @@ mod mount;
 mod quotas;
 mod reencoded;
 mod renewal;
-mod roles;
+mod role;
 mod snapshot_requests;
 mod snapshot_schedule;
 mod snapshots;
@@ -55,19 +55,22 @@ use crate::store::layout::StateDir;
 use crate::store::{LocalStore, StoreEvents, StoreSettings};
 use crate::tail::TailOptions;
 use crate::volume_store::VolumeStore;
+use event_loop::EventLoop;
 use follower::{Follower, FollowerAge};
 use inputs::MountInputs;
 use mount::{Mount, report_gap};
 use parking_lot::Mutex;
 use qsfs_disk::media::Media;
-use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions};
+use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions, FsError};
+use qsfs_fs::namespace::Namespace;
 use qsfs_fs::store_api::Store;
 use qsfs_link::scheduler;
 use qsfs_proto::api::{Volume, VolumeSettings};
 use qsfs_zstor::id::{ClientId, Epoch};
 use qsfs_zstor::key::VolumeKey;
 use renewal::KeptLease;
-use roles::RoleTasks;
+use role::owner::RoleOwner;
+use role::{RoleEvent, RoleSettings};
 pub(crate) use snapshots::reported_reads;
 pub use snapshots::snapshot_error;
 use std::path::PathBuf;
@@ -76,6 +79,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use stranded::StrandedReporter;
 pub use sync::SyncError;
+use task::SessionTask;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use view::VolumeView;
@@ -120,7 +124,7 @@ pub struct SessionParts {
     pub hide_snapshots: bool,
 }
 
-/// See the module.
+/// A recovered volume with its lease and its tasks. Front ends get one from [`crate::Volume`].
 pub struct Session {
     /// The filesystem to mount.
     pub filesystem: Arc<FileSystem>,
@@ -137,14 +141,14 @@ pub struct Session {
     holder_id: ClientId,
     client_file: Arc<Mutex<ClientFile>>,
     options: TailOptions,
-    /// Set while this is the writer.
-    kept: Mutex<Option<KeptLease>>,
+    /// Owns the root directory if this session creates it.
+    founder: Caller,
     follower: Arc<tokio::sync::Mutex<Follower>>,
     age: watch::Sender<FollowerAge>,
     /// Why the last takeover has failed, until the volume has a writer again.
     takeover_failure: Mutex<Option<String>>,
     views: watch::Sender<VolumeView>,
-    running: Mutex<RoleTasks>,
+    event_loop: Mutex<Option<SessionTask<StoreEvents>>>,
     /// Ends the task that reads the views.
     tasks: CancellationToken,
     /// Held while the key is replaced.
@@ -218,30 +222,51 @@ impl Session {
         let inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
         let view = inputs.view.clone();
         let (session, events) = Self::assemble(&parts, options, inputs, id, lease.as_ref())?;
-        let mount = &session.mount;
-        // Operations after a gap cannot be read, and must not be overwritten.
-        match (&kept, &mount.gap) {
-            (Some(kept), None) => {
-                session.start_pushing(kept, &view).await?;
-                mount
-                    .checkpoint_wanted
-                    .store(must_close_gap(&session.recovery), Ordering::Release);
-                tokio::task::block_in_place(|| session.filesystem.start_writing(parts.founder))?;
-            }
-            (Some(kept), Some(_)) => kept.renewal.attach(Arc::clone(mount), None),
-            (None, None) => {
-                let mut age = session.age.subscribe();
-                session.start_following();
-                let _ = tokio::time::timeout(FIRST_LOOK_MAX, age.changed()).await;
-            }
-            (None, Some(_)) => {}
-        }
-        *session.kept.lock() = kept.map(KeptLease::confirmed);
+        session.take_first_role(kept, &view).await?;
         session.start_event_loop(events);
         session.watch_volume(parts.snapshot.is_some());
         let reporting = Arc::clone(&session.stranded).run();
         tokio::spawn(session.tasks.clone().run_until_cancelled_owned(reporting));
         Ok(session)
+    }
+
+    async fn take_first_role(
+        &self,
+        kept: Option<KeptLease>,
+        view: &VolumeView,
+    ) -> Result<(), MountError> {
+        let has_gap = self.mount.gap.is_some();
+        let Some(kept) = kept else {
+            let mut age = self.age.subscribe();
+            self.change_role(RoleEvent::NoLease, view).await?;
+            if !has_gap {
+                let _ = tokio::time::timeout(FIRST_LOOK_MAX, age.changed()).await;
+            }
+            return Ok(());
+        };
+        self.lease_acquired(kept, view).await?;
+        if !has_gap {
+            self.change_role(RoleEvent::Prepared, view).await?;
+            let wanted = must_close_gap(&self.recovery);
+            self.mount
+                .checkpoint_wanted
+                .store(wanted, Ordering::Release);
+            // No front end has cached anything yet.
+            self.change_role(RoleEvent::CachesExpired, view).await?;
+        }
+        self.mount.role.confirm_lease();
+        Ok(())
+    }
+
+    fn start_event_loop(&self, events: StoreEvents) {
+        let event_loop = EventLoop::new(&self.mount, &self.context, events);
+        *self.event_loop.lock() = Some(SessionTask::spawn(|cancelled| event_loop.run(cancelled)));
+    }
+
+    /// Stops the event loop, after the jobs that it has begun.
+    async fn stop_event_loop(&self) -> Option<StoreEvents> {
+        let task = self.event_loop.lock().take();
+        task?.stop().await
     }
 
     /// Makes a session that is read-only and runs nothing yet.
@@ -296,20 +321,7 @@ impl Session {
             .filter(|gap| !gap.known_here)
             .map(|gap| report_gap(gap, &namespace));
         let follower = Follower::new(&context, &fetcher, &namespace, volume.head.datafile);
-        let shown = FileSystemOptions {
-            read_only: true,
-            control_socket: Some(parts.dir.control_socket()),
-            hide_snapshots: parts.hide_snapshots || parts.snapshot.is_some(),
-        };
-        let filesystem = Arc::new(FileSystem::new(
-            namespace,
-            Arc::clone(&store) as Arc<dyn Store>,
-            shown,
-            parts.founder,
-        )?);
-        if options.standby {
-            filesystem.set_standby();
-        }
+        let filesystem = read_only_filesystem(parts, options, namespace, store.clone())?;
         let compaction = Compaction::new(filesystem.clone(), store.clone(), committed.clone());
         let mount = Arc::new(Mount {
             compaction,
@@ -320,7 +332,10 @@ impl Session {
             filesystem: Arc::clone(&filesystem),
             cache,
             committed,
-            pusher: Mutex::default(),
+            role: RoleOwner::new(RoleSettings {
+                standby: options.standby,
+                has_gap: gap.is_some(),
+            }),
             tail: Arc::clone(&store.tail),
             lost: Mutex::default(),
             gap,
@@ -339,7 +354,7 @@ impl Session {
             holder_id,
             client_file: Arc::new(parts.client_file.clone().into()),
             options,
-            kept: Mutex::default(),
+            founder: parts.founder,
             follower: Arc::new(follower.into()),
             age: watch::Sender::new(FollowerAge {
                 current_at: view.asked,
@@ -347,7 +362,7 @@ impl Session {
             }),
             takeover_failure: Mutex::default(),
             views: watch::Sender::new(view),
-            running: Mutex::default(),
+            event_loop: Mutex::default(),
             tasks: CancellationToken::new(),
             rotating: tokio::sync::Mutex::default(),
         };
@@ -356,7 +371,7 @@ impl Session {
 
     /// The lease, while this is the writer.
     fn lease(&self) -> Option<HeldLease> {
-        self.kept.lock().as_ref().map(|kept| kept.lease.clone())
+        self.mount.role.lease()
     }
 
     /// The epoch held; for a follower, that of the volume.
@@ -381,12 +396,7 @@ impl Session {
 
     /// Completes when another writer took over and all writes are stopped.
     pub async fn fenced(&self) -> Epoch {
-        let renewal = self
-            .kept
-            .lock()
-            .as_ref()
-            .map(|kept| Arc::clone(&kept.renewal));
-        match renewal {
+        match self.mount.role.renewal() {
             Some(renewal) => renewal.until_fenced().await,
             None => std::future::pending().await,
         }
@@ -485,7 +495,7 @@ impl Session {
         let release = async {
             if let Some(epoch) = self.local().fenced() {
                 self.set_aside(epoch);
-            } else if let Some(lease) = &self.lease() {
+            } else if let Some(lease) = &self.mount.role.acquired_lease() {
                 lease::release(self.context.cluster.as_ref(), lease).await;
             }
         };
@@ -496,11 +506,7 @@ impl Session {
     /// Stops all tasks without pushing.
     pub async fn stop(&self) {
         self.tasks.cancel();
-        if let Some(kept) = &*self.kept.lock() {
-            kept.stop_renewing();
-        }
-        self.stop_following().await;
-        self.stop_pushing(false).await;
+        self.stop_role().await;
         let local = Arc::clone(self.local());
         let filesystem = Arc::clone(&self.filesystem);
         let stopped = tokio::task::spawn_blocking(move || {
@@ -543,9 +549,27 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.tasks.cancel();
-        *self.running.lock() = RoleTasks::default();
+        self.mount.role.abandon();
         self.store.local().stop();
     }
+}
+
+fn read_only_filesystem(
+    parts: &SessionParts,
+    options: TailOptions,
+    namespace: Arc<Namespace>,
+    store: Arc<dyn Store>,
+) -> Result<Arc<FileSystem>, FsError> {
+    let shown = FileSystemOptions {
+        read_only: true,
+        control_socket: Some(parts.dir.control_socket()),
+        hide_snapshots: parts.hide_snapshots || parts.snapshot.is_some(),
+    };
+    let filesystem = FileSystem::new(namespace, store, shown, parts.founder)?;
+    if options.standby {
+        filesystem.set_standby();
+    }
+    Ok(Arc::new(filesystem))
 }
 
 fn transfer_context(

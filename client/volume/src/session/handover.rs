@@ -1,4 +1,4 @@
-//! What a standby says about its readiness, and how a writer makes sure of it before it steps down.
+//! The handover of a volume: what a standby says about its readiness, and how the writer steps down.
 //!
 //! ```text
 //! request in metad -> the standby sees it, checks itself, and accepts in its report -> the writer pushes and steps down
@@ -7,18 +7,113 @@
 //! If the standby fails after that, the former writer takes the volume back ([`super::failover`]).
 
 use super::Session;
+use super::SyncError;
+use super::role::RoleEvent;
+use super::view::VolumeView;
+use crate::backlog::WaitLimit;
+use crate::error::MountError;
 use crate::lease;
-use qsfs_proto::api::FollowerReport;
+use qsfs_proto::api::{FollowerReport, MetadError};
+use qsfs_proto::clock::millis;
 use qsfs_proto::round_trip::allowance_for;
 use std::time::{Duration, Instant};
+use tokio::task::block_in_place;
+use tokio_util::sync::CancellationToken;
 
 /// Longest wait for the standby to accept on a fast network. It reports every two seconds, and a new leader of metad
 /// has no reports yet.
 const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(12);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// A handover pushes up to this many times while programs still write, so that little is left for the pause.
+const EARLY_PUSHES_MAX: usize = 3;
+/// A push that is this quick shows that little is left.
+const QUICK_PUSH: Duration = Duration::from_millis(300);
+/// The longest time for which one of the early pushes may move nothing.
+const EARLY_STALL_MAX: Duration = Duration::from_secs(600);
+/// The longest time for which the last push may move nothing. Programs cannot write during that push.
+const LAST_STALL_MAX: Duration = Duration::from_secs(20);
+
+/// Why the writer keeps the volume.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HandoverError {
+    #[error("the mount ends")]
+    MountEnds,
+    #[error("the request was withdrawn")]
+    Withdrawn,
+    #[error("the standby does not report to metad")]
+    StandbySilent,
+    #[error("the standby has not answered the request")]
+    StandbyUndecided,
+    #[error("the standby cannot take over: {problem}")]
+    StandbyUnable { problem: String },
+    #[error("metad does not say whether the standby is ready: {0}")]
+    Metad(MetadError),
+    #[error(transparent)]
+    Push(#[from] SyncError),
+    #[error(transparent)]
+    Role(#[from] MountError),
+}
 
 impl Session {
-    /// `None` if this is the writer.
+    /// Pushes everything and releases the lease, if the standby can take over.
+    pub(super) async fn hand_over(
+        &self,
+        view: &VolumeView,
+        write_back: &(impl Fn() + Sync),
+        cancelled: &CancellationToken,
+    ) -> Result<(), HandoverError> {
+        let accepted = async || {
+            let accepted = cancelled
+                .run_until_cancelled(self.until_successor_accepts())
+                .await;
+            accepted.unwrap_or(Err(HandoverError::MountEnds))
+        };
+        accepted().await?;
+        for _ in 0..EARLY_PUSHES_MAX {
+            let begun = Instant::now();
+            self.push_for_handover(EARLY_STALL_MAX, cancelled).await?;
+            if begun.elapsed() < QUICK_PUSH {
+                break;
+            }
+        }
+        // On a slow link, the pushes may have taken hours.
+        accepted().await?;
+        block_in_place(write_back);
+        // Compaction and checkpoints would add datafiles after the last push.
+        let events = self
+            .stop_event_loop()
+            .await
+            .ok_or(HandoverError::MountEnds)?;
+        let outcome = async {
+            self.change_role(RoleEvent::WritesPaused, view).await?;
+            let pushed = self.push_for_handover(LAST_STALL_MAX, cancelled).await;
+            let event = match pushed {
+                Ok(()) => RoleEvent::AllPushed,
+                Err(_) => RoleEvent::LastPushFailed,
+            };
+            self.change_role(event, view).await?;
+            pushed
+        }
+        .await;
+        self.start_event_loop(events);
+        outcome
+    }
+
+    async fn push_for_handover(
+        &self,
+        stall_max: Duration,
+        cancelled: &CancellationToken,
+    ) -> Result<(), HandoverError> {
+        let mut views = self.views.subscribe();
+        let pushing = self.sync_within(WaitLimit::NoProgressFor(stall_max), true, &|_| {});
+        tokio::select! {
+            pushed = pushing => Ok(pushed.map(drop)?),
+            _ = views.wait_for(|view| view.successor().is_none()) => Err(HandoverError::Withdrawn),
+            () = cancelled.cancelled() => Err(HandoverError::MountEnds),
+        }
+    }
+
+    /// Returns what this session reports to metad as a follower, or `None` if it is the writer.
     pub(super) fn follower_report(&self) -> Option<FollowerReport> {
         if self.lease().is_some() {
             return None;
@@ -40,32 +135,32 @@ impl Session {
             client: self.holder_id.to_string(),
             holder: lease::holder(),
             standby: self.options.standby,
-            age_ms: u64::try_from(age.current_at.elapsed().as_millis()).unwrap_or(u64::MAX),
+            age_ms: millis(age.current_at.elapsed()),
             accepts_handover: Some(is_asked && problem.is_empty()),
             problem,
         })
     }
 
     /// Waits until the standby that is to get the volume says that it can take over. The error says why it has not.
-    pub(super) async fn until_successor_accepts(&self) -> Result<(), String> {
+    async fn until_successor_accepts(&self) -> Result<(), HandoverError> {
         let begun = Instant::now();
         let mut allowance = Duration::ZERO;
         loop {
             let asked = Instant::now();
             let successor = self.views.borrow().successor();
-            let successor = successor.ok_or("the request was withdrawn")?.to_string();
+            let successor = successor.ok_or(HandoverError::Withdrawn)?.to_string();
             let obstacle = match self.context.cluster.followers(self.volume.id).await {
                 Ok(followers) => match followers.iter().find(|one| one.client == successor) {
-                    None => "the standby does not report to metad".to_owned(),
-                    Some(standby) if !standby.problem.is_empty() => {
-                        format!("the standby cannot take over: {}", standby.problem)
-                    }
+                    None => HandoverError::StandbySilent,
+                    Some(standby) if !standby.problem.is_empty() => HandoverError::StandbyUnable {
+                        problem: standby.problem.clone(),
+                    },
                     Some(standby) if standby.accepts_handover == Some(false) => {
-                        "the standby has not answered the request".to_owned()
+                        HandoverError::StandbyUndecided
                     }
                     Some(_) => return Ok(()),
                 },
-                Err(error) => format!("metad does not say whether the standby is ready: {error}"),
+                Err(error) => HandoverError::Metad(error),
             };
             // The calls of the standby take about as long as this one.
             allowance = allowance.max(allowance_for(asked.elapsed()));

@@ -5,6 +5,7 @@
 //! renewal share it.
 
 use super::lost::LostContents;
+use super::role::owner::RoleOwner;
 use super::snapshots::SnapshotKeeper;
 use crate::cache::Cache;
 use crate::compaction::{Compaction, CompactionError};
@@ -19,13 +20,13 @@ use qsfs_fs::filesystem::FileSystem;
 use qsfs_fs::namespace::Namespace;
 use qsfs_fs::namespace::Time;
 use qsfs_proto::api::{ClientReport, UploadReport};
-use qsfs_zstor::id::{DatafileId, Epoch, Stream, VolumeId};
+use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_util::sync::CancellationToken;
 
-/// See the module.
+/// The parts of a recovered volume that the session shares with its tasks.
 pub(super) struct Mount {
     /// For log lines.
     pub(super) volume: VolumeId,
@@ -37,8 +38,7 @@ pub(super) struct Mount {
     pub(super) committed: Arc<CommittedData>,
     pub(super) compaction: Compaction,
     pub(super) keeper: SnapshotKeeper,
-    /// `None` when the mount is read-only: it seals and pushes nothing.
-    pub(super) pusher: Mutex<Option<Pusher>>,
+    pub(super) role: RoleOwner,
     pub(super) tail: Arc<TailProgress>,
     /// File contents that exist nowhere any more.
     pub(super) lost: Mutex<LostContents>,
@@ -50,7 +50,7 @@ pub(super) struct Mount {
 
 impl Mount {
     pub(super) fn pusher(&self) -> Option<Pusher> {
-        self.pusher.lock().clone()
+        self.role.pusher()
     }
 
     fn namespace(&self) -> &Arc<Namespace> {
@@ -192,17 +192,6 @@ impl Mount {
         checkpoint::due(journal_bytes, checkpoint_bytes)
     }
 
-    /// Stops all writes: another writer took over.
-    pub(super) fn fence(&self, epoch: Epoch) {
-        self.store.fence(epoch);
-        self.filesystem.fence();
-        self.notify_pusher();
-        tracing::error!(
-            volume = %self.volume, taken_over_at = %epoch, at_risk_bytes = self.store.at_risk().bytes,
-            "another writer took this volume over; writing stops. Unmount it: what was not pushed is then kept aside, and `qsfs cache export` gets it back"
-        );
-    }
-
     /// Notes that the local state was compared with these records, of a cluster that began anew at `began_anew`.
     pub(super) fn compared(&self, began_anew: u64, records: &[EncodingRecord], lost: LostContents) {
         self.committed.replace(records);
@@ -218,10 +207,7 @@ impl Mount {
     pub(super) fn client_report(&self) -> ClientReport {
         let store = &self.store;
         let risk = store.at_risk();
-        let now = std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)
-            .unwrap_or_default();
-        let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let now_ms = qsfs_proto::clock::now_ms();
         let blocked = || self.pusher()?.status().blocked;
         let backlog = store.backlog().status();
         ClientReport {

@@ -48,9 +48,8 @@ impl KeptLease {
     }
 
     /// The session has become the writer, and releases the lease itself.
-    pub(super) const fn confirmed(mut self) -> Self {
+    pub(super) const fn confirm(&mut self) {
         self.confirmed = true;
-        self
     }
 
     pub(super) fn stop_renewing(&self) {
@@ -77,7 +76,7 @@ struct Attached {
     comparison: Option<Comparison>,
 }
 
-/// See the module.
+/// Gives the renewal of a lease its reports, and stops the session when metad refuses its epoch.
 pub(super) struct LeaseRenewal {
     cluster: Arc<dyn Cluster>,
     attached: OnceLock<Attached>,

@@ -1,0 +1,192 @@
+//! The role of a session, and the rules by which it changes. This file has no I/O; [`owner`] carries the steps out.
+//!
+//! ```text
+//!            LeaseAcquired            Prepared          CachesExpired          WritesPaused
+//! Starting ---------------> TakingOver -------> Pushing -------------> Writer <------------> HandingOver
+//!    |  NoLease                ^   |                                           LastPushFailed     |
+//!    '---------> Follower -----'   | TakeoverFailed                                               | AllPushed
+//!                   ^--------------'--------------------------------------------------------------'
+//! ```
+//!
+//! A session whose journal has a gap is `Halted` instead of taking over. `Superseded` leads from every role to
+//! `Fenced`, which is final.
+
+pub(super) mod owner;
+#[cfg(test)]
+mod tests;
+
+/// What a session is to its volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Role {
+    /// The session has recovered the volume, and runs nothing yet.
+    #[default]
+    Starting,
+    /// The session has no lease and is read-only.
+    Follower {
+        /// It has handed the volume over, and its successor has not written yet. Until then it may take the volume
+        /// back even if it is no standby, because everything that its front end has cached is still true.
+        awaits_successor: bool,
+    },
+    /// The session has acquired the lease, and checks whether it can write. It can still go back to following.
+    TakingOver { awaits_successor: bool },
+    /// The session has taken the tail over and pushes, but programs cannot write yet.
+    Pushing,
+    /// Programs can write.
+    Writer,
+    /// Writes are refused during the last push of a handover.
+    HandingOver,
+    /// The session holds the lease but stays read-only, because new operations would overwrite those after the gap in
+    /// its journal.
+    Halted,
+    /// Another writer has taken the volume over.
+    Fenced,
+}
+
+/// What has happened to a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RoleEvent {
+    /// The session begins without the lease.
+    NoLease,
+    LeaseAcquired,
+    /// The key is announced and the epoch is saved, so the tail can be taken over.
+    Prepared,
+    TakeoverFailed,
+    /// The front end no longer has sizes in its cache that it got while another client wrote.
+    CachesExpired,
+    /// The successor is ready, and little is left to push.
+    WritesPaused,
+    LastPushFailed,
+    /// The last push of a handover is committed.
+    AllPushed,
+    /// The client that got the volume has begun to write.
+    SuccessorWrites,
+    /// metad has refused the epoch of the session, because another writer has a newer one.
+    Superseded,
+}
+
+/// One part of a change of the role.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RoleStep {
+    StartFollowing,
+    StopFollowing,
+    /// Takes the tail over, makes the local store writable, and starts the push and the replication.
+    StartPushing,
+    /// Makes the local store read-only, and continues as a follower from the last commit.
+    StopPushing,
+    AcceptWrites,
+    PauseWrites,
+    ResumeWrites,
+    /// Lets the renewal of the lease report and fence a session that does not push.
+    HoldLeaseIdle,
+    /// Stops renewing the lease, and releases it without waiting for metad.
+    DropLease,
+    ReleaseLease,
+    /// Makes the local store and the filesystem refuse all changes for good.
+    RefuseWrites,
+}
+
+/// The facts about a session that never change.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RoleSettings {
+    /// The session takes over whenever the volume has no writer.
+    pub(super) standby: bool,
+    /// Operations are missing from the journal, so the later ones cannot be applied.
+    pub(super) has_gap: bool,
+}
+
+/// What the newest view of the volume says about its writer.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WriterFacts {
+    /// A handover is requested from the epoch of this session.
+    pub(super) handover_requested: bool,
+    /// A handover is requested from an earlier epoch.
+    pub(super) request_is_settled: bool,
+    /// Nobody holds the lease, or its holder has not renewed it for a while.
+    pub(super) lease_may_be_free: bool,
+}
+
+/// What a session must do about the writer of its volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Duty {
+    HandOver,
+    /// Tell `qsfs volume handover` that its request is settled.
+    EndRequest,
+    TakeOver,
+}
+
+impl Role {
+    /// Returns the role after an event, and the steps that lead there. Returns `None` if the event changes nothing in
+    /// this role. Only the first step can fail, and the role then stays as it is.
+    pub(super) fn after(
+        self,
+        event: RoleEvent,
+        settings: RoleSettings,
+    ) -> Option<(Self, Vec<RoleStep>)> {
+        use RoleStep::{
+            AcceptWrites, DropLease, HoldLeaseIdle, PauseWrites, RefuseWrites, ReleaseLease,
+            ResumeWrites, StartFollowing, StartPushing, StopFollowing, StopPushing,
+        };
+        let follower = |awaits_successor| Self::Follower { awaits_successor };
+        let taking_over = |awaits_successor| Self::TakingOver { awaits_successor };
+        // The front end of a former writer caches too much to show the changes of another one.
+        let then_follow = |mut steps: Vec<RoleStep>| {
+            steps.extend(settings.standby.then_some(StartFollowing));
+            steps
+        };
+        Some(match (self, event) {
+            (Self::Fenced, _) => return None,
+            (_, RoleEvent::Superseded) => (Self::Fenced, vec![RefuseWrites]),
+            (Self::Starting, RoleEvent::NoLease) if settings.has_gap => (follower(false), vec![]),
+            (Self::Starting, RoleEvent::NoLease) => (follower(false), vec![StartFollowing]),
+            (Self::Starting, RoleEvent::LeaseAcquired) if settings.has_gap => {
+                (Self::Halted, vec![HoldLeaseIdle])
+            }
+            (Self::Starting, RoleEvent::LeaseAcquired) => (taking_over(false), vec![]),
+            (Self::Follower { awaits_successor }, RoleEvent::LeaseAcquired)
+                if !settings.has_gap =>
+            {
+                (taking_over(awaits_successor), vec![StopFollowing])
+            }
+            (Self::Follower { .. }, RoleEvent::SuccessorWrites) => (follower(false), vec![]),
+            (Self::TakingOver { .. }, RoleEvent::Prepared) => (Self::Pushing, vec![StartPushing]),
+            (Self::TakingOver { awaits_successor }, RoleEvent::TakeoverFailed) => {
+                (follower(awaits_successor), then_follow(vec![DropLease]))
+            }
+            (Self::Pushing, RoleEvent::CachesExpired) => (Self::Writer, vec![AcceptWrites]),
+            (Self::Pushing | Self::Writer, RoleEvent::WritesPaused) => {
+                (Self::HandingOver, vec![PauseWrites])
+            }
+            (Self::HandingOver, RoleEvent::LastPushFailed) => (Self::Writer, vec![ResumeWrites]),
+            (Self::HandingOver, RoleEvent::AllPushed) => {
+                (follower(true), then_follow(vec![StopPushing, ReleaseLease]))
+            }
+            _ => return None,
+        })
+    }
+
+    /// Whether the session is, or was until it was fenced, the writer of the volume as far as metad is concerned.
+    pub(super) const fn holds_lease(self) -> bool {
+        match self {
+            Self::Starting | Self::Follower { .. } | Self::TakingOver { .. } => false,
+            Self::Pushing | Self::Writer | Self::HandingOver | Self::Halted | Self::Fenced => true,
+        }
+    }
+
+    /// Returns what a session in this role must do next.
+    pub(super) const fn duty(self, facts: WriterFacts, settings: RoleSettings) -> Option<Duty> {
+        match self {
+            Self::Pushing | Self::Writer | Self::Halted if facts.handover_requested => {
+                Some(Duty::HandOver)
+            }
+            Self::Pushing | Self::Writer | Self::Halted if facts.request_is_settled => {
+                Some(Duty::EndRequest)
+            }
+            Self::Follower { awaits_successor }
+                if facts.lease_may_be_free && (settings.standby || awaits_successor) =>
+            {
+                Some(Duty::TakeOver)
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! The owner of a session's role. Every change of the role, and of the lease and the tasks that belong to it, happens
+//! in this file.
+
+use super::{Duty, Role, RoleEvent, RoleSettings, RoleStep, WriterFacts};
+use crate::error::MountError;
+use crate::lease::{self, HeldLease};
+use crate::push::Pusher;
+use crate::session::comparison::Comparison;
+use crate::session::follower::{self, Follower};
+use crate::session::inventory::Inventory;
+use crate::session::mount::Mount;
+use crate::session::renewal::{KeptLease, LeaseRenewal};
+use crate::session::task::SessionTask;
+use crate::session::view::VolumeView;
+use crate::session::{Session, keys, reencoded, verification};
+use crate::tail::replicator::Replicator;
+use parking_lot::Mutex;
+use qsfs_fs::filesystem::Caller;
+use qsfs_fs::namespace::Time;
+use qsfs_tail::reader::MayDiscard;
+use qsfs_zstor::id::{DatafileId, Epoch};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::block_in_place;
+use tokio_util::sync::CancellationToken;
+
+/// The longest wait for metad to drop the segments of a tail that is committed. Otherwise the next writer drops them.
+const FINISH_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Holds the role of a session, with everything that exists only in some roles.
+pub(in crate::session) struct RoleOwner {
+    settings: RoleSettings,
+    state: Mutex<RoleState>,
+}
+
+#[derive(Default)]
+struct RoleState {
+    role: Role,
+    lease: Option<KeptLease>,
+    /// Stays set after the session has stopped, so that its report still shows the head.
+    pusher: Option<Pusher>,
+    following: Option<SessionTask<Option<()>>>,
+    pushing: Option<PushTasks>,
+    /// The head at which the session has last handed the volume over.
+    handed_over_at: DatafileId,
+}
+
+/// The tasks of a session that pushes.
+struct PushTasks {
+    push: SessionTask<()>,
+    replicator: SessionTask<Replicator>,
+    /// Keeps the records of metad and the saved records in agreement.
+    records: SessionTask<Option<((), ())>>,
+}
+
+impl RoleOwner {
+    pub(in crate::session) fn new(settings: RoleSettings) -> Self {
+        Self {
+            settings,
+            state: Mutex::default(),
+        }
+    }
+
+    pub(in crate::session) fn get(&self) -> Role {
+        self.state.lock().role
+    }
+
+    pub(in crate::session) fn duty(&self, facts: WriterFacts) -> Option<Duty> {
+        self.get().duty(facts, self.settings)
+    }
+
+    /// Returns the lease, unless the session is a follower or is still taking over.
+    pub(in crate::session) fn lease(&self) -> Option<HeldLease> {
+        self.acquired_lease().filter(|_| self.get().holds_lease())
+    }
+
+    /// Returns the lease, also during a takeover.
+    pub(in crate::session) fn acquired_lease(&self) -> Option<HeldLease> {
+        Some(self.state.lock().lease.as_ref()?.lease.clone())
+    }
+
+    pub(in crate::session) fn renewal(&self) -> Option<Arc<LeaseRenewal>> {
+        Some(Arc::clone(&self.state.lock().lease.as_ref()?.renewal))
+    }
+
+    /// Returns the push queue, unless the session is read-only.
+    pub(in crate::session) fn pusher(&self) -> Option<Pusher> {
+        self.state.lock().pusher.clone()
+    }
+
+    pub(in crate::session) fn handed_over_at(&self) -> DatafileId {
+        self.state.lock().handed_over_at
+    }
+
+    /// Notes that the session has begun as the writer, so that the lease is released only by an orderly end.
+    pub(in crate::session) fn confirm_lease(&self) {
+        if let Some(kept) = &mut self.state.lock().lease {
+            kept.confirm();
+        }
+    }
+
+    /// Ends the tasks and the renewal of the lease, without waiting. Both refer to the mount that holds this owner.
+    pub(in crate::session) fn abandon(&self) {
+        let state = std::mem::take(&mut *self.state.lock());
+        drop(state);
+    }
+
+    /// Enters a role, unless the session was fenced while the steps to that role were carried out.
+    fn enter(&self, role: Role) {
+        let mut state = self.state.lock();
+        if state.role != Role::Fenced {
+            state.role = role;
+        }
+    }
+}
+
+impl Mount {
+    /// Stops all writes at once, because another writer has taken over at this epoch. Unlike the other changes of the
+    /// role, this one does not wait for a change that is in progress.
+    pub(in crate::session) fn fence(&self, epoch: Epoch) {
+        let Some((role, steps)) = self
+            .role
+            .get()
+            .after(RoleEvent::Superseded, self.role.settings)
+        else {
+            return;
+        };
+        debug_assert_eq!(steps, [RoleStep::RefuseWrites]);
+        self.store.fence(epoch);
+        self.filesystem.fence();
+        self.role.enter(role);
+        self.notify_pusher();
+        tracing::error!(
+            volume = %self.volume, taken_over_at = %epoch, at_risk_bytes = self.store.at_risk().bytes,
+            "another writer took this volume over; writing stops. Unmount it: what was not pushed is then kept aside, \
+             and `qsfs cache export` gets it back"
+        );
+    }
+}
+
+impl Session {
+    fn role_state(&self) -> parking_lot::MutexGuard<'_, RoleState> {
+        self.mount.role.state.lock()
+    }
+
+    /// Changes the role because the session has acquired this lease.
+    pub(in crate::session) async fn lease_acquired(
+        &self,
+        kept: KeptLease,
+        view: &VolumeView,
+    ) -> Result<(), MountError> {
+        self.role_state().lease = Some(kept);
+        self.change_role(RoleEvent::LeaseAcquired, view).await
+    }
+
+    /// Changes the role as the event demands. Only one task may call this. For [`RoleEvent::Prepared`], `view` must
+    /// have been read under the new lease.
+    pub(in crate::session) async fn change_role(
+        &self,
+        event: RoleEvent,
+        view: &VolumeView,
+    ) -> Result<(), MountError> {
+        let owner = &self.mount.role;
+        if let Some((role, steps)) = owner.get().after(event, owner.settings) {
+            for step in steps {
+                self.carry_out(step, view).await?;
+            }
+            owner.enter(role);
+        }
+        Ok(())
+    }
+
+    async fn carry_out(&self, step: RoleStep, view: &VolumeView) -> Result<(), MountError> {
+        match step {
+            RoleStep::StartFollowing => self.start_following(),
+            RoleStep::StopFollowing => self.stop_following().await,
+            RoleStep::StartPushing => self.start_pushing(view).await?,
+            RoleStep::StopPushing => self.step_down().await,
+            RoleStep::AcceptWrites => {
+                let founder = Caller {
+                    now: Time::now(),
+                    ..self.founder
+                };
+                block_in_place(|| self.filesystem.start_writing(founder))?;
+            }
+            RoleStep::PauseWrites => block_in_place(|| self.filesystem.stop_writing()),
+            RoleStep::ResumeWrites => self.filesystem.resume_writing(),
+            RoleStep::HoldLeaseIdle => self.attach_to_lease(None),
+            RoleStep::DropLease => self.role_state().lease = None,
+            RoleStep::ReleaseLease => {
+                let lease = self
+                    .role_state()
+                    .lease
+                    .take()
+                    .map(|kept| kept.lease.clone());
+                if let Some(lease) = lease {
+                    lease::release(self.context.cluster.as_ref(), &lease).await;
+                }
+            }
+            RoleStep::RefuseWrites => {
+                unreachable!("`Mount::fence` handles the only event that has this step")
+            }
+        }
+        Ok(())
+    }
+
+    fn attach_to_lease(&self, comparison: Option<Comparison>) {
+        if let Some(renewal) = self.mount.role.renewal() {
+            renewal.attach(Arc::clone(&self.mount), comparison);
+        }
+    }
+
+    /// Stops the renewal of the lease and all tasks of the role, without pushing.
+    pub(in crate::session) async fn stop_role(&self) {
+        if let Some(kept) = &self.role_state().lease {
+            kept.stop_renewing();
+        }
+        self.stop_following().await;
+        self.stop_pushing(false).await;
+    }
+
+    fn start_following(&self) {
+        // A follower has nothing that an `fsync` could wait for.
+        self.store.tail.with(|tail| tail.durable = u64::MAX);
+        let following = follower::run(
+            Arc::clone(&self.follower),
+            self.views.subscribe(),
+            self.age.clone(),
+        );
+        self.role_state().following = Some(SessionTask::spawn(|cancelled| {
+            cancelled.run_until_cancelled_owned(following)
+        }));
+    }
+
+    pub(crate) async fn stop_following(&self) {
+        let task = self.role_state().following.take();
+        if let Some(task) = task {
+            task.stop().await;
+        }
+    }
+
+    /// Reads the newest state of a read-only session once.
+    pub(crate) async fn follow_now(&self) -> Result<(), MountError> {
+        let view = VolumeView::read(self.context.cluster.as_ref(), self.volume.id).await?;
+        self.follower.lock().await.look(&view).await
+    }
+
+    async fn start_pushing(&self, view: &VolumeView) -> Result<(), MountError> {
+        let context = &self.context;
+        let mount = &self.mount;
+        let namespace = self.filesystem.namespace();
+        let epoch = self.epoch();
+        let may_discard = match self.options {
+            options if options.discard_unreadable => MayDiscard::Everything,
+            // Only a person may decide to lose data.
+            options if options.standby => MayDiscard::Nothing,
+            _ => MayDiscard::NotRequired,
+        };
+        let log = self
+            .follower
+            .lock()
+            .await
+            .take_over(view, (self.client, epoch), may_discard)
+            .await?;
+        let inventory = Inventory {
+            context: context.clone(),
+            mount: Arc::clone(mount),
+            epoch,
+        };
+        let below_policy = inventory.begin().await?;
+        let cancelled = CancellationToken::new();
+        let (pusher, push) = Pusher::start_after(
+            context.clone(),
+            view.volume.head,
+            below_policy,
+            Arc::clone(&mount.committed),
+            cancelled.clone(),
+        );
+        self.role_state().pusher = Some(pusher.clone());
+        let replicator = Replicator::new(
+            context,
+            namespace,
+            pusher.clone(),
+            &self.store.tail,
+            self.options,
+            log,
+        );
+        let records = futures::future::join(
+            verification::run(context.clone(), Arc::clone(mount)),
+            reencoded::run(context.clone(), Arc::clone(mount)),
+        );
+        let tasks = PushTasks {
+            push: SessionTask::new(push, cancelled),
+            replicator: SessionTask::spawn(|cancelled| replicator.run(cancelled)),
+            records: SessionTask::spawn(|cancelled| cancelled.run_until_cancelled_owned(records)),
+        };
+        self.role_state().pushing = Some(tasks);
+        let comparison = Comparison {
+            context: context.clone(),
+            holder_id: self.holder_id,
+            tasks: self.tasks.clone(),
+            client_file: Arc::clone(&self.client_file),
+            mount: Arc::clone(mount),
+            pusher,
+        };
+        self.attach_to_lease(Some(comparison));
+        keys::send_label_secret(context, &self.tasks);
+        Ok(())
+    }
+
+    /// Stops the push and the replication. If `finish` is set, what is committed is dropped from the tail.
+    pub(in crate::session) async fn stop_pushing(&self, finish: bool) {
+        let Some(tasks) = self.role_state().pushing.take() else {
+            return;
+        };
+        tasks.push.stop().await;
+        tasks.records.stop().await;
+        if let Some(replicator) = tasks.replicator.stop().await
+            && finish
+        {
+            let _ = tokio::time::timeout(FINISH_WAIT_MAX, replicator.finish()).await;
+        }
+    }
+
+    /// Ends the push when everything is committed, and prepares to follow from the last commit.
+    async fn step_down(&self) {
+        let store = self.local();
+        store.set_read_only();
+        self.stop_pushing(true).await;
+        self.store.tail.with(|tail| tail.durable = u64::MAX);
+        let pusher = self.role_state().pusher.take();
+        let head = pusher
+            .map(|pusher| pusher.status().head.datafile)
+            .unwrap_or_default();
+        self.role_state().handed_over_at = head;
+        let problem =
+            "it has handed the volume over, and was not mounted with --standby; mount it again";
+        self.age.send_modify(|age| {
+            age.current_at = Instant::now();
+            age.problem = problem.to_owned();
+        });
+        // The next writer may use these ids again if they were released.
+        for file in store
+            .catalog()
+            .all()
+            .iter()
+            .filter(|file| file.name.id > head)
+        {
+            store.evict(file.name.id);
+        }
+        let follower = Follower::new(
+            &self.context,
+            &self.fetcher,
+            self.filesystem.namespace(),
+            head,
+        );
+        *self.follower.lock().await = follower;
+    }
+}
