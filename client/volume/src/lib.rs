@@ -25,8 +25,9 @@ pub mod state;
 pub mod store;
 pub mod stranded;
 pub mod tail;
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub mod testing;
 pub mod unpushed;
 mod volume;
 pub mod volume_store;

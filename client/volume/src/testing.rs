@@ -3,6 +3,8 @@
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+pub mod sessions;
+
 use crate::backends::{Connector, PieceStore};
 use crate::cluster::Cluster;
 use async_trait::async_trait;
@@ -29,7 +31,7 @@ use std::time::Duration;
 
 /// A fault of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub enum Trouble {
     /// Refuses all requests at once.
     Down,
     /// Refuses to store anything.
@@ -41,54 +43,54 @@ pub(crate) enum Trouble {
 }
 
 #[derive(Default)]
-pub(crate) struct World {
-    pub(crate) volume: Option<Volume>,
-    pub(crate) records: BTreeMap<DatafileId, EncodingRecord>,
-    pub(crate) reports: Vec<ShardReport>,
-    pub(crate) released: Vec<DatafileId>,
-    pub(crate) tombstones: BTreeMap<DatafileId, EncodingRecord>,
-    pub(crate) pieces: BTreeMap<(BackendId, Vec<u8>), Bytes>,
-    pub(crate) trouble: BTreeMap<BackendId, Trouble>,
-    pub(crate) backends: Vec<Backend>,
-    pub(crate) facts: Vec<BackendFacts>,
+pub struct World {
+    pub volume: Option<Volume>,
+    pub records: BTreeMap<DatafileId, EncodingRecord>,
+    pub reports: Vec<ShardReport>,
+    pub released: Vec<DatafileId>,
+    pub tombstones: BTreeMap<DatafileId, EncodingRecord>,
+    pub pieces: BTreeMap<(BackendId, Vec<u8>), Bytes>,
+    pub trouble: BTreeMap<BackendId, Trouble>,
+    pub backends: Vec<Backend>,
+    pub facts: Vec<BackendFacts>,
     /// Number of further commits that are applied but whose answers are lost.
-    pub(crate) lose_commit_answers: usize,
-    pub(crate) unreachable: bool,
-    pub(crate) refuse_commits: bool,
+    pub lose_commit_answers: usize,
+    pub unreachable: bool,
+    pub refuse_commits: bool,
     /// A datafile that a copy of the writer has committed. Any other second commit of a datafile is a bug.
-    pub(crate) committed_by_twin: Option<DatafileId>,
+    pub committed_by_twin: Option<DatafileId>,
     /// Refuses to list the records of both streams from the beginning.
-    pub(crate) refuse_full_lists: bool,
+    pub refuse_full_lists: bool,
     /// Where the last listing of meta datafiles began.
-    pub(crate) metas_listed_after: DatafileId,
-    pub(crate) commits: usize,
-    pub(crate) began_anew: u64,
-    pub(crate) tail: VolumeTail,
-    pub(crate) followers: Vec<FollowerReport>,
-    pub(crate) replicas: BTreeMap<BackendId, ReplicaStore>,
+    pub metas_listed_after: DatafileId,
+    pub commits: usize,
+    pub began_anew: u64,
+    pub tail: VolumeTail,
+    pub followers: Vec<FollowerReport>,
+    pub replicas: BTreeMap<BackendId, ReplicaStore>,
 }
 
 /// The volume's records in metad at the time of a backup.
-pub(crate) struct Backup {
+pub struct Backup {
     volume: Option<Volume>,
     records: BTreeMap<DatafileId, EncodingRecord>,
 }
 
 /// Implements metad and all backends.
 #[derive(Clone)]
-pub(crate) struct FakeCluster(pub(crate) Arc<Mutex<World>>);
+pub struct FakeCluster(pub Arc<Mutex<World>>);
 
-pub(crate) const KEY: [u8; 32] = [0x5a; 32];
+pub const KEY: [u8; 32] = [0x5a; 32];
 
 impl Backup {
-    pub(crate) fn head(&self) -> DatafileId {
+    pub fn head(&self) -> DatafileId {
         self.volume.as_ref().unwrap().head.datafile
     }
 }
 
 impl FakeCluster {
     /// Creates two locations with two nodes each and `per_node` backends per node.
-    pub(crate) fn new(geometry: &str, survive_locations: u32, per_node: u64) -> Self {
+    pub fn new(geometry: &str, survive_locations: u32, per_node: u64) -> Self {
         let geometry: Geometry = geometry.parse().unwrap();
         let policy = Policy {
             geometry,
@@ -141,7 +143,7 @@ impl FakeCluster {
     }
 
     /// Makes the backends hosted ones, which store tails. Those that they had are lost.
-    pub(crate) fn host_tails(&self) {
+    pub fn host_tails(&self) {
         let world = &mut *self.0.lock();
         for backend in &mut world.backends {
             backend.address.tls = true;
@@ -154,15 +156,15 @@ impl FakeCluster {
         }
     }
 
-    pub(crate) fn key() -> VolumeKey {
+    pub fn key() -> VolumeKey {
         VolumeKey::from_bytes(KEY)
     }
 
-    pub(crate) fn volume_now(&self) -> Volume {
+    pub fn volume_now(&self) -> Volume {
         self.0.lock().volume.clone().unwrap()
     }
 
-    pub(crate) fn back_up(&self) -> Backup {
+    pub fn back_up(&self) -> Backup {
         let world = self.0.lock();
         Backup {
             volume: world.volume.clone(),
@@ -171,7 +173,7 @@ impl FakeCluster {
     }
 
     /// Restores the cluster from a backup. The new epoch is higher than all before.
-    pub(crate) fn restore(&self, backup: &Backup) {
+    pub fn restore(&self, backup: &Backup) {
         let mut world = self.0.lock();
         world.began_anew = world.began_anew.max(1_000_000) + 1_000;
         world.records.clone_from(&backup.records);
@@ -183,7 +185,7 @@ impl FakeCluster {
             .map(|volume| Volume { epoch, ..volume });
     }
 
-    pub(crate) fn set_trouble(&self, backends: &[u64], trouble: Option<Trouble>) {
+    pub fn set_trouble(&self, backends: &[u64], trouble: Option<Trouble>) {
         let mut world = self.0.lock();
         for backend in backends {
             match trouble {
@@ -193,7 +195,7 @@ impl FakeCluster {
         }
     }
 
-    pub(crate) fn set_verdict(&self, backends: &[u64], verdict: Verdict) {
+    pub fn set_verdict(&self, backends: &[u64], verdict: Verdict) {
         let mut world = self.0.lock();
         for backend in &mut world.backends {
             if backends.contains(&backend.id.0) {
@@ -203,7 +205,7 @@ impl FakeCluster {
     }
 
     /// Deletes all pieces of these shards, for every stripe.
-    pub(crate) fn lose_shards(&self, shards: &[u32]) {
+    pub fn lose_shards(&self, shards: &[u32]) {
         self.0
             .lock()
             .pieces
@@ -211,7 +213,7 @@ impl FakeCluster {
     }
 
     /// Moves one shard of every stripe to a backend without a shard of that stripe, as a rebuild does.
-    pub(crate) fn move_shard(&self, shard: usize) {
+    pub fn move_shard(&self, shard: usize) {
         let mut world = self.0.lock();
         let world = &mut *world;
         for record in world.records.values_mut() {
@@ -231,7 +233,7 @@ impl FakeCluster {
     }
 
     /// Flips a bit in every piece of a shard.
-    pub(crate) fn rot_shard(&self, shard: u32) {
+    pub fn rot_shard(&self, shard: u32) {
         for ((_, key), value) in &mut self.0.lock().pieces {
             if PieceKey::from_bytes(key).unwrap().shard == shard {
                 let mut raw = value.to_vec();
@@ -243,7 +245,7 @@ impl FakeCluster {
     }
 
     /// Stored pieces that belong to no committed record.
-    pub(crate) fn orphans(&self) -> usize {
+    pub fn orphans(&self) -> usize {
         let world = self.0.lock();
         let placed = |(backend, key): &&(BackendId, Vec<u8>)| {
             let key = PieceKey::from_bytes(key).unwrap();
@@ -256,7 +258,7 @@ impl FakeCluster {
     }
 
     /// Checks that every committed record has all its pieces on the right backends and that they are valid.
-    pub(crate) fn check_stored(&self) {
+    pub fn check_stored(&self) {
         let world = self.0.lock();
         for record in world.records.values() {
             let stripe = qsfs_zstor::codec::Stripe::of(record).unwrap();
@@ -634,7 +636,7 @@ impl Connector for FakeCluster {
 }
 
 /// The backends that hold shards of committed records.
-pub(crate) fn used_backends(cluster: &FakeCluster) -> BTreeSet<u64> {
+pub fn used_backends(cluster: &FakeCluster) -> BTreeSet<u64> {
     let world = cluster.0.lock();
     world
         .records

@@ -14,8 +14,10 @@ mod unfinished;
 mod unpushed;
 
 use super::*;
-use crate::control::Synced;
 use crate::push::checkpoint;
+use crate::testing::sessions::{
+    begin, check_files, contents, kill, parts, read, soon, sync, until, with_backup, write,
+};
 use crate::testing::{FakeCluster, Trouble, used_backends};
 use qsfs_disk::media::DiskMedia;
 use qsfs_fs::filesystem::Caller;
@@ -23,129 +25,10 @@ use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::Ino;
 use qsfs_proto::api::Verdict;
 use qsfs_zstor::id::DatafileId;
-use qsfs_zstor::id::{ClusterId, Stream};
+use qsfs_zstor::id::Stream;
 use qsfs_zstor::record::EncodingRecord;
 use qsfs_zstor::record::ShardState;
 use std::path::Path;
-
-fn parts(cluster: &FakeCluster, dir: &Path, client: u8) -> SessionParts {
-    let volume = cluster.volume_now();
-    let dir = StateDir::new(dir);
-    std::fs::create_dir_all(dir.root()).unwrap();
-    let client = ClientId::from_bytes([client; 16]);
-    let fresh = || {
-        ClientFile::new(
-            client,
-            ClusterId::from_bytes([1; 16]),
-            volume.id,
-            &volume.name,
-        )
-    };
-    let client_file = ClientFile::load(&dir).unwrap().unwrap_or_else(fresh);
-    SessionParts {
-        cluster: Arc::new(cluster.clone()),
-        connector: Arc::new(cluster.clone()),
-        key: FakeCluster::key(),
-        dir,
-        media: Arc::new(DiskMedia),
-        client,
-        client_file,
-        takeover: false,
-        read_only: false,
-        cache_limit_bytes: None,
-        founder: Caller::current(),
-        snapshot: None,
-        hide_snapshots: false,
-        volume,
-    }
-}
-
-async fn begin(cluster: &FakeCluster, dir: &Path) -> Session {
-    Session::begin(parts(cluster, dir, 1)).await.unwrap()
-}
-
-/// Ends a session like `kill -9`. Returns when no task uses the state directory any more.
-async fn kill(session: Session) {
-    let store = Arc::downgrade(session.local());
-    drop(session);
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while store.strong_count() > 0 {
-        assert!(Instant::now() < deadline, "a task of the session goes on");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = soon();
-    while !holds().await {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
-fn soon() -> Instant {
-    Instant::now() + Duration::from_secs(60)
-}
-
-fn contents(seed: u64, bytes: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut out = Vec::with_capacity(bytes + 8);
-    while out.len() < bytes {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        // Half noise, half compressible.
-        out.extend_from_slice(&state.to_le_bytes()[..4]);
-        out.extend_from_slice(&[7; 4]);
-    }
-    out.truncate(bytes);
-    out
-}
-
-fn write(session: &Session, name: &str, data: &[u8]) -> Ino {
-    let filesystem = &session.filesystem;
-    let known = filesystem.lookup(Ino::ROOT, name.as_bytes()).unwrap();
-    let ino = known.map_or_else(
-        || {
-            filesystem
-                .mknod(
-                    Ino::ROOT,
-                    name.as_bytes(),
-                    libc::S_IFREG | 0o644,
-                    0,
-                    Caller::current(),
-                )
-                .unwrap()
-                .ino
-        },
-        |known| known.ino,
-    );
-    for (at, part) in (0_u64..).zip(data.chunks(1 << 17)) {
-        filesystem
-            .write(ino, at << 17, part, false, Caller::current())
-            .unwrap();
-    }
-    ino
-}
-
-async fn read(session: &Session, name: &str) -> Result<Vec<u8>, FsError> {
-    let filesystem = &session.filesystem;
-    let found = filesystem
-        .lookup(Ino::ROOT, name.as_bytes())?
-        .ok_or(FsError::NotFound)?;
-    let mut all = Vec::new();
-    while (all.len() as u64) < found.size {
-        let mut buffer = vec![0; 1 << 17];
-        let read = filesystem.read(found.ino, all.len() as u64, &mut buffer)?;
-        let whole = filesystem.complete(buffer, read.missing).await?;
-        all.extend_from_slice(&whole[..read.bytes]);
-    }
-    Ok(all)
-}
-
-async fn sync(session: &Session) -> Result<Synced, SyncError> {
-    session.sync(soon(), false, &|_| {}).await
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_synced_and_evicted_reads_back_equal() {

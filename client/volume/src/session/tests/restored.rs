@@ -3,19 +3,7 @@
 
 use super::*;
 use crate::store::layout::Stage;
-use crate::testing::Backup;
 use qsfs_fs::filesystem::Caller;
-
-/// A mount with the file `old`, which the backup has, and `new`, which it lacks.
-async fn with_backup(cluster: &FakeCluster, dir: &Path) -> (Session, Backup) {
-    let session = begin(cluster, dir).await;
-    write(&session, "old", &contents(1, 4_000_000));
-    sync(&session).await.unwrap();
-    let backup = cluster.back_up();
-    write(&session, "new", &contents(2, 4_000_000));
-    sync(&session).await.unwrap();
-    (session, backup)
-}
 
 /// The next renewal finds out that metad was restored.
 async fn resumed(session: &Session, held: Epoch) {
@@ -26,13 +14,6 @@ async fn resumed(session: &Session, held: Epoch) {
     }
 }
 
-async fn check(session: &Session, files: &[(&str, u64)]) {
-    for (name, seed) in files {
-        let data = read(session, name).await.unwrap();
-        assert!(data == contents(*seed, 4_000_000), "{name}");
-    }
-}
-
 /// Checks the files as another machine sees them that has only the key.
 async fn check_elsewhere(cluster: &FakeCluster, dir: &Path, files: &[(&str, u64)]) {
     let taker = SessionParts {
@@ -40,7 +21,7 @@ async fn check_elsewhere(cluster: &FakeCluster, dir: &Path, files: &[(&str, u64)
         ..parts(cluster, dir, 9)
     };
     let session = Session::begin(taker).await.unwrap();
-    check(&session, files).await;
+    check_files(&session, files).await;
     session.end(soon(), &|_| {}).await.unwrap();
 }
 
@@ -62,12 +43,12 @@ async fn a_running_mount_pushes_again_what_a_restored_metad_does_not_know() {
     cluster.check_stored();
     session.evict_all();
     let files = [("old", 1), ("new", 2), ("later", 3)];
-    check(&session, &files).await;
+    check_files(&session, &files).await;
     assert_eq!(session.report().push_blocked, "");
     session.end(soon(), &|_| {}).await.unwrap();
     drop(session);
     let again = begin(&cluster, &temp.path().join("a")).await;
-    check(&again, &files).await;
+    check_files(&again, &files).await;
     again.end(soon(), &|_| {}).await.unwrap();
     check_elsewhere(&cluster, &temp.path().join("b"), &files).await;
 }
@@ -90,7 +71,7 @@ async fn metad_gets_the_records_of_evicted_datafiles_again() {
             resumed(&session, held).await;
         }
         let files = [("old", 1), ("new", 2)];
-        check(&session, &files).await;
+        check_files(&session, &files).await;
         sync(&session).await.unwrap();
         assert_eq!(session.report().push_blocked, "");
         session.end(soon(), &|_| {}).await.unwrap();
@@ -178,13 +159,13 @@ async fn what_another_writer_went_on_without_is_kept_aside() {
         ..parts(&cluster, &other, 2)
     };
     let taker = Session::begin(taker).await.unwrap();
-    check(&taker, &[("old", 1)]).await;
+    check_files(&taker, &[("old", 1)]).await;
     assert!(matches!(read(&taker, "new").await, Err(FsError::NotFound)));
     write(&taker, "theirs", &contents(5, 4_000_000));
     taker.end(soon(), &|_| {}).await.unwrap();
 
     let back = begin(&cluster, &dir).await;
-    check(&back, &[("old", 1), ("theirs", 5)]).await;
+    check_files(&back, &[("old", 1), ("theirs", 5)]).await;
     assert!(!back.recovery.set_aside.is_empty());
     back.end(soon(), &|_| {}).await.unwrap();
     let media: Arc<dyn qsfs_disk::media::Media> = Arc::new(DiskMedia);
@@ -215,7 +196,7 @@ async fn contents_that_are_nowhere_are_named() {
         let session = begin(&cluster, &dir).await;
         let said = session.report().push_blocked;
         assert!(said.contains("lost") && said.contains("in new"), "{said}");
-        check(&session, &[("old", 1)]).await;
+        check_files(&session, &[("old", 1)]).await;
         assert!(read(&session, "new").await.is_err());
         kill(session).await;
     }
@@ -271,7 +252,7 @@ async fn a_volume_with_a_gap_is_mounted_up_to_it_and_whole_where_it_was_written(
 
     let taker = parts(&cluster, &temp.path().join("b"), 2);
     let elsewhere = Session::begin(taker).await.unwrap();
-    check(&elsewhere, &[("old", 1)]).await;
+    check_files(&elsewhere, &[("old", 1)]).await;
     assert!(matches!(
         read(&elsewhere, "later").await,
         Err(FsError::NotFound)
@@ -295,7 +276,7 @@ async fn a_volume_with_a_gap_is_mounted_up_to_it_and_whole_where_it_was_written(
     // The namespace of the machine that wrote them has these operations.
     let session = begin(&cluster, &dir).await;
     let files = [("old", 1), ("new", 2), ("later", 3)];
-    check(&session, &files).await;
+    check_files(&session, &files).await;
     let deadline = Instant::now() + Duration::from_secs(30);
     while cluster.volume_now().head.recover_from <= head {
         assert!(Instant::now() < deadline, "a checkpoint closes the gap");
