@@ -3,10 +3,10 @@
 
 pub(crate) mod root {
     pub use qsfs_fs::{errno, filesystem, namespace, store_api, store_api as ports, tree_copy};
+    pub use qsfs_recovery::{fsck, salvage, unpushed};
     pub use qsfs_volume::{
-        backends, backlog, cache, cluster, compaction, control, error, fetch, fsck, kit, lease,
-        push, recover, salvage, session, space_check, state, store, stranded, tail, unpushed,
-        volume_store,
+        backends, backlog, cache, cluster, compaction, control, error, fetch, kit, lease, push,
+        recover, session, space_check, state, store, stranded, tail, volume_store,
     };
 
     /// Former names of the items of [`space_check`].

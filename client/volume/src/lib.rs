@@ -13,12 +13,10 @@ pub mod control;
 pub mod error;
 pub mod fetch;
 mod former_names;
-pub mod fsck;
 pub mod kit;
 pub mod lease;
 pub mod push;
 pub mod recover;
-pub mod salvage;
 pub mod session;
 pub mod space_check;
 pub mod state;
@@ -28,7 +26,7 @@ pub mod tail;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub mod testing;
-pub mod unpushed;
+pub mod unpushed_epochs;
 mod volume;
 pub mod volume_store;
 

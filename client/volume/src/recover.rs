@@ -11,7 +11,7 @@
 //! a backup since, [`take_back`] comes first.
 
 pub(crate) mod history;
-pub(crate) mod replay;
+pub mod replay;
 mod taken_back;
 
 use crate::error::MountError;

@@ -130,7 +130,8 @@ pub struct Session {
     pub filesystem: Arc<FileSystem>,
     /// What recovery did.
     pub recovery: RecoveryReport,
-    pub(crate) context: TransferContext,
+    /// The connections and the key, for tools that read the volume's shards directly.
+    pub context: TransferContext,
     store: Arc<VolumeStore>,
     fetcher: Arc<Fetcher>,
     mount: Arc<Mount>,

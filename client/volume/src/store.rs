@@ -581,7 +581,7 @@ fn read_error(error: LocalReadError, advice: &str) -> StoreError {
 }
 
 /// Tells a full disk from all other I/O errors.
-pub(crate) fn io_error(step: &'static str, path: &Path, source: std::io::Error) -> StoreError {
+pub fn io_error(step: &'static str, path: &Path, source: std::io::Error) -> StoreError {
     if is_disk_full(&source) {
         return StoreError::NoSpace(format!("{step} {}: the local disk is full", path.display()));
     }

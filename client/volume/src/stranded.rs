@@ -10,7 +10,7 @@ use crate::state::{ClientFile, StateLock, io};
 use crate::store::fenced_data::set_aside;
 use crate::store::layout::{Stage, StateDir};
 use crate::store::open::{local_names, names_in};
-use crate::unpushed::kept_aside;
+use crate::unpushed_epochs::kept_aside;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::namespace::Namespace;
 use qsfs_proto::api::{Mutation, StrandedData};

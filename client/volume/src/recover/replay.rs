@@ -97,9 +97,11 @@ pub(super) fn load_namespace(
 
 /// A local meta datafile.
 #[derive(Debug, Clone)]
-pub(crate) struct MetaDatafile {
-    pub(crate) id: DatafileId,
-    pub(crate) path: PathBuf,
+pub struct MetaDatafile {
+    /// The id that the header of the file must have.
+    pub id: DatafileId,
+    /// Where the file is on the local disk.
+    pub path: PathBuf,
 }
 
 fn metas(store: &LocalStore, recover_from: DatafileId) -> Vec<MetaDatafile> {
@@ -117,7 +119,7 @@ fn metas(store: &LocalStore, recover_from: DatafileId) -> Vec<MetaDatafile> {
 }
 
 /// Calls `each` with every frame of a meta datafile, until the first error.
-pub(crate) fn visit(
+pub fn visit(
     media: &Arc<dyn Media>,
     file: &MetaDatafile,
     mut each: impl FnMut(FrameView<'_>) -> Result<(), NamespaceError>,
@@ -182,7 +184,7 @@ fn replay(
 }
 
 /// The sequence number of a complete checkpoint; `None` if the meta datafile is not one.
-pub(crate) fn checkpoint_in(
+pub fn checkpoint_in(
     media: &Arc<dyn Media>,
     file: &MetaDatafile,
 ) -> Result<Option<u64>, MountError> {
@@ -202,7 +204,7 @@ pub(crate) fn checkpoint_in(
 }
 
 /// Loads the newest complete checkpoint into the namespace and returns its id.
-pub(crate) fn load_checkpoint(
+pub fn load_checkpoint(
     media: &Arc<dyn Media>,
     namespace: &Namespace,
     files: &[MetaDatafile],

@@ -11,7 +11,6 @@ mod restored;
 mod snapshots;
 mod tail;
 mod unfinished;
-mod unpushed;
 
 use super::*;
 use crate::push::checkpoint;
@@ -19,13 +18,12 @@ use crate::testing::sessions::{
     begin, check_files, contents, kill, parts, read, soon, sync, until, with_backup, write,
 };
 use crate::testing::{FakeCluster, Trouble, used_backends};
-use qsfs_disk::media::DiskMedia;
 use qsfs_fs::filesystem::Caller;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::Ino;
 use qsfs_proto::api::Verdict;
 use qsfs_zstor::id::DatafileId;
-use qsfs_zstor::id::Stream;
+use qsfs_zstor::id::{ClusterId, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use qsfs_zstor::record::ShardState;
 use std::path::Path;

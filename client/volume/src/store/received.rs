@@ -87,7 +87,8 @@ impl LocalStore {
             .cloned()
     }
 
-    pub(crate) fn has_received(&self, extent: &DataExtent) -> bool {
+    /// Whether the bytes of this extent were received from the tail.
+    pub fn has_received(&self, extent: &DataExtent) -> bool {
         self.received_up_to(extent.datafile, extent.offset + u64::from(extent.bytes))
             .is_some()
     }

@@ -232,7 +232,8 @@ impl Session {
         }));
     }
 
-    pub(crate) async fn stop_following(&self) {
+    /// Stops tracking the writer, so that the namespace changes only in [`Self::follow_now`].
+    pub async fn stop_following(&self) {
         let task = self.role_state().following.take();
         if let Some(task) = task {
             task.stop().await;
@@ -240,7 +241,7 @@ impl Session {
     }
 
     /// Reads the newest state of a read-only session once.
-    pub(crate) async fn follow_now(&self) -> Result<(), MountError> {
+    pub async fn follow_now(&self) -> Result<(), MountError> {
         let view = VolumeView::read(self.context.cluster.as_ref(), self.volume.id).await?;
         self.follower.lock().await.look(&view).await
     }

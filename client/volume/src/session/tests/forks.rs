@@ -7,7 +7,6 @@ use crate::testing::Backup;
 use qsfs_fs::filesystem::Caller;
 use qsfs_fs::namespace::Time;
 use qsfs_fs::namespace::{Action, Operation};
-use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::api::{FsyncMode, TailLog};
 use qsfs_tail::entry::TailItem;
 use qsfs_tail::writer::{TailDemand, TailWriter};
@@ -449,48 +448,4 @@ async fn a_writer_does_not_continue_the_backup_of_another_history() {
         assert!(!second.recovery.set_aside.is_empty());
         second.stop().await;
     }
-}
-
-/// Older versions could commit such journals, and `fsck` found no problem.
-#[tokio::test(flavor = "multi_thread")]
-async fn fsck_finds_journals_and_data_of_two_histories() {
-    let machines = Machines::new();
-    let writer = machines.writer(1).await;
-    let ino = write(&writer, "file", b"first");
-    sync(&writer).await.unwrap();
-    let problems = async |client| {
-        let session = machines.follower(client).await;
-        let mut problems = Vec::new();
-        let stored_crc = async |extent: DataExtent| {
-            let read = session
-                .fetcher()
-                .read(extent.datafile, extent.offset, extent.bytes);
-            Some(crc32fast::hash(&read.await.unwrap()))
-        };
-        let checked = crate::fsck::history::check(&session, 100.0, stored_crc, &mut problems);
-        checked.await.unwrap();
-        problems
-    };
-    assert_eq!(problems(2).await, [""; 0]);
-
-    let store = writer.local();
-    let namespace = writer.filesystem.namespace();
-    let mut extents = store.append_data(b"other").unwrap();
-    extents[0].crc = crc32fast::hash(b"meant");
-    let write = Action::Write {
-        ino,
-        offset: 0,
-        extents,
-        clear_privileges: false,
-    };
-    let last = namespace.applied_sequence();
-    for sequence in [last, last + 1] {
-        let record = Operation::new(sequence, Time::now(), write.clone()).encode();
-        store.append_journal(&record).unwrap();
-        namespace.replay(&record).unwrap();
-    }
-    writer.end(soon(), &|_| {}).await.unwrap();
-    let [repeated, foreign] = problems(3).await.try_into().unwrap();
-    assert!(repeated.contains("repeats operation"), "{repeated}");
-    assert!(foreign.contains("other bytes"), "{foreign}");
 }

@@ -143,44 +143,6 @@ async fn a_much_older_backup_needs_no_journal_that_is_gone() {
     }
 }
 
-/// Another machine writes on top of the restored state, with datafile ids that this client had used. Nothing of either
-/// is lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_writer_went_on_without_is_kept_aside() {
-    let cluster = FakeCluster::new("2+1", 0, 1);
-    let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("a");
-    let other = temp.path().join("b");
-    let (session, backup) = with_backup(&cluster, &dir).await;
-    kill(session).await;
-    cluster.restore(&backup);
-    let taker = SessionParts {
-        takeover: true,
-        ..parts(&cluster, &other, 2)
-    };
-    let taker = Session::begin(taker).await.unwrap();
-    check_files(&taker, &[("old", 1)]).await;
-    assert!(matches!(read(&taker, "new").await, Err(FsError::NotFound)));
-    write(&taker, "theirs", &contents(5, 4_000_000));
-    taker.end(soon(), &|_| {}).await.unwrap();
-
-    let back = begin(&cluster, &dir).await;
-    check_files(&back, &[("old", 1), ("theirs", 5)]).await;
-    assert!(!back.recovery.set_aside.is_empty());
-    back.end(soon(), &|_| {}).await.unwrap();
-    let media: Arc<dyn qsfs_disk::media::Media> = Arc::new(DiskMedia);
-    let state = StateDir::new(&dir);
-    let kept = crate::unpushed::kept_aside(&media, &state)
-        .unwrap()
-        .remove(0);
-    let scratch = tempfile::tempdir().unwrap();
-    let names = scratch.path().to_owned();
-    let load = move || crate::unpushed::Unpushed::load(&media, &state, kept, &names).unwrap();
-    let found = tokio::task::spawn_blocking(load).await.unwrap();
-    let paths: Vec<_> = found.changed.iter().map(|one| one.path.clone()).collect();
-    assert!(paths.contains(&"new".into()), "{paths:?}");
-}
-
 /// Datafiles without a record, a local copy or a saved record are reported as lost at every mount. All else works.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contents_that_are_nowhere_are_named() {
@@ -338,46 +300,4 @@ async fn datafiles_whose_restored_records_have_no_shards_are_stored_again() {
         session.end(soon(), &|_| {}).await.unwrap();
         check_elsewhere(&cluster, &temp.path().join("b"), &[("old", 1), ("new", 2)]).await;
     }
-}
-
-/// The files were evicted, and only the saved records knew their shards.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn evicted_files_that_a_restore_has_undone_are_exported() {
-    let cluster = FakeCluster::new("2+1", 0, 1);
-    let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("a");
-    let target = temp.path().join("exported");
-    let (session, backup) = with_backup(&cluster, &dir).await;
-    session.evict_all();
-    kill(session).await;
-    cluster.restore(&backup);
-    let taker = SessionParts {
-        takeover: true,
-        ..parts(&cluster, &temp.path().join("b"), 2)
-    };
-    let taker = Session::begin(taker).await.unwrap();
-    write(&taker, "theirs", &contents(5, 4_000_000));
-    taker.end(soon(), &|_| {}).await.unwrap();
-    // This mount saves the records anew.
-    let back = begin(&cluster, &dir).await;
-    back.end(soon(), &|_| {}).await.unwrap();
-
-    let connection = crate::unpushed::ExportConnection {
-        cluster: Arc::new(cluster.clone()),
-        backends: Arc::clone(&back.context.backends),
-        volume: back.volume().id,
-        key: FakeCluster::key(),
-    };
-    let (media, state): (Arc<dyn Media>, _) = (Arc::new(DiskMedia), StateDir::new(&dir));
-    let kept = crate::unpushed::kept_aside(&media, &state)
-        .unwrap()
-        .remove(0);
-    let scratch = tempfile::tempdir().unwrap();
-    let exported = tokio::task::block_in_place(|| {
-        let found = crate::unpushed::Unpushed::load(&media, &state, kept, scratch.path()).unwrap();
-        found.set_remote(connection.remote(&media, &state, &found.kept));
-        found.export(&target, &tokio::runtime::Handle::current())
-    });
-    assert!(exported.problems.is_empty(), "{exported:?}");
-    assert!(std::fs::read(target.join("new")).unwrap() == contents(2, 4_000_000));
 }

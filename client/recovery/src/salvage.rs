@@ -6,10 +6,6 @@
 
 mod chain;
 
-use crate::error::MountError;
-use crate::recover::replay::{MetaDatafile, checkpoint_in, load_checkpoint, visit};
-use crate::store::append::KIND_RECORD;
-use crate::store::io_error;
 use chain::{MetaSpan, chain_to, predecessors};
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::namespace::Namespace;
@@ -17,6 +13,10 @@ use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::api::{Head, Volume};
 use qsfs_shards::stripes::FoundStripe;
 use qsfs_shards::{ShardClients, ShardsError, StoredObject};
+use qsfs_volume::error::MountError;
+use qsfs_volume::recover::replay::{MetaDatafile, checkpoint_in, load_checkpoint, visit};
+use qsfs_volume::store::append::KIND_RECORD;
+use qsfs_volume::store::io_error;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;

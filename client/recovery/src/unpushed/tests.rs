@@ -1,11 +1,26 @@
 //! What a superseded writer had not pushed is exported as files, from local datafiles and from shards. What is missing
 //! is reported.
 
-use super::*;
-use crate::backends::Backends;
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+mod restored;
+
 use crate::unpushed::{Exported, Kept, Remote, Unpushed, kept_aside, kept_in_place};
+use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::filesystem::Caller;
+use qsfs_fs::namespace::Ino;
+use qsfs_volume::backends::Backends;
+use qsfs_volume::cluster::Cluster;
+use qsfs_volume::fetch::Fetcher;
+use qsfs_volume::session::{Session, SessionParts};
+use qsfs_volume::store::layout::StateDir;
+use qsfs_volume::testing::FakeCluster;
+use qsfs_volume::testing::sessions::{begin, contents, kill, parts, read, soon, sync, write};
+use qsfs_zstor::id::Epoch;
 use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// A writer that was killed with unpushed changes. `changed` and `moved` (8 MB each) are on the backends except for a
 /// few bytes.

@@ -1,14 +1,14 @@
 //! Contents as the client last saw them: from its local datafiles and, if they were committed, from the backends.
 
 use super::{Remote, UnpushedEpoch};
-use crate::store::handles::{Handle, LocalReadError};
-use crate::store::layout::{DatafileName, Stage, StateDir};
-use crate::store::open::names_in;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use qsfs_disk::media::{Media, OpenMode};
 use qsfs_fs::store_api::{Capacity, DataExtent, Store, StoreError};
+use qsfs_volume::store::handles::{Handle, LocalReadError};
+use qsfs_volume::store::layout::{DatafileName, Stage, StateDir};
+use qsfs_volume::store::open::names_in;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -110,7 +110,7 @@ impl ContentSource {
         }
         let file = self.media.open(path, OpenMode::Read);
         file.and_then(|file| file.read_exact_at(buf, offset))
-            .map_err(|source| crate::store::io_error("read", path, source))
+            .map_err(|source| qsfs_volume::store::io_error("read", path, source))
     }
 
     fn handle(&self, id: DatafileId, path: &Path) -> Result<Arc<Handle>, LocalReadError> {
@@ -172,7 +172,7 @@ impl Store for ContentSource {
                 Err(damaged(&path, offset, &what))
             }
             Err(LocalReadError::Io { path, source }) => {
-                Err(crate::store::io_error("read", &path, source))
+                Err(qsfs_volume::store::io_error("read", &path, source))
             }
         }
     }

@@ -1,15 +1,15 @@
 //! Checks the stripes of a volume on the backends, and has them repaired.
 
 use super::{FsckOptions, FsckReport};
-use crate::cluster::all_records;
-use crate::error::MountError;
-use crate::push::COMMIT_DEADLINE;
-use crate::push::policy::meets_policy;
-use crate::push::transfer::TransferContext;
 use futures::stream::{self, StreamExt};
 use qsfs_link::Class;
 use qsfs_proto::api::{Mutation, ShardReport};
 use qsfs_shards::{PieceFault, ShardClients, StoredObject, StripeHealth};
+use qsfs_volume::cluster::all_records;
+use qsfs_volume::error::MountError;
+use qsfs_volume::push::COMMIT_DEADLINE;
+use qsfs_volume::push::policy::meets_policy;
+use qsfs_volume::push::transfer::TransferContext;
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use rand::seq::IndexedRandom;

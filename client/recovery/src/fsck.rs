@@ -4,17 +4,19 @@
 //! all records: shards, hashes, placement [-> repair] -> journals: one history -> newest namespace: consistency, and which files use what is lost
 //! ```
 
-pub(crate) mod history;
+mod history;
 mod stripes;
+#[cfg(test)]
+mod tests;
 
-use crate::cluster::all_records;
-use crate::compaction::audit::audit;
-use crate::error::MountError;
 use crate::salvage::checksum;
-use crate::session::Session;
 use qsfs_fs::namespace::{Ino, Owner};
 use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::identity::Identity;
+use qsfs_volume::cluster::all_records;
+use qsfs_volume::compaction::audit::audit;
+use qsfs_volume::error::MountError;
+use qsfs_volume::session::Session;
 use qsfs_zstor::id::DatafileId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,13 +3,13 @@
 //! The shards of such a volume are whole. But its journals hold an operation twice, or a datafile does not have the
 //! bytes that the journal has named.
 
-use crate::error::MountError;
-use crate::recover::replay::{MetaDatafile, visit};
-use crate::session::Session;
-use crate::store::append::KIND_RECORD;
-use crate::store::layout::Stage;
 use qsfs_fs::namespace::Operation;
 use qsfs_fs::store_api::DataExtent;
+use qsfs_volume::error::MountError;
+use qsfs_volume::recover::replay::{MetaDatafile, visit};
+use qsfs_volume::session::Session;
+use qsfs_volume::store::append::KIND_RECORD;
+use qsfs_volume::store::layout::Stage;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ type ExtentSamples = BTreeMap<DatafileId, [DataExtent; 2]>;
 /// Adds what contradicts itself in the journals since the checkpoint to `problems`, and returns the datafiles that have
 /// other bytes than the journal says. Of `read_percent` percent of the datafiles, two extents are read with
 /// `stored_crc`, which returns `None` for bytes that it does not read.
-pub(crate) async fn check(
+pub(super) async fn check(
     session: &Session,
     read_percent: f64,
     stored_crc: impl AsyncFn(DataExtent) -> Option<u32>,
@@ -48,6 +48,7 @@ pub(crate) async fn check(
     Ok(foreign)
 }
 
+#[allow(clippy::result_large_err, reason = "called once per check")]
 fn scan_journals(
     session: &Session,
     problems: &mut Vec<String>,

@@ -3,11 +3,11 @@
 //! After a restore from a backup, metad lacks the records of that writer's newest datafiles, and the next writer may
 //! have used their ids. The shards are still on the backends, and the saved records say where.
 
-use crate::cluster::Cluster;
 use async_trait::async_trait;
 use qsfs_proto::api::{
     Applied, Backend, BackendFacts, ClusterSettings, MetadError, Mutation, PlacementAnswer, Volume,
 };
+use qsfs_volume::cluster::Cluster;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeMap;

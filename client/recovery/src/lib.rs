@@ -1,0 +1,13 @@
+//! Tools that check a volume and get its data back after a loss. They need no mount and no FUSE.
+//!
+//! | module | command | purpose |
+//! | --- | --- | --- |
+//! | [`fsck`] | `qsfs fsck` | checks the shards, journals and namespace of a volume |
+//! | [`salvage`] | `qsfs recover` | finds the newest complete state of one volume on the backends |
+//! | [`unpushed`] | `qsfs cache export` | copies the files that a client has not pushed out of its state directory |
+//!
+//! The replay of the journal at the start of a mount is not here, but in `qsfs_volume::recover`.
+
+pub mod fsck;
+pub mod salvage;
+pub mod unpushed;
