@@ -1,6 +1,5 @@
 //! `qsfs zdb`: run a standalone 0-db, without a filesystem.
 
-mod data_dir;
 mod import;
 
 use crate::metrics::{DaemonRole, MetricsArgument};
@@ -10,6 +9,7 @@ use crate::units::parse_size;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use qsfs_zdb::client::Password;
+use qsfs_zdb::data_dir;
 use qsfs_zdb::engine::{DEFAULT_NAMESPACE, Engine, EngineError, EngineOptions, Mode, SyncPolicy};
 use qsfs_zdb::server::{
     Admin, Listener, RunningMode, ServerConfig, apply_history, apply_mode, serve_all,

@@ -11,6 +11,7 @@
 //!   with [`engine::Engine`].
 //! - [`server`]: the 0-db protocol over TCP, TLS and unix sockets. Start with [`server::serve`].
 //! - [`client`]: [`client::ZdbClient`], a client of this server and of the original 0-db.
+//! - [`data_dir`]: the directory of a standalone server, and the state of an import into it.
 //! - [`import`]: copies the namespaces of another 0-db.
 //!
 //! The layers `datafile` and `media` are in the crate `qsfs_disk`.
@@ -21,6 +22,7 @@
 pub mod client;
 mod compat;
 mod crc32c;
+pub mod data_dir;
 pub mod engine;
 mod hex;
 pub mod import;

@@ -10,7 +10,6 @@
 //! directory, because it would delete what clients have stored since. Layout 2 also keeps older programs, which
 //! do not know imports, from serving an incomplete copy.
 
-use anyhow::{Context as _, bail};
 use qsfs_disk::atomic_file::{self, FileMode};
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -28,6 +27,86 @@ const IMPORT: &str = "import.toml";
 /// Where [`atomic_file`] writes a new `import.toml` first.
 const IMPORT_TEMPORARY: &str = "import.toml.new";
 
+/// Why a directory cannot be served, or cannot take an import.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DataDirError {
+    /// An import into the directory has not finished.
+    #[error(
+        "{data} is not a complete copy of {origin}: run `qsfs zdb import {origin} --data {data}` until it succeeds, \
+         then serve the copy"
+    )]
+    Incomplete {
+        /// The data directory.
+        data: PathBuf,
+        /// Address of the 0-db that is being copied.
+        origin: String,
+    },
+    /// Clients may have stored data in the directory.
+    #[error(
+        "{0} belongs to a 0-db that has already been served, and an import would delete its data; give a new \
+         directory with --data"
+    )]
+    Served(PathBuf),
+    /// The directory holds an import from another 0-db.
+    #[error(
+        "{data} holds a copy of {found}: give that address, or a new directory for a copy of {wanted}"
+    )]
+    OtherSource {
+        /// The data directory.
+        data: PathBuf,
+        /// Address of the earlier import.
+        found: String,
+        /// Address of the import that was refused.
+        wanted: String,
+    },
+    /// The marker has a layout that this version does not know.
+    #[error(
+        "{0} was created by a newer version of qsfs; use that version, or give another directory with --data"
+    )]
+    NewerLayout(PathBuf),
+    /// The directory has no marker and is not empty.
+    #[error(
+        "{data} is not the data directory of a 0-db: it contains {entry}; give an empty directory, or one created by \
+         `qsfs zdb serve`, with --data"
+    )]
+    Foreign {
+        /// The directory that was given.
+        data: PathBuf,
+        /// Name of the first entry that a 0-db would not have created.
+        entry: PathBuf,
+    },
+    /// The marker belongs to an import, but `import.toml` is missing or damaged.
+    #[error(
+        "cannot read {}, which names the source of the copy in {data}; remove that directory and import again",
+        data.join(IMPORT).display()
+    )]
+    ImportState {
+        /// The data directory.
+        data: PathBuf,
+        /// The error of reading or parsing the file.
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+    /// The disk returned an error.
+    #[error("{step} {path}")]
+    Io {
+        /// What was being done, such as `writing`.
+        step: &'static str,
+        /// The file or directory that the step used.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: std::io::Error,
+    },
+}
+
+fn io_error(step: &'static str, path: &Path) -> impl Fn(std::io::Error) -> DataDirError {
+    move |source| DataDirError::Io {
+        step,
+        path: path.to_owned(),
+        source,
+    }
+}
+
 /// Source and progress of an import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct ImportState {
@@ -36,7 +115,7 @@ struct ImportState {
 }
 
 /// Directory with the namespaces.
-pub(super) fn namespaces(data: &Path) -> PathBuf {
+pub fn namespaces(data: &Path) -> PathBuf {
     data.join("namespaces")
 }
 
@@ -50,23 +129,24 @@ enum Marker {
 }
 
 /// Prepares a directory for serving. An empty one becomes a data directory; one with other contents is refused.
-pub(super) fn prepare(data: &Path) -> anyhow::Result<()> {
+pub fn prepare(data: &Path) -> Result<(), DataDirError> {
     match read_marker(data)? {
         Marker::Served => Ok(()),
         Marker::Nothing => write_marker(data, SERVED),
         Marker::Damaged => {
-            tracing::warn!(data = %data.display(), "the marker file of the data directory is damaged; writing it again");
+            tracing::warn!(
+                data = %data.display(),
+                "the marker file of the data directory is damaged; writing it again"
+            );
             write_marker(data, SERVED)
         }
         Marker::Imported => {
             let import = read_import(data)?;
             if !import.complete {
-                bail!(
-                    "{data} is not a complete copy of {source}: run `qsfs zdb import {source} --data {data}` until it succeeds, then serve \
-                     the copy",
-                    data = data.display(),
-                    source = import.source,
-                );
+                return Err(DataDirError::Incomplete {
+                    data: data.to_owned(),
+                    origin: import.source,
+                });
             }
             write_marker(data, SERVED)?;
             // The file is no longer needed.
@@ -78,12 +158,9 @@ pub(super) fn prepare(data: &Path) -> anyhow::Result<()> {
 
 /// Prepares a directory for an import from `source`: a new one, or one with an earlier import from the same
 /// source that was not served yet.
-pub(super) fn begin_import(data: &Path, source: &str) -> anyhow::Result<()> {
+pub fn begin_import(data: &Path, source: &str) -> Result<(), DataDirError> {
     match read_marker(data)? {
-        Marker::Served | Marker::Damaged => bail!(
-            "{} belongs to a 0-db that has already been served, and an import would delete its data; give a new directory with --data",
-            data.display()
-        ),
+        Marker::Served | Marker::Damaged => Err(DataDirError::Served(data.to_owned())),
         Marker::Nothing => {
             write_import(data, source, false)?;
             write_marker(data, IMPORTED)
@@ -91,11 +168,11 @@ pub(super) fn begin_import(data: &Path, source: &str) -> anyhow::Result<()> {
         Marker::Imported => {
             let before = read_import(data)?;
             if before.source != source {
-                bail!(
-                    "{} holds a copy of {}: give that address, or a new directory for a copy of {source}",
-                    data.display(),
-                    before.source
-                );
+                return Err(DataDirError::OtherSource {
+                    data: data.to_owned(),
+                    found: before.source,
+                    wanted: source.to_owned(),
+                });
             }
             write_import(data, source, false)
         }
@@ -103,42 +180,36 @@ pub(super) fn begin_import(data: &Path, source: &str) -> anyhow::Result<()> {
 }
 
 /// Marks the copy as complete, so that it can be served.
-pub(super) fn end_import(data: &Path, source: &str) -> anyhow::Result<()> {
+pub fn end_import(data: &Path, source: &str) -> Result<(), DataDirError> {
     write_import(data, source, true)
 }
 
-fn read_marker(data: &Path) -> anyhow::Result<Marker> {
-    fs::create_dir_all(data)
-        .with_context(|| format!("creating the data directory {}", data.display()))?;
+fn read_marker(data: &Path) -> Result<Marker, DataDirError> {
+    fs::create_dir_all(data).map_err(io_error("creating the data directory", data))?;
     let marker = data.join(MARKER);
     match fs::read(&marker) {
         Ok(text) if text == SERVED.as_bytes() => return Ok(Marker::Served),
         Ok(text) if text == IMPORTED.as_bytes() => return Ok(Marker::Imported),
-        Ok(text) if is_newer_layout(&text) => bail!(
-            "{} was created by a newer version of qsfs; use that version, or give another directory with --data",
-            data.display()
-        ),
+        Ok(text) if is_newer_layout(&text) => {
+            return Err(DataDirError::NewerLayout(data.to_owned()));
+        }
         Ok(_) if data.join(IMPORT).exists() => return Ok(Marker::Imported),
         Ok(_) => return Ok(Marker::Damaged),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => {
-            return Err(error).with_context(|| format!("reading {}", marker.display()));
-        }
+        Err(error) => return Err(io_error("reading", &marker)(error)),
     }
-    let reading = || format!("reading the data directory {}", data.display());
-    for entry in fs::read_dir(data).with_context(reading)? {
-        let name = entry.with_context(reading)?.file_name();
+    let unreadable = io_error("reading the data directory", data);
+    for entry in fs::read_dir(data).map_err(&unreadable)? {
+        let name = entry.map_err(&unreadable)?.file_name();
         // Ignore what filesystems create themselves, and the remains of an interrupted start.
         let is_ours = [MARKER_TEMPORARY, IMPORT, IMPORT_TEMPORARY]
             .iter()
             .any(|ours| name == *ours);
         if name != "lost+found" && !is_ours {
-            bail!(
-                "{} is not the data directory of a 0-db: it contains {}; give an empty directory, or one created by `qsfs zdb serve`, with \
-                 --data",
-                data.display(),
-                name.display()
-            );
+            return Err(DataDirError::Foreign {
+                data: data.to_owned(),
+                entry: name.into(),
+            });
         }
     }
     Ok(Marker::Nothing)
@@ -156,36 +227,31 @@ fn is_newer_layout(text: &[u8]) -> bool {
     })
 }
 
-fn read_import(data: &Path) -> anyhow::Result<ImportState> {
+fn read_import(data: &Path) -> Result<ImportState, DataDirError> {
     let path = data.join(IMPORT);
-    let read =
-        || -> anyhow::Result<ImportState> { Ok(toml::from_str(&fs::read_to_string(&path)?)?) };
-    read().with_context(|| {
-        format!(
-            "cannot read {}, which names the source of the copy in {}; remove that directory and import again",
-            path.display(),
-            data.display()
-        )
+    let read = || Ok(toml::from_str(&fs::read_to_string(&path)?)?);
+    read().map_err(|source| DataDirError::ImportState {
+        data: data.to_owned(),
+        source,
     })
 }
 
-fn write_import(data: &Path, source: &str, complete: bool) -> anyhow::Result<()> {
+fn write_import(data: &Path, source: &str, complete: bool) -> Result<(), DataDirError> {
     let import = ImportState {
         source: source.to_owned(),
         complete,
     };
-    let text = toml::to_string(&import).context("recording the import")?;
+    let text = toml::to_string(&import).expect("a string and a flag always encode");
     replace(&data.join(IMPORT), &text)
 }
 
-fn write_marker(data: &Path, text: &str) -> anyhow::Result<()> {
+fn write_marker(data: &Path, text: &str) -> Result<(), DataDirError> {
     replace(&data.join(MARKER), text)
 }
 
-fn replace(path: &Path, text: &str) -> anyhow::Result<()> {
+fn replace(path: &Path, text: &str) -> Result<(), DataDirError> {
     atomic_file::replace(path, text.as_bytes(), FileMode::Umask)
-        .map_err(|error| error.source)
-        .with_context(|| format!("writing {}", path.display()))
+        .map_err(|error| io_error("writing", path)(error.source))
 }
 
 #[cfg(test)]
