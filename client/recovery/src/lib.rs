@@ -8,6 +8,11 @@
 //!
 //! The replay of the journal at the start of a mount is not here, but in `qsfs_volume::recover`.
 
+#![allow(
+    clippy::result_large_err,
+    reason = "`MountError` is a released type, and each tool fails at most once"
+)]
+
 pub mod fsck;
 pub mod salvage;
 pub mod unpushed;

@@ -48,7 +48,6 @@ pub(super) async fn check(
     Ok(foreign)
 }
 
-#[allow(clippy::result_large_err, reason = "called once per check")]
 fn scan_journals(
     session: &Session,
     problems: &mut Vec<String>,
