@@ -4,12 +4,12 @@
 //! clients, agents --gRPC--> node --proposals--> raft --> log (disk)
 //!                             ^                   |
 //!                             |                   v
-//!                           plan <------------- state --> machine (disk)
+//!                           plan <------------- state --> state machine (disk)
 //! ```
 //!
 //! - [`state`]: the replicated state and `apply`, pure
 //! - [`plan`]: verdicts on backends, rebuilds and deletions, pure
-//! - [`log`], [`machine`]: what Raft stores on disk
+//! - [`log`], [`state_machine`]: what Raft stores on disk
 //! - [`environment`]: disk, clock and threads of a node, which a simulation replaces
 //! - [`node`]: the running service; [`bootstrap`], [`join`] and [`serve`] are the entry points
 //! - [`mod@backup`], [`restore`], [`recover`], [`mod@inspect`]: disaster recovery
@@ -22,11 +22,12 @@ pub mod options;
 pub mod stored_backup;
 
 mod certificate;
+mod compat;
 mod create;
 mod disaster_recovery;
 
-pub use qsfs_metad_state::{placement, placing, plan, state};
-pub use qsfs_metad_storage::{durable, environment, ground, log, machine, raft, state_machine};
+pub use qsfs_metad_state::{placement, plan, state};
+pub use qsfs_metad_storage::{durable, environment, log, raft, state_machine};
 
 pub use certificate::{authority, configured_life, renew_certificate, renew_certificate_for};
 pub use create::{bootstrap, join, serve, serve_on};
@@ -36,3 +37,6 @@ pub use options::{
     BootstrapOptions, Bootstrapped, JoinOptions, Joined, RecoverOptions, Recovery, RestoreOptions,
     Restored, ServeOptions,
 };
+
+#[doc(hidden)]
+pub use crate::compat::root::*;

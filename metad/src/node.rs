@@ -14,8 +14,6 @@ pub mod datadir;
 mod disk_space;
 pub mod elections;
 mod error;
-mod former_names;
-mod former_paths;
 pub mod log_compaction;
 pub mod membership;
 mod metrics;
@@ -31,10 +29,7 @@ pub use membership::rejoin::is_damage;
 pub(crate) use startup::{Core, open_stopped, start};
 
 #[doc(hidden)]
-pub use former_paths::{
-    bare, bounding, clock, facts, freshness, leases, members, network, receiving, soft, vigil,
-    watch,
-};
+pub use crate::compat::node::*;
 
 use crate::log::LogError;
 use crate::raft::Raft;

@@ -9,7 +9,7 @@ use clap::Subcommand;
 use qsfs_agent::BackendSpec;
 use qsfs_agent::control::AgentChange;
 use qsfs_agent::options::parse_capacity;
-use qsfs_metad::placement::check_leaving;
+use qsfs_metad::placement::check_can_leave;
 use qsfs_proto::api::{Intent, MetadError, Mutation};
 use qsfs_proto::status::{BackendStatus, Status, holds_tails};
 use qsfs_zstor::id::BackendId;
@@ -153,8 +153,7 @@ async fn check_policies_without(connection: &ClusterConnection, id: u64) -> Resu
     if let Ok(removed) = client.removed_volumes().await {
         volumes.extend(removed.volumes.into_iter().map(|removed| removed.volume));
     }
-    check_leaving(BackendId(id), &volumes, &client.backends().await?)
-        .map_err(MetadError::PolicyUnmet)
+    check_can_leave(BackendId(id), &volumes, &client.backends().await?).map_err(MetadError::from)
 }
 
 async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> {

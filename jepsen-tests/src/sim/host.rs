@@ -6,8 +6,8 @@ use super::world::{CLUSTER, NodeFailure, NodeHandles, NodeSlot, SimWorld};
 use qsfs_disk::media::OpenMode;
 use qsfs_metad::NodeError;
 use qsfs_metad::log::LogError;
-use qsfs_metad::node::bare::{Bare, BareOptions};
 use qsfs_metad::node::is_damage;
+use qsfs_metad::node::simulated_node::{SimulatedNode, SimulatedNodeOptions};
 use qsfs_metad::state::command::{Genesis, MemberRow};
 use qsfs_proto::api::{ClusterSettings, Role};
 use qsfs_proto::ca::CertificateAuthority;
@@ -106,7 +106,7 @@ async fn serve(world: &Arc<SimWorld>, node: usize) -> Result<String, NodeError> 
     let me = world.identity_of(id);
     let bare = loop {
         let authority = CertificateAuthority::from_pem(&world.authority.0, &world.authority.1)?;
-        let options = BareOptions {
+        let options = SimulatedNodeOptions {
             ground: world.environment(node),
             dir: NodeSlot::dir(),
             cluster: CLUSTER,
@@ -115,7 +115,7 @@ async fn serve(world: &Arc<SimWorld>, node: usize) -> Result<String, NodeError> 
             dial: Arc::new(SimDial { me: me.clone() }),
             authority,
         };
-        match Bare::start(options).await {
+        match SimulatedNode::start(options).await {
             Err(NodeError::Log(LogError::Damaged { path, offset, .. }))
                 if super::broken::cuts_rot(world) =>
             {

@@ -7,7 +7,7 @@
 pub mod clock;
 mod proposer;
 
-use super::peers::node_info::check_level;
+use super::peers::node_info::require_level;
 use crate::environment::WallClock;
 use crate::raft::Raft;
 use crate::state::command::{Command, Entry, Reply};
@@ -152,11 +152,11 @@ impl Consensus {
         request: Option<RequestId>,
     ) -> Result<Reply, CallError> {
         let level = self.cluster_level();
-        check_level(
+        require_level(
             (self.machine.environment().program.level_of)(&command),
             level,
         )
-        .map_err(MetadError::Invalid)?;
+        .map_err(|too_low| MetadError::Invalid(too_low.to_string()))?;
         let entry = Entry {
             time_ms: self.now_ms(),
             request,

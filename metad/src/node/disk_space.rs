@@ -74,7 +74,7 @@ pub(super) async fn wait_to_restart(
             // A peer that does not lead refuses the request but still records the report.
             tokio::spawn(async move {
                 let told = network
-                    .read_index(MetadId(id), &address, POLL_INTERVAL)
+                    .request_read_index(MetadId(id), &address, POLL_INTERVAL)
                     .await;
                 tracing::debug!(metad = id, ?told, "reported the full disk to a peer");
             });

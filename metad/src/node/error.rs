@@ -2,6 +2,7 @@
 
 use crate::log::LogError;
 use crate::state_machine::StateMachineError;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::ca::CaError;
 use qsfs_proto::identity::IdentityError;
@@ -149,4 +150,33 @@ pub enum NodeError {
         /// What could not be written, or how little is free.
         reason: String,
     },
+}
+
+impl NodeError {
+    /// Returns the kind of this error.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Metad(error) => error.kind(),
+            Self::InUse { .. } => ErrorKind::Busy,
+            Self::Initialised { .. } => ErrorKind::Exists,
+            Self::NotEmpty { .. } => ErrorKind::NotEmpty,
+            Self::Empty { .. } => ErrorKind::NotFound,
+            // An invalid option is not `Usage`, because scripts know exit code 1 for it.
+            Self::Option(_) | Self::Token(_) => ErrorKind::InvalidInput,
+            Self::Full { .. } => ErrorKind::NoSpace,
+            Self::Io { .. }
+            | Self::Malformed { .. }
+            | Self::OtherCluster { .. }
+            | Self::Removed { .. }
+            | Self::Identity(_)
+            | Self::Ca(_)
+            | Self::Log(_)
+            | Self::Machine(_)
+            | Self::Serve(_)
+            | Self::Alone { .. }
+            | Self::Stopped
+            | Self::Raft(_)
+            | Self::Rotten { .. } => ErrorKind::Other,
+        }
+    }
 }

@@ -346,8 +346,8 @@ impl MetadService for Service {
         let volume = self.require_volume(volume)?;
         let backends = self.read(|state| state.backends())?;
         let candidates = candidates(&self.memory, &backends);
-        placement::place_new(&volume.policy, shard_bytes, &candidates)
-            .map_err(|missing| MetadError::PolicyUnmet(missing).into())
+        placement::place_stripe(&volume.policy, shard_bytes, &candidates)
+            .map_err(|unplaceable| MetadError::PolicyUnmet(unplaceable.missing).into())
     }
 
     async fn status(&self, caller: &PeerIdentity) -> Result<Status, CallError> {

@@ -5,12 +5,11 @@
 //! - [`placement`]: which backends a stripe may use, and which losses it survives
 //! - [`testing`]: sample state for tests of this crate and of the crates that use it
 
-mod former_names;
+mod compat;
 pub mod placement;
 pub mod plan;
 pub mod state;
 pub mod testing;
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use placement as placing;
+pub use crate::compat::root::*;

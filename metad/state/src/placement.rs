@@ -1,13 +1,18 @@
 //! All calls from metad to `zstor::placement`: for commits, new volumes, rebuilds and moves.
 
-use qsfs_types::api::{Backend, Intent, PlacementAnswer, Verdict, Volume};
+use qsfs_types::api::{Backend, Intent, MetadError, PlacementAnswer, Verdict, Volume};
 use qsfs_types::status::LossBudget;
-use qsfs_zstor::id::BackendId;
+use qsfs_zstor::id::{BackendId, VolumeName};
 use qsfs_zstor::piece::PIECE_HEADER_BYTES;
-use qsfs_zstor::placement::{self, Candidate, RequiredSurvival, Site, Survival};
+use qsfs_zstor::placement::{
+    self, Candidate, RequiredSurvival, Site, Survival, UnmetPolicy, Unplaceable,
+};
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeMap;
+
+#[doc(hidden)]
+pub use crate::compat::placement::*;
 
 /// The backends of the cluster, by id.
 #[derive(Debug, Clone, Default)]
@@ -106,8 +111,8 @@ pub(crate) fn is_on_last_backend(record: &EncodingRecord) -> bool {
     matches!(&record.shards[..], [first, second] if first.backend == second.backend)
 }
 
-/// Checks that a volume with this policy can be created on the backends that have joined. The error says what is missing.
-pub fn check_creation(policy: &Policy, backends: &[Backend]) -> Result<(), String> {
+/// Checks that a volume with this policy can be created on the backends that have joined.
+pub fn check_policy(policy: &Policy, backends: &[Backend]) -> Result<(), UnmetPolicy> {
     let candidates: Vec<_> = backends
         .iter()
         .filter(|b| b.intent == Intent::Serve && b.verdict != Verdict::Lost)
@@ -117,45 +122,61 @@ pub fn check_creation(policy: &Policy, backends: &[Backend]) -> Result<(), Strin
         locations: policy.survive_locations,
         nodes: policy.survive_nodes,
     };
-    let checked = placement::exact_policy(policy.geometry, survive, &candidates);
-    checked.map(drop).map_err(|unmet| unmet.to_string())
+    placement::exact_policy(policy.geometry, survive, &candidates).map(drop)
 }
 
-/// Checks that all policies that the backends can meet can also be met without the one that is `leaving`.
-pub fn check_leaving(
+/// A backend cannot be drained or retired, because the policy of a volume needs it.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "without backend {backend} the policy of volume {volume} cannot be met: {missing}; add another backend first"
+)]
+#[non_exhaustive]
+pub struct BackendNeeded {
+    backend: BackendId,
+    volume: VolumeName,
+    missing: UnmetPolicy,
+}
+
+impl From<BackendNeeded> for MetadError {
+    fn from(error: BackendNeeded) -> Self {
+        Self::PolicyUnmet(error.to_string())
+    }
+}
+
+/// Checks that every policy that `all` backends can meet can also be met without the backend `leaving`.
+pub fn check_can_leave(
     leaving: BackendId,
     volumes: &[Volume],
     all: &[Backend],
-) -> Result<(), String> {
+) -> Result<(), BackendNeeded> {
     let left = all.iter().filter(|backend| backend.id != leaving).cloned();
     let left: Vec<Backend> = left.collect();
     for volume in volumes {
-        if let Err(missing) = check_creation(&volume.policy, &left)
-            && check_creation(&volume.policy, all).is_ok()
+        if let Err(missing) = check_policy(&volume.policy, &left)
+            && check_policy(&volume.policy, all).is_ok()
         {
-            return Err(format!(
-                "without backend {leaving} the policy of volume {} cannot be met: {missing}; add another backend first",
-                volume.name
-            ));
+            return Err(BackendNeeded {
+                backend: leaving,
+                volume: volume.name.clone(),
+                missing,
+            });
         }
     }
     Ok(())
 }
 
-/// Chooses the backends for the shards of a new stripe. `candidates` are up or may soon be up again. The error says what is
-/// missing.
-pub fn place_new(
+/// Chooses the backends for the shards of a new stripe. The `candidates` are up or may soon be up again.
+pub fn place_stripe(
     policy: &Policy,
     shard_bytes: u64,
     candidates: &[Candidate],
-) -> Result<PlacementAnswer, String> {
-    placement::choose(policy, policy.geometry, shard_bytes, candidates, &[])
-        .map(|placement| PlacementAnswer {
-            backends: placement.backends,
-            full_policy: placement.full_policy,
-            missing: placement.missing,
-        })
-        .map_err(|unplaceable| unplaceable.missing)
+) -> Result<PlacementAnswer, Unplaceable> {
+    let placement = placement::choose(policy, policy.geometry, shard_bytes, candidates, &[])?;
+    Ok(PlacementAnswer {
+        backends: placement.backends,
+        full_policy: placement.full_policy,
+        missing: placement.missing,
+    })
 }
 
 /// The bytes that a shard takes on its backend: its pieces with their headers.

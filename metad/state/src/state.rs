@@ -45,11 +45,8 @@ use qsfs_zstor::id::BackendId;
 use record_set::RecordSet;
 use std::collections::{BTreeMap, BTreeSet};
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use {
-    self::ApplyCommandError as Stop, self::ChangedKeys as Touched, crate::former_names::known,
-};
+pub use crate::compat::state::*;
 
 /// The result of a command: an answer, or a refusal that changed nothing.
 pub type Outcome = Result<Reply, MetadError>;

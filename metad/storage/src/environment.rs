@@ -18,13 +18,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use {
-    self::BlockingPool as Work, self::CommandSet as Program, self::Environment as Ground,
-    self::JobLost as WorkLost, self::KvStore as Store, self::TokioBlockingPool as Threads,
-    self::run_blocking as blocking,
-};
+pub use crate::compat::environment::*;
 
 /// Everything outside the process that a node depends on, with its size limits and its commands.
 #[derive(Debug, Clone)]
@@ -79,12 +74,30 @@ impl Default for CommandSet {
     }
 }
 
+/// A log entry has a command that only a newer version of metad knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{}", unknown_entry(&self.levels()))]
+#[non_exhaustive]
+pub struct NewerEntry {
+    index: u64,
+    level: u32,
+    known_level: u32,
+}
+
+impl NewerEntry {
+    fn levels(&self) -> String {
+        let Self {
+            index,
+            level,
+            known_level,
+        } = self;
+        format!("entry {index} is of feature level {level}, this version knows {known_level}")
+    }
+}
+
 impl CommandSet {
     /// Checks that this version knows all commands of an entry.
-    ///
-    /// # Errors
-    /// A text that tells the operator to start the newer version.
-    pub fn check(&self, entry: &LogEntry) -> Result<(), String> {
+    pub fn check_entry(&self, entry: &LogEntry) -> Result<(), NewerEntry> {
         let EntryPayload::Normal(proposal) = &entry.payload else {
             return Ok(());
         };
@@ -93,11 +106,11 @@ impl CommandSet {
             if level <= self.level {
                 return Ok(());
             }
-            let index = entry.log_id.index;
-            Err(unknown_entry(&format!(
-                "entry {index} is of feature level {level}, this version knows {}",
-                self.level
-            )))
+            Err(NewerEntry {
+                index: entry.log_id.index,
+                level,
+                known_level: self.level,
+            })
         };
         match &proposal.command {
             Command::Group(parts) => parts.iter().try_for_each(|part| one(&part.command)),

@@ -6,13 +6,12 @@
 //! - [`durable`]: small files that are replaced atomically
 //! - [`raft`]: openraft's types and settings for metad
 
+mod compat;
 pub mod durable;
 pub mod environment;
-mod former_names;
 pub mod log;
 pub mod raft;
 pub mod state_machine;
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use {environment as ground, state_machine as machine};
+pub use crate::compat::root::*;

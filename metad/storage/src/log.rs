@@ -27,9 +27,8 @@ use crate::raft::LogId;
 use qsfs_disk::datafile::DatafileError;
 use std::path::PathBuf;
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use {apply_after_sync as gate, durable_end as reach};
+pub use crate::compat::log::*;
 
 /// Why the log cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -47,12 +47,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use {
-    self::PreparedState as Prepared, self::StateMachine as Machine,
-    self::StateMachineError as MachineError, change_log as history,
-};
+pub use crate::compat::state_machine::*;
 
 /// The row that holds [`RaftRow`]. It sorts after all rows of the replicated state and is not part of it.
 pub const RAFT_ROW: &[u8] = b"\xffraft";
@@ -293,12 +289,6 @@ impl StateMachine {
         &self.shared.env
     }
 
-    /// Former name of [`Self::environment`].
-    #[doc(hidden)]
-    pub fn ground(&self) -> &Environment {
-        self.environment()
-    }
-
     /// Describes the first damage that was found in the state while it was in use. The next start rebuilds the state.
     pub fn rot(&self) -> Option<String> {
         self.shared.current.read().kv.rot()
@@ -377,7 +367,9 @@ impl StateMachine {
             let mut responses = Vec::with_capacity(entries.len());
             for entry in entries {
                 let id = *entry.get_log_id();
-                program.check(&entry).map_err(StateMachineError::Unknown)?;
+                program
+                    .check_entry(&entry)
+                    .map_err(|newer| StateMachineError::Unknown(newer.to_string()))?;
                 raft.applied = Some(id);
                 responses.push(match entry.payload {
                     EntryPayload::Blank => Response(None),

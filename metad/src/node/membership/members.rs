@@ -192,15 +192,18 @@ pub(crate) async fn transfer(
     let pause = LEADER_PAUSE + network.round_trip(to).allowance();
     log.pause_leadership(pause);
     tokio::time::sleep(LEASE_OVER).await;
-    let asked = network.elect(to, &next.address, REPLY_TIMEOUT).await;
+    let asked = network
+        .request_election(to, &next.address, REPLY_TIMEOUT)
+        .await;
     let mut metrics = consensus.raft().metrics();
     let leads = metrics.wait_for(|metrics| metrics.current_leader == Some(to.0));
     match tokio::time::timeout(pause, leads).await {
         Ok(Ok(_)) => Ok(()),
         _ => {
-            let reason = asked
-                .err()
-                .unwrap_or_else(|| "the others voted for another metad".into());
+            let reason = match asked {
+                Ok(()) => "the others voted for another metad".to_owned(),
+                Err(error) => error.to_string(),
+            };
             let text = format!("metad {} was not elected: {reason}", next.name);
             Err(MetadError::Unknown(text).into())
         }

@@ -3,30 +3,58 @@
 //! The certificate of the caller determines its Raft id. A message in the name of another node is refused.
 
 use super::heartbeats::FollowerState;
-use super::install_snapshot::SnapshotReceiver;
+use super::install_snapshot::{SnapshotReceiver, SnapshotRefusal};
 use super::network::{Network, PayloadError, body_of, decode, encode};
 use super::node_info::NodeInfo;
 use super::staleness::ReadIndexAnswer;
-use crate::environment::unknown_entry;
+use crate::environment::{NewerEntry, unknown_entry};
 use crate::log::storage::LogStore;
 use crate::node::consensus::Consensus;
 use crate::node::elections::election::Elections;
 use crate::node::membership::removal;
 use crate::raft::proposed::decode_append;
 use crate::raft::{Raft, TypeConfig};
+use crate::state::kv::KvError;
 use async_trait::async_trait;
 use bytes::Bytes;
+use openraft::error::Fatal;
 use openraft::raft::{InstallSnapshotRequest, VoteRequest};
 use parking_lot::Mutex;
 use qsfs_proto::raft::RaftRpc;
-use qsfs_proto::server::RaftTransport;
+use qsfs_proto::server::{CallError, RaftTransport};
 use qsfs_zstor::id::MetadId;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Minimum time between log lines about unknown entries.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Why a message of a peer is refused. The peer gets the text.
+#[derive(Debug, thiserror::Error)]
+enum MessageRefusal {
+    #[error("{}", removal::removed_message(*.0))]
+    Removed(MetadId),
+    #[error("metad {from} spoke in the name of metad {claimed}")]
+    WrongSender { from: MetadId, claimed: u64 },
+    #[error("{}", unknown_entry(&.0.to_string()))]
+    UndecodableEntry(postcard::Error),
+    #[error(transparent)]
+    NewerEntry(#[from] NewerEntry),
+    #[error(transparent)]
+    Payload(#[from] PayloadError),
+    #[error(transparent)]
+    Report(#[from] serde_json::Error),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotRefusal),
+    #[error(transparent)]
+    State(#[from] KvError),
+    #[error(transparent)]
+    ReadIndex(#[from] CallError),
+    #[error(transparent)]
+    RaftStopped(#[from] Box<Fatal<u64>>),
+}
 
 /// Handles the messages of peers.
 #[derive(Clone)]
@@ -56,7 +84,7 @@ impl Inbound {
     }
 
     /// Logs, at most every [`LOG_INTERVAL`], that entries of the leader are refused. The node keeps its state and does not guess.
-    fn log_unknown_entry(&self, from: MetadId, error: &str) {
+    fn log_unknown_entry(&self, from: MetadId, error: &dyn Display) {
         let mut last_logged = self.last_logged.lock();
         if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *last_logged = Some(Instant::now());
@@ -68,44 +96,13 @@ impl Inbound {
     pub fn elections(&self) -> &Elections {
         &self.elections
     }
-}
 
-impl Inbound {
-    /// Refuses a removed node. It may not know of its removal, and must not disturb the others.
-    fn check_member(&self, from: MetadId) -> Result<(), String> {
-        let machine = self.consensus.machine();
-        let removed = machine.read(|state| state.was_removed(from));
-        if removed.map_err(|error| error.to_string())? {
-            return Err(removal::removed_message(from));
-        }
-        Ok(())
-    }
-
-    /// Refuses a removed node that claims to lead. Raft refuses its old vote anyway, but whoever has its disk could forge a newer vote and would
-    /// then lead.
-    fn check_leader(&self, from: MetadId, vote: &crate::raft::Vote) -> Result<(), String> {
-        check_sender(from, vote)?;
-        if *vote <= self.raft.metrics().borrow().vote {
-            return Ok(());
-        }
-        self.check_member(from)
-    }
-}
-
-/// Checks that the sender is the node in whose name the message speaks.
-fn check_sender(from: MetadId, vote: &crate::raft::Vote) -> Result<(), String> {
-    match vote.leader_id().voted_for() {
-        Some(claimed) if claimed != from.0 => {
-            Err(format!("metad {from} spoke in the name of metad {claimed}"))
-        }
-        _ => Ok(()),
-    }
-}
-
-#[async_trait]
-impl RaftTransport for Inbound {
-    async fn handle(&self, from: MetadId, rpc: RaftRpc, payload: Bytes) -> Result<Bytes, String> {
-        let text = |error: PayloadError| error.to_string();
+    async fn answer(
+        &self,
+        from: MetadId,
+        rpc: RaftRpc,
+        payload: Bytes,
+    ) -> Result<Bytes, MessageRefusal> {
         match rpc {
             RaftRpc::Append if payload.is_empty() => {
                 // A beat has no vote, so only that of the known leader counts.
@@ -116,16 +113,16 @@ impl RaftTransport for Inbound {
             }
             RaftRpc::Append => {
                 // The certificate and the payload version were valid, so an entry that cannot be decoded comes from a newer program.
-                let body = body_of(&payload).map_err(text)?;
+                let body = body_of(&payload)?;
                 let mut request = decode_append(&body)
-                    .map_err(|error| unknown_entry(&error.to_string()))
+                    .map_err(MessageRefusal::UndecodableEntry)
                     .inspect_err(|error| self.log_unknown_entry(from, error))?;
                 self.check_leader(from, &request.vote)?;
                 self.elections.leader_contact().note(from.0);
                 let machine = self.consensus.machine();
                 let (program, sizes) = (machine.environment().program, machine.environment().sizes);
                 let mut entries = request.entries.iter();
-                let known = entries.try_for_each(|entry| program.check(entry));
+                let known = entries.try_for_each(|entry| program.check_entry(entry));
                 if let Err(error) = &known {
                     self.log_unknown_entry(from, error);
                     // The commit index still applies to entries that this node has.
@@ -143,44 +140,78 @@ impl RaftTransport for Inbound {
                 Ok(state.append_to(encode(&answer)))
             }
             RaftRpc::Vote => {
-                let request: VoteRequest<u64> = decode(&payload).map_err(text)?;
+                let request: VoteRequest<u64> = decode(&payload)?;
                 check_sender(from, &request.vote)?;
                 self.check_member(from)?;
                 Ok(encode(&self.raft.vote(request).await))
             }
             RaftRpc::Snapshot => {
-                let request: InstallSnapshotRequest<TypeConfig> = decode(&payload).map_err(text)?;
+                let request: InstallSnapshotRequest<TypeConfig> = decode(&payload)?;
                 self.check_leader(from, &request.vote)?;
                 self.elections.leader_contact().note(from.0);
-                Ok(encode(&self.snapshots.receive(from, request).await?))
+                Ok(encode(&self.snapshots.receive_chunk(from, request).await?))
             }
             RaftRpc::Elect => {
                 self.check_member(from)?;
-                let asked = self.raft.trigger().elect().await;
-                asked.map_err(|error| error.to_string())?;
+                self.raft.trigger().elect().await.map_err(Box::new)?;
                 Ok(encode(&()))
             }
             RaftRpc::PreVote => {
-                let request = decode(&payload).map_err(text)?;
+                let request = decode(&payload)?;
                 self.check_member(from)?;
                 Ok(encode(&self.elections.reply(from, request)))
             }
             RaftRpc::ReadIndex => {
-                let info: String = decode(&payload).map_err(text)?;
+                let info: String = decode(&payload)?;
                 self.check_member(from)?;
                 if !info.is_empty() {
-                    let info: NodeInfo =
-                        serde_json::from_str(&info).map_err(|error| error.to_string())?;
+                    let info: NodeInfo = serde_json::from_str(&info)?;
                     let now_ms = self.consensus.machine().environment().clock.now_ms();
                     self.network.record_info(from, info.heard_at(now_ms));
                 }
                 let index = self.consensus.barrier().await;
                 Ok(encode(&ReadIndexAnswer {
-                    index: index.map_err(|error| error.to_string())?,
+                    index: index?,
                     keeps_report: self.network.info_of(from).is_some(),
                 }))
             }
         }
+    }
+
+    /// Refuses a removed node. It may not know of its removal, and must not disturb the others.
+    fn check_member(&self, from: MetadId) -> Result<(), MessageRefusal> {
+        let machine = self.consensus.machine();
+        let removed = machine.read(|state| state.was_removed(from));
+        if removed? {
+            return Err(MessageRefusal::Removed(from));
+        }
+        Ok(())
+    }
+
+    /// Refuses a removed node that claims to lead. Raft refuses its old vote anyway, but whoever has its disk could forge a newer vote and would
+    /// then lead.
+    fn check_leader(&self, from: MetadId, vote: &crate::raft::Vote) -> Result<(), MessageRefusal> {
+        check_sender(from, vote)?;
+        if *vote <= self.raft.metrics().borrow().vote {
+            return Ok(());
+        }
+        self.check_member(from)
+    }
+}
+
+/// Checks that the sender is the node in whose name the message speaks.
+fn check_sender(from: MetadId, vote: &crate::raft::Vote) -> Result<(), MessageRefusal> {
+    match vote.leader_id().voted_for() {
+        Some(claimed) if claimed != from.0 => Err(MessageRefusal::WrongSender { from, claimed }),
+        _ => Ok(()),
+    }
+}
+
+#[async_trait]
+impl RaftTransport for Inbound {
+    async fn handle(&self, from: MetadId, rpc: RaftRpc, payload: Bytes) -> Result<Bytes, String> {
+        let answer = self.answer(from, rpc, payload).await;
+        answer.map_err(|refusal| refusal.to_string())
     }
 }
 
@@ -196,7 +227,10 @@ mod tests {
         assert!(check_sender(MetadId(2), &Vote::new_committed(5, 2)).is_ok());
         for vote in [Vote::new(5, 3), Vote::new_committed(5, 3)] {
             let refused = check_sender(MetadId(2), &vote);
-            assert!(refused.is_err_and(|text| text.contains("in the name of metad 3")));
+            assert!(
+                refused
+                    .is_err_and(|refusal| refusal.to_string().contains("in the name of metad 3"))
+            );
         }
     }
 }

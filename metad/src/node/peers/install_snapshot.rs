@@ -19,6 +19,7 @@ use openraft::SnapshotId;
 use openraft::error::{Fatal, InstallSnapshotError, RaftError, SnapshotMismatch};
 use openraft::raft::{InstallSnapshotRequest, InstallSnapshotResponse};
 use openraft::{Snapshot, SnapshotSegmentId};
+use qsfs_proto::backoff::Backoff;
 use qsfs_zstor::id::MetadId;
 use std::io::SeekFrom;
 use std::sync::Arc;
@@ -27,8 +28,8 @@ use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
-/// Pause after a refused snapshot. It doubles with each refusal, up to the second value.
-const REFUSAL_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// Pause after a refused snapshot. It doubles with each refusal.
+const REFUSAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// How long a chunk that arrives during a pause is delayed before it is refused.
 const PAUSE_WAIT_MAX: Duration = Duration::from_secs(8);
@@ -37,7 +38,22 @@ const PAUSE_WAIT_MAX: Duration = Duration::from_secs(8);
 pub type ChunkAnswer = Result<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>>;
 
 /// Outcome of a complete snapshot: Raft's answer, or the reason of the refusal.
-type InstallOutcome = Result<Result<Vote, Fatal<u64>>, String>;
+type InstallOutcome = Result<Result<Vote, Fatal<u64>>, SnapshotRefusal>;
+
+/// Why a chunk or a whole snapshot is refused. The leader gets the text.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum SnapshotRefusal {
+    #[error("another snapshot is being installed; send this one again")]
+    Installing,
+    #[error("a snapshot was refused a moment ago; send it again later")]
+    Paused,
+    #[error("nothing was received")]
+    NothingReceived,
+    #[error("the snapshot is refused ({0}); verify it and send it again")]
+    Failed(Arc<StateMachineError>),
+    #[error("the node is stopping")]
+    Stopping,
+}
 
 /// Receives one snapshot at a time. Clones share the state.
 #[derive(Clone)]
@@ -47,7 +63,6 @@ pub struct SnapshotReceiver {
     state: Arc<Mutex<ReceiverState>>,
 }
 
-#[derive(Default)]
 struct ReceiverState {
     /// The snapshot being received.
     incoming: Option<PartialSnapshot>,
@@ -56,7 +71,7 @@ struct ReceiverState {
     /// No snapshot is accepted before this time.
     paused: Option<Instant>,
     /// Length of the pause after the next refusal.
-    pause: Duration,
+    backoff: Backoff,
 }
 
 struct PartialSnapshot {
@@ -68,8 +83,10 @@ impl SnapshotReceiver {
     /// A receiver for the snapshots of `machine`, which are installed through `raft`.
     pub fn new(raft: Raft, machine: StateMachine) -> Self {
         let state = ReceiverState {
-            pause: REFUSAL_PAUSE.0,
-            ..ReceiverState::default()
+            incoming: None,
+            complete: None,
+            paused: None,
+            backoff: REFUSAL_BACKOFF,
         };
         Self {
             raft,
@@ -78,15 +95,12 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Receives a chunk.
-    ///
-    /// # Errors
-    /// The reason to send to the leader, which repeats the chunk or the snapshot later.
-    pub async fn receive(
+    /// Receives a chunk. After a refusal, the leader sends the chunk or the snapshot again.
+    pub(crate) async fn receive_chunk(
         &self,
         from: MetadId,
         chunk: InstallSnapshotRequest<TypeConfig>,
-    ) -> Result<ChunkAnswer, String> {
+    ) -> Result<ChunkAnswer, SnapshotRefusal> {
         let asked = self.raft.with_raft_state(|state| *state.vote_ref());
         let vote = match asked.await {
             Ok(vote) => vote,
@@ -112,7 +126,7 @@ impl SnapshotReceiver {
                 // Only one state is built at a time.
                 drop(state);
                 drop(outcome(end).await);
-                return Err("another snapshot is being installed; send this one again".into());
+                return Err(SnapshotRefusal::Installing);
             }
             state.complete = None;
         }
@@ -121,7 +135,7 @@ impl SnapshotReceiver {
             if wait > Duration::ZERO {
                 drop(state);
                 sleep(wait.min(PAUSE_WAIT_MAX)).await;
-                return Err("a snapshot was refused a moment ago; send it again later".into());
+                return Err(SnapshotRefusal::Paused);
             }
             state.paused = None;
         }
@@ -137,8 +151,7 @@ impl SnapshotReceiver {
             }
             Err(error) => {
                 state.incoming = None;
-                let text = state.refuse(from, &error);
-                Err(text)
+                Err(state.refuse(from, error))
             }
         }
     }
@@ -196,7 +209,7 @@ impl SnapshotReceiver {
     ) -> watch::Receiver<Option<InstallOutcome>> {
         let (tell, end) = watch::channel(None);
         let Some(PartialSnapshot { id, file }) = state.incoming.take() else {
-            tell.send_replace(Some(Err("nothing was received".into())));
+            tell.send_replace(Some(Err(SnapshotRefusal::NothingReceived)));
             return end;
         };
         state.complete = Some((id, end.clone()));
@@ -208,10 +221,10 @@ impl SnapshotReceiver {
                     let snapshot = Box::new(file);
                     let snapshot = Snapshot { meta, snapshot };
                     let installed = snapshots.raft.install_full_snapshot(vote, snapshot).await;
-                    snapshots.state.lock().await.pause = REFUSAL_PAUSE.0;
+                    snapshots.state.lock().await.backoff.reset();
                     Ok(installed.map(|installed| installed.vote))
                 }
-                Err(error) => Err(snapshots.state.lock().await.refuse(from, &error)),
+                Err(error) => Err(snapshots.state.lock().await.refuse(from, error)),
             };
             snapshots.remove_leftovers().await;
             tell.send_replace(Some(ended));
@@ -248,27 +261,29 @@ impl SnapshotReceiver {
 
 impl ReceiverState {
     /// Logs the refusal and starts a pause. Returns the reason for the sender.
-    fn refuse(&mut self, from: MetadId, error: &StateMachineError) -> String {
-        let pause = self.pause;
+    fn refuse(&mut self, from: MetadId, error: StateMachineError) -> SnapshotRefusal {
+        let pause = self.backoff.next_pause();
         self.paused = Some(Instant::now() + pause);
-        self.pause = (pause * 2).min(REFUSAL_PAUSE.1);
         tracing::error!(
             leader = %from, %error, ?pause,
             "a snapshot from the leader is refused; the state is unchanged, and the snapshot is requested again after a pause"
         );
-        format!("the snapshot is refused ({error}); verify it and send it again")
+        SnapshotRefusal::Failed(Arc::new(error))
     }
 }
 
 /// Waits for the outcome of an installation.
-async fn outcome(mut end: watch::Receiver<Option<InstallOutcome>>) -> Result<ChunkAnswer, String> {
-    let stopping = || String::from("the node is stopping");
+async fn outcome(
+    mut end: watch::Receiver<Option<InstallOutcome>>,
+) -> Result<ChunkAnswer, SnapshotRefusal> {
     let ended = end
         .wait_for(Option::is_some)
         .await
-        .map_err(|_| stopping())?;
-    Ok(match ended.clone().unwrap_or_else(|| Err(stopping()))? {
-        Ok(vote) => Ok(InstallSnapshotResponse { vote }),
-        Err(fatal) => Err(RaftError::Fatal(fatal)),
-    })
+        .map_err(|_| SnapshotRefusal::Stopping)?;
+    Ok(
+        match ended.clone().unwrap_or(Err(SnapshotRefusal::Stopping))? {
+            Ok(vote) => Ok(InstallSnapshotResponse { vote }),
+            Err(fatal) => Err(RaftError::Fatal(fatal)),
+        },
+    )
 }

@@ -78,6 +78,19 @@ pub enum PayloadError {
     Malformed(#[from] postcard::Error),
 }
 
+/// Why a request to a peer failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PeerRequestError {
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Report(#[from] serde_json::Error),
+    #[error(transparent)]
+    Call(#[from] RaftCallError),
+    #[error(transparent)]
+    Reply(#[from] PayloadError),
+}
+
 pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
     postcard::to_extend(value, vec![PAYLOAD_VERSION])
         .expect("Raft messages always encode")
@@ -200,43 +213,43 @@ impl Network {
     }
 
     /// Asks the leader for its commit index, which it returns after a majority has confirmed that it leads.
-    pub async fn read_index(
+    pub(crate) async fn request_read_index(
         &self,
         leader: MetadId,
         address: &str,
         deadline: Duration,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, PeerRequestError> {
         let info = Some(self.own_info());
         let answer = self.read_index_with(info, leader, address, deadline);
         Ok(answer.await?.index)
     }
 
-    /// [`Self::read_index`] with this report. Only a leader whose last answer had `keeps_report` accepts `None`.
+    /// [`Self::request_read_index`] with this report. Only a leader whose last answer had `keeps_report` accepts `None`.
     pub(super) async fn read_index_with(
         &self,
         info: Option<NodeInfo>,
         leader: MetadId,
         address: &str,
         deadline: Duration,
-    ) -> Result<ReadIndexAnswer, String> {
-        let peer = self.peer(leader, address).map_err(|e| e.to_string())?;
+    ) -> Result<ReadIndexAnswer, PeerRequestError> {
+        let peer = self.peer(leader, address)?;
         let info = info.map(|info| info.to_json()).transpose();
-        let info = info.map_err(|e| e.to_string())?.unwrap_or_default();
+        let info = info?.unwrap_or_default();
         let reply = peer.call(RaftRpc::ReadIndex, encode(&info), deadline);
-        let reply = reply.await.map_err(|error| error.to_string())?;
-        ReadIndexAnswer::decode(&reply).map_err(|error| error.to_string())
+        let reply = reply.await?;
+        Ok(ReadIndexAnswer::decode(&reply)?)
     }
 
     /// Asks a voter to start an election.
-    pub async fn elect(
+    pub(crate) async fn request_election(
         &self,
         voter: MetadId,
         address: &str,
         deadline: Duration,
-    ) -> Result<(), String> {
-        let peer = self.peer(voter, address).map_err(|e| e.to_string())?;
-        let asked = peer.call(RaftRpc::Elect, encode(&()), deadline).await;
-        asked.map(drop).map_err(|error| error.to_string())
+    ) -> Result<(), PeerRequestError> {
+        let peer = self.peer(voter, address)?;
+        peer.call(RaftRpc::Elect, encode(&()), deadline).await?;
+        Ok(())
     }
 
     /// Asks a voter whether it would vote for this node; `None` if it does not answer.

@@ -5,6 +5,9 @@ use crate::backup::BackupState;
 use crate::environment::CommandSet;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::node_info::*;
+
 /// Report of a node about itself. Times are in ms since the epoch; 0 means unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -89,14 +92,23 @@ pub fn cluster_level(members: impl IntoIterator<Item = Option<u32>>) -> u32 {
     levels.min().unwrap_or(1)
 }
 
-/// Checks that a command of this level may be proposed. The error is for users.
-pub fn check_level(command: u32, cluster: u32) -> Result<(), String> {
+/// A command cannot be proposed, because some metadata nodes would not know it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this needs feature level {command}, but the metad nodes together have only reached {cluster}: upgrade all of \
+     them first, one at a time"
+)]
+pub(crate) struct LevelTooLow {
+    command: u32,
+    cluster: u32,
+}
+
+/// Checks that a command of the feature level `command` may be proposed in a cluster of the level `cluster`.
+pub(crate) fn require_level(command: u32, cluster: u32) -> Result<(), LevelTooLow> {
     if command <= cluster {
         return Ok(());
     }
-    Err(format!(
-        "this needs feature level {command}, but the metad nodes together have only reached {cluster}: upgrade all of them first, one at a time"
-    ))
+    Err(LevelTooLow { command, cluster })
 }
 
 #[cfg(test)]
@@ -110,10 +122,11 @@ mod tests {
         assert_eq!(cluster_level([Some(3), Some(2), Some(3)]), 2);
         assert_eq!(cluster_level([Some(3), None, Some(3)]), 1);
         assert_eq!(cluster_level([]), 1);
-        assert_eq!(check_level(2, 2), Ok(()));
+        assert_eq!(require_level(2, 2), Ok(()));
         assert!(
-            check_level(3, 2)
+            require_level(3, 2)
                 .unwrap_err()
+                .to_string()
                 .contains("upgrade all of them first")
         );
     }

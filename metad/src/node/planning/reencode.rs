@@ -123,7 +123,7 @@ impl Reencoder {
         self.memory
             .with_term(|term| backends.retain(|backend| can_reencode(term, backend)));
         let candidates = candidates(&self.memory, &backends);
-        let placed = placement::place_new(&volume.policy, shard_bytes, &candidates)?;
+        let placed = placement::place_stripe(&volume.policy, shard_bytes, &candidates)?;
         match placed.full_policy {
             true => Ok(placed.backends),
             false => Err(placed.missing.into()),

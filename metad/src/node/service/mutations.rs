@@ -253,8 +253,8 @@ impl Service {
             return Ok(());
         };
         let (volumes, all) = self.read(|state| Ok((state.kept_volumes()?, state.backends()?)))?;
-        placement::check_leaving(*leaving, &volumes, &all)
-            .map_err(|text| MetadError::PolicyUnmet(text).into())
+        placement::check_can_leave(*leaving, &volumes, &all)
+            .map_err(|needed| MetadError::from(needed).into())
     }
 
     /// Refuses to retire a backend that holds a part of a tail. The state does not check this, because nodes of an

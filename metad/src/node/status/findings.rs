@@ -11,6 +11,9 @@ use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use crate::compat::findings::*;
+
 /// Time that a push may take, in addition to the push interval, before it counts as late.
 const PUSH_TIME_S: u64 = 5 * 60;
 
@@ -33,12 +36,6 @@ pub struct VolumeInputs {
     /// Set if there is no recent report of the writer: seconds since the last one, or `None` if this leader never got one.
     pub silent_writer_s: Option<Option<u64>>,
 }
-
-/// Former name of [`VolumeInputs`].
-pub type VolumePicture = VolumeInputs;
-
-/// Former name of [`StatusInputs`].
-pub type Picture<'a> = StatusInputs<'a>;
 
 /// Everything that findings are derived from.
 #[derive(Debug)]

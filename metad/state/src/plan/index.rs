@@ -15,6 +15,7 @@ use qsfs_types::status::LossBudget;
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
+use std::sync::OnceLock;
 
 /// Records assessed in one step.
 pub const PAGE: usize = 256;
@@ -25,6 +26,14 @@ const ROUND_SHARE: u64 = 4;
 
 /// Blocked records whose reason is kept.
 const REASONS_MAX: usize = 1_024;
+
+/// Why a record is blocked.
+#[derive(Debug, Clone)]
+pub(crate) struct KnownReason {
+    pub(crate) reason: BlockReason,
+    /// Filled only by the deprecated `Index::stuck`, which returns a reference to the reason as text.
+    pub(crate) text: OnceLock<String>,
+}
 
 /// Sums of the assessments of one volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -197,7 +206,7 @@ pub struct Index {
     /// Records that need work but cannot be re-silvered with the current backends. They are tried again when backends change.
     blocked: RecordSet,
     /// Why, for the first of them.
-    reasons: BTreeMap<RecordName, BlockReason>,
+    reasons: BTreeMap<RecordName, KnownReason>,
     /// Records of which a shard was just rebuilt, with the backend that got it.
     just_rebuilt: BTreeMap<RecordName, BackendId>,
     pending_shards: u64,
@@ -447,7 +456,8 @@ impl Index {
         };
         self.work.entry(one.spare).or_default().remove(name);
         self.blocked.insert(name);
-        self.reasons.insert(name, reason);
+        let text = OnceLock::new();
+        self.reasons.insert(name, KnownReason { reason, text });
         if self.reasons.len() > REASONS_MAX {
             self.reasons.pop_last();
         }
@@ -521,6 +531,11 @@ impl Index {
 
     /// The first known reason why a record is blocked, and the number of blocked records.
     pub fn blocked(&self) -> Option<(&BlockReason, usize)> {
+        let (known, count) = self.first_blocked()?;
+        Some((&known.reason, count))
+    }
+
+    pub(crate) fn first_blocked(&self) -> Option<(&KnownReason, usize)> {
         let first = self.reasons.values().next()?;
         Some((first, self.blocked.len()))
     }

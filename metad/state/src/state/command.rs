@@ -10,9 +10,8 @@ use qsfs_zstor::id::{BackendId, ClusterId, LocationName, MetadId, NodeName, Volu
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use qsfs_types::api::RequestId as Request;
+pub use crate::compat::command::*;
 
 /// The highest level of commands that this version can apply. Raise it together with a new command or a new meaning of an old
 /// one. The leader proposes these only when every member has reached their level.

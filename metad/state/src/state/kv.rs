@@ -79,8 +79,16 @@ impl KvError {
 
 /// The reads that `apply` needs.
 pub trait Kv {
-    /// Calls `read` with the value of a key, if it has one. Returns whether it has.
-    fn read_with(&self, key: &[u8], read: &mut dyn FnMut(&[u8])) -> Result<bool, KvError>;
+    /// Calls `read` with the value of a key, and returns whether the key has a value.
+    ///
+    /// Every store must implement this method. The default serves only stores that implement its former name instead.
+    #[expect(
+        deprecated,
+        reason = "stores written for the first release implement only `look`"
+    )]
+    fn read_with(&self, key: &[u8], read: &mut dyn FnMut(&[u8])) -> Result<bool, KvError> {
+        self.look(key, read)
+    }
 
     /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
@@ -92,8 +100,9 @@ pub trait Kv {
     /// At most `max` pairs of `[from, until)`, in key order.
     fn range(&self, from: &[u8], until: &[u8], max: usize) -> Result<Vec<Pair>, KvError>;
 
-    /// Former name of [`Self::read_with`].
+    // A method of a trait cannot be defined in `compat.rs`.
     #[doc(hidden)]
+    #[deprecated = "use `read_with`"]
     fn look(&self, key: &[u8], see: &mut dyn FnMut(&[u8])) -> Result<bool, KvError> {
         self.read_with(key, see)
     }

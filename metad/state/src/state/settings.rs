@@ -11,9 +11,8 @@ use qsfs_zstor::id::ClusterId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::ClusterIdentity as Cluster;
+pub use crate::compat::settings::*;
 
 /// The identity of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

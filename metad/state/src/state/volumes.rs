@@ -93,7 +93,8 @@ pub(super) fn create<K: Kv>(
     if state.volume_id(name)?.is_some() {
         return Err(MetadError::Exists(format!("volume {name}")).into());
     }
-    placement::check_creation(policy, &state.backends()?).map_err(MetadError::PolicyUnmet)?;
+    placement::check_policy(policy, &state.backends()?)
+        .map_err(|unmet| MetadError::PolicyUnmet(unmet.to_string()))?;
     let volume = Volume {
         id: *id,
         name: name.clone(),
@@ -142,7 +143,8 @@ pub(super) fn set_policy<K: Kv>(
     policy: Policy,
 ) -> Result<Applied, ApplyCommandError> {
     let volume = state.existing_volume(id)?;
-    placement::check_creation(&policy, &state.backends()?).map_err(MetadError::PolicyUnmet)?;
+    placement::check_policy(&policy, &state.backends()?)
+        .map_err(|unmet| MetadError::PolicyUnmet(unmet.to_string()))?;
     state.put_volume(&Volume { policy, ..volume });
     Ok(Applied::Done)
 }

@@ -7,9 +7,8 @@ use crate::state_machine::snapshot::{Meta, SnapshotFile};
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, OptionalSend, RaftLogId, Snapshot, StorageIOError};
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::ApplyAfterSync as Gated;
+pub use crate::compat::apply_after_sync::*;
 
 /// A [`StateMachine`] that applies entries only when the log's watermark covers them.
 #[derive(Debug, Clone)]

@@ -29,9 +29,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::sleep;
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use {self::DurableEnd as Note, self::load as noted};
+pub use crate::compat::durable_end::*;
 
 const DURABLE_END_FILE: &str = "reached";
 

@@ -23,9 +23,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::LogSize as Amount;
+pub use crate::compat::segments::*;
 
 /// Size at which a new segment is begun.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
@@ -500,7 +499,9 @@ pub(super) fn decode(
             // The frame verified, so it is not damaged: a newer version wrote it.
             let decoded = decode_entry(&Bytes::copy_from_slice(body));
             let entry = decoded.map_err(|error| bad(unknown_entry(&error.to_string())))?;
-            program.check(&entry).map_err(bad)?;
+            program
+                .check_entry(&entry)
+                .map_err(|newer| bad(newer.to_string()))?;
             Ok(entry)
         }
         Some((version, _)) => Err(bad(unknown_entry(&format!("its version is {version}")))),

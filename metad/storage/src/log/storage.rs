@@ -63,9 +63,8 @@ pub const STALLED: Duration = Duration::from_millis(500);
 /// leader's blank entry.
 const GENESIS_WITHIN: u64 = 64;
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::LeaderPaused as Silent;
+pub use crate::compat::storage::*;
 
 /// The leader sends nothing at the moment.
 #[derive(Debug, thiserror::Error)]

@@ -12,12 +12,8 @@ use qsfs_metad_state::state::kv::Changed;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use {
-    self::CHANGE_LOG_BYTES_MAX as HISTORY_BYTES_MAX, self::ChangeLog as History,
-    self::EntryChanges as Noted,
-};
+pub use crate::compat::change_log::*;
 
 /// Most memory of the change log, including overhead.
 pub const CHANGE_LOG_BYTES_MAX: usize = 16 << 20;

@@ -11,9 +11,8 @@ use super::block;
 use qsfs_metad_state::state::kv::{KvError, Pair, RowKey};
 use std::sync::Arc;
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::BlockEntry as Entry;
+pub use crate::compat::directory::*;
 
 /// A block.
 #[derive(Debug, Clone)]

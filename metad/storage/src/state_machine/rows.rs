@@ -29,9 +29,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::MemoryPressure as Fill;
+pub use crate::compat::rows::*;
 
 /// Memory of the newest rows at which they should be moved to the store, as counted by [`Changes::bytes`].
 pub const RECENT_BYTES_MAX: usize = 8 << 20;

@@ -9,7 +9,8 @@ use qsfs_metad_state::state::kv::{Batch, KvError, Pair, RowKey};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use super::rows::Rows as SledKv;
+#[doc(hidden)]
+pub use crate::compat::sled_kv::*;
 
 /// Size of sled's cache.
 pub const CACHE_BYTES: u64 = 48 << 20;
