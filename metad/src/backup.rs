@@ -20,12 +20,13 @@ use qsfs_disk::atomic_file::give_to_directory_owner;
 use qsfs_disk::media::DiskMedia;
 use qsfs_proto::api::Secret;
 use qsfs_proto::ca::CertificateAuthority;
+use qsfs_proto::clock;
 use qsfs_zstor::id::ClusterId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// Backups that a node keeps.
@@ -203,8 +204,7 @@ fn write_one(machine: &StateMachine, data: &Path) -> Result<(BackupFacts, Shrunk
     fs::create_dir_all(&dir).map_err(io("create", &dir))?;
     remove_unfinished(&dir)?;
     let before = kept(data)?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now_ms = now.map_or(0, |now| now.as_millis());
+    let now_ms = clock::now_ms();
     let path = dir.join(format!("{now_ms:020}.{EXTENSION}"));
     let part = path.with_extension("part");
     machine.copy_to(&part)?;

@@ -11,6 +11,7 @@ use crate::state::settings;
 use openraft::BasicNode;
 use qsfs_proto::api::{MetadError, Mutation, Role};
 use qsfs_proto::ca::{CertificateAuthority, LEAF_VALIDITY};
+use qsfs_proto::clock;
 use qsfs_proto::context::Context;
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
@@ -78,9 +79,8 @@ pub async fn bootstrap(options: BootstrapOptions) -> Result<Bootstrapped, NodeEr
     };
     let core = node::start(&dir, &node, &identity).await?;
     let mut begun = initialize_cluster(&core.raft, genesis, SystemClock.now_ms()).await;
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let life_ms = options.certificate_life.map(ms);
-    let grace_ms = options.volume_grace.map(ms);
+    let life_ms = options.certificate_life.map(clock::millis);
+    let grace_ms = options.volume_grace.map(clock::millis);
     let settings = [
         life_ms.map(|life_ms| Mutation::SetCertificateLife { life_ms }),
         grace_ms.map(|grace_ms| Mutation::SetVolumeGrace { grace_ms }),

@@ -23,13 +23,14 @@ use openraft::{BasicNode, EntryPayload, Membership};
 use qsfs_proto::api::{Mutation, Role};
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::{MetadClient, Timing};
+use qsfs_proto::clock;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::Identity;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::{ClientId, MetadId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Join tokens created for the other metads.
 const METAD_TOKENS: usize = 2;
@@ -419,9 +420,7 @@ async fn first_entries(
             role: Role::Metad,
             ttl_ms: BOOTSTRAP_TOKEN_TTL_MS,
         };
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let now_ms = now.map_or(0, |now| u64::try_from(now.as_millis()).unwrap_or(0));
-        let entry = Entry::internal(now_ms, Command::Mutation(create));
+        let entry = Entry::internal(clock::now_ms(), Command::Mutation(create));
         let written = raft.client_write(entry.into()).await.map_err(failed)?;
         match written.data.0 {
             Some(Ok(_)) => tokens.push(token),

@@ -8,12 +8,12 @@ use qsfs_metad::state::records::COMMIT_RECORDS_MAX;
 use qsfs_metad::state_machine::StateMachine;
 use qsfs_proto::api::RequestId;
 use qsfs_proto::api::{Applied, BackendAddress, Mutation, VolumeSettings};
+use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::{
     AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, Salt, ShardHash, Stream, VolumeId,
 };
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Volume of all records.
 pub(crate) const VOLUME: VolumeId = VolumeId::from_bytes([7; 16]);
@@ -204,9 +204,4 @@ fn backend(agent: AgentId, location: &str, number: usize) -> Mutation {
         },
         capacity_bytes: 1 << 60,
     }
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.map_or(0, |now| u64::try_from(now.as_millis()).unwrap_or(0))
 }

@@ -6,6 +6,7 @@
 
 use crate::environment::WallClock;
 use parking_lot::Mutex;
+use qsfs_proto::clock::millis;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -31,7 +32,7 @@ struct ClockState {
 
 /// The reading `elapsed` after the anchor, when the wall clock shows `wall_ms`.
 fn reading(anchor_ms: u64, elapsed: Duration, wall_ms: u64) -> u64 {
-    let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+    let elapsed_ms = millis(elapsed);
     let after = |tenths: u64| anchor_ms.saturating_add(elapsed_ms.saturating_mul(tenths) / 10);
     wall_ms.clamp(after(TENTHS.0), after(TENTHS.1))
 }
@@ -116,7 +117,7 @@ mod tests {
                         let set = wall.0.load(Ordering::Relaxed).saturating_add_signed(jump_ms);
                         wall.0.store(set, Ordering::Relaxed);
                     }
-                    let at_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+                    let at_ms = millis(began.elapsed());
                     readings.push((at_ms, clock.now_ms()));
                 }
                 readings

@@ -6,6 +6,7 @@ use super::row::{Key, Table};
 use super::{ApplyCommandError, State, members, tokens};
 use qsfs_types::api::{Applied, ClusterSettings, MetadError};
 use qsfs_types::api::{CA_VALIDITY, LEAF_VALIDITY, LEAF_VALIDITY_MIN};
+use qsfs_types::clock::millis;
 use qsfs_types::status::RotStatus;
 use qsfs_zstor::id::ClusterId;
 use serde::{Deserialize, Serialize};
@@ -188,8 +189,7 @@ impl<K: Kv> State<K> {
     /// The lifetime of new certificates, in ms.
     pub fn certificate_life_ms(&self) -> Result<u64, KvError> {
         let set: Option<u64> = self.row(&single("certificate-life"))?;
-        let default = || u64::try_from(LEAF_VALIDITY.as_millis()).unwrap_or(u64::MAX);
-        Ok(set.unwrap_or_else(default))
+        Ok(set.unwrap_or(millis(LEAF_VALIDITY)))
     }
 
     /// Counters of damaged shards that were found and repaired.

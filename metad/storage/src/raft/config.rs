@@ -1,6 +1,7 @@
 //! The settings of openraft.
 
 use openraft::{Config, SnapshotPolicy};
+use qsfs_proto::clock::millis;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ pub fn config() -> Arc<Config> {
         heartbeat_interval: HEARTBEAT_MS,
         election_timeout_min: ELECTION_MS.0,
         election_timeout_max: ELECTION_MS.1,
-        install_snapshot_timeout: u64::try_from(SNAPSHOT_READ.as_millis()).unwrap_or(u64::MAX),
+        install_snapshot_timeout: millis(SNAPSHOT_READ),
         max_payload_entries: 256,
         // The service decides when to take snapshots and what to purge.
         snapshot_policy: SnapshotPolicy::Never,
