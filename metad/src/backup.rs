@@ -6,7 +6,7 @@
 //! FILE (a copy elsewhere)  +  FILE.ca-key.pem (0600): without the key of the certificate authority a restored cluster could admit nobody
 //! ```
 //!
-//! The format is that of a snapshot (`machine/snapshot.rs`): header, rows, hash. If a backup has less than half the rows of the previous one,
+//! The format is that of a snapshot (`state_machine/snapshot.rs`): header, rows, hash. If a backup has less than half the rows of the previous one,
 //! an error is logged, the status warns, and no older backup is removed.
 
 use crate::node::NodeError;
@@ -95,7 +95,7 @@ pub fn verify(path: &Path) -> Result<BackupFacts, NodeError> {
     read(path).map(|whole| whole.facts)
 }
 
-/// [`verify`], which also checks that the key of the certificate authority is next to the backup: both are needed to restore a cluster.
+/// Works like [`verify`], and also checks that the key of the certificate authority is next to the backup: both are needed to restore a cluster.
 pub fn verify_with_key(path: &Path) -> Result<BackupFacts, NodeError> {
     read_with_key(path).map(|(whole, _)| whole.facts)
 }
@@ -345,7 +345,7 @@ pub async fn take(data: &Path, to: &Path) -> Result<BackupFacts, NodeError> {
              backup on the machine of another one"
         )));
     }
-    // Copied first, so that no backup is requested that could not be stored.
+    // Copy the key first: if the target is not writable, we fail before the node makes a backup.
     let key = key_path(to);
     copy_private(&data.join("ca-key.pem"), &key)?;
     let taken = match request_one(data).await {

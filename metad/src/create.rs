@@ -186,7 +186,7 @@ fn with_advice(error: MetadError) -> MetadError {
     }
 }
 
-/// Locks the directory of a node that may run, which excludes one with an unfinished recovery.
+/// Locks the directory of a node. Refuses a node with an unfinished recovery, which must not run.
 fn lock(data: &Path) -> Result<DataDir, NodeError> {
     let dir = DataDir::lock_node(data)?;
     if dir.is_recovering() {
@@ -207,7 +207,7 @@ pub async fn serve(options: ServeOptions, shutdown: CancellationToken) -> Result
     node::run(lock(&options.data)?, None, shutdown).await
 }
 
-/// [`serve`] on a listener that is already open.
+/// Works like [`serve`], on a listener that is already open.
 pub async fn serve_on(
     options: ServeOptions,
     listener: TcpListener,
@@ -216,7 +216,7 @@ pub async fn serve_on(
     node::run(lock(&options.data)?, Some(listener), shutdown).await
 }
 
-/// The address that others connect to. Refuses one that cannot be dialled.
+/// The address that others connect to. Refuses an address that cannot be dialled.
 pub(crate) fn advertised_address(
     listen: &str,
     advertise: Option<&str>,

@@ -145,7 +145,7 @@ fn state(data: &Path) -> Result<Vec<Line>, StateMachineError> {
     let voters: Vec<_> = raft.membership.membership().voter_ids().collect();
     let applied = raft.applied.map_or(0, |id| id.index);
     let text = format!(
-        "whole: applied {}, voters {voters:?}, {} volumes, {} backends, {} metads (the log may lead further)",
+        "whole: applied up to {}, voters {voters:?}, {} volumes, {} backends, {} metads (the log may hold newer entries)",
         or_none(raft.applied),
         state.volumes()?.len(),
         state.backends()?.len(),

@@ -1,7 +1,7 @@
 //! The running service: network, timers and tasks. Decisions are made by the pure functions of [`crate::state`] and [`crate::plan`].
 //!
 //! ```text
-//! proto::server --> service --> consensus --> openraft --> log, machine
+//! proto::server --> service --> consensus --> openraft --> log, state machine
 //!                      |            ^
 //!                      v            | proposals
 //!                leader memory --> planning --> orders to agents
@@ -71,7 +71,7 @@ pub(crate) async fn run(
     if let Err(error) = &ended
         && disk_space::is_full(error)
     {
-        // Also for an error from before there was a network to report it.
+        // This also covers a full disk during the start, when there is no network yet to report it.
         disk_space::wait_after_full(&path, &shutdown).await?;
     }
     ended

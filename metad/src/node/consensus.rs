@@ -84,8 +84,7 @@ impl Consensus {
         *self.cluster_level.borrow()
     }
 
-    /// Waits until every member has reported that it can apply a command, but not longer than reports take that this leader does not
-    /// have yet. Otherwise a command would be refused shortly after an election.
+    /// Waits until every member has reported that it can apply a command. The wait ends when the missing reports should have reached this leader. Otherwise a command would be refused shortly after an election.
     pub(super) async fn wait_for_level(&self, command: &Command) {
         let needed = (self.machine.environment().program.level_of)(command);
         if needed <= self.cluster_level() {
@@ -93,7 +92,7 @@ impl Consensus {
         }
         let mut level = self.cluster_level.subscribe();
         let reached = level.wait_for(|level| *level >= needed);
-        // If they do not reach it, the proposal is refused.
+        // If the members do not reach the level, the proposal is refused.
         drop(tokio::time::timeout(LEVEL_WAIT, reached).await);
     }
 
@@ -134,8 +133,7 @@ impl Consensus {
         wait.await.map_err(|_| lost())?
     }
 
-    /// [`Self::barrier`] for callers that accept a confirmation from a moment ago. Also returns a time before the
-    /// confirmation.
+    /// Works like [`Self::barrier`], but accepts a confirmation from a moment ago. Also returns a time that lies before that confirmation.
     pub(crate) async fn recent_barrier(&self) -> Result<(Instant, u64), CallError> {
         let confirmed = self.rounds.lock().confirmed;
         let recent = confirmed.filter(|(began, _)| began.elapsed() < RECENT_ROUND_AGE);
@@ -297,7 +295,7 @@ mod tests {
             })
             .collect();
         assert_eq!(logged, [(0, 1), (10_000, 1_000), (20_000, 1_000)]);
-        // After a long pause the next failure is logged at once, with those not logged before.
+        // After a long pause, the next failure is logged at once, together with the failures that were not logged before.
         let later = begin + Duration::from_secs(3_600);
         assert_eq!(failed_rounds.record(later), Some(500));
     }

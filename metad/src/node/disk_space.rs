@@ -18,7 +18,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Free bytes needed to start a node. Opening log and state writes, and a failure in the middle of that looks like damage.
+/// Free bytes needed to start a node. Opening the log and the state writes to the disk, and a write that fails there looks like damage.
 const START_BYTES: u64 = 1 << 20;
 
 /// Free bytes at which a node restarts after it ran out of space: two segments of the log, so that it does not stop again at once.

@@ -64,9 +64,9 @@ pub enum NodeError {
     /// A file of the data directory, such as `node.toml`, is invalid.
     #[error("{path}: {reason}", path = path.display())]
     Malformed {
-        /// The file.
+        /// The invalid file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the file.
         reason: String,
     },
     /// The state on disk belongs to another cluster than the certificate.

@@ -140,7 +140,7 @@ impl Service {
             .ok_or_else(|| MetadError::NoSuchVolume(id.to_string()).into())
     }
 
-    /// Refuses to list records of a volume that does not exist. Agents also see those of removed volumes, whose shards they scrub and
+    /// Refuses to list records of a volume that does not exist. Agents also see the records of removed volumes, whose shards they scrub and
     /// rebuild.
     fn check_records_visible(&self, caller: &PeerIdentity, id: VolumeId) -> Result<(), CallError> {
         if caller.role == Role::Agent && self.read(|state| state.removed_volume(id))?.is_some() {

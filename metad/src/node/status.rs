@@ -289,7 +289,7 @@ fn assemble(
     }
 }
 
-/// What the present writer of the volume has reported about its schedule.
+/// Returns the scheduled snapshot that the present writer of the volume has reported as overdue.
 fn overdue_snapshot<'a>(volume: &Volume, view: &'a LeaderView) -> Option<&'a OverdueSnapshot> {
     let writer = view.writers.get(&volume.id)?;
     let is_present = writer.epoch == volume.epoch && volume.lease.is_some();

@@ -74,7 +74,7 @@ pub fn survival(
     placement::survival(record.geometry, &places)
 }
 
-/// The form in which status reports what a record survives.
+/// Converts what a record survives to the form in which the status reports it.
 pub fn budget(survival: Option<Survival>) -> LossBudget {
     survival.map_or(LossBudget::default(), |survival| LossBudget {
         locations: survival.locations,
@@ -83,7 +83,7 @@ pub fn budget(survival: Option<Survival>) -> LossBudget {
     })
 }
 
-/// Whether a record that survives this meets the policy.
+/// Whether a record with this `survival` meets the policy.
 pub fn holds(policy: &Policy, survival: Option<Survival>) -> bool {
     survival.is_some_and(|survival| placement::meets_policy(policy, &survival))
 }
@@ -100,7 +100,7 @@ pub fn per_backend(record: &EncodingRecord) -> Vec<(BackendId, u64)> {
     counts
 }
 
-/// Whether at least `k` shards remain after the loss of any one backend. Every commit and every swap must leave a record so.
+/// Whether at least `k` shards remain after the loss of any one backend. Every commit and every swap must keep this true.
 pub fn survives_one_backend(record: &EncodingRecord) -> bool {
     let most = per_backend(record).iter().map(|(_, shards)| *shards).max();
     most.unwrap_or(0) <= record.geometry.parity() as u64

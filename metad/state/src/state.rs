@@ -62,7 +62,7 @@ pub enum ApplyCommandError {
     Store(#[from] KvError),
 }
 
-/// What `apply` may have changed, for the index of the planner. Except for sums, it holds names only; the rows are read again.
+/// What `apply` may have changed, for the index of the planner. Except for sums, it holds only the ids of objects; the rows are read again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangedKeys {
     /// Records that were written or removed.
@@ -75,7 +75,7 @@ pub struct ChangedKeys {
     pub settings: bool,
     /// Tombstones were added or removed.
     pub tombstones: bool,
-    /// By how many bytes the shards that wait for deletion became more or fewer on each backend.
+    /// For each backend, the change in the bytes of shards that wait for deletion.
     pub deleting_bytes: BTreeMap<BackendId, i64>,
 }
 
@@ -158,7 +158,7 @@ impl<K: Kv> State<K> {
         (self.batch, self.changed_keys)
     }
 
-    /// Calls `read` with the value of a key, if it has one. Returns whether it has.
+    /// Calls `read` with the value of a key, and returns whether the key has a value.
     pub fn read_with(&self, key: &[u8], read: &mut dyn FnMut(&[u8])) -> Result<bool, KvError> {
         match self.batch.get(key) {
             Some(Some(value)) => {

@@ -125,7 +125,7 @@ pub fn unknown_entry(what: &str) -> String {
     )
 }
 
-/// Sizes at which the node does something.
+/// Thresholds for starting log segments, taking snapshots, purging the log and applying entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sizes {
     /// Size at which the log begins a new segment.
@@ -133,7 +133,7 @@ pub struct Sizes {
     /// Cost of the log at which a snapshot is taken while snapshots are small. The service computes the cost when it compacts
     /// the log.
     pub snapshot_cost_min: u64,
-    /// The same, however large snapshots are.
+    /// Cost of the log at which a snapshot is taken, however large snapshots are.
     pub snapshot_cost_max: u64,
     /// How much of the log is kept after a snapshot covers it, for followers that lag a little.
     pub kept: LogSize,

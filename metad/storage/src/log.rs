@@ -46,7 +46,7 @@ pub enum LogError {
         step: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The cause.
+        /// The error of the operating system.
         #[source]
         source: std::io::Error,
     },
@@ -56,21 +56,21 @@ pub enum LogError {
          not vote with this data", path = path.display()
     )]
     Damaged {
-        /// The segment.
+        /// Path of the segment.
         path: PathBuf,
         /// Where the damage begins.
         offset: u64,
-        /// Its length.
+        /// Length of the damage.
         bytes: u64,
     },
     /// A frame verifies, but this version cannot use it.
     #[error("raft log: {path}, frame at byte {offset}: {reason}", path = path.display())]
     Frame {
-        /// The segment.
+        /// Path of the segment.
         path: PathBuf,
         /// Where the frame begins.
         offset: u64,
-        /// What is wrong with it.
+        /// Why the frame cannot be used.
         reason: String,
     },
     /// Entries are missing between others.

@@ -59,7 +59,7 @@ pub enum StateMachineError {
     /// The store failed, or a row does not decode.
     #[error(transparent)]
     Kv(#[from] KvError),
-    /// The file that names the current directory could not be read or written.
+    /// The file that points to the current directory could not be read or written.
     #[error(transparent)]
     Durable(#[from] DurableError),
     /// The disk returned an error.
@@ -69,7 +69,7 @@ pub enum StateMachineError {
         step: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The cause.
+        /// The error of the operating system.
         #[source]
         source: std::io::Error,
     },
@@ -79,9 +79,9 @@ pub enum StateMachineError {
     /// A snapshot does not verify.
     #[error("snapshot {path} is damaged: {reason}", path = path.display())]
     Snapshot {
-        /// The file.
+        /// Path of the snapshot.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Why the snapshot does not verify.
         reason: String,
     },
 }

@@ -16,7 +16,7 @@ const TENTHS: (u64, u64) = (9, 20);
 /// Maximum age of the anchor from which readings are computed. A new anchor for every reading would lose fractions of milliseconds.
 const ANCHOR_MAX: Duration = Duration::from_secs(1);
 
-/// A wall clock with bounded speed; see the module.
+/// A clock that follows the wall clock at a bounded speed, so that it never jumps or goes back.
 #[derive(Debug)]
 pub struct LeaderClock {
     wall: Arc<dyn WallClock>,

@@ -22,10 +22,10 @@ pub const HEALTHY_WITHIN: Duration = Duration::from_secs(3);
 /// How long voters have to answer before a removal is decided. They are asked about once a second.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often their replies are checked.
+/// How often the replies of the voters are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long the leader pauses while another node is elected. The other voters' lease of it expires in the first part, `LEASE_OVER`.
+/// How long the leader pauses while another node is elected. During the first part of the pause, `LEASE_OVER`, the leader lease expires at the other voters.
 const LEADER_PAUSE: Duration = Duration::from_secs(2);
 const LEASE_OVER: Duration = Duration::from_millis(500);
 
@@ -145,7 +145,7 @@ pub(crate) fn list(raft: &Raft, network: &Network, rows: &[MemberRow]) -> Vec<Me
     members
 }
 
-/// The members, healthy only if they answer now. Returns as soon as enough voters other than `id` have answered.
+/// Lists the members, and counts a member as healthy only if it answers now. Returns as soon as enough voters other than `id` have answered.
 async fn probe_members(
     consensus: &Consensus,
     network: &Network,

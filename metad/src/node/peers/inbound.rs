@@ -105,7 +105,7 @@ impl Inbound {
     ) -> Result<Bytes, MessageRefusal> {
         match rpc {
             RaftRpc::Append if payload.is_empty() => {
-                // A beat has no vote, so only that of the known leader counts.
+                // A beat carries no vote, so only a beat from the known leader counts.
                 if self.raft.metrics().borrow().current_leader == Some(from.0) {
                     self.elections.leader_contact().note(from.0);
                 }
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
     use crate::raft::Vote;
 
-    /// The certificate proves the sender (tested in proto). The message must name the same node.
+    /// The certificate proves the sender (tested in proto). The message must speak for the same node.
     #[test]
     fn a_metad_that_speaks_in_the_name_of_another_is_refused() {
         assert!(check_sender(MetadId(2), &Vote::new(5, 2)).is_ok());

@@ -6,7 +6,7 @@
 //!                        +--- sent again, later <------+        after a crash from here on the next start builds it (`Machine::catch_up`)
 //! ```
 //!
-//! openraft treats a snapshot that does not install as a broken disk and stops the node. So it only gets verified ones: a snapshot damaged
+//! openraft treats a snapshot that does not install as a broken disk and stops the node. So openraft gets only verified snapshots: a snapshot damaged
 //! on the way (on the sender's disk or this one) is refused. The leader then verifies its own copy and sends it again after a growing
 //! pause. Verifying a large snapshot takes minutes, in which the leader repeats its last chunk; each repetition waits for the same outcome.
 //! Raft continues meanwhile; only the swap is ordered with its other operations.
@@ -70,7 +70,7 @@ struct ReceiverState {
     complete: Option<(SnapshotId, watch::Receiver<Option<InstallOutcome>>)>,
     /// No snapshot is accepted before this time.
     paused: Option<Instant>,
-    /// Length of the pause after the next refusal.
+    /// Gives the length of the pause after the next refusal.
     backoff: Backoff,
 }
 

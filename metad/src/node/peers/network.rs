@@ -1,4 +1,4 @@
-//! Outgoing Raft messages, encoded with postcard inside the opaque calls of proto. Incoming ones are handled in `inbound`.
+//! Outgoing Raft messages, encoded with postcard inside the opaque calls of proto. Incoming messages are handled in `inbound`.
 //!
 //! The deadlines hold on a fast network. [`RaftPeer::call`] prolongs them on a slow link, and while a large message
 //! moves.
@@ -144,7 +144,7 @@ pub struct Network {
 /// The newest report of each peer, and when it arrived.
 type PeerInfos = Arc<Mutex<BTreeMap<u64, (Instant, NodeInfo)>>>;
 
-/// The connection to each peer, at its newest address. Snapshots use another one, because their chunks would delay all other messages.
+/// The connection to each peer, at its newest address. Snapshots use a separate connection, because their chunks would delay all other messages.
 type Peers = Arc<Mutex<BTreeMap<u64, (String, RaftPeer)>>>;
 
 /// When each peer last replied.
@@ -224,7 +224,7 @@ impl Network {
         Ok(answer.await?.index)
     }
 
-    /// [`Self::request_read_index`] with this report. Only a leader whose last answer had `keeps_report` accepts `None`.
+    /// Works like [`Self::request_read_index`], but sends `info` as the report. Only a leader whose last answer had `keeps_report` accepts `None`.
     pub(super) async fn read_index_with(
         &self,
         info: Option<NodeInfo>,
@@ -339,7 +339,7 @@ impl Network {
         }
     }
 
-    /// [`Self::replied_within`] a time that holds on a fast network, plus the allowance of the peer's link.
+    /// Returns whether a peer has replied within `span`, which holds on a fast network, plus the allowance of the peer's link.
     pub(crate) fn is_responsive(&self, peer: MetadId, span: Duration) -> bool {
         self.replied_within(peer, span + self.round_trip(peer).allowance())
     }
@@ -482,7 +482,7 @@ impl PeerLink {
         sent
     }
 
-    /// Sends beats to a follower that knows them, for as long as a reply is awaited.
+    /// Sends beats to a follower that understands beats, for as long as a reply is awaited.
     async fn keep_beating(&self) -> std::convert::Infallible {
         loop {
             sleep(BEAT_CHECK_INTERVAL).await;
@@ -493,8 +493,7 @@ impl PeerLink {
         }
     }
 
-    /// Skips a heartbeat that tells the follower nothing new, or sends a beat instead. Returns false if it must be
-    /// sent.
+    /// Skips a heartbeat that tells the follower nothing new, or sends a beat instead. Returns false if the heartbeat must be sent.
     fn spare_heartbeat(&self) -> bool {
         let contact = self.network.follower(self.target, |contact| *contact);
         let replied = self.network.last_replies.lock().get(&self.target).copied();

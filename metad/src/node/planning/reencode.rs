@@ -1,4 +1,4 @@
-//! Brings the datafiles of a volume to the geometry of its policy, one at a time. They have another one after a change
+//! Brings the datafiles of a volume to the geometry of its policy, one at a time. Datafiles have another geometry after a change
 //! of the policy, or if they were pushed while too few backends were up.
 //!
 //! ```text
@@ -25,25 +25,25 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Time between two looks for work, and for agents that have lost their session.
+/// How often the task polls for work, and checks for agents that have lost their session.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Time without progress after which a datafile is given up. Agents of older programs report no progress, and need this
 /// long.
 const STALL_MAX: Duration = Duration::from_secs(3_600);
-/// Attempts for one datafile before the next has its turn. Agents keep what they have fetched of the last datafile
+/// Attempts for one datafile before the next datafile has its turn. Agents keep what they have fetched of the last datafile
 /// only.
 const ATTEMPTS_MAX: u32 = 3;
-/// Longest rest after a datafile, whose time may include a pause or a limit.
+/// Longest rest after a datafile. The rest lasts as long as the datafile took, which a pause or a limit can make very long.
 const REST_MAX: Duration = Duration::from_secs(60);
 /// Pause after a datafile could not be re-encoded.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
-/// Answers that may wait: more than a stripe has agents.
+/// Capacity of the queue of answers. No stripe has that many agents.
 const ANSWERS_MAX: usize = 256;
 
 /// Why a datafile is left for the next round.
 type ReencodeFailure = Box<dyn std::error::Error + Send + Sync>;
 
-/// The task. It works only while this node leads.
+/// The task that re-encodes datafiles. It works only while this node leads.
 pub(crate) struct Reencoder {
     pub(crate) consensus: Consensus,
     pub(crate) memory: Arc<LeaderMemory>,
@@ -77,7 +77,7 @@ impl Reencoder {
             let Ok(Some(volume)) = machine.read(|state| state.volume(id)) else {
                 return;
             };
-            // Other findings name the backends that are missing, and this may last for days.
+            // Other findings report the backends that are missing, and this may last for days.
             if self.place(&volume, 0).is_err() {
                 return;
             }
@@ -101,7 +101,7 @@ impl Reencoder {
                     continue;
                 }
             } else {
-                // Clients have disks and network for themselves half of the time.
+                // Rest, so that clients have the disks and the network to themselves half of the time.
                 sleep(begun.elapsed().min(REST_MAX)).await;
             }
             after = reached.datafile;
@@ -237,7 +237,7 @@ impl Reencoder {
     }
 }
 
-/// Whether the agent of a backend is connected and knows the order. Older programs, which do not, send no reports either.
+/// Whether the agent of a backend is connected and knows the order. Older programs do not know the order, and can be recognized because they send no reports.
 fn can_reencode(term: &LeaderTerm, backend: &Backend) -> bool {
     term.sessions.contains_key(&backend.agent)
         && term

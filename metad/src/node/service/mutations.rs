@@ -180,7 +180,7 @@ pub(super) fn operation(mutation: &Mutation) -> &'static str {
     describe(mutation).0
 }
 
-/// The span around a mutation, from its checks to the answer. Of several shard reports it names the first.
+/// The span around a mutation, from its checks to the answer. If there are several shard reports, the span shows the first.
 pub(super) fn span(mutation: &Mutation) -> Span {
     let (kind, ids) = describe(mutation);
     tracing::info_span!(
@@ -243,7 +243,7 @@ impl Service {
         }
     }
 
-    /// Refuses to drain or retire a backend if the others could not meet the policy of a volume, unless it cannot be met already.
+    /// Refuses to drain or retire a backend if the others could not meet the policy of a volume, unless the policy cannot be met with the backend either.
     fn check_drain(&self, mutation: &Mutation) -> Result<(), CallError> {
         let Mutation::SetBackendIntent {
             backend: leaving,
@@ -285,7 +285,7 @@ impl Service {
         let Some(id) = leases::lease_taken_by(mutation) else {
             return Ok(());
         };
-        // A new leader may not have applied yet what the previous one granted.
+        // A new leader may not have applied yet what the previous leader granted.
         self.consensus.barrier().await?;
         let found = self.read(|state| {
             // A repeated request gets its first answer, whoever holds the lease now.

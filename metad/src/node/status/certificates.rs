@@ -6,14 +6,14 @@ use std::time::Duration;
 const DAY_MS: u64 = 24 * 3_600_000;
 /// Warn if a certificate expires within this time, or within this fraction of its lifetime if that is shorter.
 const WARN_WITHIN: (u64, u64) = (30 * DAY_MS, 6);
-/// The same, for a critical finding.
+/// The finding is critical within this time, or within this fraction of the lifetime if that is shorter.
 const CRITICAL_WITHIN: (u64, u64) = (3 * DAY_MS, 24);
 /// Warn if the certificate authority expires within this time.
 const AUTHORITY_WARN_WITHIN: Duration = Duration::from_secs(2 * 366 * 24 * 3_600);
-/// The same, for a critical finding.
+/// The finding is critical if the certificate authority expires within this time.
 const AUTHORITY_CRITICAL_WITHIN: Duration = Duration::from_secs(183 * 24 * 3_600);
 
-/// Expiry dates of certificates, except those of metads. Times are in ms since the epoch.
+/// Expiry dates of certificates, except the certificates of metads. Times are in ms since the epoch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Certificates {
     /// Expiry of the cluster's certificate authority; 0 if unknown.

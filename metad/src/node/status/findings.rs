@@ -19,7 +19,7 @@ const PUSH_TIME_S: u64 = 5 * 60;
 
 /// A backend with less than this percentage of its capacity free counts as full.
 const FULL_BELOW_PERCENT: u64 = 2;
-/// The same for less than this many free bytes: it gets no new shards.
+/// A backend with fewer free bytes also counts as full, because it gets no new shards.
 const SHARD_ROOM_BYTES: u64 = 32 << 20;
 
 /// Status of a volume, with facts that are not part of the output.
@@ -44,7 +44,7 @@ pub struct StatusInputs<'a> {
     pub backends: &'a [(Backend, BackendLoad)],
     /// Facts reported by agents about their backends.
     pub facts: &'a BTreeMap<BackendId, BackendFacts>,
-    /// Volumes.
+    /// The volumes that the caller may see.
     pub volumes: &'a [VolumeInputs],
     /// Members of the cluster.
     pub members: &'a [Member],

@@ -12,11 +12,11 @@ use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Backup intervals without a new backup after which it counts as late.
+/// Backup intervals without a new backup after which the backup counts as late.
 const BACKUP_LATE_INTERVALS: u32 = 3;
 /// A disk with less than this percentage and less than [`DISK_LOW_BYTES`] free is nearly full.
 const DISK_LOW_PERCENT: u64 = 5;
-/// See [`DISK_LOW_PERCENT`]. Snapshots, a backup and the log need space at the same time.
+/// A disk with this much free space is never nearly full. Snapshots, a backup and the log need space at the same time.
 const DISK_LOW_BYTES: u64 = 4 << 30;
 /// With less than this free, the log may run out of space at any time.
 const DISK_CRITICAL_BYTES: u64 = 256 << 20;
@@ -62,7 +62,7 @@ fn check_locations(members: &[Member], found: &mut Vec<Finding>) {
     }
 }
 
-/// Fewer than three metads tolerate no loss. A cluster that never had a second one is exempt: its bootstrap printed tokens for the others.
+/// Fewer than three metads tolerate no loss. A cluster that never had a second metad is exempt: its bootstrap printed tokens for the others.
 fn check_count(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     let text = match inputs.members {
         [one] if inputs.others_joined => format!(

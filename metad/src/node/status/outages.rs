@@ -27,7 +27,7 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     };
     for (location, nodes) in locations {
         let all: Vec<_> = nodes.values().flatten().copied().collect();
-        // If agents report why all of these disks fail, they run, and their reasons say more.
+        // If the agents report why each of these disks fails, the agents are running, and their reasons are more useful than "location down".
         if all.iter().all(|(backend, _)| is_silent(backend))
             && all
                 .iter()
@@ -183,7 +183,7 @@ mod tests {
         found
     }
 
-    /// When the shards of lost backends had been rebuilt, no finding named them any more.
+    /// When the shards of lost backends had been rebuilt, no finding reported these backends any more.
     #[test]
     fn a_lost_disk_node_or_location_is_a_finding_until_it_is_retired() {
         let cases: [(&[u64], _, _, _); 3] = [

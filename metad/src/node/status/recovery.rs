@@ -7,7 +7,7 @@ use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_proto::units;
 use std::time::Duration;
 
-/// Time for which backups may fail before it is reported.
+/// Time for which backups may fail before the failure is reported.
 const FAILING_MAX: Duration = Duration::from_secs(600);
 /// A drill is overdue when it is late by its interval, or by this time.
 const LATE_MAX_MS: u64 = 24 * 3_600_000;

@@ -85,7 +85,7 @@ impl VolumeHealth {
     }
 }
 
-/// The assessments of all records. Few of them differ, so each is stored once and a record holds only its number: about three
+/// The assessments of all records. Few assessments differ, so each distinct assessment is stored once and a record holds only its number: about three
 /// bytes per record.
 #[derive(Debug, Default)]
 struct Assessments {
@@ -175,7 +175,7 @@ struct Round {
     at: Option<RecordName>,
     /// Where the scan was when backends changed. After the last record it continues from the first one up to here.
     until: Option<RecordName>,
-    /// It has passed the last record and continues from the first one.
+    /// The scan has passed the last record and continues from the first one.
     again: bool,
 }
 
@@ -190,7 +190,7 @@ impl Round {
     }
 }
 
-/// The index.
+/// The assessments of all records, and the queues of records that need work.
 #[derive(Debug, Default)]
 pub struct Index {
     sites: SiteMap,
@@ -205,7 +205,7 @@ pub struct Index {
     work: BTreeMap<i8, RecordSet>,
     /// Records that need work but cannot be re-silvered with the current backends. They are tried again when backends change.
     blocked: RecordSet,
-    /// Why, for the first of them.
+    /// The reasons of the first [`REASONS_MAX`] blocked records.
     reasons: BTreeMap<RecordName, KnownReason>,
     /// Records of which a shard was just rebuilt, with the backend that got it.
     just_rebuilt: BTreeMap<RecordName, BackendId>,
@@ -271,8 +271,7 @@ impl Index {
         Ok(())
     }
 
-    /// Assesses the next [`PAGE`] records. The steps are small because others wait for the state and for this index. Returns
-    /// whether any are left.
+    /// Assesses the next [`PAGE`] records. The steps are small because others wait for the state and for this index. Returns whether any records are left.
     pub fn advance<K: Kv>(&mut self, state: &State<K>) -> Result<bool, KvError> {
         if !self.changed.is_empty() {
             for name in self.changed.take_first(PAGE) {
@@ -540,7 +539,7 @@ impl Index {
         Some((first, self.blocked.len()))
     }
 
-    /// The number of shards to rebuild, and how many of them were reported as missing or corrupt.
+    /// The number of shards to rebuild, and how many of these shards were reported as missing or corrupt.
     pub fn pending_shards(&self) -> (u64, u64) {
         (self.pending_shards, self.bad_shards)
     }

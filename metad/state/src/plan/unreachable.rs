@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 pub struct UnreachableAddress {
     /// The agent that should answer there.
     pub agent: AgentId,
-    /// `host:port`.
+    /// The `host:port` that the agents tried.
     pub endpoint: String,
     /// One of the agents that tried.
     pub checker: AgentId,
-    /// The error that it got.
+    /// The error that this agent got.
     pub problem: String,
 }
 

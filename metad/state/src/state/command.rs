@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::compat::command::*;
 
 /// The highest level of commands that this version can apply. Raise it together with a new command or a new meaning of an old
-/// one. The leader proposes these only when every member has reached their level.
+/// one. The leader proposes a command only when every member has reached its level.
 ///
 /// Level 2: the lifetime of certificates is a setting. Level 3: shards may be deleted before they are due.
 /// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses can change.
@@ -22,14 +22,14 @@ pub use crate::compat::command::*;
 /// limited, writers can replace records and push to the last backend, and clients report stranded data.
 pub const FEATURE_LEVEL: u32 = 7;
 
-/// A proposal.
+/// A command with its time and its request, as proposed to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The leader's clock, in ms since the epoch. Log time is the highest value so far.
     pub time_ms: u64,
     /// The client request, so that a retry is not applied again. `None`: the cluster itself proposed the command.
     pub request: Option<RequestId>,
-    /// The command.
+    /// The change to apply.
     pub command: Command,
 }
 
@@ -81,7 +81,7 @@ pub enum Command {
     ExpireVolume(VolumeId),
     /// A client was seen for the first time, or with further recovery kits.
     RecordClient(KnownClient),
-    /// A re-encoded stripe replaces the present one, whose version it carries.
+    /// A re-encoded stripe replaces the present stripe. The record carries the version of the present record.
     ReplaceStripe(Box<EncodingRecord>),
     /// Deletes the shards of a re-encoded stripe, unless it has replaced the former one.
     DiscardStripe(Box<EncodingRecord>),
@@ -151,11 +151,11 @@ impl Command {
 /// The initial state of a new cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Genesis {
-    /// Its id.
+    /// Id of the new cluster.
     pub cluster: ClusterId,
     /// The certificate of its certificate authority, as PEM.
     pub ca_pem: String,
-    /// Its settings.
+    /// The first settings of the cluster.
     pub settings: ClusterSettings,
     /// The first metad.
     pub member: MemberRow,
@@ -166,15 +166,15 @@ pub struct Genesis {
 /// A metad node as it joined. Raft decides whether it votes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRow {
-    /// Its Raft id.
+    /// Raft id of the node.
     pub id: MetadId,
-    /// Its unique name.
+    /// Name of the node, unique in the cluster.
     pub name: NodeName,
-    /// Its location.
+    /// Location of the node.
     pub location: LocationName,
-    /// `host:port`.
+    /// The `host:port` at which other nodes reach the node.
     pub address: String,
-    /// It was removed. The id is never used again.
+    /// Whether the node was removed. The id is never used again.
     pub removed: bool,
 }
 
@@ -185,11 +185,11 @@ pub struct Admission {
     pub hash: [u8; 32],
     /// BLAKE3 of its certificate signing request.
     pub csr: [u8; 32],
-    /// Its name.
+    /// Name that the node asks for.
     pub name: NodeName,
-    /// Its location.
+    /// Location of the node.
     pub location: LocationName,
-    /// `host:port`.
+    /// The `host:port` at which other nodes reach the node.
     pub address: String,
 }
 

@@ -54,7 +54,7 @@ pub enum KvError {
     Row {
         /// The key in hexadecimal.
         key: String,
-        /// What is wrong with it.
+        /// Why the row does not decode.
         reason: String,
     },
 }

@@ -18,11 +18,11 @@ pub use crate::compat::settings::*;
 /// The identity of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdentity {
-    /// Its id.
+    /// Id of the cluster, which all its certificates carry.
     pub id: ClusterId,
     /// The certificate of its certificate authority, as PEM.
     pub ca_pem: String,
-    /// When it was bootstrapped, in ms since the epoch.
+    /// When the cluster was bootstrapped, in ms since the epoch.
     pub created_ms: u64,
 }
 

@@ -25,7 +25,7 @@ pub const DATAFILE_BYTES: std::ops::RangeInclusive<u64> = (64 << 10)..=(4 << 30)
 pub struct VolumeTotals {
     /// Committed datafiles.
     pub datafiles: u64,
-    /// Their plaintext bytes.
+    /// Plaintext bytes of the committed datafiles.
     pub bytes: u64,
 }
 
@@ -263,7 +263,7 @@ pub(super) fn acquire<K: Kv>(
     Ok(Applied::Epoch(volume.epoch))
 }
 
-/// Renews a lease, even an expired one if no other client took it over: nobody else has written then.
+/// Renews a lease, even after it has expired, unless another client took it over. Without a takeover, nobody else has written.
 pub(super) fn renew<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,

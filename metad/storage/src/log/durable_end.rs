@@ -62,7 +62,7 @@ impl DurableEnd {
     }
 }
 
-/// The file. Its lock is held while the file changes or the log is truncated.
+/// The handle of the file `log/reached`. Its lock is held while the file changes or the log is truncated.
 #[derive(Debug)]
 pub(super) struct DurableEndFile {
     media: Arc<dyn Media>,

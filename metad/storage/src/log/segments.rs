@@ -53,7 +53,7 @@ struct LogEntryLocation {
 pub struct LogSize {
     /// Number of entries.
     pub entries: u64,
-    /// Their encoded bytes.
+    /// Encoded bytes of the entries.
     pub bytes: u64,
 }
 
@@ -373,7 +373,7 @@ impl Segments {
         Ok(durable::load(&*self.media, &self.vote_path())?)
     }
 
-    /// The disk.
+    /// Returns the disk that holds the log.
     pub fn media(&self) -> Arc<dyn Media> {
         Arc::clone(&self.media)
     }

@@ -27,7 +27,7 @@ const OVERHEAD_BYTES: usize = 96;
 pub struct EntryChanges {
     /// The log index.
     pub index: u64,
-    /// In key order.
+    /// The changed rows, in key order.
     pub rows: Vec<Changed>,
 }
 
@@ -166,7 +166,7 @@ mod tests {
     }
 
     proptest! {
-        /// An answer holds exactly the later changes. A refusal names an index that is answered.
+        /// An answer holds exactly the later changes. A refusal gives an index for which there is an answer.
         #[test]
         fn nothing_is_skipped_and_nothing_comes_twice(
             steps in proptest::collection::vec((1..4_u64, any::<bool>(), 0..400_usize), 0..600),

@@ -14,10 +14,10 @@ use std::sync::Arc;
 #[doc(hidden)]
 pub use crate::compat::directory::*;
 
-/// A block.
+/// What the directory knows of one block.
 #[derive(Debug, Clone)]
 pub struct BlockEntry {
-    /// Its first key.
+    /// The first key of the block.
     pub first: Box<[u8]>,
     /// The id of its page.
     pub id: u64,
@@ -50,9 +50,9 @@ pub struct Position {
 pub struct Edited {
     /// The new directory.
     pub directory: Directory,
-    /// Its new segments, as page id and content.
+    /// The new segments, as page id and content.
     pub written: Vec<(u64, Vec<u8>)>,
-    /// Pages of segments that it no longer uses.
+    /// Pages of segments that the new directory no longer uses.
     pub freed: Vec<u64>,
 }
 

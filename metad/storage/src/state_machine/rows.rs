@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! commit -> recent (memory) -> frozen (memory, does not change) -> blocks (store), see `flusher`
-//! reads  -> recent, then frozen, then the block that the directory names
+//! reads  -> recent, then frozen, then the block that the directory lists
 //! ```
 //!
 //! Many entries write the same few rows (sums, sessions, log time), and answers to requests are soon deleted again. In memory such
@@ -64,7 +64,7 @@ struct Inner {
     store: Arc<dyn KvStore>,
     layers: RwLock<Layers>,
     flusher: Mutex<Flusher>,
-    /// Recent reads of the blocks that the directory names.
+    /// Recent reads of the blocks that the directory refers to.
     read_cache: Mutex<ReadCache>,
     /// Number of views in use. While there are any, no page is removed.
     views: AtomicUsize,
@@ -99,7 +99,7 @@ struct Layers {
     recent: Changes,
     /// Bytes of all rows that were added, including replaced ones: an upper bound.
     recent_bytes: usize,
-    /// Oldest first.
+    /// The layers that are being moved to the store, oldest first.
     frozen: Vec<Arc<Changes>>,
     directory: Arc<Directory>,
 }
@@ -225,7 +225,7 @@ impl Rows {
             // Dropping these takes a while, so it happens without the lock.
             drop((gone, frozen, directory));
         }
-        // A view that is created from now on uses the new directory, which names none of the freed pages.
+        // A view that is created from now on uses the new directory, which refers to none of the freed pages.
         if self.inner.views.load(Ordering::Acquire) == 0 {
             flusher.reclaim(store)?;
         }
@@ -419,8 +419,7 @@ fn check_format(store: &dyn KvStore) -> Result<(), KvError> {
 /// The first key of a block, and that of the next one.
 type Between<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// Reads all pages and checks that every named block exists, verifies and holds only rows of its range. Returns pages that
-/// nothing names, which a crash left.
+/// Reads all pages and checks that every block of the directory exists, verifies and holds only rows of its range. Returns pages that nothing refers to, which a crash has left behind.
 fn check_pages(store: &dyn KvStore, directory: &Directory) -> Result<Vec<u64>, KvError> {
     let mut expected: HashMap<u64, Option<Between<'_>>> =
         directory.segment_ids().map(|id| (id, None)).collect();
