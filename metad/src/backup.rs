@@ -3,11 +3,13 @@
 //! ```text
 //! DATA/backups/{ms since the epoch:020}.backup   the newest KEPT of them, 0600
 //! DATA/backups/wanted   requests a backup now     renamed to `refused`, with the reason, if it fails
-//! FILE (a copy elsewhere)  +  FILE.ca-key.pem (0600): without the key of the certificate authority a restored cluster could admit nobody
+//! FILE (a copy elsewhere)  +  FILE.ca-key.pem (0600)
 //! ```
 //!
-//! The format is that of a snapshot (`state_machine/snapshot.rs`): header, rows, hash. If a backup has less than half the rows of the previous one,
-//! an error is logged, the status warns, and no older backup is removed.
+//! Without the key of the certificate authority, a restored cluster could admit nobody.
+//!
+//! The format is that of a snapshot (`state_machine/snapshot.rs`): header, rows, hash. If a backup has less than half
+//! the rows of the previous one, an error is logged, the status warns, and no older backup is removed.
 
 use crate::node::NodeError;
 use crate::node::datadir::DataDir;
@@ -95,7 +97,8 @@ pub fn verify(path: &Path) -> Result<BackupFacts, NodeError> {
     read(path).map(|whole| whole.facts)
 }
 
-/// Works like [`verify`], and also checks that the key of the certificate authority is next to the backup: both are needed to restore a cluster.
+/// Works like [`verify`], and also checks that the key of the certificate authority is next to the backup: both are
+/// needed to restore a cluster.
 pub fn verify_with_key(path: &Path) -> Result<BackupFacts, NodeError> {
     read_with_key(path).map(|(whole, _)| whole.facts)
 }
@@ -108,8 +111,8 @@ pub(crate) fn read_with_key(
     let unusable = |problem: String| NodeError::Malformed {
         path: key_path.clone(),
         reason: format!(
-            "{problem}; without the key of the certificate authority no cluster can be restored from this backup: copy DATA/ca-key.pem of any \
-             metad of cluster {} there",
+            "{problem}; without the key of the certificate authority no cluster can be restored from this backup: \
+             copy DATA/ca-key.pem of any metad of cluster {} there",
             whole.facts.cluster
         ),
     };
@@ -120,7 +123,10 @@ pub(crate) fn read_with_key(
 }
 
 pub(crate) fn read(path: &Path) -> Result<VerifiedBackup, NodeError> {
-    let (mut rows, mut records, mut volumes, mut row_bytes) = (0, 0, 0, 0);
+    let mut rows = 0;
+    let mut records = 0;
+    let mut volumes = 0;
+    let mut row_bytes = 0;
     let mut singles = MemoryKv::default();
     let meta = snapshot::read_rows(&DiskMedia, path, |batch| {
         for (key, value) in batch.iter() {
@@ -218,7 +224,8 @@ fn write_one(machine: &StateMachine, data: &Path) -> Result<(BackupFacts, Shrunk
     {
         tracing::error!(
             rows = facts.rows, before = last.rows, path = %path.display(),
-            "the newest backup of the metadata has less than half the rows of the previous one: older backups are kept; find the reason before you continue"
+            "the newest backup of the metadata has less than half the rows of the previous one: older backups are \
+             kept; find the reason before you continue"
         );
         let shrunk = Some((last.rows, facts.rows));
         return Ok((BackupFacts { path, ..facts }, shrunk));
@@ -278,7 +285,8 @@ pub(crate) async fn run(
             continue;
         }
         due = Instant::now() + INTERVAL;
-        let (machine, data) = (machine.clone(), data.clone());
+        let machine = machine.clone();
+        let data = data.clone();
         let written = tokio::task::spawn_blocking(move || write_one(&machine, &data)).await;
         match written {
             Ok(Ok((facts, shrunk))) => {
@@ -341,8 +349,8 @@ pub async fn take(data: &Path, to: &Path) -> Result<BackupFacts, NodeError> {
     if !DataDir::is_in_use(data)? {
         let data = data.display();
         return Err(NodeError::Option(format!(
-            "no metad runs on {data}, and only a running one writes backups: start it with `qsfs metad serve --data {data}`, or take the \
-             backup on the machine of another one"
+            "no metad runs on {data}, and only a running one writes backups: start it with `qsfs metad serve --data \
+             {data}`, or take the backup on the machine of another one"
         )));
     }
     // Copy the key first: if the target is not writable, we fail before the node makes a backup.
@@ -365,7 +373,8 @@ async fn request_one(data: &Path) -> Result<PathBuf, NodeError> {
     // This may be root, while the node runs as another user.
     give_to_directory_owner(&dir).map_err(io("change the owner of", &dir))?;
     let before = kept(data)?;
-    let (request, refused) = (dir.join(REQUEST), dir.join(REFUSED));
+    let request = dir.join(REQUEST);
+    let refused = dir.join(REFUSED);
     drop(fs::remove_file(&refused));
     fs::write(&request, [b' '; REASON_BYTES]).map_err(io("write", &request))?;
     // The node may have answered already, and removed the request.

@@ -1,5 +1,5 @@
-//! Certificates issued by hand on the machine of a metad, for the metad itself or for an admin who has no valid one. The node may keep
-//! running; it loads new certificates by itself.
+//! Certificates issued by hand on the machine of a metad, for the metad itself or for an admin who has no valid one.
+//! The node may keep running; it loads new certificates by itself.
 
 use crate::node::NodeError;
 use crate::node::datadir::DataDir;
@@ -38,7 +38,8 @@ pub fn renew_certificate_for(
     Ok(renewed)
 }
 
-/// The configured lifetime of certificates. Asks the metads whose addresses are in this data directory; `None` if none answers.
+/// The configured lifetime of certificates. Asks the metads whose addresses are in this data directory; `None` if none
+/// answers.
 pub async fn configured_life(data: &std::path::Path) -> Result<Option<Duration>, NodeError> {
     let (node, _, authority) = DataDir::read(data)?;
     let admin = authority.issue_for(Role::Admin, &format!("metad-{}", node.id), ADMIN_LIFE)?;

@@ -29,7 +29,8 @@ const ADMIN_NAME: &str = "admin";
 /// Longest wait until the only node is elected.
 const FIRST_LEADER_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Creates a cluster and its first metad: certificate authority, identity, and the first log entries. Run it with [`serve`].
+/// Creates a cluster and its first metad: certificate authority, identity, and the first log entries. Run it with
+/// [`serve`].
 pub async fn bootstrap(options: BootstrapOptions) -> Result<Bootstrapped, NodeError> {
     settings::check(&options.settings)?;
     let life = options.certificate_life.unwrap_or(LEAF_VALIDITY);
@@ -97,7 +98,8 @@ pub async fn bootstrap(options: BootstrapOptions) -> Result<Bootstrapped, NodeEr
     core.machine.flush()?;
     dir.initialise(&node, &identity, authority.key_pem())?;
     let warning = format!(
-        "all metads are at {} so far: join one at each of two other locations, otherwise the loss of {} stops the cluster",
+        "all metads are at {} so far: join one at each of two other locations, otherwise the loss of {} stops the \
+         cluster",
         options.location, options.location
     );
     Ok(Bootstrapped {
@@ -144,7 +146,8 @@ async fn write_entry(
     }
 }
 
-/// Creates a metad that joins an existing cluster. Run it with [`serve`]; the leader makes it a voter once it has caught up.
+/// Creates a metad that joins an existing cluster. Run it with [`serve`]; the leader makes it a voter once it has
+/// caught up.
 pub async fn join(options: JoinOptions) -> Result<Joined, NodeError> {
     let token: JoinToken = options.token.parse()?;
     if token.role() != Role::Metad {
@@ -179,8 +182,8 @@ pub async fn join(options: JoinOptions) -> Result<Joined, NodeError> {
 fn with_advice(error: MetadError) -> MetadError {
     match error {
         MetadError::Exists(what) => MetadError::Exists(format!(
-            "{what}; if that metad is gone for good, free its name and address with `qsfs metad remove NAME --apply` and run this again; \
-             otherwise choose others with --name and --listen"
+            "{what}; if that metad is gone for good, free its name and address with `qsfs metad remove NAME --apply` \
+             and run this again; otherwise choose others with --name and --listen"
         )),
         error => error,
     }
@@ -192,7 +195,8 @@ fn lock(data: &Path) -> Result<DataDir, NodeError> {
     if dir.is_recovering() {
         let data = data.display();
         return Err(NodeError::Option(format!(
-            "the recovery of the metad in {data} was interrupted: finish it with `qsfs metad recover --data {data} --apply`"
+            "the recovery of the metad in {data} was interrupted: finish it with `qsfs metad recover --data {data} \
+             --apply`"
         )));
     }
     Ok(dir)
@@ -201,8 +205,8 @@ fn lock(data: &Path) -> Result<DataDir, NodeError> {
 /// Runs the metad of a data directory until `shutdown`.
 ///
 /// # Errors
-/// After [`NodeError::Full`] (there is space again, unless `shutdown` was cancelled) and [`NodeError::Rotten`], the caller should
-/// start the node again in a new process: the next start repairs it.
+/// After [`NodeError::Full`] (there is space again, unless `shutdown` was cancelled) and [`NodeError::Rotten`], the
+/// caller should start the node again in a new process: the next start repairs it.
 pub async fn serve(options: ServeOptions, shutdown: CancellationToken) -> Result<(), NodeError> {
     node::run(lock(&options.data)?, None, shutdown).await
 }

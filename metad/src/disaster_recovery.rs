@@ -1,14 +1,18 @@
-//! Disaster recovery: creates a cluster with one node from a backup, or from the only survivor after the majority was lost.
+//! Disaster recovery: creates a cluster with one node from a backup, or from the only survivor after the majority was
+//! lost.
 //!
 //! ```text
-//! backup or survivor -> rows -> a new metad id, all old ids removed -> a new log -> snapshot, log purged -> others join
+//! backup or survivor -> rows -> a new metad id, all old ids removed -> a new log
+//!     -> snapshot, log purged -> others join
 //! ```
 //!
-//! The id is new and the log starts empty, so that no node of the old cluster can vote in the new one, or the reverse. The log is purged before
-//! anybody joins: a new member must take the snapshot, because the log alone does not lead to this state.
+//! The id is new and the log starts empty, so that no node of the old cluster can vote in the new one, or the reverse.
+//! The log is purged before anybody joins: a new member must take the snapshot, because the log alone does not lead to
+//! this state.
 //!
-//! An interrupted recovery can be continued. The directory is marked first, then the survivor's data is saved, and both stay until the new node
-//! is complete. Meanwhile the directory belongs to no cluster, and only another recovery opens it.
+//! An interrupted recovery can be continued. The directory is marked first, then the survivor's data is saved, and both
+//! stay until the new node is complete. Meanwhile the directory belongs to no cluster, and only another recovery opens
+//! it.
 
 use crate::backup::{self, BackupFacts};
 use crate::log::storage::LogStore;
@@ -47,8 +51,8 @@ fn failed(error: impl std::fmt::Display) -> NodeError {
     NodeError::Raft(error.to_string())
 }
 
-/// Verifies a backup. Also returns the addresses of the metads that answer if their cluster has a leader: then there is no need to restore it,
-/// except as a test.
+/// Verifies a backup. Also returns the addresses of the metads that answer if their cluster has a leader: then there is
+/// no need to restore it, except as a test.
 pub async fn look_at_backup(path: &Path) -> Result<(BackupFacts, Vec<String>), NodeError> {
     let (whole, authority) = backup::read_with_key(path)?;
     let live = LiveMetads::probe(&authority, whole.voters.into_values().collect()).await?;
@@ -59,7 +63,8 @@ pub async fn look_at_backup(path: &Path) -> Result<(BackupFacts, Vec<String>), N
     Ok((whole.facts, living))
 }
 
-/// Creates the first metad of a cluster from a backup. Run it with [`serve`](fn@crate::serve); the others join with the returned tokens.
+/// Creates the first metad of a cluster from a backup. Run it with [`serve`](fn@crate::serve); the others join with the
+/// returned tokens.
 pub async fn restore(options: RestoreOptions) -> Result<Restored, NodeError> {
     let advertise =
         crate::create::advertised_address(&options.listen, options.advertise.as_deref())?;
@@ -91,7 +96,8 @@ pub async fn restore(options: RestoreOptions) -> Result<Restored, NodeError> {
     })
 }
 
-/// Turns the stopped survivor of a lost majority into a cluster with one node. Without `apply` it only reports what would happen.
+/// Turns the stopped survivor of a lost majority into a cluster with one node. Without `apply` it only reports what
+/// would happen.
 ///
 /// # Errors
 /// Refused while the other metads can still form a majority.
@@ -158,8 +164,8 @@ fn with_advice(error: NodeError, data: &Path) -> NodeError {
         return error;
     }
     NodeError::Option(format!(
-        "{error}. No cluster can be created from this directory: recover another node, or restore the newest backup that `qsfs metad verify FILE` \
-         reports as whole; this node's own backups are in {}",
+        "{error}. No cluster can be created from this directory: recover another node, or restore the newest backup \
+         that `qsfs metad verify FILE` reports as whole; this node's own backups are in {}",
         data.join("backups").display()
     ))
 }
@@ -175,8 +181,8 @@ struct SurvivorState {
 /// Voters as far as a survivor knows.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Voters {
-    /// Any of these sets may decide by majority. The newest membership counts even if it is not committed, and then the one before it counts too.
-    /// During a change there are both halves.
+    /// Any of these sets may decide by majority. The newest membership counts even if it is not committed, and then the
+    /// one before it counts too. During a change there are both halves.
     sets: Vec<BTreeSet<u64>>,
     addresses: BTreeMap<u64, String>,
 }
@@ -197,8 +203,8 @@ impl Voters {
         self.sets.last().cloned().unwrap_or_default()
     }
 
-    /// Whether the answering metads may have a majority, together with node `own` if it continues. An unknown metad may have joined later and
-    /// counts as a voter.
+    /// Whether the answering metads may have a majority, together with node `own` if it continues. An unknown metad may
+    /// have joined later and counts as a voter.
     fn may_have_majority(&self, answering: &[String], own: Option<u64>) -> bool {
         let is_there = |id: &u64| {
             let address = self.addresses.get(id);
@@ -279,20 +285,22 @@ fn save_survivor(log: &LogStore, machine: &StateMachine, saved: &Path) -> Result
     backup::sync_parent(saved)
 }
 
-/// Refuses a recovery while the cluster works without this node, or would work with it: there would be two clusters with the same id.
+/// Refuses a recovery while the cluster works without this node, or would work with it: there would be two clusters
+/// with the same id.
 async fn check_majority_lost(
     dir: &DataDir,
     node: &NodeFile,
     authority: &CertificateAuthority,
     voters: &Voters,
 ) -> Result<(), NodeError> {
-    let (name, data) = (&node.name, dir.path().display());
+    let name = &node.name;
+    let data = dir.path().display();
     let newest = voters.newest();
     if newest == BTreeSet::from([node.id.0]) && !dir.is_renewing() {
         return Err(NodeError::Option(format!(
-            "{name} is the only voter of its cluster, so there is nothing to recover: start it with `qsfs metad serve --data {data}`. \
-             `qsfs certificate renew --authority {data}` writes a missing cluster file, `qsfs token create --role metad` \
-             creates tokens for others"
+            "{name} is the only voter of its cluster, so there is nothing to recover: start it with `qsfs metad serve \
+             --data {data}`. `qsfs certificate renew --authority {data}` writes a missing cluster file, `qsfs token \
+             create --role metad` creates tokens for others"
         )));
     }
     let mut others: BTreeSet<String> = voters.addresses.values().cloned().collect();
@@ -301,7 +309,8 @@ async fn check_majority_lost(
     let live = LiveMetads::probe(authority, others).await?;
     let advice = match dir.is_recovering() {
         true => format!(
-            "remove {name}, whose recovery was started, with `qsfs metad remove {name} --apply`, and join with an empty directory"
+            "remove {name}, whose recovery was started, with `qsfs metad remove {name} --apply`, and join with an \
+             empty directory"
         ),
         false => format!(
             "start {name} with `qsfs metad serve --data {data}`, or remove it with `qsfs metad remove {name} --apply`"

@@ -1,4 +1,5 @@
-//! Describes the data directory of a stopped node. Changes nothing, except that the database of the state may compact itself when opened.
+//! Describes the data directory of a stopped node. Changes nothing, except that the database of the state may compact
+//! itself when opened.
 
 use crate::backup;
 use crate::durable;
@@ -28,7 +29,8 @@ fn describe<T: Display, E: Display>(found: Result<Option<T>, E>) -> String {
     }
 }
 
-/// Reads log, vote, snapshots and state of a stopped node. Damage is reported in the lines and does not prevent the others.
+/// Reads log, vote, snapshots and state of a stopped node. Damage is reported in the lines and does not prevent the
+/// others.
 pub fn inspect(data: &Path) -> Result<Vec<Line>, NodeError> {
     let dir = DataDir::lock_node(data)?;
     let node = dir.node()?;
@@ -145,7 +147,8 @@ fn state(data: &Path) -> Result<Vec<Line>, StateMachineError> {
     let voters: Vec<_> = raft.membership.membership().voter_ids().collect();
     let applied = raft.applied.map_or(0, |id| id.index);
     let text = format!(
-        "whole: applied up to {}, voters {voters:?}, {} volumes, {} backends, {} metads (the log may hold newer entries)",
+        "whole: applied up to {}, voters {voters:?}, {} volumes, {} backends, {} metads (the log may hold newer \
+         entries)",
         or_none(raft.applied),
         state.volumes()?.len(),
         state.backends()?.len(),

@@ -1,8 +1,8 @@
 //! The label of the cluster: all that a recovery needs besides the pieces. Every hosted backend has a copy.
 //!
 //! It holds the key of the certificate authority, the state without records, and the records of the
-//! [stored backups](crate::stored_backup). It is encrypted with a key that is derived from that of the certificate authority. That key
-//! is added once for each recovery kit that may open the label.
+//! [stored backups](crate::stored_backup). It is encrypted with a key that is derived from that of the certificate
+//! authority. That key is added once for each recovery kit that may open the label.
 
 use crate::backup::key_path;
 use crate::state::State;
@@ -94,7 +94,8 @@ pub struct ClusterLabel {
     pub(crate) garbage: Vec<EncodingRecord>,
 }
 
-/// The key for the secret of a kit, or for the PEM text of the certificate authority's key, however its lines were saved.
+/// The key for the secret of a kit, or for the PEM text of the certificate authority's key, however its lines were
+/// saved.
 pub fn key_of(secret: &str) -> VolumeKey {
     VolumeKey::from_bytes(blake3::derive_key(
         KEY_CONTEXT,
@@ -156,7 +157,8 @@ impl ClusterLabel {
 
     /// The volumes whose kits open it.
     pub(crate) fn kit_secrets(&self) -> Result<BTreeMap<VolumeId, Secret>, KvError> {
-        let (state, mut secrets) = (self.state(), BTreeMap::new());
+        let state = self.state();
+        let mut secrets = BTreeMap::new();
         for Volume { id, .. } in state.kept_volumes()? {
             secrets.extend(
                 state
@@ -169,7 +171,8 @@ impl ClusterLabel {
     }
 
     pub(crate) fn seal(&self) -> Result<Vec<u8>, LabelError> {
-        let (own, rng) = (self.key(), &mut rand::rng());
+        let own = self.key();
+        let rng = &mut rand::rng();
         let mut messages = vec![
             PLACE
                 .seal(&own, &postcard::to_stdvec(self).map_err(other)?, rng)
@@ -222,7 +225,8 @@ impl ClusterLabel {
 
     /// The newest of this label and those on these backends.
     pub async fn newest(&self, backends: &[Backend]) -> Result<Self, LabelError> {
-        let (clients, key) = (self.clients(backends)?, self.key());
+        let clients = self.clients(backends)?;
+        let key = self.key();
         let hosted: Vec<_> = backends
             .iter()
             .filter(|backend| backend.address.tls)

@@ -1,4 +1,5 @@
-//! metad: the Raft-replicated metadata service. It stores the encoding records, decides which shards are rebuilt, and holds no user data.
+//! metad: the Raft-replicated metadata service. It stores the encoding records, decides which shards are rebuilt, and
+//! holds no user data.
 //!
 //! ```text
 //! clients, agents --gRPC--> node --proposals--> raft --> log (disk)

@@ -1,4 +1,5 @@
-//! The running service: network, timers and tasks. Decisions are made by the pure functions of [`crate::state`] and [`crate::plan`].
+//! The running service: network, timers and tasks. Decisions are made by the pure functions of [`crate::state`] and
+//! [`crate::plan`].
 //!
 //! ```text
 //! proto::server --> service --> consensus --> openraft --> log, state machine
@@ -7,7 +8,8 @@
 //!                leader memory --> planning --> orders to agents
 //! ```
 //!
-//! [`peers`] connects the metads, [`elections`] decides when this one asks for votes, [`membership`] adds and removes metads.
+//! [`peers`] connects the metads, [`elections`] decides when this one asks for votes, [`membership`] adds and removes
+//! metads.
 
 pub mod consensus;
 pub mod datadir;
@@ -167,7 +169,8 @@ async fn run_node(
     ended
 }
 
-/// Renews the node's certificate at once if it is due, which it may be after a long downtime, then starts the task that keeps it valid.
+/// Renews the node's certificate at once if it is due, which it may be after a long downtime, then starts the task that
+/// keeps it valid.
 async fn start_certificate_renewal(
     dir: &DataDir,
     live: &LiveIdentity,
@@ -208,7 +211,8 @@ impl NodeTasks {
         let consensus = Consensus::start(core.raft.clone(), core.machine.clone(), clock);
         let memory = Arc::new(LeaderMemory::default());
         let leader_task = leader::run(consensus.clone(), Arc::clone(&memory), stop.clone());
-        let (network, staleness) = (core.network.clone(), Staleness::default());
+        let network = core.network.clone();
+        let staleness = Staleness::default();
         let staleness_task = staleness::run(
             consensus.clone(),
             network.clone(),
@@ -335,7 +339,8 @@ async fn wait_until_corrupt(machine: &StateMachine) -> String {
     }
 }
 
-/// Returns when Raft has stopped, for example after a disk failure. Polls, because the metrics change with every message.
+/// Returns when Raft has stopped, for example after a disk failure. Polls, because the metrics change with every
+/// message.
 async fn wait_until_raft_stops(raft: &Raft) -> String {
     let metrics = raft.metrics();
     loop {

@@ -28,7 +28,8 @@ pub struct BootstrapOptions {
     pub settings: ClusterSettings,
     /// Lifetime of certificates; `None` is [`qsfs_proto::ca::LEAF_VALIDITY`].
     pub certificate_life: Option<Duration>,
-    /// How long removed volumes can be brought back; `None` is [`VOLUME_GRACE_MS`](crate::state::removed_volumes::VOLUME_GRACE_MS).
+    /// How long removed volumes can be brought back; `None` is
+    /// [`VOLUME_GRACE_MS`](crate::state::removed_volumes::VOLUME_GRACE_MS).
     pub volume_grace: Option<Duration>,
     /// Number of join tokens to create for agents, in addition to two for metads.
     pub agent_tokens: usize,

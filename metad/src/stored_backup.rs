@@ -1,5 +1,6 @@
-//! Backups on the backends. The file of a backup is cut into parts, each stored like a datafile of a volume with the id of the cluster.
-//! Their records are in the [label](crate::label), not in the state. They are not repaired: the leader writes a new backup instead.
+//! Backups on the backends. The file of a backup is cut into parts, each stored like a datafile of a volume with the id
+//! of the cluster. Their records are in the [label](crate::label), not in the state. They are not repaired: the leader
+//! writes a new backup instead.
 
 pub(crate) mod writer;
 
@@ -36,7 +37,8 @@ pub async fn fetch(
 
 /// The encoding records and the heads in the file of a backup.
 pub fn records(path: &Path) -> Result<(Vec<EncodingRecord>, BTreeMap<VolumeId, Head>), LabelError> {
-    let (mut records, mut heads) = (Vec::new(), BTreeMap::new());
+    let mut records = Vec::new();
+    let mut heads = BTreeMap::new();
     snapshot::read_rows(&DiskMedia, path, |rows| {
         for (key, value) in rows {
             let value = value.unwrap_or_default();

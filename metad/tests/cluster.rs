@@ -464,7 +464,8 @@ async fn a_failed_backend_is_down_at_once_lost_later_and_its_shards_are_rebuilt(
     agent.session.0.send(done).await.unwrap();
     cluster
         .until("well again", |c| {
-            let (one, two) = (agents[0].beat(Some(failed)), agents[1].beat(None));
+            let one = agents[0].beat(Some(failed));
+            let two = agents[1].beat(None);
             async move {
                 one.await;
                 two.await;
@@ -488,13 +489,16 @@ async fn a_backend_that_holds_a_tail_is_not_retired() {
     use qsfs_proto::api::{Intent, SegmentId, TailLog, TailSegment};
 
     let cluster = start().await;
-    let (client, tokens) = (cluster.client.clone(), cluster.tokens.clone());
+    let client = cluster.client.clone();
+    let tokens = cluster.tokens.clone();
     let agents = [
         fake_agent(&cluster, &tokens[0], "loc1").await,
         fake_agent(&cluster, &tokens[1], "loc2").await,
     ];
     client.mutate(create_volume()).await.unwrap();
-    let (volume, epoch, backend) = (VOLUME, acquire(&client).await, agents[0].backends[0]);
+    let volume = VOLUME;
+    let epoch = acquire(&client).await;
+    let backend = agents[0].backends[0];
     let log = TailLog {
         epoch,
         segments: vec![TailSegment {

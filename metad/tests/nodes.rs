@@ -1,6 +1,6 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
-//! Three metads without TLS and join tokens, over loopback sockets. Each has its own runtime and environment: small sizes, a disk that corrupts
-//! data or fails, or an older or newer program. Everything above that is as in a daemon.
+//! Three metads without TLS and join tokens, over loopback sockets. Each has its own runtime and environment: small
+//! sizes, a disk that corrupts data or fails, or an older or newer program. Everything above that is as in a daemon.
 
 #[path = "nodes/alone.rs"]
 mod alone;
@@ -162,7 +162,8 @@ impl Node {
             dial: Arc::new(PlainDial(identity(self.id))),
             authority: CertificateAuthority::create(CLUSTER).unwrap(),
         };
-        let (me, address) = (identity(self.id), self.address.clone());
+        let me = identity(self.id);
+        let address = self.address.clone();
         let started = runtime.spawn(async move {
             let simulated = Arc::new(SimulatedNode::start(options).await?);
             let deadline = Instant::now() + DEADLINE;
@@ -173,7 +174,8 @@ impl Node {
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             };
-            let (service, raft) = (simulated.service(), simulated.transport());
+            let service = simulated.service();
+            let raft = simulated.transport();
             let connections = ReceiverStream::new(accept(listener));
             tokio::spawn(serve_known(
                 connections,

@@ -1,5 +1,5 @@
-//! The lower bound for one caller: only the messages and syncs of a commit. No TLS, HTTP, consensus or state; one blocking thread per socket and
-//! disk.
+//! The lower bound for one caller: only the messages and syncs of a commit. No TLS, HTTP, consensus or state; one
+//! blocking thread per socket and disk.
 //!
 //! ```text
 //! caller --> leader --+--> write, fdatasync ----------------+--> 2 of 3 --> caller
@@ -107,7 +107,8 @@ pub(crate) fn run(root: &Path, span: Duration) -> Result<Latencies> {
     for name in ["follower-1", "follower-2"] {
         let log = Log::create(&root.join(name))?;
         let (near, far) = connected()?;
-        let (replies, told) = (near.try_clone()?, told.clone());
+        let replies = near.try_clone()?;
+        let told = told.clone();
         followers.push(near);
         threads.push(thread::spawn(move || follow(log, far)));
         threads.push(thread::spawn(move || listen(replies, &told)));

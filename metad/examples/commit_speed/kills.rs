@@ -18,8 +18,10 @@ pub(crate) async fn run(cluster: &mut Cluster, kills: usize) -> Result<()> {
         let answered = Arc::new(Mutex::new(vec![Instant::now()]));
         let stop = Arc::new(AtomicBool::new(false));
         let caller = tokio::spawn({
-            let (client, committer) = (cluster.client(1)?, cluster.committer());
-            let (answered, stop) = (Arc::clone(&answered), Arc::clone(&stop));
+            let client = cluster.client(1)?;
+            let committer = cluster.committer();
+            let answered = Arc::clone(&answered);
+            let stop = Arc::clone(&stop);
             async move {
                 while !stop.load(Ordering::Relaxed) {
                     if client.mutate(committer.mutation()).await.is_ok() {

@@ -1,14 +1,17 @@
-//! Measures commits per second of three metad processes on this machine and, if etcd is installed, of three etcd processes in the same run.
+//! Measures commits per second of three metad processes on this machine and, if etcd is installed, of three etcd
+//! processes in the same run.
 //!
 //! ```text
-//! cargo run --release -p qsfs-metad --example commit_speed -- [--seconds 4] [--widths 1,8,64,256] [--etcd] [--kills 0] [--dir D] [--program QSFS]
+//! cargo run --release -p qsfs-metad --example commit_speed -- [--seconds 4] [--widths 1,8,64,256] [--etcd]
+//!     [--kills 0] [--dir D] [--program QSFS]
 //! ```
 //!
-//! A commit is one encoding record with four shards, about 256 bytes in the log; a put of etcd is a key of 32 bytes and a value of 256. Both are
-//! durable on a majority when they are answered. Eight callers share a connection, as in etcd's own benchmark with `--conns`. metad runs a whole
-//! command of its state machine over mutual TLS; etcd runs without TLS. With `--program` the three processes are `QSFS metad serve`, which is what
-//! users run; otherwise they are this program, with the allocator of the C library. CPU time is that of all processes. `floor` is the bound that disk
-//! and network set for one caller.
+//! A commit is one encoding record with four shards, about 256 bytes in the log; a put of etcd is a key of 32 bytes and
+//! a value of 256. Both are durable on a majority when they are answered. Eight callers share a connection, as in
+//! etcd's own benchmark with `--conns`. metad runs a whole command of its state machine over mutual TLS; etcd runs
+//! without TLS. With `--program` the three processes are `QSFS metad serve`, which is what users run; otherwise they
+//! are this program, with the allocator of the C library. CPU time is that of all processes. `floor` is the bound that
+//! disk and network set for one caller.
 
 mod cluster;
 mod etcd;
@@ -156,7 +159,8 @@ fn report(name: &str, width: usize, latencies: &Latencies, before: &[f64], pids:
     let each = spent.iter().zip(before);
     let each = each.map(|(now, then)| format!("{:.0}", (now - then) * 1e6 / answers.max(1.0)));
     println!(
-        "{name} {width:>4} callers: {:>6.0} per second, p50 {:>6.2} ms, p99 {:>6.2} ms, CPU us each (members, callers): {}",
+        "{name} {width:>4} callers: {:>6.0} per second, p50 {:>6.2} ms, p99 {:>6.2} ms, CPU us each (members, \
+         callers): {}",
         answers / latencies.seconds,
         percentile(&latencies.ms, 50),
         percentile(&latencies.ms, 99),

@@ -1,4 +1,5 @@
-//! A cluster of three processes with the loaded records: restored from a backup, joined over the network, then with a new leader.
+//! A cluster of three processes with the loaded records: restored from a backup, joined over the network, then with a
+//! new leader.
 
 use crate::load::VOLUME;
 use crate::memory;
@@ -143,7 +144,8 @@ pub(crate) async fn run(root: &Path, backup: &Path, context: &Context) -> Result
         memory(nodes[0].child.id())
     );
     for (number, token) in (2..).zip(&restored.tokens) {
-        let (name, address) = (format!("m{number}"), free_address()?);
+        let name = format!("m{number}");
+        let address = free_address()?;
         let data = root.join(&name);
         join(JoinOptions {
             token: token.to_string(),
@@ -160,7 +162,8 @@ pub(crate) async fn run(root: &Path, backup: &Path, context: &Context) -> Result
         let caught_up = until("a voter more", || healthy(&client, number)).await?;
         done.cancel();
         println!(
-            "metad {number} joins empty and votes after {caught_up:.1} s; resident now/peak {}; a page of 1,000 records meanwhile: {}",
+            "metad {number} joins empty and votes after {caught_up:.1} s; resident now/peak {}; a page of 1,000 \
+             records meanwhile: {}",
             memory(nodes[number - 1].child.id()),
             looking.await??
         );
@@ -185,7 +188,8 @@ pub(crate) async fn run(root: &Path, backup: &Path, context: &Context) -> Result
     let reads = killed.elapsed().as_secs_f64();
     until("its plans", || counted(&client)).await?;
     println!(
-        "after the leader was killed reads go on after {reads:.1} s; the new one has looked at all records {:.1} s after the kill",
+        "after the leader was killed reads go on after {reads:.1} s; the new one has looked at all records {:.1} s \
+         after the kill",
         killed.elapsed().as_secs_f64()
     );
     let began = Instant::now();

@@ -178,7 +178,8 @@ impl Loader {
     }
 
     fn single(&mut self) -> Entry {
-        let (sequence, session) = (self.sequence / SESSIONS, self.sequence % SESSIONS);
+        let sequence = self.sequence / SESSIONS;
+        let session = self.sequence % SESSIONS;
         self.sequence += 1;
         Entry {
             time_ms: now_ms(),

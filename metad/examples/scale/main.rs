@@ -1,11 +1,13 @@
-//! Measures the cost of many encoding records: apply, memory, disk, snapshots, start, pages, planning, catching up, and a change of leader.
+//! Measures the cost of many encoding records: apply, memory, disk, snapshots, start, pages, planning, catching up, and
+//! a change of leader.
 //!
 //! ```text
 //! cargo run --release -p qsfs-metad --example scale -- [--records 5000000] [--commits 200000] [--dir D] [--no-cluster]
 //! ```
 //!
-//! First it applies single commits to the state machine without network and log, which shows the CPU time of a commit on one node. Then it loads
-//! records the same way, 256 per entry, and creates a cluster of three processes from them through a backup.
+//! First it applies single commits to the state machine without network and log, which shows the CPU time of a commit
+//! on one node. Then it loads records the same way, 256 per entry, and creates a cluster of three processes from them
+//! through a backup.
 
 mod cluster;
 mod load;
@@ -117,7 +119,8 @@ fn commits(dir: &Path, count: u64, group: u64) -> Result<()> {
     std::fs::create_dir_all(dir)?;
     let machine = StateMachine::open(dir)?;
     let mut loader = Loader::new(&machine)?;
-    let (mut applying, mut moving) = (Duration::ZERO, Duration::ZERO);
+    let mut applying = Duration::ZERO;
+    let mut moving = Duration::ZERO;
     let whole = cpu(UsageWho::RUSAGE_SELF)?;
     let mut making = Duration::ZERO;
     for _ in 0..count / (group * ENTRIES_AT_ONCE) {

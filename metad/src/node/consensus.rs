@@ -1,8 +1,9 @@
 //! Proposals and linearizable reads.
 //!
-//! A linearizable read needs one round of heartbeats, which confirms that this node still leads. Reads that arrive during a round share the
-//! next one, so any number of concurrent reads costs at most two rounds. On a slow link rounds overlap, so that a read
-//! waits for one round trip and not for two. Proposals are grouped in the same way (`consensus/proposer.rs`).
+//! A linearizable read needs one round of heartbeats, which confirms that this node still leads. Reads that arrive
+//! during a round share the next one, so any number of concurrent reads costs at most two rounds. On a slow link rounds
+//! overlap, so that a read waits for one round trip and not for two. Proposals are grouped in the same way
+//! (`consensus/proposer.rs`).
 
 pub mod clock;
 mod proposer;
@@ -84,7 +85,8 @@ impl Consensus {
         *self.cluster_level.borrow()
     }
 
-    /// Waits until every member has reported that it can apply a command. The wait ends when the missing reports should have reached this leader. Otherwise a command would be refused shortly after an election.
+    /// Waits until every member has reported that it can apply a command. The wait ends when the missing reports should
+    /// have reached this leader. Otherwise a command would be refused shortly after an election.
     pub(super) async fn wait_for_level(&self, command: &Command) {
         let needed = (self.machine.environment().program.level_of)(command);
         if needed <= self.cluster_level() {
@@ -133,7 +135,8 @@ impl Consensus {
         wait.await.map_err(|_| lost())?
     }
 
-    /// Works like [`Self::barrier`], but accepts a confirmation from a moment ago. Also returns a time that lies before that confirmation.
+    /// Works like [`Self::barrier`], but accepts a confirmation from a moment ago. Also returns a time that lies before
+    /// that confirmation.
     pub(crate) async fn recent_barrier(&self) -> Result<(Instant, u64), CallError> {
         let confirmed = self.rounds.lock().confirmed;
         let recent = confirmed.filter(|(began, _)| began.elapsed() < RECENT_ROUND_AGE);
@@ -275,7 +278,8 @@ mod tests {
 
     #[test]
     fn a_failure_has_lasted_only_if_no_round_was_confirmed_after_the_former_one() {
-        let (mut rounds, begin) = (Rounds::default(), Instant::now());
+        let mut rounds = Rounds::default();
+        let begin = Instant::now();
         assert!(!rounds.has_failed_since_logged());
         rounds.failed.record(begin);
         assert!(rounds.has_failed_since_logged());
@@ -295,7 +299,8 @@ mod tests {
             })
             .collect();
         assert_eq!(logged, [(0, 1), (10_000, 1_000), (20_000, 1_000)]);
-        // After a long pause, the next failure is logged at once, together with the failures that were not logged before.
+        // After a long pause, the next failure is logged at once, together with the failures that were not logged
+        // before.
         let later = begin + Duration::from_secs(3_600);
         assert_eq!(failed_rounds.record(later), Some(500));
     }

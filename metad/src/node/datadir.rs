@@ -1,15 +1,18 @@
 //! The data directory of a metad.
 //!
 //! ```text
-//! lock  node.toml  identity/{cert,key,ca}.pem  ca-key.pem (0600)  log/  state/  snapshot/  peers  [new]  [renewing]  [damaged/]
+//! lock  node.toml  identity/{cert,key,ca}.pem  ca-key.pem (0600)  log/  state/  snapshot/  peers
+//! [new]  [renewing]  [damaged/]
 //! [recovered.backup]
 //! ```
 //!
-//! - `node.toml` is written last when a node is created: a directory with it is complete, one without it is refused or initialised again.
-//! - `new`: the node has joined but not taken part yet. Without this file a vote must exist; if it does not, the log was lost or only the
-//!   small files were restored, and the node has forgotten its votes.
+//! - `node.toml` is written last when a node is created: a directory with it is complete, one without it is refused or
+//!   initialised again.
+//! - `new`: the node has joined but not taken part yet. Without this file a vote must exist; if it does not, the log
+//!   was lost or only the small files were restored, and the node has forgotten its votes.
 //! - `peers`: last known addresses of the other metads.
-//! - `renewing`: log and state are damaged and must not be opened again (`node/membership/rejoin.rs`), or a recovery is in progress.
+//! - `renewing`: log and state are damaged and must not be opened again (`node/membership/rejoin.rs`), or a recovery is
+//!   in progress.
 //! - `damaged/`: the files set aside by the newest renewal.
 //! - `recovered.backup`: the data of the only survivor while its directory is rebuilt (`disaster_recovery.rs`).
 
@@ -214,10 +217,8 @@ impl DataDir {
         if new == old {
             return Ok(());
         }
-        let (path, text) = (
-            dir.join(NODE_FILE),
-            toml::to_string(&new).expect("plain fields always encode"),
-        );
+        let path = dir.join(NODE_FILE);
+        let text = toml::to_string(&new).expect("plain fields always encode");
         atomic_file::replace(&path, text.as_bytes(), FileMode::Private)
             .map_err(|error| io("write", &path)(error.source))
     }
@@ -240,7 +241,8 @@ impl DataDir {
     fn read_node_in(dir: &Path) -> Result<Option<NodeFile>, NodeError> {
         let path = dir.join(NODE_FILE);
         let text = match fs::read_to_string(&path) {
-            // Only if the file is certain not to exist: a user without read permission must not be told to create another node.
+            // Only if the file is certain not to exist: a user without read permission must not be told to create
+            // another node.
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
             {
@@ -277,7 +279,8 @@ impl DataDir {
         Self::read(&self.path)
     }
 
-    /// Issues a new identity if the certificate or key is missing or damaged: the node has the key of the certificate authority.
+    /// Issues a new identity if the certificate or key is missing or damaged: the node has the key of the certificate
+    /// authority.
     fn repair_identity(&self) -> Result<(), NodeError> {
         let dir = self.identity();
         let Err(error) = Identity::load(&dir) else {
@@ -292,14 +295,18 @@ impl DataDir {
             pem.and_then(|(ca, key)| CertificateAuthority::from_pem(&ca, &Secret(key)).ok());
         match authority.filter(|authority| authority.cluster() == node.cluster) {
             Some(authority) => {
-                tracing::warn!(metad = %node.id, %error, dir = %dir.display(), "the certificate of this metad cannot be read; issuing a new one");
+                tracing::warn!(
+                    metad = %node.id, %error, dir = %dir.display(),
+                    "the certificate of this metad cannot be read; issuing a new one"
+                );
                 let identity = authority.issue(Role::Metad, &node.id.to_string())?;
                 Ok(identity.save(&dir)?)
             }
             None => Err(NodeError::Malformed {
                 path: dir,
                 reason: format!(
-                    "{error}; copy {CA_FILE} and {CA_KEY_FILE} from another metad of the cluster; the rest is then created again"
+                    "{error}; copy {CA_FILE} and {CA_KEY_FILE} from another metad of the cluster; the rest is then \
+                     created again"
                 ),
             }),
         }
@@ -362,7 +369,8 @@ impl DataDir {
         self.path.join(RENEWING_FILE).exists()
     }
 
-    /// Marks the directory as that of a survivor from which a new cluster is created. It then belongs to no other cluster.
+    /// Marks the directory as that of a survivor from which a new cluster is created. It then belongs to no other
+    /// cluster.
     pub fn begin_recovery(&self) -> Result<(), NodeError> {
         // From an earlier recovery, which was complete except for the removal of this file.
         remove_file(&self.recovered())?;
@@ -379,8 +387,8 @@ impl DataDir {
         self.path.join(RECOVERED_FILE)
     }
 
-    /// Sets the damaged log and state aside and turns the directory into that of node `new`. Can be repeated after a crash: nothing is opened
-    /// before the mark is removed.
+    /// Sets the damaged log and state aside and turns the directory into that of node `new`. Can be repeated after a
+    /// crash: nothing is opened before the mark is removed.
     pub fn replace(
         &self,
         old: &NodeFile,
@@ -401,7 +409,8 @@ impl DataDir {
         }
         fs::create_dir_all(&own).map_err(io("create", &own))?;
         for name in MEMORY {
-            let (from, to) = (self.path.join(name), own.join(name));
+            let from = self.path.join(name);
+            let to = own.join(name);
             if from.exists() && !to.exists() {
                 fs::rename(&from, &to).map_err(io("set aside", &from))?;
             } else if from.exists() {

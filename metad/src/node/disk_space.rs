@@ -1,13 +1,14 @@
-//! Handling of a full disk: a node does not start without free space, and one that ran out of space reports it and waits.
+//! Handling of a full disk: a node does not start without free space, and one that ran out of space reports it and
+//! waits.
 //!
 //! ```text
-//! a write fails: no space --> Raft has stopped (nothing was acknowledged) --> wait, report to the peers --> space is free again
-//!     a start without space --> wait ---------------------------------------------------------------^            |
-//! the process starts again (`qsfs metad serve` replaces itself) <------------------------------------------------+
+//! a write fails: no space --> Raft has stopped (nothing was acknowledged) --> wait, report to the peers --+
+//! a start without space   --> wait ----------------------------------------------> space is free again <--+
+//! the process starts again (`qsfs metad serve` replaces itself) <------------------+
 //! ```
 //!
-//! The process that ran out of space never continues: only reading the files again shows which writes succeeded. Waiting saves an operator
-//! from having to restart it.
+//! The process that ran out of space never continues: only reading the files again shows which writes succeeded.
+//! Waiting saves an operator from having to restart it.
 
 use super::{Core, NodeError};
 use nix::errno::Errno;
@@ -18,10 +19,12 @@ use std::path::Path;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Free bytes needed to start a node. Opening the log and the state writes to the disk, and a write that fails there looks like damage.
+/// Free bytes needed to start a node. Opening the log and the state writes to the disk, and a write that fails there
+/// looks like damage.
 const START_BYTES: u64 = 1 << 20;
 
-/// Free bytes at which a node restarts after it ran out of space: two segments of the log, so that it does not stop again at once.
+/// Free bytes at which a node restarts after it ran out of space: two segments of the log, so that it does not stop
+/// again at once.
 const RESUME_BYTES: u64 = 32 << 20;
 
 /// Minimum time between running out of space and the restart.
@@ -50,7 +53,8 @@ pub(super) async fn wait_to_start(
     wait(dir, START_BYTES, shutdown, |_, _| {}).await
 }
 
-/// Waits until there is enough space to restart. Reports the disk to all peers meanwhile, so that the status shows the cause.
+/// Waits until there is enough space to restart. Reports the disk to all peers meanwhile, so that the status shows the
+/// cause.
 pub(super) async fn wait_to_restart(
     dir: &Path,
     core: &Core,
@@ -83,7 +87,8 @@ pub(super) async fn wait_to_restart(
     .await
 }
 
-/// Waits for a while and until there is enough space to restart. Free space does not show every cause (quotas, inodes), hence the pause.
+/// Waits for a while and until there is enough space to restart. Free space does not show every cause (quotas, inodes),
+/// hence the pause.
 pub(super) async fn wait_after_full(
     dir: &Path,
     shutdown: &CancellationToken,
@@ -113,7 +118,8 @@ async fn wait(
             tracing::error!(
                 free,
                 wanted,
-                "the disk of {} is full: this metad takes no part in the cluster; make room on it, and it continues by itself",
+                "the disk of {} is full: this metad takes no part in the cluster; make room on it, and it continues \
+                 by itself",
                 dir.display()
             );
         }
@@ -134,7 +140,8 @@ pub(super) fn is_full(error: &NodeError) -> bool {
     matches!(error, NodeError::Full { .. })
 }
 
-/// Turns an error caused by a full disk into [`NodeError::Full`]. It compares texts, because openraft passes on nothing else of a storage error.
+/// Turns an error caused by a full disk into [`NodeError::Full`]. It compares texts, because openraft passes on nothing
+/// else of a storage error.
 pub(super) fn classify(error: NodeError, dir: &Path) -> NodeError {
     let text = error.to_string();
     let full = |errno: Errno| text.contains(&io::Error::from(errno).to_string());

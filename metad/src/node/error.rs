@@ -36,8 +36,8 @@ pub enum NodeError {
     },
     /// The data directory already holds a node.
     #[error(
-        "data directory {path} already holds the metad {name} of cluster {cluster}: run it with `qsfs metad serve`, or choose another \
-         directory", path = path.display()
+        "data directory {path} already holds the metad {name} of cluster {cluster}: run it with `qsfs metad serve`, \
+         or choose another directory", path = path.display()
     )]
     Initialised {
         /// Data directory.
@@ -56,7 +56,10 @@ pub enum NodeError {
         name: String,
     },
     /// The data directory holds no node.
-    #[error("{path} holds no metad: create one with `qsfs metad bootstrap` or `qsfs metad join`", path = path.display())]
+    #[error(
+        "{path} holds no metad: create one with `qsfs metad bootstrap` or `qsfs metad join`",
+        path = path.display()
+    )]
     Empty {
         /// Data directory.
         path: PathBuf,
@@ -70,7 +73,10 @@ pub enum NodeError {
         reason: String,
     },
     /// The state on disk belongs to another cluster than the certificate.
-    #[error("the state in {path} belongs to cluster {found}, this node to {expected}: it will not run", path = path.display())]
+    #[error(
+        "the state in {path} belongs to cluster {found}, this node to {expected}: it will not run",
+        path = path.display()
+    )]
     OtherCluster {
         /// Data directory.
         path: PathBuf,
@@ -81,8 +87,9 @@ pub enum NodeError {
     },
     /// The node was removed from the cluster.
     #[error(
-        "metad {name} was removed from the cluster. Delete its data directory: it is no longer needed, and it contains the private key of the cluster's \
-         certificate authority. To add this metad again, create a token with `qsfs token create --role metad` and join with an empty directory (`qsfs metad join`)"
+        "metad {name} was removed from the cluster. Delete its data directory: it is no longer needed, and it \
+         contains the private key of the cluster's certificate authority. To add this metad again, create a token \
+         with `qsfs token create --role metad` and join with an empty directory (`qsfs metad join`)"
     )]
     Removed {
         /// Name of the node.
@@ -114,8 +121,9 @@ pub enum NodeError {
     Serve(#[from] ServeError),
     /// The log or state is damaged, and no peer is known from which it could be restored.
     #[error(
-        "the log or state in {path} is damaged or missing, and this node knows no peer to restore it from. If other metads of the cluster run, remove \
-         this one (`qsfs metad remove NAME --apply`) and join with an empty directory; otherwise restore a backup with `qsfs metad restore`",
+        "the log or state in {path} is damaged or missing, and this node knows no peer to restore it from. If other \
+         metads of the cluster run, remove this one (`qsfs metad remove NAME --apply`) and join with an empty \
+         directory; otherwise restore a backup with `qsfs metad restore`",
         path = path.display()
     )]
     Alone {
@@ -130,8 +138,8 @@ pub enum NodeError {
     Raft(String),
     /// A read found corrupt state while the node ran.
     #[error(
-        "the state in {path} is corrupt ({reason}): this metad restarts (`qsfs metad serve` does so by itself) and rebuilds it from its snapshot \
-         and log, or from its peers", path = path.display()
+        "the state in {path} is corrupt ({reason}): this metad restarts (`qsfs metad serve` does so by itself) and \
+         rebuilds it from its snapshot and log, or from its peers", path = path.display()
     )]
     Rotten {
         /// Data directory.
@@ -141,8 +149,8 @@ pub enum NodeError {
     },
     /// There is no space for data that must be durable.
     #[error(
-        "the disk of {path} is full ({reason}): make room on it; this metad then restarts (`qsfs metad serve` does so by itself) and catches up. \
-         Acknowledged changes are not lost", path = path.display()
+        "the disk of {path} is full ({reason}): make room on it; this metad then restarts (`qsfs metad serve` does so \
+         by itself) and catches up. Acknowledged changes are not lost", path = path.display()
     )]
     Full {
         /// Data directory.

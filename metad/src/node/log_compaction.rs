@@ -5,9 +5,9 @@
 //!                                                   |------- cost: due at [`snapshot_due_at`] ---|
 //! ```
 //!
-//! A snapshot writes the whole state. With a fixed threshold a large state would be rewritten for every few changes, so the threshold grows
-//! with the size of the snapshot: snapshots write at most about twice as much as the log. [`Sizes::snapshot_cost_max`] bounds the log, and with
-//! it disk space, the index in memory and the replay at a start.
+//! A snapshot writes the whole state. With a fixed threshold a large state would be rewritten for every few changes, so
+//! the threshold grows with the size of the snapshot: snapshots write at most about twice as much as the log.
+//! [`Sizes::snapshot_cost_max`] bounds the log, and with it disk space, the index in memory and the replay at a start.
 
 use crate::environment::{self, Sizes};
 use crate::log::segments::LogSize;
@@ -24,8 +24,8 @@ const ENTRY_COST: u64 = 1 << 10;
 /// Bytes of snapshot per byte of log before the next snapshot is due.
 const SNAPSHOT_SHARE: u64 = 2;
 
-/// After this time an unfinished snapshot is requested again, because a received snapshot may have replaced it. openraft ignores the request
-/// while it builds one.
+/// After this time an unfinished snapshot is requested again, because a received snapshot may have replaced it.
+/// openraft ignores the request while it builds one.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(10);
 
 /// How often a growing log is checked.
@@ -89,7 +89,8 @@ pub(super) async fn run(raft: Raft, log: LogStore, machine: StateMachine, stop: 
 }
 
 async fn size_of_snapshot(machine: &StateMachine) -> u64 {
-    let (work, machine) = (machine.environment().work.clone(), machine.clone());
+    let work = machine.environment().work.clone();
+    let machine = machine.clone();
     let asked = environment::run_blocking(&work, move || machine.snapshot_bytes()).await;
     match asked {
         Ok(Ok(bytes)) => bytes,

@@ -1,4 +1,5 @@
-//! Handlers for all calls of clients, agents and admins. proto does TLS, limits and the role table; the state and the planner decide.
+//! Handlers for all calls of clients, agents and admins. proto does TLS, limits and the role table; the state and the
+//! planner decide.
 
 mod authorization;
 pub(crate) mod certificates;
@@ -140,8 +141,8 @@ impl Service {
             .ok_or_else(|| MetadError::NoSuchVolume(id.to_string()).into())
     }
 
-    /// Refuses to list records of a volume that does not exist. Agents also see the records of removed volumes, whose shards they scrub and
-    /// rebuild.
+    /// Refuses to list records of a volume that does not exist. Agents also see the records of removed volumes, whose
+    /// shards they scrub and rebuild.
     fn check_records_visible(&self, caller: &PeerIdentity, id: VolumeId) -> Result<(), CallError> {
         if caller.role == Role::Agent && self.read(|state| state.removed_volume(id))?.is_some() {
             return Ok(());
@@ -158,7 +159,8 @@ pub(super) fn candidates(memory: &LeaderMemory, backends: &[Backend]) -> Vec<Can
     serving
         .map(|backend| {
             let facts = memory.with_term(|term| term.facts.backends.get(&backend.id).cloned());
-            // Without a report to this leader, the capacity is the best guess. A push that fails asks for another placement.
+            // Without a report to this leader, the capacity is the best guess. A push that fails asks for another
+            // placement.
             let free = facts
                 .flatten()
                 .map_or(backend.capacity_bytes, |facts| facts.free_bytes);
@@ -187,7 +189,8 @@ impl MetadService for Service {
             self.memory
                 .with_term(|term| term.holders.set_cluster_allowance(allowance));
         }
-        let (arrived, renewed) = (Instant::now(), leases::lease_renewed_by(&mutation));
+        let arrived = Instant::now();
+        let renewed = leases::lease_renewed_by(&mutation);
         let committed = async {
             let committed = self.commit(caller, id, mutation).await;
             if let (Ok(_), Some(lease)) = (&committed, renewed) {
@@ -276,7 +279,8 @@ impl MetadService for Service {
         limit: u32,
     ) -> Result<Vec<EncodingRecord>, CallError> {
         self.check_records_visible(caller, volume)?;
-        let (mut after, limit) = (after, limit as usize);
+        let mut after = after;
+        let limit = limit as usize;
         let mut found = Vec::new();
         loop {
             let page = self.read(|state| state.records_after(volume, after, SCAN_PAGE))?;

@@ -1,4 +1,5 @@
-//! A node for simulations: with a replaceable environment and network, without data directory and certificates. All else is as in a daemon.
+//! A node for simulations: with a replaceable environment and network, without data directory and certificates. All
+//! else is as in a daemon.
 
 use super::consensus::Consensus;
 use super::peers::network::{Network, Transport};

@@ -37,7 +37,10 @@ pub(super) async fn open_or_rejoin(
         match start(dir, &node, &identity).await {
             Ok(core) => return Ok((node, identity, core)),
             Err(error) if rejoin::is_damage(&error) => {
-                tracing::error!(metad = %node.id, %error, "the log or state is damaged; this metad rejoins the cluster");
+                tracing::error!(
+                    metad = %node.id, %error,
+                    "the log or state is damaged; this metad rejoins the cluster"
+                );
                 dir.begin_renewal(&error.to_string())?;
             }
             Err(error) => return Err(error),
@@ -63,7 +66,8 @@ pub(super) async fn store_peers(raft: Raft, path: PathBuf, own: u64) {
             .map(|node| node.addr.clone());
         let addresses = (peers.clone(), address.clone());
         if addresses != kept {
-            let (path, peers_changed) = (path.clone(), peers != kept.0);
+            let path = path.clone();
+            let peers_changed = peers != kept.0;
             let written = tokio::task::spawn_blocking(move || {
                 if peers_changed {
                     DataDir::keep_peers(&path, &peers)?;
@@ -109,7 +113,8 @@ pub(crate) async fn start_with(
     took_part: bool,
     network: Network,
 ) -> Result<Core, NodeError> {
-    let (standing, path) = (environment.clone(), dir.to_owned());
+    let standing = environment.clone();
+    let path = dir.to_owned();
     let opening = move || open(&standing, &path, cluster, took_part);
     let opened = environment::run_blocking(&environment.work, opening).await;
     let (log, machine) = opened.map_err(|error| NodeError::Raft(error.to_string()))??;
@@ -132,8 +137,8 @@ pub(crate) async fn start_with(
     })
 }
 
-/// Opens the log and state of a stopped node. An incomplete log is returned with its error: such a node must not vote, but its data may be
-/// all that is left.
+/// Opens the log and state of a stopped node. An incomplete log is returned with its error: such a node must not vote,
+/// but its data may be all that is left.
 pub(crate) fn open_stopped(
     path: &Path,
     cluster: ClusterId,

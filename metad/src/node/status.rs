@@ -1,4 +1,5 @@
-//! Gathers the cluster status, whose format is a contract for scripts. [`findings`] decides what the facts mean, without I/O.
+//! Gathers the cluster status, whose format is a contract for scripts. [`findings`] decides what the facts mean,
+//! without I/O.
 
 pub mod certificates;
 pub mod findings;
@@ -112,7 +113,8 @@ pub(super) async fn gather(
 }
 
 fn state_view(state: &State<&Rows>) -> Result<StateView, KvError> {
-    let (mut volumes, mut stranded) = (Vec::new(), BTreeMap::new());
+    let mut volumes = Vec::new();
+    let mut stranded = BTreeMap::new();
     for volume in state.volumes()? {
         stranded.insert(volume.id, state.stranded_reports(volume.id)?);
         let totals = state.volume_totals(volume.id)?;

@@ -91,7 +91,8 @@ async fn publish(
 impl BackupWriter {
     /// Runs until it is dropped.
     pub(crate) async fn run(self) {
-        let (mut written, mut due) = (None, Instant::now() + BACKUP_DELAY);
+        let mut written = None;
+        let mut due = Instant::now() + BACKUP_DELAY;
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let backends = self.connected_backends();
@@ -127,8 +128,8 @@ impl BackupWriter {
         }
     }
 
-    /// The healthy backends of the agents that report to this leader. A cluster that was restored as a test has none, and so leaves the
-    /// labels of the real one alone.
+    /// The healthy backends of the agents that report to this leader. A cluster that was restored as a test has none,
+    /// and so leaves the labels of the real one alone.
     fn connected_backends(&self) -> Vec<Backend> {
         let Some(agents) = self
             .memory
@@ -204,7 +205,8 @@ impl BackupWriter {
         backends: &[Backend],
         clients: &ShardClients,
     ) -> Result<(), LabelError> {
-        let (machine, data) = (self.machine.clone(), self.data.clone());
+        let machine = self.machine.clone();
+        let data = self.data.clone();
         let mut file = tokio::fs::File::from(
             spawn_blocking(move || copy_state(&machine, &data))
                 .await
@@ -215,7 +217,8 @@ impl BackupWriter {
             .cluster()?
             .ok_or_else(|| other("there is no cluster"))?
             .id;
-        let (time_ms, first_part) = (label.time_ms, label.garbage.len());
+        let time_ms = label.time_ms;
+        let first_part = label.garbage.len();
         loop {
             let mut plain = Vec::new();
             if (&mut file)

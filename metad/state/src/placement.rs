@@ -100,7 +100,8 @@ pub fn per_backend(record: &EncodingRecord) -> Vec<(BackendId, u64)> {
     counts
 }
 
-/// Whether at least `k` shards remain after the loss of any one backend. Every commit and every swap must keep this true.
+/// Whether at least `k` shards remain after the loss of any one backend. Every commit and every swap must keep this
+/// true.
 pub fn survives_one_backend(record: &EncodingRecord) -> bool {
     let most = per_backend(record).iter().map(|(_, shards)| *shards).max();
     most.unwrap_or(0) <= record.geometry.parity() as u64

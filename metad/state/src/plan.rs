@@ -7,14 +7,15 @@
 //!
 //! Pure: the service carries out the decisions, and their results come back as [`facts::Facts`].
 //!
-//! Rebuild jobs are derived, never stored: a new leader builds its [`index::Index`] from the records and derives the jobs again. A job
-//! names the shard and the backend that gets it (chosen in [`rebuild`]), so the agent decides nothing. The compare-and-swap on the
-//! record makes a duplicate rebuild harmless.
+//! Rebuild jobs are derived, never stored: a new leader builds its [`index::Index`] from the records and derives the
+//! jobs again. A job names the shard and the backend that gets it (chosen in [`rebuild`]), so the agent decides
+//! nothing. The compare-and-swap on the record makes a duplicate rebuild harmless.
 //!
 //! Invariants:
 //! - a record has one job at a time, because every swap raises its version;
 //! - a shard is only sent to a backend that is up, serving and connected to this leader;
-//! - a shard only moves if the record then survives strictly more, or to empty a draining backend. So re-silvering comes to an end.
+//! - a shard only moves if the record then survives strictly more, or to empty a draining backend. So re-silvering
+//!   comes to an end.
 
 pub mod assess;
 pub mod deleting_bytes;

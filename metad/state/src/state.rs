@@ -4,15 +4,17 @@
 //! Entry { time, request, command } -> apply(&mut State<K>) -> reply or refusal
 //! ```
 //!
-//! Pure: the time comes with the entry, and the only I/O is reading from the key-value store behind [`kv::Kv`]. Everything is iterated
-//! in key order, so two nodes that apply the same entries store the same bytes. An entry that is refused leaves no changes except log
-//! time and its session. The caller commits the changes together with the id of the last applied entry.
+//! Pure: the time comes with the entry, and the only I/O is reading from the key-value store behind [`kv::Kv`].
+//! Everything is iterated in key order, so two nodes that apply the same entries store the same bytes. An entry that is
+//! refused leaves no changes except log time and its session. The caller commits the changes together with the id of
+//! the last applied entry.
 //!
-//! Answers are stored for retries, and so are the texts of refusals. If two versions have different texts, their nodes store different
-//! bytes.
+//! Answers are stored for retries, and so are the texts of refusals. If two versions have different texts, their nodes
+//! store different bytes.
 //!
-//! One file per kind of object: [`volumes`], [`removed_volumes`], [`records`], [`backends`] (with agents), [`tokens`], [`clients`], [`members`], [`tombstones`],
-//! [`sessions`] (so that retries are applied once), [`settings`] (with the cluster's identity, id counters and log time).
+//! One file per kind of object: [`volumes`], [`removed_volumes`], [`records`], [`backends`] (with agents), [`tokens`],
+//! [`clients`], [`members`], [`tombstones`], [`sessions`] (so that retries are applied once), [`settings`] (with the
+//! cluster's identity, id counters and log time).
 
 pub mod backends;
 pub mod changes;
@@ -62,7 +64,8 @@ pub enum ApplyCommandError {
     Store(#[from] KvError),
 }
 
-/// What `apply` may have changed, for the index of the planner. Except for sums, it holds only the ids of objects; the rows are read again.
+/// What `apply` may have changed, for the index of the planner. Except for sums, it holds only the ids of objects; the
+/// rows are read again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangedKeys {
     /// Records that were written or removed.
@@ -110,7 +113,8 @@ pub struct State<K> {
     /// The rows that the current entry changed, oldest first, with what the batch had for them.
     undo: Vec<(RowKey, Option<Option<Vec<u8>>>)>,
     changed_keys: ChangedKeys,
-    /// The part of [`ChangedKeys::deleting_bytes`] that the current entry changed, which is undone if the entry is refused.
+    /// The part of [`ChangedKeys::deleting_bytes`] that the current entry changed, which is undone if the entry is
+    /// refused.
     deleting_bytes: BTreeMap<BackendId, i64>,
     /// Keys of watched rows that changed since they were last taken. `None`: they are not recorded.
     watched_changes: Option<Vec<RowKey>>,
@@ -181,7 +185,8 @@ impl<K: Kv> State<K> {
             return self.kv.range(from, until, max);
         }
         let page_rows = max.min(row::PAGE_ROWS);
-        let (mut page, mut next) = (Vec::new().into_iter(), Some(RowKey::from_slice(from)));
+        let mut page = Vec::new().into_iter();
+        let mut next = Some(RowKey::from_slice(from));
         let stored = || {
             if let Some(pair) = page.next() {
                 return Ok(Some(pair));
@@ -258,8 +263,8 @@ impl<K: Kv> State<K> {
 
 /// Applies one log entry. Nothing else changes replicated state.
 ///
-/// A retry of a request that was already applied gets the first answer. A refusal changes nothing but log time and the session.
-/// An error always comes from the store, never from the command: the caller must stop applying.
+/// A retry of a request that was already applied gets the first answer. A refusal changes nothing but log time and the
+/// session. An error always comes from the store, never from the command: the caller must stop applying.
 pub fn apply<K: Kv>(state: &mut State<K>, entry: &Entry) -> Result<Outcome, KvError> {
     match &entry.command {
         Command::Group(entries) => {

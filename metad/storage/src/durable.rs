@@ -1,4 +1,5 @@
-//! Small files that are replaced atomically: the vote, the last purged entry, the number of the current state directory.
+//! Small files that are replaced atomically: the vote, the last purged entry, the number of the current state
+//! directory.
 //!
 //! ```text
 //! 0        4        8            8+n

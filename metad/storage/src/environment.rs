@@ -54,8 +54,8 @@ impl Environment {
     }
 }
 
-/// The commands that a version of metad knows, by feature level. Daemons use [`CommandSet::default`]; tests also simulate older
-/// and newer versions.
+/// The commands that a version of metad knows, by feature level. Daemons use [`CommandSet::default`]; tests also
+/// simulate older and newer versions.
 #[derive(Debug, Clone, Copy)]
 pub struct CommandSet {
     /// The highest known level.
@@ -130,8 +130,8 @@ pub fn unknown_entry(what: &str) -> String {
 pub struct Sizes {
     /// Size at which the log begins a new segment.
     pub segment_bytes: u64,
-    /// Cost of the log at which a snapshot is taken while snapshots are small. The service computes the cost when it compacts
-    /// the log.
+    /// Cost of the log at which a snapshot is taken while snapshots are small. The service computes the cost when it
+    /// compacts the log.
     pub snapshot_cost_min: u64,
     /// Cost of the log at which a snapshot is taken, however large snapshots are.
     pub snapshot_cost_max: u64,
@@ -247,8 +247,8 @@ impl Applier for Apply {
     }
 }
 
-/// An ordered key-value store on disk. Writes are durable after a flush. A crash may lose later batches, but never a part of
-/// one.
+/// An ordered key-value store on disk. Writes are durable after a flush. A crash may lose later batches, but never a
+/// part of one.
 pub trait KvStore: Debug + Send + Sync {
     /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError>;

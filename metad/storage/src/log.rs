@@ -10,7 +10,8 @@
 //! - a segment is begun only when the previous one is durable, so only the last one can have a torn tail;
 //! - segments are deleted from the front only, after `purged` is durable;
 //! - an append is reported as flushed only when it is durable, except the appends of a leader ([`storage`]);
-//! - damage before the end is never cut off. The log then refuses to open, and the service restores the node from its peers.
+//! - damage before the end is never cut off. The log then refuses to open, and the service restores the node from its
+//!   peers.
 
 pub mod apply_after_sync;
 pub mod durable_end;
@@ -52,8 +53,8 @@ pub enum LogError {
     },
     /// Bytes that were durable do not verify.
     #[error(
-        "raft log: {path} is damaged at byte {offset} ({bytes} bytes): entries that this node acknowledged are gone, so it must \
-         not vote with this data", path = path.display()
+        "raft log: {path} is damaged at byte {offset} ({bytes} bytes): entries that this node acknowledged are gone, \
+         so it must not vote with this data", path = path.display()
     )]
     Damaged {
         /// Path of the segment.
@@ -85,7 +86,8 @@ pub enum LogError {
     },
     /// The newest entries are missing.
     #[error(
-        "raft log: it held entry {reached} and ends at {}: entries that this node acknowledged are gone, so it must not vote with this data",
+        "raft log: it held entry {reached} and ends at {}: entries that this node acknowledged are gone, so it must \
+         not vote with this data",
         last.map_or_else(|| "none".to_owned(), |last| last.to_string())
     )]
     Short {
@@ -96,7 +98,8 @@ pub enum LogError {
     },
     /// A node that took part in the cluster has lost its vote.
     #[error(
-        "raft log: {path} is missing although this node took part in the cluster: its vote is lost", path = path.display()
+        "raft log: {path} is missing although this node took part in the cluster: its vote is lost",
+        path = path.display()
     )]
     Gone {
         /// The file of the vote.
@@ -111,8 +114,8 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// Whether durable data was lost or damaged, so that the node must be restored from its peers. Other errors (a full disk,
-    /// wrong permissions, a newer format) are for the operator to solve, and no data is given up for them.
+    /// Whether durable data was lost or damaged, so that the node must be restored from its peers. Other errors (a full
+    /// disk, wrong permissions, a newer format) are for the operator to solve, and no data is given up for them.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Damaged { .. }

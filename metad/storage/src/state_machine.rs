@@ -9,7 +9,8 @@
 //! Invariants:
 //! - a batch holds the changes together with the id of the last applied entry, so the two always agree;
 //! - the store is flushed and synced before a snapshot is reported, and so before the log is purged;
-//! - a snapshot is installed by building a state in a new directory, which becomes the current one with a single rename.
+//! - a snapshot is installed by building a state in a new directory, which becomes the current one with a single
+//!   rename.
 
 pub mod block;
 pub mod change_log;
@@ -165,8 +166,8 @@ impl std::fmt::Debug for StateMachine {
 }
 
 impl StateMachine {
-    /// Opens or creates the state in a directory. A state that does not open is logged, set aside and rebuilt from the newest
-    /// snapshot. The log then brings it up to date.
+    /// Opens or creates the state in a directory. A state that does not open is logged, set aside and rebuilt from the
+    /// newest snapshot. The log then brings it up to date.
     pub fn open(dir: &Path) -> Result<Self, StateMachineError> {
         Self::open_on(&Environment::real(), dir)
     }
@@ -226,8 +227,8 @@ impl StateMachine {
         Self::open(dir)
     }
 
-    /// Rebuilds the state from the newest snapshot if that is newer. A crash during the installation of a snapshot leaves such
-    /// a state.
+    /// Rebuilds the state from the newest snapshot if that is newer. A crash during the installation of a snapshot
+    /// leaves such a state.
     ///
     /// The log, which is purged up to `purged`, must be able to bring the state up to date.
     pub fn catch_up(&self, purged: Option<LogId>) -> Result<(), StateMachineError> {
@@ -309,7 +310,8 @@ impl StateMachine {
         self.shared.changed.subscribe()
     }
 
-    /// The changes after an index. If these are no longer in memory, the error is the oldest index that can be asked about.
+    /// The changes after an index. If these are no longer in memory, the error is the oldest index that can be asked
+    /// about.
     pub fn changes_after(&self, index: u64) -> Result<Page, u64> {
         self.shared.change_log.after(index)
     }
@@ -319,8 +321,8 @@ impl StateMachine {
         self.shared.change_log.set_limit(bytes_max);
     }
 
-    /// From now on records what apply changes, for [`Self::take_changed_keys`]. A caller that reads the state after this call
-    /// and then follows the changes misses nothing.
+    /// From now on records what apply changes, for [`Self::take_changed_keys`]. A caller that reads the state after
+    /// this call and then follows the changes misses nothing.
     pub fn track_changed_keys(&self) {
         *self.shared.changed_keys.lock() = Some(ChangedKeys::default());
     }
@@ -356,7 +358,8 @@ impl StateMachine {
         if let Some(failed) = self.shared.flush_error.lock().take() {
             return Err(failed);
         }
-        // Only this function writes, and openraft calls it from a single task. So it may read before it takes the write lock.
+        // Only this function writes, and openraft calls it from a single task. So it may read before it takes the write
+        // lock.
         let applier = &*self.shared.env.applier;
         let program = self.shared.env.program;
         let mut watched_changes = Vec::new();
@@ -429,8 +432,8 @@ impl StateMachine {
         Ok(kv.flush()?)
     }
 
-    /// Builds a state from a snapshot, without changing the state in use. The snapshot is read completely. If it does not
-    /// verify or is not the announced one, this fails and leaves nothing behind.
+    /// Builds a state from a snapshot, without changing the state in use. The snapshot is read completely. If it does
+    /// not verify or is not the announced one, this fails and leaves nothing behind.
     pub fn prepare(&self, path: &Path, meta: &Meta) -> Result<PreparedState, StateMachineError> {
         let state = self.shared.dir.join("state");
         let generation = self.shared.current.read().kv.generation() + 1;

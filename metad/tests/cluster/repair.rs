@@ -76,7 +76,8 @@ async fn heals_after(damage: impl Fn(&Node), comes: Comes) {
     let mut cluster = start().await;
     fill_logs(&cluster).await;
     let leader = cluster.leader().await;
-    let (hurt, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let hurt = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let address = cluster.nodes[hurt].address.clone();
     let old = member(&cluster, &address).await.unwrap().id;
     cluster.nodes[hurt].kill();
@@ -196,8 +197,8 @@ async fn a_damaged_majority_answers_nothing() {
     }
 }
 
-/// After a disk was replaced, only the small files were restored. Such a node voted as if it had never stored anything, and together with a node
-/// that had been offline the cluster lost acknowledged changes.
+/// After a disk was replaced, only the small files were restored. Such a node voted as if it had never stored anything,
+/// and together with a node that had been offline the cluster lost acknowledged changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_which_only_the_small_files_are_left_does_not_take_part() {
     let mut cluster = start().await;

@@ -1,4 +1,5 @@
-//! Authorization that depends on the state or on Raft, and traces of join tokens on disk. Rights by role alone: `proto/src/tests/roles.rs`.
+//! Authorization that depends on the state or on Raft, and traces of join tokens on disk. Rights by role alone:
+//! `proto/src/tests/roles.rs`.
 
 use super::*;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
@@ -97,7 +98,8 @@ async fn agents_speak_for_themselves_alone() {
         version: record[0].version,
     };
     denied(one.client.mutate(steal).await, "nobody ordered");
-    // Its facts about another agent's backends are ignored: these stay up while their own agent reports them as healthy.
+    // Its facts about another agent's backends are ignored: these stay up while their own agent reports them as
+    // healthy.
     let lie = AgentReport::Heartbeat {
         facts: vec![BackendFacts {
             backend: other.backends[0],
@@ -245,7 +247,8 @@ async fn a_metad_speaks_in_its_own_name_and_a_removed_one_not_at_all() {
         let address = &cluster.nodes[at].address;
         members.iter().find(|m| m.address == *address).unwrap().id
     };
-    let (target, gone) = (id_of(leader), id_of((leader + 1) % 3));
+    let target = id_of(leader);
+    let gone = id_of((leader + 1) % 3);
     let as_metad = |id: MetadId| {
         let identity = authority.issue(Role::Metad, &id.to_string()).unwrap();
         RaftPeer::new(target, &cluster.nodes[leader].address, &identity).unwrap()
@@ -374,8 +377,8 @@ async fn the_secret_of_a_token_is_on_no_disk_and_joins_one_key_once() {
     }
 }
 
-/// Agents are named after their hosts. Two clones of one image became one agent: each took the session from the other, and the backends of both went
-/// up and down forever.
+/// Agents are named after their hosts. Two clones of one image became one agent: each took the session from the other,
+/// and the backends of both went up and down forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_machine_does_not_become_an_agent_that_runs() {
     let cluster = start().await;

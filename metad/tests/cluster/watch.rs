@@ -110,7 +110,8 @@ async fn a_stale_read_says_how_old_it_is_at_most() {
     let mut cluster = start().await;
     set_rebuilds(&cluster.client, 5).await;
     let leader = cluster.leader().await;
-    let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let follower = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let timing = Timing {
         read: Duration::from_secs(2),
         ..Timing::default()
@@ -144,8 +145,8 @@ async fn a_stale_read_says_how_old_it_is_at_most() {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
-    // An upper bound: the node cannot have been up to date after the others were gone. An answer of the dying leader that was in flight may
-    // arrive a little later.
+    // An upper bound: the node cannot have been up to date after the others were gone. An answer of the dying leader
+    // that was in flight may arrive a little later.
     assert!(aged.age_ms.unwrap() >= 2_900, "{aged:?}");
     assert!(alone.settings().await.is_err(), "no quorum");
 

@@ -1,4 +1,5 @@
-//! A disk that corrupts received snapshots, or fails at a given step: after that nothing reaches it, as if the process were killed.
+//! A disk that corrupts received snapshots, or fails at a given step: after that nothing reaches it, as if the process
+//! were killed.
 
 use parking_lot::Mutex;
 use qsfs_disk::media::{FileIdentity, Media, MediaFile, MediaLock, OpenMode, Space};

@@ -16,7 +16,8 @@ enum Lost {
     Bit,
 }
 
-/// Such a node voted as if it had never stored the lost entries, and together with a node that had been offline the cluster lost acknowledged changes.
+/// Such a node voted as if it had never stored the lost entries, and together with a node that had been offline the
+/// cluster lost acknowledged changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_log_lost_its_end_does_not_take_part_with_it() {
     let mut nodes = Nodes::start(3, |_| {}).await;

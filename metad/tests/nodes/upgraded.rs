@@ -1,5 +1,5 @@
-//! Programs of two versions in one cluster. Features of the newer one are not used before all nodes have it, and a node that stopped at an unknown
-//! entry continues after its upgrade.
+//! Programs of two versions in one cluster. Features of the newer one are not used before all nodes have it, and a node
+//! that stopped at an unknown entry continues after its upgrade.
 
 use super::*;
 use qsfs_metad::node::is_damage;

@@ -1,8 +1,8 @@
 //! Leader time: the timestamps of log entries. It follows the wall clock but never goes back, stands still or jumps.
 //!
-//! Leases, verdicts and grace periods compare two readings of this time. Setting the wall clock while a node leads must not end all of them at
-//! once, or never. Leader time therefore runs at 0.9 to 2 times real speed (to within a second) and approaches the wall clock within these
-//! limits.
+//! Leases, verdicts and grace periods compare two readings of this time. Setting the wall clock while a node leads must
+//! not end all of them at once, or never. Leader time therefore runs at 0.9 to 2 times real speed (to within a second)
+//! and approaches the wall clock within these limits.
 
 use crate::environment::WallClock;
 use parking_lot::Mutex;
@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 /// Minimum and maximum speed relative to real time, in tenths.
 const TENTHS: (u64, u64) = (9, 20);
-/// Maximum age of the anchor from which readings are computed. A new anchor for every reading would lose fractions of milliseconds.
+/// Maximum age of the anchor from which readings are computed. A new anchor for every reading would lose fractions of
+/// milliseconds.
 const ANCHOR_MAX: Duration = Duration::from_secs(1);
 
 /// A clock that follows the wall clock at a bounded speed, so that it never jumps or goes back.
@@ -65,8 +66,8 @@ impl LeaderClock {
         now_ms
     }
 
-    /// Starts a term at the time of the wall clock, but not before `log_ms`, the newest time in the log. Otherwise a leader whose clock is
-    /// behind would stand still until it caught up.
+    /// Starts a term at the time of the wall clock, but not before `log_ms`, the newest time in the log. Otherwise a
+    /// leader whose clock is behind would stand still until it caught up.
     pub fn begin_term(&self, log_ms: u64) {
         let now_ms = self.wall.now_ms().max(log_ms);
         *self.state.lock() = ClockState {
@@ -124,7 +125,8 @@ mod tests {
             });
             for (number, (from, before)) in readings.iter().enumerate() {
                 for (to, after) in &readings[number..] {
-                    let (took, ran) = (to - from, after - before);
+                    let took = to - from;
+                    let ran = after - before;
                     // One reading may make up for the age of an anchor, and every new anchor loses a fraction.
                     let slack = 1_102 + took / 1_000;
                     prop_assert!(ran + slack >= took * 9 / 10, "{ran} in {took}");

@@ -4,11 +4,11 @@
 //! propose -> queue -> group -> one log entry -> one fdatasync on every node -> one answer each
 //! ```
 //!
-//! A log entry per proposal would cost a write, a message to each follower, a sync and several iterations of openraft's loop each. One group
-//! is in flight at a time; proposals that arrive meanwhile form the next group. Several groups in flight would overlap a little better but be
-//! smaller, which costs more than it gains on busy cores (8 callers: 5,700 commits/s with one group in flight, 5,050 with two; 256 callers:
-//! 15,300 and 13,700; `commit_speed -- --seconds 2`, one run each of an earlier build). A proposal is answered after its group is applied, hence
-//! durable on a majority.
+//! A log entry per proposal would cost a write, a message to each follower, a sync and several iterations of openraft's
+//! loop each. One group is in flight at a time; proposals that arrive meanwhile form the next group. Several groups in
+//! flight would overlap a little better but be smaller, which costs more than it gains on busy cores (8 callers: 5,700
+//! commits/s with one group in flight, 5,050 with two; 256 callers: 15,300 and 13,700; `commit_speed -- --seconds 2`,
+//! one run each of an earlier build). A proposal is answered after its group is applied, hence durable on a majority.
 
 use super::DEADLINE;
 use crate::raft::proposed::Proposed;
@@ -32,7 +32,8 @@ const GROUP_ENTRIES_MAX: usize = 512;
 /// Encoded size of a group, unless its only proposal is larger. Far below the limits of a log frame and of a message.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 
-/// How long a group delays the next one. Without a majority it takes longer, and Raft never answers a proposal that arrived with a snapshot.
+/// How long a group delays the next one. Without a majority it takes longer, and Raft never answers a proposal that
+/// arrived with a snapshot.
 const IN_FLIGHT_MAX: Duration = Duration::from_millis(500);
 
 /// Encoded size of a group without its proposals.

@@ -1,13 +1,15 @@
-//! Monitors the leader and decides when this node asks for votes. It replaces openraft's election timer, which is switched off.
+//! Monitors the leader and decides when this node asks for votes. It replaces openraft's election timer, which is
+//! switched off.
 //!
 //! - Before asking for votes, a node asks the other voters whether they still hear the leader (`prevote`).
 //! - After a missed heartbeat a voter connects to the leader's address. If the connection is *refused*, the process has
 //!   probably ended, and the voter acts as soon as the leader's lease has expired. Voters take turns in the order of
 //!   their ids, far enough apart that the first one wins. It is not proof: a firewall may refuse connections too.
-//! - If the connection is accepted (the leader may be busy) or times out (its machine may be gone), the voter waits longer.
+//! - If the connection is accepted (the leader may be busy) or times out (its machine may be gone), the voter waits
+//!   longer.
 //!
-//! After an election without a winner the next one has twice the time: votes must be durable, and on overloaded disks or processors a new
-//! election would only cancel one that was about to succeed.
+//! After an election without a winner the next one has twice the time: votes must be durable, and on overloaded disks
+//! or processors a new election would only cancel one that was about to succeed.
 //!
 //! All times hold on a fast network. On a slow link the [allowance](qsfs_proto::round_trip) is added. It follows from
 //! the round trip to the leader, and from how late the leader's messages arrive, which shows within a second that a
@@ -38,7 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_AFTER: Duration = Duration::from_millis(400);
 /// A longer gap between two messages of the leader was an outage, and says nothing about the link.
 const OUTAGE_AFTER: Duration = Duration::from_millis(1_500);
-/// Silence after which the leader's lease (450 ms) has expired on the other voters too, even if its last message reached them a little later.
+/// Silence after which the leader's lease (450 ms) has expired on the other voters too, even if its last message
+/// reached them a little later.
 const LEASE_OVER: Duration = prevote::LEASE_OVER_AFTER;
 /// Time between the turns of two voters: longer than an election takes.
 const TURN_INTERVAL: Duration = Duration::from_millis(150);
@@ -223,7 +226,8 @@ impl Elections {
     }
 
     fn voter_state(&self) -> VoterState {
-        let (silence, allowance) = (self.silence(), self.allowance());
+        let silence = self.silence();
+        let allowance = self.allowance();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let hears = |id: &u64| {
@@ -253,7 +257,8 @@ impl Elections {
         })
     }
 
-    /// Time during which, as far as this node knows, there was no leader: it heard none, did not lead, and did not vote.
+    /// Time during which, as far as this node knows, there was no leader: it heard none, did not lead, and did not
+    /// vote.
     fn silence(&self) -> Duration {
         let (vote, leads) = {
             let metrics = self.raft.metrics();
@@ -271,7 +276,8 @@ impl Elections {
     fn voter_view(&self) -> Option<VoterView> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let (own, membership) = (metrics.id, metrics.membership_config.membership());
+        let own = metrics.id;
+        let membership = metrics.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         if metrics.current_leader == Some(own) || !voters.contains(&own) {
             return None;
@@ -291,8 +297,10 @@ impl Elections {
     pub(crate) async fn run(self, stop: CancellationToken) {
         self.raft.runtime_config().elect(false);
         stop.run_until_cancelled(async {
-            let (mut failed, mut prevote_after) = (0, random_between(PREVOTE_AFTER));
-            // Whether a refused connection shortens the wait. Not after a denied pre-vote: the others still hear the leader.
+            let mut failed = 0;
+            let mut prevote_after = random_between(PREVOTE_AFTER);
+            // Whether a refused connection shortens the wait. Not after a denied pre-vote: the others still hear the
+            // leader.
             let mut refusal_counts = true;
             loop {
                 sleep(POLL_INTERVAL).await;
@@ -347,7 +355,8 @@ impl Elections {
         matches!(led, Ok(Ok(_)))
     }
 
-    /// Whether the leader's address refuses connections. If so, returns only at this voter's turn to replace the leader.
+    /// Whether the leader's address refuses connections. If so, returns only at this voter's turn to replace the
+    /// leader.
     async fn refuses_connections(&self, voter_view: &VoterView) -> bool {
         let Some((leader, address)) = voter_view
             .leader

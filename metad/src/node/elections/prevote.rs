@@ -1,8 +1,9 @@
-//! Pre-vote (D. Ongaro, "Consensus: Bridging Theory and Practice", 9.6): a candidate first asks the other voters whether they would vote for it.
+//! Pre-vote (D. Ongaro, "Consensus: Bridging Theory and Practice", 9.6): a candidate first asks the other voters
+//! whether they would vote for it.
 //!
-//! Asking for votes deposes the current leader. A node that is cut off, or that gets no processor time to receive messages, would do so whenever
-//! it hears nothing; on an overloaded machine leaders would replace each other endlessly. So a node asks for votes only if a majority of the
-//! voters hears no leader either.
+//! Asking for votes deposes the current leader. A node that is cut off, or that gets no processor time to receive
+//! messages, would do so whenever it hears nothing; on an overloaded machine leaders would replace each other
+//! endlessly. So a node asks for votes only if a majority of the voters hears no leader either.
 //!
 //! A grant lasts one second, on slow links longer, and is kept in memory only. It prevents two candidates from
 //! disturbing each other; safety depends on votes alone.
@@ -13,7 +14,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A node that heard a leader within this time denies a pre-vote: openraft's lease (450 ms) plus the delay of a message.
+/// A node that heard a leader within this time denies a pre-vote: openraft's lease (450 ms) plus the delay of a
+/// message.
 pub(crate) const LEASE_OVER_AFTER: Duration = Duration::from_millis(500);
 /// Lifetime of a grant. Until it expires, the node neither grants another pre-vote nor asks for one itself.
 const GRANT_LIFE: Duration = Duration::from_secs(1);
@@ -173,7 +175,8 @@ mod tests {
         assert!(!grant.give(3, 3, now), "nor may it be a candidate itself");
         assert!(grant.give(3, 2, now + GRANT_LIFE));
         // Nodes 1 and 2 are candidates and ask each other.
-        let (mut first, mut second) = (PreVoteGrant::default(), PreVoteGrant::default());
+        let mut first = PreVoteGrant::default();
+        let mut second = PreVoteGrant::default();
         assert!(first.give(1, 1, now) && second.give(2, 2, now));
         assert!(!first.give(1, 2, now) && second.give(2, 1, now));
         assert_eq!(second.holder(now), Some(1));

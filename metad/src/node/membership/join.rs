@@ -1,7 +1,8 @@
 //! Joining a cluster: turns a join token and a certificate signing request into a certificate.
 //!
-//! Everything that can be refused without consuming the token is checked first. The token is consumed through the log and bound to the whole
-//! request (key, name, location, address): the same process may repeat the request if the answer was lost, and nobody else can use the token.
+//! Everything that can be refused without consuming the token is checked first. The token is consumed through the log
+//! and bound to the whole request (key, name, location, address): the same process may repeat the request if the answer
+//! was lost, and nobody else can use the token.
 
 use crate::node::service::Service;
 use crate::state::command::{Admission, Command, Reply};
@@ -65,7 +66,8 @@ pub(crate) async fn join(service: &Service, request: JoinRequest) -> Result<Join
             (certificate, None)
         }
         Role::Client => {
-            let (who, name) = ((Role::Client, "*"), new_client_name(&request.name, &csr));
+            let who = (Role::Client, "*");
+            let name = new_client_name(&request.name, &csr);
             let certificate = service
                 .authority()
                 .sign_named(&request.csr_pem, who, Some(&name), life)
@@ -116,8 +118,9 @@ pub(crate) fn check_address(address: &str) -> Result<(), CallError> {
     }
 }
 
-/// Refuses an agent whose name is in use. Two machines with one name (clones of an image) would count as one agent and take the session from
-/// each other. An agent that is not connected may return on another machine; an agent that renews its certificate sends no address.
+/// Refuses an agent whose name is in use. Two machines with one name (clones of an image) would count as one agent and
+/// take the session from each other. An agent that is not connected may return on another machine; an agent that renews
+/// its certificate sends no address.
 fn check_vacant(
     service: &Service,
     location: &LocationName,
@@ -129,7 +132,8 @@ fn check_vacant(
         .find(|agent| agent.location == *location && agent.node == *node);
     if namesake.is_some_and(|agent| service.has_session(agent.id)) {
         let text = format!(
-            "agent {location}/{node}, which is running: give this one another name (--name), or stop the other one first"
+            "agent {location}/{node}, which is running: give this one another name (--name), or stop the other one \
+             first"
         );
         return Err(MetadError::Exists(text).into());
     }
@@ -159,8 +163,8 @@ async fn consume(
 mod tests {
     use super::*;
 
-    /// Tokens were bound to the key alone. The same signing request under other names got the certificates of other agents, and any number of
-    /// metads.
+    /// Tokens were bound to the key alone. The same signing request under other names got the certificates of other
+    /// agents, and any number of metads.
     #[test]
     fn a_used_token_is_good_for_nothing_but_the_same_request() {
         let request = JoinRequest {

@@ -1,4 +1,5 @@
-//! Keeps Raft's membership equal to the members in the state: a new member becomes a learner, and a voter once it has caught up.
+//! Keeps Raft's membership equal to the members in the state: a new member becomes a learner, and a voter once it has
+//! caught up.
 
 use crate::log::storage::LogStore;
 use crate::node::consensus::Consensus;
@@ -25,7 +26,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the replies of the voters are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long the leader pauses while another node is elected. During the first part of the pause, `LEASE_OVER`, the leader lease expires at the other voters.
+/// How long the leader pauses while another node is elected. During the first part of the pause, `LEASE_OVER`, the
+/// leader lease expires at the other voters.
 const LEADER_PAUSE: Duration = Duration::from_secs(2);
 const LEASE_OVER: Duration = Duration::from_millis(500);
 
@@ -40,7 +42,8 @@ fn member_rows(consensus: &Consensus) -> Result<Vec<MemberRow>, CallError> {
     rows.map_err(|error| MetadError::Unreachable(error.to_string()).into())
 }
 
-/// Takes one step towards the state in which exactly the members in the state are voters. Returns whether more steps are needed.
+/// Takes one step towards the state in which exactly the members in the state are voters. Returns whether more steps
+/// are needed.
 pub(crate) async fn reconcile(consensus: &Consensus) -> bool {
     let Ok(rows) = member_rows(consensus) else {
         return false;
@@ -83,7 +86,8 @@ fn next_step(raft: &Raft, rows: &[MemberRow]) -> Option<ChangeMembers<u64, Basic
         let nodes = || BTreeMap::from([(row.id.0, BasicNode::new(row.address.clone()))]);
         match known.get(&row.id.0) {
             None => return Some(ChangeMembers::AddNodes(nodes())),
-            // A wrong address cannot make one node count as two, because a node refuses calls that are meant for another id.
+            // A wrong address cannot make one node count as two, because a node refuses calls that are meant for
+            // another id.
             Some(node) if node.addr != row.address => {
                 return Some(ChangeMembers::SetNodes(nodes()));
             }
@@ -127,7 +131,8 @@ pub(crate) fn list(raft: &Raft, network: &Network, rows: &[MemberRow]) -> Vec<Me
     };
     let mut members: Vec<Member> = rows.iter().map(member).collect();
     if metrics.current_leader.is_none() {
-        // Without a leader, new members may exist only in uncommitted log entries. Their addresses are needed to find them.
+        // Without a leader, new members may exist only in uncommitted log entries. Their addresses are needed to find
+        // them.
         let known: BTreeSet<u64> = rows.iter().map(|row| row.id.0).collect();
         let unnamed = membership.nodes().filter(|(id, _)| !known.contains(id));
         members.extend(unnamed.filter_map(|(id, node)| {
@@ -145,7 +150,8 @@ pub(crate) fn list(raft: &Raft, network: &Network, rows: &[MemberRow]) -> Vec<Me
     members
 }
 
-/// Lists the members, and counts a member as healthy only if it answers now. Returns as soon as enough voters other than `id` have answered.
+/// Lists the members, and counts a member as healthy only if it answers now. Returns as soon as enough voters other
+/// than `id` have answered.
 async fn probe_members(
     consensus: &Consensus,
     network: &Network,
@@ -210,8 +216,9 @@ pub(crate) async fn transfer(
     }
 }
 
-/// Removes a member. Its row is marked as removed, and [`reconcile`], the only place that changes Raft's membership, follows. Refused if the
-/// remaining voters could not commit anything: the removal itself would stay unfinished and the cluster would be stuck.
+/// Removes a member. Its row is marked as removed, and [`reconcile`], the only place that changes Raft's membership,
+/// follows. Refused if the remaining voters could not commit anything: the removal itself would stay unfinished and the
+/// cluster would be stuck.
 pub(crate) async fn remove(
     consensus: &Consensus,
     network: &Network,
@@ -231,7 +238,8 @@ pub(crate) async fn remove(
             .filter(|m| m.voter && !m.healthy && m.id != id);
         let silent: Vec<_> = silent.map(|member| member.name.as_str()).collect();
         let text = format!(
-            "without metad {id} only {} of {} voters would answer, and no change could be committed any more; start {names} again, or remove {names} first",
+            "without metad {id} only {} of {} voters would answer, and no change could be committed any more; start \
+             {names} again, or remove {names} first",
             left.answering,
             left.voters,
             names = silent.join(", ")

@@ -1,13 +1,15 @@
 //! Replaces a node whose log, vote or state is damaged by a new member in the same data directory.
 //!
 //! ```text
-//! damage found at open -> mark "renewing" (durable) -> peers: remove the old id, grant a new one -> damaged files set aside -> start empty
+//! damage found at open -> mark "renewing" (durable) -> peers: remove the old id, grant a new one
+//!     -> damaged files set aside -> start empty
 //! ```
 //!
-//! The damaged data may include votes and entries that the node had acknowledged. Under its old id it could help to elect a second leader or
-//! to commit conflicting entries. So it never opens that data again (the mark survives a crash). It asks the cluster, which must have a
-//! majority without it, to remove the old id, joins under a new one and copies everything from its peers. If a majority is damaged, nobody can
-//! grant that: the nodes wait, log the reason and answer no requests.
+//! The damaged data may include votes and entries that the node had acknowledged. Under its old id it could help to
+//! elect a second leader or to commit conflicting entries. So it never opens that data again (the mark survives a
+//! crash). It asks the cluster, which must have a majority without it, to remove the old id, joins under a new one and
+//! copies everything from its peers. If a majority is damaged, nobody can grant that: the nodes wait, log the reason
+//! and answer no requests.
 
 use crate::node::NodeError;
 use crate::node::datadir::{DataDir, NodeFile};
@@ -42,8 +44,8 @@ pub fn is_damage(error: &NodeError) -> bool {
     }
 }
 
-/// Waits until the cluster has accepted this node under a new id, and returns its new identity. The data directory is then that of a node that
-/// has just joined.
+/// Waits until the cluster has accepted this node under a new id, and returns its new identity. The data directory is
+/// then that of a node that has just joined.
 pub(crate) async fn rejoin(
     dir: &DataDir,
     node: &NodeFile,
@@ -69,7 +71,10 @@ pub(crate) async fn rejoin(
             Ok((id, identity)) => {
                 let renewed = NodeFile { id, ..node.clone() };
                 dir.replace(node, &renewed, &identity)?;
-                tracing::warn!(metad = %id, name = %node.name, old_metad = %node.id, "accepted under a new id; copying everything from the peers");
+                tracing::warn!(
+                    metad = %id, name = %node.name, old_metad = %node.id,
+                    "accepted under a new id; copying everything from the peers"
+                );
                 return Ok((renewed, identity));
             }
             Err(error) => {
@@ -97,7 +102,8 @@ async fn try_rejoin(
     };
     let own = ClientId::from_bytes(rand::random());
     let client = MetadClient::with_timing(peers.to_vec(), &admin, own, timing)?;
-    // Remove the old id, and any id granted to an earlier attempt whose answer was lost. Names are unique, so these are this node.
+    // Remove the old id, and any id granted to an earlier attempt whose answer was lost. Names are unique, so these are
+    // this node.
     for member in client.members().await? {
         if member.name == node.name || member.address == node.advertise {
             client.remove_member(member.id).await?;
@@ -122,7 +128,8 @@ async fn try_rejoin(
 }
 
 fn own_token(authority: &CertificateAuthority, peers: &[String]) -> Result<JoinToken, NodeError> {
-    let (cluster, fingerprint) = (authority.cluster(), authority.fingerprint());
+    let cluster = authority.cluster();
+    let fingerprint = authority.fingerprint();
     let mut rng = rand::rng();
     Ok(JoinToken::new(
         Role::Metad,

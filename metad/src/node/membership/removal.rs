@@ -1,11 +1,12 @@
 //! Lets a node detect that it was removed from the cluster, so that it stops instead of asking for votes forever.
 //!
-//! A node that was offline during its removal is sent nothing any more. But it asks for votes, and the others refuse with
-//! [`removed_message`]. It believes them when both are true:
+//! A node that was offline during its removal is sent nothing any more. But it asks for votes, and the others refuse
+//! with [`removed_message`]. It believes them when both are true:
 //!
-//! - A majority of the other voters says so. A single one may belong to a cluster that was recovered from one survivor (`qsfs metad recover`),
-//!   which has no say over a remaining majority.
-//! - No leader has been heard for a while. Between the removal of the member's row and of its vote, the others may still need that vote.
+//! - A majority of the other voters says so. A single one may belong to a cluster that was recovered from one survivor
+//!   (`qsfs metad recover`), which has no say over a remaining majority.
+//! - No leader has been heard for a while. Between the removal of the member's row and of its vote, the others may
+//!   still need that vote.
 
 use crate::node::Core;
 use crate::node::elections::election::LeaderContact;
@@ -23,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// second or two.
 const LEADER_SILENCE: Duration = Duration::from_secs(5);
 
-/// The refusal sent to a removed node. It recognises the message by its text, which is therefore part of the protocol between metads.
+/// The refusal sent to a removed node. It recognises the message by its text, which is therefore part of the protocol
+/// between metads.
 pub(crate) fn removed_message(of: MetadId) -> String {
     format!("metad {of} was removed from the cluster")
 }
@@ -67,7 +69,8 @@ pub(crate) async fn wait_until_removed(core: &Core, leader_contact: &LeaderConta
         let voters = metrics.membership_config.membership().voter_ids();
         let mut others: BTreeSet<u64> = voters.collect();
         let votes = others.remove(&own.0);
-        // A node that has applied its own removal asks for no votes. A read error is ignored here; corrupt state is detected elsewhere.
+        // A node that has applied its own removal asks for no votes. A read error is ignored here; corrupt state is
+        // detected elsewhere.
         let knows = || core.machine.read(|state| state.was_removed(own));
         if core.network.removal_notices().are_majority(&others)
             || (!votes && knows().unwrap_or(false))

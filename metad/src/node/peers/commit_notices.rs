@@ -1,11 +1,13 @@
 //! Sends the commit index to a follower with the next entries, or in a message of its own after a short delay.
 //!
-//! openraft sends a separate message for every commit, and no entries to that follower until it is answered. That doubles the messages and
-//! delays new proposals. So a message without entries to a follower that has just replied is held back, and openraft is told that it was
-//! answered. The next entries carry the same commit index; if there are none within [`DELAY_MAX`], the message is sent.
+//! openraft sends a separate message for every commit, and no entries to that follower until it is answered. That
+//! doubles the messages and delays new proposals. So a message without entries to a follower that has just replied is
+//! held back, and openraft is told that it was answered. The next entries carry the same commit index; if there are
+//! none within [`DELAY_MAX`], the message is sent.
 //!
-//! As a side effect openraft's time of the follower's last acknowledgement is too new by up to this delay. openraft only reports that time.
-//! The heartbeats that confirm a leader for reads are never held back: each round uses new connections, on which nothing was answered before.
+//! As a side effect openraft's time of the follower's last acknowledgement is too new by up to this delay. openraft
+//! only reports that time. The heartbeats that confirm a leader for reads are never held back: each round uses new
+//! connections, on which nothing was answered before.
 
 use super::network::PeerLink;
 use crate::raft::{LogId, TypeConfig};
@@ -37,7 +39,8 @@ struct DelayedNotice {
 }
 
 impl CommitNotices {
-    /// Holds back a message without entries if the follower has just replied. Otherwise returns false, and it must be sent now.
+    /// Holds back a message without entries if the follower has just replied. Otherwise returns false, and it must be
+    /// sent now.
     pub(super) fn delay(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,

@@ -79,8 +79,12 @@ mod tests {
     /// Counts the beats and heartbeats of an idle minute, and returns the longest gap between two of them.
     fn idle_minute(follower: Option<FollowerState>) -> (u32, u32, Duration) {
         let tick = Duration::from_millis(crate::raft::config().heartbeat_interval * 3 / 2);
-        let (mut now, mut sent, mut replied) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
-        let (mut beats, mut heartbeats, mut longest) = (0, 0, Duration::ZERO);
+        let mut now = Duration::ZERO;
+        let mut sent = Duration::ZERO;
+        let mut replied = Duration::ZERO;
+        let mut beats = 0;
+        let mut heartbeats = 0;
+        let mut longest = Duration::ZERO;
         while now < Duration::from_secs(60) {
             now += tick;
             match choose(follower, now - sent, now - replied) {

@@ -83,12 +83,16 @@ impl Inbound {
         }
     }
 
-    /// Logs, at most every [`LOG_INTERVAL`], that entries of the leader are refused. The node keeps its state and does not guess.
+    /// Logs, at most every [`LOG_INTERVAL`], that entries of the leader are refused. The node keeps its state and does
+    /// not guess.
     fn log_unknown_entry(&self, from: MetadId, error: &dyn Display) {
         let mut last_logged = self.last_logged.lock();
         if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *last_logged = Some(Instant::now());
-            tracing::error!(leader = %from, %error, "entries of the leader are refused; this metad stays behind until it is upgraded");
+            tracing::error!(
+                leader = %from, %error,
+                "entries of the leader are refused; this metad stays behind until it is upgraded"
+            );
         }
     }
 
@@ -112,7 +116,8 @@ impl Inbound {
                 Ok(Bytes::new())
             }
             RaftRpc::Append => {
-                // The certificate and the payload version were valid, so an entry that cannot be decoded comes from a newer program.
+                // The certificate and the payload version were valid, so an entry that cannot be decoded comes from a
+                // newer program.
                 let body = body_of(&payload)?;
                 let mut request = decode_append(&body)
                     .map_err(MessageRefusal::UndecodableEntry)
@@ -120,7 +125,8 @@ impl Inbound {
                 self.check_leader(from, &request.vote)?;
                 self.elections.leader_contact().note(from.0);
                 let machine = self.consensus.machine();
-                let (program, sizes) = (machine.environment().program, machine.environment().sizes);
+                let program = machine.environment().program;
+                let sizes = machine.environment().sizes;
                 let mut entries = request.entries.iter();
                 let known = entries.try_for_each(|entry| program.check_entry(entry));
                 if let Err(error) = &known {
@@ -128,7 +134,8 @@ impl Inbound {
                     // The commit index still applies to entries that this node has.
                     request.entries.clear();
                 }
-                let (most, told) = (sizes.applied_at_once, request.leader_commit);
+                let most = sizes.applied_at_once;
+                let told = request.leader_commit;
                 self.log
                     .limit_apply_batch(&mut request, machine.applied(), most);
                 let state = match request.leader_commit == told {
@@ -188,8 +195,8 @@ impl Inbound {
         Ok(())
     }
 
-    /// Refuses a removed node that claims to lead. Raft refuses its old vote anyway, but whoever has its disk could forge a newer vote and would
-    /// then lead.
+    /// Refuses a removed node that claims to lead. Raft refuses its old vote anyway, but whoever has its disk could
+    /// forge a newer vote and would then lead.
     fn check_leader(&self, from: MetadId, vote: &crate::raft::Vote) -> Result<(), MessageRefusal> {
         check_sender(from, vote)?;
         if *vote <= self.raft.metrics().borrow().vote {

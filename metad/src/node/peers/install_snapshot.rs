@@ -1,15 +1,18 @@
 //! Receives snapshots from the leader. A snapshot is verified and turned into a new state before Raft learns of it.
 //!
 //! ```text
-//! chunk, chunk, ... last chunk --> file, synced --> verified while a new state is built --> renamed --> Raft swaps the states
-//!                        ^                             | damaged, or disk full      |
-//!                        +--- sent again, later <------+        after a crash from here on the next start builds it (`Machine::catch_up`)
+//! chunks --> file, synced --> verified while a new state is built --> renamed --> Raft swaps the states
+//!    ^                             | damaged, or disk full
+//!    +--- sent again, later <------+
 //! ```
 //!
-//! openraft treats a snapshot that does not install as a broken disk and stops the node. So openraft gets only verified snapshots: a snapshot damaged
-//! on the way (on the sender's disk or this one) is refused. The leader then verifies its own copy and sends it again after a growing
-//! pause. Verifying a large snapshot takes minutes, in which the leader repeats its last chunk; each repetition waits for the same outcome.
-//! Raft continues meanwhile; only the swap is ordered with its other operations.
+//! If the node crashes after the rename, the next start builds the state (`StateMachine::catch_up`).
+//!
+//! openraft treats a snapshot that does not install as a broken disk and stops the node. So openraft gets only verified
+//! snapshots: a snapshot damaged on the way (on the sender's disk or this one) is refused. The leader then verifies its
+//! own copy and sends it again after a growing pause. Verifying a large snapshot takes minutes, in which the leader
+//! repeats its last chunk; each repetition waits for the same outcome. Raft continues meanwhile; only the swap is
+//! ordered with its other operations.
 
 use crate::environment;
 use crate::raft::{Raft, TypeConfig, Vote};
@@ -112,7 +115,8 @@ impl SnapshotReceiver {
         }
         let mut state = self.state.lock().await;
         if let Some((id, end)) = &state.complete {
-            let (same, end) = (*id == chunk.meta.snapshot_id, end.clone());
+            let same = *id == chunk.meta.snapshot_id;
+            let end = end.clone();
             let refused = matches!(&*end.borrow(), Some(Err(_)));
             if same && !(refused && chunk.offset == 0) {
                 drop(state);
@@ -140,7 +144,8 @@ impl SnapshotReceiver {
             state.paused = None;
         }
         let done = chunk.done;
-        let (meta, vote) = (chunk.meta.clone(), chunk.vote);
+        let meta = chunk.meta.clone();
+        let vote = chunk.vote;
         match self.write(&mut state, chunk).await {
             Ok(None) if !done => Ok(Ok(taken)),
             Ok(Some(mismatch)) => Ok(Err(RaftError::APIError(mismatch))),
@@ -177,7 +182,8 @@ impl SnapshotReceiver {
                 id: id.clone(),
                 offset,
             };
-            let (expect, got) = (segment(0), segment(chunk.offset));
+            let expect = segment(0);
+            let got = segment(chunk.offset);
             let mismatch = SnapshotMismatch { expect, got };
             return Ok(Some(InstallSnapshotError::SnapshotMismatch(mismatch)));
         };
@@ -238,11 +244,13 @@ impl SnapshotReceiver {
         meta: &Meta,
     ) -> Result<SnapshotFile, StateMachineError> {
         let path = file.finish().await?;
-        let (machine, meta) = (self.machine.clone(), meta.clone());
+        let machine = self.machine.clone();
+        let meta = meta.clone();
         let work = Arc::clone(&machine.environment().work);
         let made = environment::run_blocking(&work, move || {
             let state = machine.prepare(&path, &meta)?;
-            // Rename it first: openraft may purge the log before the states are swapped, and after a crash in between only the snapshot fills the gap.
+            // Rename it first: openraft may purge the log before the states are swapped, and after a crash in between
+            // only the snapshot fills the gap.
             let path = machine.accept(&path, &meta)?;
             SnapshotFile::prepared(machine.environment(), &path, state)
         });
@@ -266,7 +274,8 @@ impl ReceiverState {
         self.paused = Some(Instant::now() + pause);
         tracing::error!(
             leader = %from, %error, ?pause,
-            "a snapshot from the leader is refused; the state is unchanged, and the snapshot is requested again after a pause"
+            "a snapshot from the leader is refused; the state is unchanged, and the snapshot is requested again after \
+             a pause"
         );
         SnapshotRefusal::Failed(Arc::new(error))
     }

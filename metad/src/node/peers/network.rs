@@ -1,4 +1,5 @@
-//! Outgoing Raft messages, encoded with postcard inside the opaque calls of proto. Incoming messages are handled in `inbound`.
+//! Outgoing Raft messages, encoded with postcard inside the opaque calls of proto. Incoming messages are handled in
+//! `inbound`.
 //!
 //! The deadlines hold on a fast network. [`RaftPeer::call`] prolongs them on a slow link, and while a large message
 //! moves.
@@ -144,7 +145,8 @@ pub struct Network {
 /// The newest report of each peer, and when it arrived.
 type PeerInfos = Arc<Mutex<BTreeMap<u64, (Instant, NodeInfo)>>>;
 
-/// The connection to each peer, at its newest address. Snapshots use a separate connection, because their chunks would delay all other messages.
+/// The connection to each peer, at its newest address. Snapshots use a separate connection, because their chunks would
+/// delay all other messages.
 type Peers = Arc<Mutex<BTreeMap<u64, (String, RaftPeer)>>>;
 
 /// When each peer last replied.
@@ -224,7 +226,8 @@ impl Network {
         Ok(answer.await?.index)
     }
 
-    /// Works like [`Self::request_read_index`], but sends `info` as the report. Only a leader whose last answer had `keeps_report` accepts `None`.
+    /// Works like [`Self::request_read_index`], but sends `info` as the report. Only a leader whose last answer had
+    /// `keeps_report` accepts `None`.
     pub(super) async fn read_index_with(
         &self,
         info: Option<NodeInfo>,
@@ -273,8 +276,8 @@ impl Network {
         }
     }
 
-    /// Whether an address refuses connections, which suggests that its process has ended. Always false in a simulation, where a partition looks
-    /// the same.
+    /// Whether an address refuses connections, which suggests that its process has ended. Always false in a simulation,
+    /// where a partition looks the same.
     pub(crate) async fn refuses(&self, peer: MetadId, address: &str) -> bool {
         let limit = PROBE_TIMEOUT + self.round_trip(peer).longest();
         matches!(self.transport, Transport::Tls(_)) && refuses(address, limit).await
@@ -339,7 +342,8 @@ impl Network {
         }
     }
 
-    /// Returns whether a peer has replied within `span`, which holds on a fast network, plus the allowance of the peer's link.
+    /// Returns whether a peer has replied within `span`, which holds on a fast network, plus the allowance of the
+    /// peer's link.
     pub(crate) fn is_responsive(&self, peer: MetadId, span: Duration) -> bool {
         self.replied_within(peer, span + self.round_trip(peer).allowance())
     }
@@ -426,7 +430,8 @@ type Appended = CallResult<AppendEntriesResponse<u64>, RaftError<u64>>;
 
 impl PeerLink {
     fn peer(&self, rpc: RaftRpc) -> Result<RaftPeer, TlsError> {
-        let (network, target) = (&self.network, MetadId(self.target));
+        let network = &self.network;
+        let target = MetadId(self.target);
         if rpc != RaftRpc::Snapshot {
             return network.peer(target, &self.address);
         }
@@ -450,7 +455,8 @@ impl PeerLink {
         } else {
             APPEND_TIMEOUT
         };
-        let (network, target) = (&self.network, self.target);
+        let network = &self.network;
+        let target = self.target;
         network.follower(target, |contact| contact.sent = Instant::now());
         let reply = tokio::select! {
             biased;
@@ -493,7 +499,8 @@ impl PeerLink {
         }
     }
 
-    /// Skips a heartbeat that tells the follower nothing new, or sends a beat instead. Returns false if the heartbeat must be sent.
+    /// Skips a heartbeat that tells the follower nothing new, or sends a beat instead. Returns false if the heartbeat
+    /// must be sent.
     fn spare_heartbeat(&self) -> bool {
         let contact = self.network.follower(self.target, |contact| *contact);
         let replied = self.network.last_replies.lock().get(&self.target).copied();
@@ -598,7 +605,9 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
             return Ok(AppendEntriesResponse::Success);
         }
         let last = rpc.entries.last().map(|entry| entry.log_id);
-        let (began, vote, last) = (Instant::now(), rpc.vote, last.or(rpc.prev_log_id));
+        let began = Instant::now();
+        let vote = rpc.vote;
+        let last = last.or(rpc.prev_log_id);
         let (told, answer) = self.link.append(rpc).await;
         if matches!(answer, Ok(AppendEntriesResponse::Success)) {
             self.notices.answered(began, told);
@@ -612,7 +621,8 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         rpc: InstallSnapshotRequest<TypeConfig>,
         _: RPCOption,
     ) -> CallResult<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>> {
-        // The peer verifies the whole snapshot before it answers the last chunk, so that chunk is repeated after a timeout.
+        // The peer verifies the whole snapshot before it answers the last chunk, so that chunk is repeated after a
+        // timeout.
         loop {
             let sent = self.link.call(
                 RaftRpc::Snapshot,

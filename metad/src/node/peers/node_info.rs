@@ -86,7 +86,8 @@ fn remove_defaults(value: &mut serde_json::Value, default: &serde_json::Value) {
     }
 }
 
-/// The feature level that all members support. A member without a report (an older program, or not heard yet) counts as level 1.
+/// The feature level that all members support. A member without a report (an older program, or not heard yet) counts as
+/// level 1.
 pub fn cluster_level(members: impl IntoIterator<Item = Option<u32>>) -> u32 {
     let levels = members.into_iter().map(|level| level.unwrap_or(1).max(1));
     levels.min().unwrap_or(1)

@@ -4,8 +4,9 @@
 //! confirmed that it leads. Once that index is applied here, this node was up to date at the moment *before it asked*.
 //! The bound depends on this node's clock alone: neither a deposed leader nor a delayed message can make it too small.
 //!
-//! The request carries the node's report about itself, and on the leader this task also computes the cluster's feature level.
-//! A request is sent early when the leader or the report has changed. A report that the leader has is mostly left out.
+//! The request carries the node's report about itself, and on the leader this task also computes the cluster's feature
+//! level. A request is sent early when the leader or the report has changed. A report that the leader has is mostly
+//! left out.
 
 use super::network::{Network, PayloadError, decode};
 use super::node_info::{NodeInfo, cluster_level};

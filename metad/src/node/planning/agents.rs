@@ -15,13 +15,15 @@ use tokio::task::JoinSet;
 /// Most deletions of one agent that are recorded at the same time.
 const DELETIONS_MAX: usize = 256;
 
-/// Queues an order for an agent. Returns false if the queue is full or the agent is not connected; the order is then planned again.
+/// Queues an order for an agent. Returns false if the queue is full or the agent is not connected; the order is then
+/// planned again.
 pub(super) fn send(term: &LeaderTerm, agent: AgentId, order: AgentOrder) -> bool {
     let session = term.sessions.get(&agent);
     session.is_some_and(|session| session.orders.try_send(order).is_ok())
 }
 
-/// Sends an order to all agents. An agent with a full queue loses its session, because it must not miss the order; it opens a new one.
+/// Sends an order to all agents. An agent with a full queue loses its session, because it must not miss the order; it
+/// opens a new one.
 pub(super) fn broadcast(term: &mut LeaderTerm, order: &AgentOrder) {
     term.sessions
         .retain(|_, session| session.orders.try_send(order.clone()).is_ok());
@@ -89,7 +91,8 @@ async fn handle_reports(
         if deletions.len() >= DELETIONS_MAX {
             deletions.join_next().await;
         }
-        let (consensus, memory) = (consensus.clone(), Arc::clone(&memory));
+        let consensus = consensus.clone();
+        let memory = Arc::clone(&memory);
         deletions.spawn(async move { handle_report(&consensus, &memory, agent, report).await });
     }
     memory.with_term(|term| {
@@ -151,7 +154,8 @@ async fn handle_report(
                 if error.is_none() && term.repairs.fetched_bytes(agent).is_none() {
                     term.record_rebuild(bytes, now_ms);
                 }
-                // The result may belong to an order that was given up or came from another leader, and not to the running job.
+                // The result may belong to an order that was given up or came from another leader, and not to the
+                // running job.
                 if awaited == Some(true) || awaited.is_none() && error.is_none() {
                     term.facts.rebuild_done((volume, datafile), error, now_ms);
                 }
@@ -177,7 +181,10 @@ async fn handle_report(
                 backend.is_some_and(|backend| backend.agent == agent)
             });
             if own != Some(true) {
-                tracing::warn!(%agent, %backend, %volume, %datafile, "an agent reported a deletion on a backend that it does not host");
+                tracing::warn!(
+                    %agent, %backend, %volume, %datafile,
+                    "an agent reported a deletion on a backend that it does not host"
+                );
                 return;
             }
             let told = consensus
@@ -209,7 +216,8 @@ fn heartbeat(term: &mut LeaderTerm, agent: AgentId, facts: Vec<BackendFacts>, no
         fact.healthy && backend.is_some_and(|backend| backend.verdict != Verdict::Up)
     });
     // Deletions make room on backends that are short of space, and rebuilds may wait for that room.
-    let (mut short, mut freed) = (false, false);
+    let mut short = false;
+    let mut freed = false;
     for fact in &own {
         let old = term.facts.backends.get(&fact.backend);
         let old_bytes = old.map_or(0, |old| old.free_bytes);

@@ -1,4 +1,5 @@
-//! The leader's loop: update the index from the changes of the state, plan, and execute the decisions. Runs on events and on a timer set by the plan.
+//! The leader's loop: update the index from the changes of the state, plan, and execute the decisions. Runs on events
+//! and on a timer set by the plan.
 
 use super::agents;
 use super::leader_memory::{LeaderMemory, LeaderTerm};
@@ -123,7 +124,8 @@ fn count_deleting(machine: &StateMachine, mut scan: TombstoneScan) {
     });
 }
 
-/// Updates the planner's index in steps, between which others can access it and the state. Returns whether there is more to do.
+/// Updates the planner's index in steps, between which others can access it and the state. Returns whether there is
+/// more to do.
 async fn update_index(
     consensus: &Consensus,
     memory: &LeaderMemory,
@@ -300,7 +302,8 @@ fn execute(term: &mut LeaderTerm, decision: Decision, now_ms: u64) -> Option<Com
             };
             if agents::send(term, agent, order) {
                 tracing::debug!(
-                    %agent, volume = %place.volume, datafile = %place.datafile, shard = place.shard, backend = %place.backend,
+                    %agent, volume = %place.volume, datafile = %place.datafile, shard = place.shard,
+                    backend = %place.backend,
                     "deletion ordered"
                 );
                 let deletion = RunningDeletion {

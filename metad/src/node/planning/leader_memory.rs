@@ -1,5 +1,5 @@
-//! What the leader knows during its term: facts about backends, the planner's index, agent sessions, reports of writers. None of it is
-//! replicated; a new leader collects it again within a heartbeat.
+//! What the leader knows during its term: facts about backends, the planner's index, agent sessions, reports of
+//! writers. None of it is replicated; a new leader collects it again within a heartbeat.
 
 use super::repair_progress::RepairProgress;
 use crate::node::service::leases::{LeaseHolders, RefusedTakeovers};
@@ -95,7 +95,8 @@ impl LeaderTerm {
     }
 }
 
-/// The knowledge of the current term, if this node leads. Shared by the service, the agent sessions and the leader's loop.
+/// The knowledge of the current term, if this node leads. Shared by the service, the agent sessions and the leader's
+/// loop.
 #[derive(Debug, Default)]
 pub struct LeaderMemory {
     term: Mutex<Option<LeaderTerm>>,

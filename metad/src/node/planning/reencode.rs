@@ -1,12 +1,14 @@
-//! Brings the datafiles of a volume to the geometry of its policy, one at a time. Datafiles have another geometry after a change
-//! of the policy, or if they were pushed while too few backends were up.
+//! Brings the datafiles of a volume to the geometry of its policy, one at a time. Datafiles have another geometry after
+//! a change of the policy, or if they were pushed while too few backends were up.
 //!
 //! ```text
-//! place a new stripe -> each of its agents reads the object and stores its own shards -> all report the same hashes -> ReplaceStripe
+//! place a new stripe -> each of its agents reads the object and stores its own shards
+//!     -> all report the same hashes -> ReplaceStripe
 //! ```
 //!
-//! No key is needed, and no agent writes to the backends of another. The old stripe is in use until the new one is complete. If a leader
-//! stops in between, the next one begins this datafile again, and scrubs delete the unused shards.
+//! No key is needed, and no agent writes to the backends of another. The old stripe is in use until the new one is
+//! complete. If a leader stops in between, the next one begins this datafile again, and scrubs delete the unused
+//! shards.
 
 use super::agents;
 use super::leader_memory::{LeaderMemory, LeaderTerm};
@@ -30,10 +32,11 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Time without progress after which a datafile is given up. Agents of older programs report no progress, and need this
 /// long.
 const STALL_MAX: Duration = Duration::from_secs(3_600);
-/// Attempts for one datafile before the next datafile has its turn. Agents keep what they have fetched of the last datafile
-/// only.
+/// Attempts for one datafile before the next datafile has its turn. Agents keep what they have fetched of the last
+/// datafile only.
 const ATTEMPTS_MAX: u32 = 3;
-/// Longest rest after a datafile. The rest lasts as long as the datafile took, which a pause or a limit can make very long.
+/// Longest rest after a datafile. The rest lasts as long as the datafile took, which a pause or a limit can make very
+/// long.
 const REST_MAX: Duration = Duration::from_secs(60);
 /// Pause after a datafile could not be re-encoded.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
@@ -94,7 +97,10 @@ impl Reencoder {
             if let Some(record) = outdated
                 && let Err(error) = self.reencode(&volume, record).await
             {
-                tracing::warn!(volume = %volume.name, datafile = %record.datafile, %error, "a datafile was not re-encoded; it is tried again later");
+                tracing::warn!(
+                    volume = %volume.name, datafile = %record.datafile, %error,
+                    "a datafile was not re-encoded; it is tried again later"
+                );
                 sleep(FAILURE_PAUSE).await;
                 attempts += 1;
                 if attempts < ATTEMPTS_MAX {
@@ -237,7 +243,8 @@ impl Reencoder {
     }
 }
 
-/// Whether the agent of a backend is connected and knows the order. Older programs do not know the order, and can be recognized because they send no reports.
+/// Whether the agent of a backend is connected and knows the order. Older programs do not know the order, and can be
+/// recognized because they send no reports.
 fn can_reencode(term: &LeaderTerm, backend: &Backend) -> bool {
     term.sessions.contains_key(&backend.agent)
         && term

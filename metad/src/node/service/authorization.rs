@@ -1,4 +1,5 @@
-//! Authorization that depends on the state or the leader's knowledge. What depends on the role alone is in proto's table.
+//! Authorization that depends on the state or the leader's knowledge. What depends on the role alone is in proto's
+//! table.
 
 use super::Service;
 use crate::node::planning::leader_memory::LeaderTerm;
@@ -56,8 +57,9 @@ impl Service {
         }
     }
 
-    /// Checks that an agent was ordered to take over a shard that is intact on another agent's backend; otherwise it could collect all shards.
-    /// Damaged shards and those on leaving backends are exempt, because a new leader does not know the orders of the previous one.
+    /// Checks that an agent was ordered to take over a shard that is intact on another agent's backend; otherwise it
+    /// could collect all shards. Damaged shards and those on leaving backends are exempt, because a new leader does not
+    /// know the orders of the previous one.
     fn check_move(&self, swap: &Mutation, agent: AgentId) -> Result<(), CallError> {
         let &Mutation::SwapShard {
             volume,

@@ -1,4 +1,5 @@
-//! Certificates: renewal for callers, known expiry dates, and the renewal of this node's own certificate, which it signs itself.
+//! Certificates: renewal for callers, known expiry dates, and the renewal of this node's own certificate, which it
+//! signs itself.
 
 use super::Service;
 use crate::state::kv::KvError;
@@ -22,7 +23,8 @@ const AGENTS_MAX: usize = 16_384;
 /// Advice for a metad whose certificate has expired, which happens only if it was not running.
 const ADVICE: &str = "start this metad again (qsfs metad serve), it then renews itself";
 
-/// Expiry of the certificates that agents presented to this node, by `location/node`. Not replicated: agents connect to the leader.
+/// Expiry of the certificates that agents presented to this node, by `location/node`. Not replicated: agents connect to
+/// the leader.
 #[derive(Debug, Default)]
 pub(crate) struct CertificateExpiries(Mutex<BTreeMap<String, u64>>);
 

@@ -1,4 +1,5 @@
-//! The clients and running processes of the cluster. Clients are replicated; reports of processes are only in the leader's memory.
+//! The clients and running processes of the cluster. Clients are replicated; reports of processes are only in the
+//! leader's memory.
 
 use super::{Service, certificates};
 use crate::node::consensus::Consensus;
@@ -77,7 +78,8 @@ async fn propose(consensus: &Consensus, command: Command) {
     }
 }
 
-/// Whether a name can be that of a kit. A client must not pass off another client as its kit, which would be fenced with it.
+/// Whether a name can be that of a kit. A client must not pass off another client as its kit, which would be fenced
+/// with it.
 fn is_kit_name(name: &str) -> bool {
     name.strip_prefix("kit-")
         .is_some_and(|id| id.len() == 8 && id.chars().all(|digit| digit.is_ascii_hexdigit()))
@@ -132,7 +134,8 @@ impl Directory for Service {
             ))
             .into());
         }
-        let (is_agent, now_ms) = (caller.role == Role::Agent, self.wall_ms());
+        let is_agent = caller.role == Role::Agent;
+        let now_ms = self.wall_ms();
         if !is_agent
             && is_kit_name(&report.kit)
             && report.kit != name

@@ -1,9 +1,10 @@
-//! Prevents a lease from changing hands because of differing clocks. Before it takes a lease, the leader must have waited for the lifetime of a
-//! lease plus a margin, since it last heard the holder or since it became the leader.
+//! Prevents a lease from changing hands because of differing clocks. Before it takes a lease, the leader must have
+//! waited for the lifetime of a lease plus a margin, since it last heard the holder or since it became the leader.
 //!
-//! The state refuses to give away a lease that has not expired in log time. But log time follows the leaders' wall clocks: right after a change of
-//! leader, a lease that was just renewed may seem expired. So before a lease is taken from its holder, or its volume deleted, the leader
-//! also checks its own monotonic clock, after it has applied everything granted by earlier leaders. An explicit takeover skips this check.
+//! The state refuses to give away a lease that has not expired in log time. But log time follows the leaders' wall
+//! clocks: right after a change of leader, a lease that was just renewed may seem expired. So before a lease is taken
+//! from its holder, or its volume deleted, the leader also checks its own monotonic clock, after it has applied
+//! everything granted by earlier leaders. An explicit takeover skips this check.
 //!
 //! On slow links the leader waits longer, up to a second lifetime. A writer pauses for a third of the lifetime between
 //! the answer to one renewal and the next renewal, so the rest of the time between two renewals is its round trip.
@@ -115,8 +116,8 @@ impl LeaseHolders {
 /// Refusals remembered. When there are more, all are forgotten, and a repeated request is checked again.
 const REFUSED_MAX: usize = 16_384;
 
-/// Requests that were refused without a proposal because a lease had not expired. If such a request arrives again after the lease has expired,
-/// it is refused again: a client that was told that it has no lease must not get one by a retry.
+/// Requests that were refused without a proposal because a lease had not expired. If such a request arrives again after
+/// the lease has expired, it is refused again: a client that was told that it has no lease must not get one by a retry.
 #[derive(Debug, Default)]
 pub struct RefusedTakeovers(BTreeMap<(ClientId, u64, u64), MetadError>);
 
@@ -227,7 +228,8 @@ mod tests {
 
     #[test]
     fn a_holder_on_a_slow_link_gets_more_time_and_its_successor_does_not() {
-        let (mut now, mut holders) = (Instant::now(), LeaseHolders::default());
+        let mut now = Instant::now();
+        let mut holders = LeaseHolders::default();
         let mut seconds_until_free = |epoch, round_trip_ms| {
             for _ in 0..3 {
                 now += TTL / 3 + Duration::from_millis(round_trip_ms);

@@ -180,7 +180,8 @@ pub(super) fn operation(mutation: &Mutation) -> &'static str {
     describe(mutation).0
 }
 
-/// The span around a mutation, from its checks to the answer. If there are several shard reports, the span shows the first.
+/// The span around a mutation, from its checks to the answer. If there are several shard reports, the span shows the
+/// first.
 pub(super) fn span(mutation: &Mutation) -> Span {
     let (kind, ids) = describe(mutation);
     tracing::info_span!(
@@ -217,7 +218,8 @@ impl Service {
         }
         let report = self.take_report(&mut mutation);
         self.check_lease(&mutation, &id).await?;
-        let (asked, extended) = (Instant::now(), leases::lease_extended_by(&mutation));
+        let asked = Instant::now();
+        let extended = leases::lease_extended_by(&mutation);
         let command = Command::Mutation(mutation);
         self.consensus.wait_for_level(&command).await;
         let proposed = self.consensus.propose(command, Some(id)).await;
@@ -243,7 +245,8 @@ impl Service {
         }
     }
 
-    /// Refuses to drain or retire a backend if the others could not meet the policy of a volume, unless the policy cannot be met with the backend either.
+    /// Refuses to drain or retire a backend if the others could not meet the policy of a volume, unless the policy
+    /// cannot be met with the backend either.
     fn check_drain(&self, mutation: &Mutation) -> Result<(), CallError> {
         let Mutation::SetBackendIntent {
             backend: leaving,
@@ -280,7 +283,8 @@ impl Service {
         Err(MetadError::Invalid(qsfs_proto::status::holds_tails(backend.0, &names)).into())
     }
 
-    /// Refuses to take a lease from its holder before this leader has waited long enough, which the state cannot know ([`leases`]).
+    /// Refuses to take a lease from its holder before this leader has waited long enough, which the state cannot know
+    /// ([`leases`]).
     async fn check_lease(&self, mutation: &Mutation, request: &RequestId) -> Result<(), CallError> {
         let Some(id) = leases::lease_taken_by(mutation) else {
             return Ok(());
@@ -314,7 +318,8 @@ impl Service {
         })
     }
 
-    /// Takes the writer's report out of a lease renewal. It is for the status only: it stays in the leader's memory and out of the log.
+    /// Takes the writer's report out of a lease renewal. It is for the status only: it stays in the leader's memory and
+    /// out of the log.
     fn take_report(&self, mutation: &mut Mutation) -> Option<(VolumeId, WriterReport)> {
         match mutation {
             Mutation::RenewLease {

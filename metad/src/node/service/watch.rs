@@ -4,8 +4,8 @@
 //! apply -> change log (bounded, shared) -> one task per watcher: filter, decode -> queue of QUEUE events -> network
 //! ```
 //!
-//! Apply never waits for a watcher. A watcher that falls behind the change log, or accepts no event for [`WatchLimits::stall`], is disconnected
-//! with an error and may resume where it was.
+//! Apply never waits for a watcher. A watcher that falls behind the change log, or accepts no event for
+//! [`WatchLimits::stall`], is disconnected with an error and may resume where it was.
 
 use crate::node::peers::staleness::Staleness;
 use crate::state::kv::KvError;
@@ -133,8 +133,8 @@ impl Watchers {
         Err(MetadError::Unreachable(text).into())
     }
 
-    /// Waits until the index from which a watch resumes is applied here; another node may have been ahead. An index that never arrives is from
-    /// another cluster, or from this one before it was restored.
+    /// Waits until the index from which a watch resumes is applied here; another node may have been ahead. An index
+    /// that never arrives is from another cluster, or from this one before it was restored.
     pub async fn wait_for_index(&self, request: &WatchRequest) -> Result<(), CallError> {
         let mut applied = self.machine.applied_index();
         let comes = applied.wait_for(|applied| request.after.is_none_or(|after| *applied >= after));

@@ -1,4 +1,5 @@
-//! Findings about certificates. They are renewed automatically when a third of their lifetime is left, so a finding means that this failed.
+//! Findings about certificates. They are renewed automatically when a third of their lifetime is left, so a finding
+//! means that this failed.
 
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use std::time::Duration;
@@ -53,7 +54,8 @@ pub(super) fn check_expiry(
     let left_ms = expires_ms.saturating_sub(now_ms);
     if let Some(severity) = severity(left_ms, life_ms) {
         let text = format!(
-            "the certificate of {whose} {}, and its renewal has failed. Without a valid certificate, nobody can connect to this process; {advice}",
+            "the certificate of {whose} {}, and its renewal has failed. Without a valid certificate, nobody can \
+             connect to this process; {advice}",
             remaining(left_ms)
         );
         found.push(Finding::new(
@@ -82,7 +84,8 @@ pub(super) fn find(certificates: &Certificates, now_ms: u64, found: &mut Vec<Fin
             StatusVerdict::Warning
         };
         let text = format!(
-            "the certificate authority of the cluster {}, and all certificates become invalid with it; plan the move to a new cluster (qsfs explain AUTHORITY_EXPIRES)",
+            "the certificate authority of the cluster {}, and all certificates become invalid with it; plan the move \
+             to a new cluster (qsfs explain AUTHORITY_EXPIRES)",
             remaining(left_ms)
         );
         found.push(Finding::new(

@@ -33,7 +33,8 @@ pub struct VolumeInputs {
     pub push_blocked: String,
     /// Why the writer has no local disk space; empty if it has.
     pub disk_full: String,
-    /// Set if there is no recent report of the writer: seconds since the last one, or `None` if this leader never got one.
+    /// Set if there is no recent report of the writer: seconds since the last one, or `None` if this leader never got
+    /// one.
     pub silent_writer_s: Option<Option<u64>>,
 }
 
@@ -80,10 +81,11 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
     }
     if inputs.counting {
         let text = if inputs.leads {
-            "the leader is still scanning all records, because it was just elected or backends changed; the counts of missing shards and \
-             datafiles are minimums"
+            "the leader is still scanning all records, because it was just elected or backends changed; the counts of \
+             missing shards and datafiles are minimums"
         } else {
-            "this metad does not lead and is still scanning records; the counts of missing shards and datafiles are minimums"
+            "this metad does not lead and is still scanning records; the counts of missing shards and datafiles are \
+             minimums"
         };
         found.push(Finding::new(
             FindingKind::StillCounting,
@@ -143,8 +145,8 @@ fn check_backends(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
         };
         if facts.unsynced && backend.intent != Intent::Retire {
             let text = format!(
-                "backend {} on {}/{}, the 0-db at {}, may acknowledge data before it is on disk: a power failure there can lose it. Start it \
-                 with --sync, and tell its agent",
+                "backend {} on {}/{}, the 0-db at {}, may acknowledge data before it is on disk: a power failure \
+                 there can lose it. Start it with --sync, and tell its agent",
                 backend.id, backend.location, backend.node, backend.address.endpoint
             );
             found.push(Finding::new(

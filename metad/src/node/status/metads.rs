@@ -50,7 +50,8 @@ fn check_locations(members: &[Member], found: &mut Vec<Finding>) {
     for (location, count) in voters {
         if all >= 3 && count * 2 > all && location != UNKNOWN_LOCATION {
             let text = format!(
-                "{count} of {all} voting metads are at {location}: without that location nothing can be committed; move one elsewhere (qsfs metad join there, qsfs metad remove here)"
+                "{count} of {all} voting metads are at {location}: without that location nothing can be committed; \
+                 move one elsewhere (qsfs metad join there, qsfs metad remove here)"
             );
             found.push(Finding::new(
                 FindingKind::MetadMajority,
@@ -62,15 +63,19 @@ fn check_locations(members: &[Member], found: &mut Vec<Finding>) {
     }
 }
 
-/// Fewer than three metads tolerate no loss. A cluster that never had a second metad is exempt: its bootstrap printed tokens for the others.
+/// Fewer than three metads tolerate no loss. A cluster that never had a second metad is exempt: its bootstrap printed
+/// tokens for the others.
 fn check_count(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     let text = match inputs.members {
         [one] if inputs.others_joined => format!(
-            "metad {} is the only one: without it nothing can be committed, and if its disk is lost only backups remain; add two more at other locations",
+            "metad {} is the only one: without it nothing can be committed, and if its disk is lost only backups \
+             remain; add two more at other locations",
             one.name
         ),
         [_, _] => {
-            "there are only 2 metads: if either fails, nothing can be committed; add a third at another location".to_owned()
+            "there are only 2 metads: if either fails, nothing can be committed; add a third at \
+             another location"
+                .to_owned()
         }
         _ => return,
     };
@@ -87,7 +92,8 @@ fn check_reachability(member: &Member, found: &mut Vec<Finding>) {
     let Member { name, location, .. } = member;
     if !member.healthy {
         let text = format!(
-            "metad {name} at {location} does not answer; start it again (qsfs metad serve), or check its log: it may be damaged and waiting for its peers"
+            "metad {name} at {location} does not answer; start it again (qsfs metad serve), or check its log: it may \
+             be damaged and waiting for its peers"
         );
         found.push(Finding::new(
             FindingKind::MetadDown,
@@ -97,7 +103,8 @@ fn check_reachability(member: &Member, found: &mut Vec<Finding>) {
         ));
     } else if !member.voter {
         let text = format!(
-            "metad {name} at {location} does not vote yet: it is new, or was damaged and is copying everything from its peers; it starts to vote by itself"
+            "metad {name} at {location} does not vote yet: it is new, or was damaged and is copying everything from \
+             its peers; it starts to vote by itself"
         );
         found.push(Finding::new(
             FindingKind::MetadRenewing,
@@ -109,7 +116,8 @@ fn check_reachability(member: &Member, found: &mut Vec<Finding>) {
 }
 
 fn check_backups(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut Vec<Finding>) {
-    let (name, state) = (&member.name, &info.backup);
+    let name = &member.name;
+    let state = &info.backup;
     if !state.problem.is_empty() {
         let text = format!(
             "metad {name} cannot write a backup of the metadata: {}; solve that, then run qsfs metad backup",
@@ -124,7 +132,8 @@ fn check_backups(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut Vec<
     }
     if let Some((before, now)) = state.shrunk {
         let text = format!(
-            "the newest backup of metad {name} has {now} rows, and the previous one had {before}: unless you have deleted that much, keep the older backups and find the reason (qsfs metad verify FILE)"
+            "the newest backup of metad {name} has {now} rows, and the previous one had {before}: unless you have \
+             deleted that much, keep the older backups and find the reason (qsfs metad verify FILE)"
         );
         found.push(Finding::new(
             FindingKind::BackupShrunk,
@@ -137,7 +146,8 @@ fn check_backups(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut Vec<
     let late = backup::INTERVAL * BACKUP_LATE_INTERVALS;
     if info.started_ms > 0 && since_ms > millis(late) {
         let text = format!(
-            "metad {name} has not written a backup of the metadata for {} h; check its log and its disk, then run qsfs metad backup",
+            "metad {name} has not written a backup of the metadata for {} h; check its log and its disk, then run \
+             qsfs metad backup",
             since_ms / 3_600_000
         );
         found.push(Finding::new(
@@ -150,7 +160,8 @@ fn check_backups(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut Vec<
 }
 
 fn check_disk(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
-    let (free, all) = (info.disk_free_bytes, info.disk_bytes);
+    let free = info.disk_free_bytes;
+    let all = info.disk_bytes;
     let low = free < DISK_LOW_BYTES && free < all / 100 * DISK_LOW_PERCENT;
     let severity = match (all, low) {
         // The node does not report its disk.
@@ -159,7 +170,8 @@ fn check_disk(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
         _ => StatusVerdict::Warning,
     };
     let text = format!(
-        "the disk of metad {} has {} of {} MiB left: without space for its log, the node takes no part in the cluster; make room, or move its data directory",
+        "the disk of metad {} has {} of {} MiB left: without space for its log, the node takes no part in the \
+         cluster; make room, or move its data directory",
         member.name,
         free >> 20,
         all >> 20
@@ -188,8 +200,8 @@ fn check_certificate(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut 
     certificates::check_expiry((&whose, subject), (ends_ms, life_ms), now_ms, advice, found);
 }
 
-/// A wrong clock loses no data. But certificates are checked against it, and a leader whose clock is a day ahead ends sessions and grace
-/// periods early.
+/// A wrong clock loses no data. But certificates are checked against it, and a leader whose clock is a day ahead ends
+/// sessions and grace periods early.
 fn check_clock(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
     let off_ms = info.clock_ahead_ms.unsigned_abs();
     if off_ms < millis(CLOCK_OFF) {
@@ -200,7 +212,8 @@ fn check_clock(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
         _ => "ahead of",
     };
     let text = format!(
-        "the clock of metad {} is {} s {side} that of the leader: find out which one is wrong (date), and synchronise it (NTP)",
+        "the clock of metad {} is {} s {side} that of the leader: find out which one is wrong (date), and synchronise \
+         it (NTP)",
         member.name,
         off_ms / 1_000
     );

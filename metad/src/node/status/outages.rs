@@ -27,7 +27,8 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     };
     for (location, nodes) in locations {
         let all: Vec<_> = nodes.values().flatten().copied().collect();
-        // If the agents report why each of these disks fails, the agents are running, and their reasons are more useful than "location down".
+        // If the agents report why each of these disks fails, the agents are running, and their reasons are more useful
+        // than "location down".
         if all.iter().all(|(backend, _)| is_silent(backend))
             && all
                 .iter()

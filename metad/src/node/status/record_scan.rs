@@ -1,8 +1,9 @@
 //! Counts damaged and missing shards on a node that does not lead, by scanning all records.
 //!
-//! The leader keeps these counts up to date ([`crate::plan::index`]). They cannot be read from the totals in the state, because they depend on
-//! the verdict on every backend. So a follower scans the records in the background: concurrent callers share one scan, wait for it only briefly,
-//! and reuse its result for a multiple of the time it took. With millions of records, the first callers are told that the scan is still running.
+//! The leader keeps these counts up to date ([`crate::plan::index`]). They cannot be read from the totals in the state,
+//! because they depend on the verdict on every backend. So a follower scans the records in the background: concurrent
+//! callers share one scan, wait for it only briefly, and reuse its result for a multiple of the time it took. With
+//! millions of records, the first callers are told that the scan is still running.
 
 use super::health;
 use crate::environment;
@@ -70,7 +71,8 @@ impl RecordScans {
 
     fn start(&self, machine: &StateMachine) -> watch::Receiver<()> {
         let (tell, ended) = watch::channel(());
-        let (scans, machine) = (Arc::clone(&self.scans), machine.clone());
+        let scans = Arc::clone(&self.scans);
+        let machine = machine.clone();
         let work = Arc::clone(&machine.environment().work);
         tokio::spawn(async move {
             let began = Instant::now();

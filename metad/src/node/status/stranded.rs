@@ -6,7 +6,8 @@ use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_proto::units;
 
 pub(super) fn find(volume: &Volume, report: &StrandedReport, now_ms: u64) -> Option<Finding> {
-    let (name, data) = (&volume.name, &report.data);
+    let name = &volume.name;
+    let data = &report.data;
     let age = units::seconds(now_ms.saturating_sub(report.reported_ms) / 1_000);
     let way_out = match data.kept_aside || data.epoch != volume.epoch {
         true => "`qsfs cache export` there gets them back",

@@ -40,11 +40,13 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
             continue;
         }
         let backends = units::counted(backends as u64, "backend");
-        let (place, checker) = (place(*agent), place(*checker));
+        let checker = place(*checker);
+        let place = place(*agent);
         let text = if *by_metad {
             format!(
-                "{place} cannot be reached at {endpoint} ({checker} reports: {problem}), so it counts as down with {backends}. \
-                 Open that port, or correct the address: qsfs agent serve --data DIR --advertise HOST:PORT"
+                "{place} cannot be reached at {endpoint} ({checker} reports: {problem}), so it counts as down with \
+                 {backends}. Open that port, or correct the address: qsfs agent serve --data DIR --advertise \
+                 HOST:PORT"
             )
         } else {
             format!(

@@ -4,7 +4,8 @@
 //! sum  =  scan of the tombstones when the term began  +  changes since then
 //! ```
 //!
-//! The scan runs in the background on a copy of the state, so that nothing is counted twice. Until it ends, the sums are 0.
+//! The scan runs in the background on a copy of the state, so that nothing is counted twice. Until it ends, the sums
+//! are 0.
 
 use crate::placement::stored_shard_bytes;
 use crate::state::kv::{Kv, KvError, RowKey};
@@ -65,8 +66,8 @@ pub struct TombstoneScan {
 }
 
 impl TombstoneScan {
-    /// Reads the next tombstones. Returns whether any are left. After the last one, the sums are complete. If the term has ended,
-    /// nothing is left to do.
+    /// Reads the next tombstones. Returns whether any are left. After the last one, the sums are complete. If the term
+    /// has ended, nothing is left to do.
     pub fn advance<K: Kv>(&mut self, state: &State<K>) -> Result<bool, KvError> {
         let Some(result) = self.result.upgrade() else {
             return Ok(false);

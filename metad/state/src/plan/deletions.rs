@@ -1,11 +1,12 @@
-//! Chooses the tombstones whose pieces are deleted now: their grace is over and their backend is up. Each deletion is first ordered
-//! through the log.
+//! Chooses the tombstones whose pieces are deleted now: their grace is over and their backend is up. Each deletion is
+//! first ordered through the log.
 //!
-//! If a backend is short of space ([`free_space`](super::free_space)), its oldest tombstones need not wait for the end of their grace,
-//! but for [`EARLY_GRACE_MS`] at least. Only as many of them are deleted early as it takes until the backend is no longer short.
+//! If a backend is short of space ([`free_space`](super::free_space)), its oldest tombstones need not wait for the end
+//! of their grace, but for [`EARLY_GRACE_MS`] at least. Only as many of them are deleted early as it takes until the
+//! backend is no longer short.
 //!
-//! A shard is not deleted where a rebuild is writing it again. When the rebuild ends, either its swap cancels the deletion or the shard
-//! is deleted after all.
+//! A shard is not deleted where a rebuild is writing it again. When the rebuild ends, either its swap cancels the
+//! deletion or the shard is deleted after all.
 
 use super::facts::Facts;
 use super::index::Index;
@@ -18,13 +19,14 @@ use crate::state::tombstones::ORDER_PLACES_MAX;
 use qsfs_types::api::{Intent, Verdict};
 use std::collections::BTreeSet;
 
-/// Shortest grace of a tombstone, unless the cluster's grace is shorter. Within it, followers load the new head, for which they look every
-/// 3 seconds, and reads that began before end.
+/// Shortest grace of a tombstone, unless the cluster's grace is shorter. Within it, followers load the new head, for
+/// which they look every 3 seconds, and reads that began before end.
 pub const EARLY_GRACE_MS: u64 = 10_000;
 
 /// When to look again whether a tombstone may be deleted early; `None` if it may be now.
 ///
-/// Its age follows from its due time if the grace has not changed since it was made. This leader knows since when that is so.
+/// Its age follows from its due time if the grace has not changed since it was made. This leader knows since when that
+/// is so.
 fn too_young_until(due_ms: u64, index: &Index, facts: &Facts, log_time_ms: u64) -> Option<u64> {
     let grace_ms = index.settings().tombstone_grace_ms;
     let least_ms = grace_ms.min(EARLY_GRACE_MS);
@@ -46,7 +48,8 @@ pub(super) fn plan<K: Kv>(
     limits: &Limits,
     plan: &mut Plan,
 ) -> Result<(), KvError> {
-    let (mut to_order, mut to_order_early) = (Vec::new(), Vec::new());
+    let mut to_order = Vec::new();
+    let mut to_order_early = Vec::new();
     let running = facts.running.iter();
     let mut rebuilding: BTreeSet<_> = running
         .map(|(name, job)| (*name, job.shard, job.to))

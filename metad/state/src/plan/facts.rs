@@ -110,8 +110,8 @@ impl Facts {
         command.feature_level() <= self.feature_level
     }
 
-    /// Begins a new session. Whether the agent still works on jobs of the previous session is unknown, so these are planned
-    /// again.
+    /// Begins a new session. Whether the agent still works on jobs of the previous session is unknown, so these are
+    /// planned again.
     pub fn session_began(&mut self, agent: AgentId, now_ms: u64) {
         self.drop_orders(agent);
         let heard_ms = self

@@ -10,16 +10,16 @@ use super::facts::Facts;
 use qsfs_types::api::{Backend, BackendFacts};
 use qsfs_zstor::id::BackendId;
 
-/// A backend with less than this percentage of its capacity free is short of space. What was deleted from a full volume can then soon be
-/// written again, while most backends, which are less full, keep their tombstones for the whole grace.
+/// A backend with less than this percentage of its capacity free is short of space. What was deleted from a full volume
+/// can then soon be written again, while most backends, which are less full, keep their tombstones for the whole grace.
 pub const SHORT_BELOW_PERCENT: u64 = 10;
 
-/// The same for less than this many free bytes: about as many as a disk takes in the ten seconds until clients ask for the free space
-/// again.
+/// The same for less than this many free bytes: about as many as a disk takes in the ten seconds until clients ask for
+/// the free space again.
 pub const SHORT_BELOW_BYTES: u64 = 1 << 30;
 
-/// How long the bytes of a deleted shard may be missing in the reported free space: a 0-db on a full disk has to compact its datafiles
-/// first.
+/// How long the bytes of a deleted shard may be missing in the reported free space: a 0-db on a full disk has to
+/// compact its datafiles first.
 pub const COMPACTION_MS: u64 = 10_000;
 
 /// Deletions on a backend whose effect reports may not show yet.
@@ -68,7 +68,8 @@ impl Facts {
         freed.unreported_bytes += bytes;
     }
 
-    /// The bytes that a backend lacks to be no longer short of space. 0 if it is not short, or if its free space is unknown.
+    /// The bytes that a backend lacks to be no longer short of space. 0 if it is not short, or if its free space is
+    /// unknown.
     pub fn missing_bytes(&self, backend: &Backend, now_ms: u64) -> u64 {
         let reported = self.backends.get(&backend.id);
         let Some(reported) = reported.filter(|facts| is_short(backend, facts)) else {

@@ -1,7 +1,8 @@
-//! An assessment of every record, kept up to date from the changes of `apply`. So no heartbeat has to walk through all records.
+//! An assessment of every record, kept up to date from the changes of `apply`. So no heartbeat has to walk through all
+//! records.
 //!
-//! When a record changes, it is assessed again; when a backend changes, all records on it are. There may be millions of them, so this
-//! happens in small steps ([`Index::advance`]) that block neither `apply` nor the agents.
+//! When a record changes, it is assessed again; when a backend changes, all records on it are. There may be millions of
+//! them, so this happens in small steps ([`Index::advance`]) that block neither `apply` nor the agents.
 
 use super::assess::{Assessment, assess};
 use super::facts::RecordName;
@@ -20,8 +21,8 @@ use std::sync::OnceLock;
 /// Records assessed in one step.
 pub const PAGE: usize = 256;
 
-/// All records are scanned, rather than those of each changed backend, if the changed backends hold at least one shard per this
-/// many records.
+/// All records are scanned, rather than those of each changed backend, if the changed backends hold at least one shard
+/// per this many records.
 const ROUND_SHARE: u64 = 4;
 
 /// Blocked records whose reason is kept.
@@ -85,8 +86,8 @@ impl VolumeHealth {
     }
 }
 
-/// The assessments of all records. Few assessments differ, so each distinct assessment is stored once and a record holds only its number: about three
-/// bytes per record.
+/// The assessments of all records. Few assessments differ, so each distinct assessment is stored once and a record
+/// holds only its number: about three bytes per record.
 #[derive(Debug, Default)]
 struct Assessments {
     kinds: Vec<Assessment>,
@@ -167,8 +168,8 @@ impl Assessments {
 /// A shard in the order in which a backend lists its shards.
 type PlacedShard = (VolumeId, DatafileId, u32);
 
-/// A scan over all records. If backends change meanwhile, it does not start over: after the last record it continues from the
-/// first one up to where it was at that time.
+/// A scan over all records. If backends change meanwhile, it does not start over: after the last record it continues
+/// from the first one up to where it was at that time.
 #[derive(Debug, Default, Clone, Copy)]
 struct Round {
     /// The record that was assessed last.
@@ -203,7 +204,8 @@ pub struct Index {
     health: BTreeMap<VolumeId, VolumeHealth>,
     /// Records that need work, by the number of spare shards.
     work: BTreeMap<i8, RecordSet>,
-    /// Records that need work but cannot be re-silvered with the current backends. They are tried again when backends change.
+    /// Records that need work but cannot be re-silvered with the current backends. They are tried again when backends
+    /// change.
     blocked: RecordSet,
     /// The reasons of the first [`REASONS_MAX`] blocked records.
     reasons: BTreeMap<RecordName, KnownReason>,
@@ -250,7 +252,8 @@ impl Index {
         Ok(())
     }
 
-    /// Records the changes of `apply`. Settings, volumes and backends are updated at once, records by [`Self::advance`].
+    /// Records the changes of `apply`. Settings, volumes and backends are updated at once, records by
+    /// [`Self::advance`].
     pub fn note<K: Kv>(&mut self, state: &State<K>, changes: &ChangedKeys) -> Result<(), KvError> {
         if changes.settings {
             let settings = state.settings()?;
@@ -271,7 +274,8 @@ impl Index {
         Ok(())
     }
 
-    /// Assesses the next [`PAGE`] records. The steps are small because others wait for the state and for this index. Returns whether any records are left.
+    /// Assesses the next [`PAGE`] records. The steps are small because others wait for the state and for this index.
+    /// Returns whether any records are left.
     pub fn advance<K: Kv>(&mut self, state: &State<K>) -> Result<bool, KvError> {
         if !self.changed.is_empty() {
             for name in self.changed.take_first(PAGE) {
@@ -290,7 +294,8 @@ impl Index {
         self.changed.is_empty() && self.rescans.is_empty() && self.round.is_none()
     }
 
-    /// Whether a scan over all records is in progress: after [`Self::begin`], or after backends changed that hold many shards.
+    /// Whether a scan over all records is in progress: after [`Self::begin`], or after backends changed that hold many
+    /// shards.
     pub fn is_counting(&self) -> bool {
         self.round.is_some()
     }
@@ -300,7 +305,8 @@ impl Index {
         state: &State<K>,
         backends: &BTreeSet<BackendId>,
     ) -> Result<(), KvError> {
-        let (mut shards, mut records) = (0, 0);
+        let mut shards = 0;
+        let mut records = 0;
         for backend in backends {
             shards += state.backend_load(*backend)?.shards;
         }
@@ -487,7 +493,8 @@ impl Index {
         &self.settings
     }
 
-    /// Since when the grace of tombstones has been as it is now, in log time. 0 if it did not change while this node led.
+    /// Since when the grace of tombstones has been as it is now, in log time. 0 if it did not change while this node
+    /// led.
     pub fn grace_since_ms(&self) -> u64 {
         self.grace_since_ms
     }

@@ -1,8 +1,8 @@
 //! Re-silvering: chooses which shards are rebuilt next, and which backend gets each rebuilt shard.
 //!
-//! Records that need work are taken with the fewest spare shards first. For each, `zstor::placement` says which shards should move
-//! and which backends could take them. `choose_backend_for_rebuilt_shard` then picks one shard and its new backend, and the agent
-//! that hosts this backend gets the job.
+//! Records that need work are taken with the fewest spare shards first. For each, `zstor::placement` says which shards
+//! should move and which backends could take them. `choose_backend_for_rebuilt_shard` then picks one shard and its new
+//! backend, and the agent that hosts this backend gets the job.
 //!
 //! One exception to the order: an agent that has fetched a stripe from other locations also makes the other lost shards
 //! that its location can take. Their jobs come first, because they need no further traffic between locations.
@@ -163,10 +163,8 @@ fn next_step<K: Kv>(
         .iter()
         .map(|shard| shard_health(shard, index.sites().backend(shard.backend)))
         .collect();
-    let (readable, needed) = (
-        health.iter().filter(|h| h.readable()).count(),
-        record.geometry.data(),
-    );
+    let readable = health.iter().filter(|h| h.readable()).count();
+    let needed = record.geometry.data();
     if readable < needed && !may_be_repairable(index, facts, (name, record), &health) {
         let reason = BlockReason::TooFewShards { readable, needed };
         return Ok(NextStep::Blocked(reason));
@@ -200,8 +198,8 @@ fn next_step<K: Kv>(
 
 /// Whether a record with fewer than `k` readable shards is worth an attempt.
 ///
-/// One bad piece marks its whole shard as bad, while the other pieces of that shard may be all that is missing. Agents read piece by
-/// piece, and use reported shards last. So the rebuild is tried as long as enough backends answer.
+/// One bad piece marks its whole shard as bad, while the other pieces of that shard may be all that is missing. Agents
+/// read piece by piece, and use reported shards last. So the rebuild is tried as long as enough backends answer.
 fn may_be_repairable(
     index: &Index,
     facts: &Facts,
@@ -221,11 +219,11 @@ fn may_be_repairable(
 
 /// Chooses the shard of a record to rebuild next, and the backend that gets the rebuilt shard.
 ///
-/// Shards that cannot be read come first, then those on draining backends, then those that have to move for the policy. A shard that
-/// cannot be read is rebuilt on its own backend if `stays` says that it may stay there.
+/// Shards that cannot be read come first, then those on draining backends, then those that have to move for the policy.
+/// A shard that cannot be read is rebuilt on its own backend if `stays` says that it may stay there.
 ///
-/// `moves` names the shards to move and their new backends, but any of the shards may go to any of the backends. [`SafeMoves`] finds
-/// the best pair, because some pairs would reduce what the record survives until the next move.
+/// `moves` names the shards to move and their new backends, but any of the shards may go to any of the backends.
+/// [`SafeMoves`] finds the best pair, because some pairs would reduce what the record survives until the next move.
 fn choose_backend_for_rebuilt_shard(
     health: &[ShardHealth],
     stays: &[Option<BackendId>],
@@ -258,8 +256,8 @@ fn choose_backend_for_rebuilt_shard(
         })
 }
 
-/// The losses of locations, nodes and backends that a record survives, the first two capped at what its policy requires: first if all
-/// its shards were readable, then with those that are.
+/// The losses of locations, nodes and backends that a record survives, the first two capped at what its policy
+/// requires: first if all its shards were readable, then with those that are.
 type CappedSurvival = [(u32, u32, u32); 2];
 
 /// Compares the survival of a record before and after a shard moves.
@@ -288,7 +286,8 @@ impl<'a> SafeMoves<'a> {
             .then(|| capped_survival(self.index, self.policy, &moved))
     }
 
-    /// The shard and backend after whose move the record survives most; the first of equals, so that the result is deterministic.
+    /// The shard and backend after whose move the record survives most; the first of equals, so that the result is
+    /// deterministic.
     ///
     /// With `strict`, the record must not survive less than before. A shard that cannot be read needs no such check.
     fn best(
@@ -350,8 +349,8 @@ struct Targets<'a> {
 }
 
 impl Targets<'_> {
-    /// Whether a backend is up, serving and connected, with no ordered deletion of `shard` there. With `None`, no shard of the record
-    /// may be under deletion there.
+    /// Whether a backend is up, serving and connected, with no ordered deletion of `shard` there. With `None`, no shard
+    /// of the record may be under deletion there.
     fn accepts(&self, backend: BackendId, shard: Option<u32>) -> bool {
         let deleting = self
             .deleting
@@ -392,8 +391,8 @@ fn accepts_more_rebuilds(
     load.get(&to).copied().unwrap_or(0) < limits.rebuilds_per_backend
 }
 
-/// Backend and shard of the deletions that were ordered for this encoding attempt. Until they are done, these shards must not be
-/// written there.
+/// Backend and shard of the deletions that were ordered for this encoding attempt. Until they are done, these shards
+/// must not be written there.
 fn ordered_deletions<K: Kv>(
     state: &State<K>,
     record: &EncodingRecord,

@@ -22,8 +22,8 @@ use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, Stream};
 use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Two locations with two nodes each, and two backends per node. Ids 1 to 4 are those of [`MemoryCluster::new`], 5 to 8 are on
-/// the second nodes.
+/// Two locations with two nodes each, and two backends per node. Ids 1 to 4 are those of [`MemoryCluster::new`], 5 to 8
+/// are on the second nodes.
 struct World {
     cluster: MemoryCluster,
     index: Index,
@@ -460,8 +460,9 @@ fn the_time_until_a_backend_is_lost_is_that_of_the_one_down_the_longest() {
     );
 }
 
-/// A location returned after the grace period of the shards that had moved away. Its old pieces were deleted while the same
-/// shards were being written back. The agent cancelled these rebuilds, and nothing was re-silvered for ten minutes.
+/// A location returned after the grace period of the shards that had moved away. Its old pieces were deleted while the
+/// same shards were being written back. The agent cancelled these rebuilds, and nothing was re-silvered for ten
+/// minutes.
 #[test]
 fn a_shard_is_not_deleted_where_it_is_being_rebuilt() {
     let mut world = World::new();
@@ -556,7 +557,8 @@ fn the_second_lost_shard_of_a_location_follows_the_first_at_once() {
         other => panic!("{other:?}"),
     };
     let (agent, job) = first_job(&mut world);
-    let (datafile, to) = (job.record.datafile, job.to);
+    let datafile = job.record.datafile;
+    let to = job.to;
     world.carry_out(Decision::Rebuild { agent, job });
     assert_ne!(first_job(&mut world).1.record.datafile, datafile);
     world.index.note_rebuilt((VOLUME, datafile), to);

@@ -1,11 +1,12 @@
 //! Finds addresses of agents that nobody reaches.
 //!
 //! ```text
-//! some checks by agents failed, none succeeded --> suspected --> the leader tries as well --> unreachable --> its backends are down
+//! some checks by agents failed, none succeeded --> suspected --> the leader tries as well
+//!     --> unreachable --> its backends are down
 //! ```
 //!
-//! A failed check may be due to the checking agent or to the network between two agents. It therefore never takes down a backend that
-//! the leader reaches.
+//! A failed check may be due to the checking agent or to the network between two agents. It therefore never takes down
+//! a backend that the leader reaches.
 
 use super::facts::Facts;
 use qsfs_types::api::AddressCheck;

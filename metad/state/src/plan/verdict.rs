@@ -1,9 +1,10 @@
-//! Decides whether a backend is up, suspect, down or lost, from the age of its agent's heartbeats and from what they report.
+//! Decides whether a backend is up, suspect, down or lost, from the age of its agent's heartbeats and from what they
+//! report.
 //!
 //! A backend whose address nobody reaches is down, whatever its agent reports.
 //!
-//! Silence counts only from when this leader began to listen, so a change of leader alone makes no verdict worse. Since when a backend
-//! is down is replicated, so a new leader does not restart the time until it is lost.
+//! Silence counts only from when this leader began to listen, so a change of leader alone makes no verdict worse. Since
+//! when a backend is down is replicated, so a new leader does not restart the time until it is lost.
 
 use super::facts::Facts;
 use super::index::Index;

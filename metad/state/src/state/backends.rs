@@ -62,8 +62,8 @@ pub(super) fn register_agent<K: Kv>(
 
 /// Registers a backend. An agent that registers the same endpoint and namespace again gets the same backend.
 ///
-/// A hosted backend (TLS) remains the same backend when its agent changes its port, because its namespace is unique within the
-/// agent.
+/// A hosted backend (TLS) remains the same backend when its agent changes its port, because its namespace is unique
+/// within the agent.
 pub(super) fn register<K: Kv>(
     state: &mut State<K>,
     agent: AgentId,

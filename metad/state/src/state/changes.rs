@@ -5,9 +5,10 @@
 //! cut           ...... | .                        ...... | ...                       ...... | .            |
 //! ```
 //!
-//! Most changed rows have neighbouring keys: the records of a volume, the shards on a backend and the answers of a session each end in
-//! the next number. Keys of these tables are therefore cut after a fixed number of bytes, and rows with the same first part form a
-//! *run*. There are few runs, and a new row usually goes to the end of one. That is faster than searching a map of all keys.
+//! Most changed rows have neighbouring keys: the records of a volume, the shards on a backend and the answers of a
+//! session each end in the next number. Keys of these tables are therefore cut after a fixed number of bytes, and rows
+//! with the same first part form a *run*. There are few runs, and a new row usually goes to the end of one. That is
+//! faster than searching a map of all keys.
 
 use super::kv::{Changed, RowKey};
 use super::row::Table;
@@ -22,11 +23,12 @@ const TAIL_BYTES_MAX: usize = 3;
 /// Approximate memory of a run besides its rows: its place in the map, whose nodes are not full.
 const RUN_BYTES: usize = 160;
 
-/// Approximate memory of a row besides its value: its place in a run that has spare capacity, and the allocator's overhead.
+/// Approximate memory of a row besides its value: its place in a run that has spare capacity, and the allocator's
+/// overhead.
 const ROW_BYTES: usize = 64;
 
-/// The position at which a key is cut. It is the same for all keys of a table, so that runs and the rows in them are in key
-/// order.
+/// The position at which a key is cut. It is the same for all keys of a table, so that runs and the rows in them are in
+/// key order.
 fn cut(key: &[u8]) -> usize {
     const RECORD: u8 = Table::Record as u8;
     const SHARD: u8 = Table::RecordByBackend as u8;
@@ -181,7 +183,8 @@ impl Changes {
             self.runs
                 .range::<[u8], _>((Bound::Included(first), Bound::Included(last)))
         });
-        let (from, until) = (RowKey::from_slice(from), RowKey::from_slice(until));
+        let from = RowKey::from_slice(from);
+        let until = RowKey::from_slice(until);
         runs.into_iter().flatten().flat_map(move |(before, run)| {
             // The position of a bound in this run, if it falls into it.
             let place = |bound: &RowKey| {
@@ -281,7 +284,8 @@ mod tests {
             removed in prop::collection::vec(key(), 0..20),
             (from, until) in (bound(), bound()),
         ) {
-            let (mut changes, mut model) = (Changes::default(), BTreeMap::new());
+            let mut changes = Changes::default();
+            let mut model = BTreeMap::new();
             for (key, value) in first {
                 prop_assert_eq!(changes.insert(&key, value.clone()), model.insert(key, value));
             }

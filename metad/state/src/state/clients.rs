@@ -53,7 +53,8 @@ impl<K: Kv> State<K> {
         self.rows(&Key::of(Table::Client).done())
     }
 
-    /// A feature level that every member needs to follow the log at all. These tables are filled without any step by an admin.
+    /// A feature level that every member needs to follow the log at all. These tables are filled without any step by an
+    /// admin.
     pub fn level_in_use(&self) -> Result<u32, KvError> {
         if self.has_repair_controls()? {
             return Ok(7);

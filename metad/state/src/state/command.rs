@@ -1,7 +1,7 @@
 //! The commands in the Raft log.
 //!
-//! Variants are encoded by position: append new ones, and never reorder or remove old ones. A node that reads an unknown command stops
-//! applying.
+//! Variants are encoded by position: append new ones, and never reorder or remove old ones. A node that reads an
+//! unknown command stops applying.
 
 use super::Outcome;
 use super::tombstones::Place;
@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::compat::command::*;
 
-/// The highest level of commands that this version can apply. Raise it together with a new command or a new meaning of an old
-/// one. The leader proposes a command only when every member has reached its level.
+/// The highest level of commands that this version can apply. Raise it together with a new command or a new meaning of
+/// an old one. The leader proposes a command only when every member has reached its level.
 ///
 /// Level 2: the lifetime of certificates is a setting. Level 3: shards may be deleted before they are due.
-/// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses can change.
-/// Level 6: volumes have tails, drills and secrets for the label of the cluster. Level 7: repairs can be paused and
-/// limited, writers can replace records and push to the last backend, and clients report stranded data.
+/// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses
+/// can change. Level 6: volumes have tails, drills and secrets for the label of the cluster. Level 7: repairs can be
+/// paused and limited, writers can replace records and push to the last backend, and clients report stranded data.
 pub const FEATURE_LEVEL: u32 = 7;
 
 /// A command with its time and its request, as proposed to the log.
@@ -72,10 +72,11 @@ pub enum Command {
     ShardDeleted(Place),
     /// Turns the next records of a deleted volume into tombstones.
     ReapVolume(VolumeId),
-    /// Proposals that share a log entry, and so one fdatasync per node. They are applied in order, and refusing one does not
-    /// affect the others. A group contains no groups.
+    /// Proposals that share a log entry, and so one fdatasync per node. They are applied in order, and refusing one
+    /// does not affect the others. A group contains no groups.
     Group(Vec<Entry>),
-    /// Like `OrderDeletes`, but also for deletions that are not due yet. The planner decides which of them are early enough.
+    /// Like `OrderDeletes`, but also for deletions that are not due yet. The planner decides which of them are early
+    /// enough.
     OrderEarlyDeletes(Vec<Place>),
     /// The grace of a removed volume is over.
     ExpireVolume(VolumeId),

@@ -40,8 +40,8 @@ pub enum KvError {
     OldFormat,
     /// The store was written by a newer version.
     #[error(
-        "the state store has format {found}, but this version of metad knows formats up to {known}: run the newer version on this node, or \
-         recreate the node from its peers"
+        "the state store has format {found}, but this version of metad knows formats up to {known}: run the newer \
+         version on this node, or recreate the node from its peers"
     )]
     NewerFormat {
         /// The format of the store.
@@ -158,8 +158,8 @@ impl Kv for MemoryKv {
     }
 }
 
-/// The rows of `[from, until)`, at most `max`, with `layers` of changes (oldest first) applied over the `stored` rows. `stored`
-/// returns the rows of the range one by one. The newest layer that has a key decides its value.
+/// The rows of `[from, until)`, at most `max`, with `layers` of changes (oldest first) applied over the `stored` rows.
+/// `stored` returns the rows of the range one by one. The newest layer that has a key decides its value.
 pub fn overlaid(
     layers: &[&Changes],
     mut stored: impl FnMut() -> Result<Option<Pair>, KvError>,

@@ -10,8 +10,8 @@ use qsfs_zstor::id::{Epoch, MetadId};
 
 /// Distance between the ids of a cluster and those of a cluster that is restarted from its state.
 pub const ID_GAP: u64 = 1_000_000;
-/// Least distance between the newest epoch in the copied state and the epochs that follow. Epochs are usually the time of day,
-/// which is far higher; this matters only if the clock stood still or was set back.
+/// Least distance between the newest epoch in the copied state and the epochs that follow. Epochs are usually the time
+/// of day, which is far higher; this matters only if the clock stood still or was set back.
 const EPOCH_GAP: u64 = 1_000;
 
 fn key(id: MetadId) -> RowKey {
@@ -22,7 +22,8 @@ pub(super) fn put<K: Kv>(state: &mut State<K>, member: &MemberRow) {
     state.put_row(key(member.id), member);
 }
 
-/// Uses up the token, checks that the name is unique, and assigns an id. If the same node asks again, it gets the same id.
+/// Uses up the token, checks that the name is unique, and assigns an id. If the same node asks again, it gets the same
+/// id.
 pub(super) fn admit<K: Kv>(
     state: &mut State<K>,
     admission: &Admission,
@@ -91,15 +92,16 @@ pub(super) fn set_address<K: Kv>(
 impl<K: Kv> State<K> {
     /// Makes this state that of a new cluster with a single member, after the loss of a majority or from a backup.
     ///
-    /// All members are removed. The new member's id is higher than any that the old cluster may have assigned after this state
-    /// was copied, so that none of its nodes can pass for a node of the new cluster: a cluster assigns less than one id per
-    /// second, and fewer than [`ID_GAP`] before it is restarted. Several clusters may start from the same copy; the random
-    /// number `drawn` keeps their ids apart. Ids of agents and backends skip [`ID_GAP`] as well, so that those that joined
-    /// after the copy keep theirs.
+    /// All members are removed. The new member's id is higher than any that the old cluster may have assigned after
+    /// this state was copied, so that none of its nodes can pass for a node of the new cluster: a cluster assigns less
+    /// than one id per second, and fewer than [`ID_GAP`] before it is restarted. Several clusters may start from the
+    /// same copy; the random number `drawn` keeps their ids apart. Ids of agents and backends skip [`ID_GAP`] as well,
+    /// so that those that joined after the copy keep theirs.
     ///
-    /// Every volume gets the time of the restart as its epoch, which is higher than any that the old cluster may have granted.
-    /// So a writer can commit only after it has acquired its lease again, and it does this only together with comparing its own
-    /// commits with the records here. As long as a volume has exactly this epoch, nobody has written to it since the restart.
+    /// Every volume gets the time of the restart as its epoch, which is higher than any that the old cluster may have
+    /// granted. So a writer can commit only after it has acquired its lease again, and it does this only together with
+    /// comparing its own commits with the records here. As long as a volume has exactly this epoch, nobody has written
+    /// to it since the restart.
     pub fn restart_cluster(
         &mut self,
         now_s: u64,
@@ -150,7 +152,8 @@ impl<K: Kv> State<K> {
         Ok(self.counters()?.metad > Counters::default().metad)
     }
 
-    /// Whether this admission was already carried out and its metad removed since. Its token must not admit another one.
+    /// Whether this admission was already carried out and its metad removed since. Its token must not admit another
+    /// one.
     pub fn was_admitted_and_removed(&self, admission: &Admission) -> Result<bool, KvError> {
         let is_it = |member: &MemberRow| {
             member.name == admission.name && member.address == admission.address

@@ -1,4 +1,5 @@
-//! A compact set of records: 64 neighbouring datafiles of a volume share one word, so that even a set of all records is small.
+//! A compact set of records: 64 neighbouring datafiles of a volume share one word, so that even a set of all records is
+//! small.
 
 use qsfs_zstor::id::{DatafileId, VolumeId};
 use std::collections::BTreeMap;
@@ -120,7 +121,8 @@ mod tests {
             more in prop::collection::vec(name(), 0..50),
             max in 0usize..40,
         ) {
-            let (mut set, mut model) = (RecordSet::default(), BTreeSet::new());
+            let mut set = RecordSet::default();
+            let mut model = BTreeSet::new();
             for (insert, name) in ops {
                 if insert {
                     prop_assert_eq!(set.insert(name), model.insert(name));

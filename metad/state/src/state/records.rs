@@ -210,7 +210,8 @@ fn delete_shards<K: Kv>(
     tombstones::add_tombstone(state, record, places, due_ms)
 }
 
-/// Schedules the shards of pushes for deletion that were never committed. Their tombstones refuse a commit that arrives late.
+/// Schedules the shards of pushes for deletion that were never committed. Their tombstones refuse a commit that arrives
+/// late.
 pub(super) fn abandon<K: Kv>(
     state: &mut State<K>,
     (id, epoch): (VolumeId, Epoch),
@@ -247,7 +248,8 @@ pub(super) fn discard<K: Kv>(
     delete_shards(state, &record, due_ms)
 }
 
-/// Replaces the stripe of a datafile by one of the same object in another geometry, if the record has not changed meanwhile.
+/// Replaces the stripe of a datafile by one of the same object in another geometry, if the record has not changed
+/// meanwhile.
 pub(super) fn replace_stripe<K: Kv>(
     state: &mut State<K>,
     new: &EncodingRecord,
@@ -302,8 +304,8 @@ fn exchange<K: Kv>(
     Ok(Applied::Version(new.version))
 }
 
-/// Changes the backend of a shard if the record's version is still the expected one. The copy on the old backend is scheduled
-/// for deletion, unless the shard was rebuilt in place.
+/// Changes the backend of a shard if the record's version is still the expected one. The copy on the old backend is
+/// scheduled for deletion, unless the shard was rebuilt in place.
 pub(super) fn swap<K: Kv>(
     state: &mut State<K>,
     mutation: &Mutation,

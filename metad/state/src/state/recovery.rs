@@ -1,4 +1,5 @@
-//! What is kept for disasters: the secret with which the kit of a volume opens the label of the cluster, and its drills.
+//! What is kept for disasters: the secret with which the kit of a volume opens the label of the cluster, and its
+//! drills.
 
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};

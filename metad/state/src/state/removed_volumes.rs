@@ -6,8 +6,8 @@
 //!   +----- undelete ----+
 //! ```
 //!
-//! A removed volume has no name and no writer, and clients do not find it. Its records stay, so its shards are scrubbed and rebuilt like
-//! all others.
+//! A removed volume has no name and no writer, and clients do not find it. Its records stay, so its shards are scrubbed
+//! and rebuilt like all others.
 
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
@@ -16,8 +16,8 @@ use super::{ApplyCommandError, State, volumes};
 use qsfs_types::api::{Applied, MetadError, RemovedVolume, Volume};
 use qsfs_zstor::id::{VolumeId, VolumeName};
 
-/// How long a removed volume can be brought back, unless the cluster has another setting: a week, so that a mistake is noticed even after
-/// some days off.
+/// How long a removed volume can be brought back, unless the cluster has another setting: a week, so that a mistake is
+/// noticed even after some days off.
 pub const VOLUME_GRACE_MS: u64 = 7 * 24 * 3_600_000;
 
 fn key(id: VolumeId) -> RowKey {

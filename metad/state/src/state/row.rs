@@ -1,7 +1,7 @@
 //! Keys and encoding of rows.
 //!
-//! A key is the byte of its table followed by fixed-width big-endian parts, so that keys sort like the objects that they name. A value
-//! is a format byte followed by postcard.
+//! A key is the byte of its table followed by fixed-width big-endian parts, so that keys sort like the objects that
+//! they name. A value is a format byte followed by postcard.
 
 use super::State;
 use super::kv::{Kv, KvError, RowKey, prefix_end};

@@ -1,8 +1,8 @@
 //! Applies every request once: a retry gets the first answer.
 //!
-//! A client may have several requests in progress, and they may arrive in any order. So answers are kept by sequence number until the
-//! client no longer waits for any below (`oldest_pending`). An older request cannot be told from a new one. It is refused as unknown and
-//! never applied. Sessions expire by log time.
+//! A client may have several requests in progress, and they may arrive in any order. So answers are kept by sequence
+//! number until the client no longer waits for any below (`oldest_pending`). An older request cannot be told from a new
+//! one. It is refused as unknown and never applied. Sessions expire by log time.
 
 use super::kv::{Kv, KvError, RowKey, after, prefix_end};
 use super::row::{Key, PAGE_ROWS, Table, decode};
@@ -113,7 +113,8 @@ pub(super) fn sweep<K: Kv>(state: &mut State<K>, now_ms: u64) -> Result<(), KvEr
     state.put_last_sweep_ms(now_ms);
     tokens::sweep(state, now_ms)?;
     let prefix = Key::of(Table::Session).done();
-    let (mut from, until) = (prefix.clone(), prefix_end(&prefix));
+    let mut from = prefix.clone();
+    let until = prefix_end(&prefix);
     let mut removed = 0;
     while removed < SWEEP_MAX {
         let page = state.range(&from, &until, PAGE_ROWS)?;

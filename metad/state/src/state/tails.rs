@@ -84,8 +84,8 @@ impl<K: Kv> State<K> {
         Ok(held)
     }
 
-    /// Forgets a log that the writer of `epoch` has not taken over, because the volume continues without it. That happens with a client
-    /// of a version without tails, and after a restore from a backup.
+    /// Forgets a log that the writer of `epoch` has not taken over, because the volume continues without it. That
+    /// happens with a client of a version without tails, and after a restore from a backup.
     pub(super) fn forget_tail_before(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), KvError> {
         let mut tail = self.tail(id)?;
         if tail.log.epoch < epoch && !tail.log.segments.is_empty() {

@@ -1,7 +1,7 @@
 //! Join tokens, of which only the hash of the secret is stored.
 //!
-//! A token expires, is bound to a role and can be used once. It is then bound to the certificate signing request that used it: a node
-//! that did not get the answer may ask again, but no other node can use the token.
+//! A token expires, is bound to a role and can be used once. It is then bound to the certificate signing request that
+//! used it: a node that did not get the answer may ask again, but no other node can use the token.
 
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, PAGE_ROWS, Table, decode};
@@ -128,7 +128,8 @@ pub fn role_name(role: Role) -> &'static str {
 fn all<K: Kv>(state: &State<K>) -> Result<Vec<(RowKey, Token)>, KvError> {
     let prefix = Key::of(Table::Token).done();
     let until = super::kv::prefix_end(&prefix);
-    let (mut from, mut tokens) = (prefix, Vec::new());
+    let mut from = prefix;
+    let mut tokens = Vec::new();
     loop {
         let page = state.range(&from, &until, PAGE_ROWS)?;
         for (key, value) in &page {

@@ -1,4 +1,5 @@
-//! Shards that no record needs any longer: those of released datafiles and abandoned pushes, and the old copies of shards that moved.
+//! Shards that no record needs any longer: those of released datafiles and abandoned pushes, and the old copies of
+//! shards that moved.
 //!
 //! ```text
 //! waiting (grace period) -> ordered (the leader sends the deletion) -> removed (the agent has deleted the shard)
@@ -6,9 +7,9 @@
 //!
 //! A deletion is ordered when it is due, or earlier if its backend is short of space.
 //!
-//! While a deletion waits, a swap may cancel it, because the shard moves back. Once it is ordered it may run at any moment and can no
-//! longer be cancelled. There is one tombstone per encoding attempt, which holds the record once. Its places are indexed by backend and
-//! due time.
+//! While a deletion waits, a swap may cancel it, because the shard moves back. Once it is ordered it may run at any
+//! moment and can no longer be cancelled. There is one tombstone per encoding attempt, which holds the record once. Its
+//! places are indexed by backend and due time.
 
 use super::command::Reply;
 use super::kv::{self, Kv, KvError, RowKey, prefix_end};
@@ -143,7 +144,8 @@ pub(super) fn add_tombstone<K: Kv>(
     Ok(())
 }
 
-/// Cancels a waiting deletion, so that the shard may be stored there again. Returns false if the deletion was already ordered.
+/// Cancels a waiting deletion, so that the shard may be stored there again. Returns false if the deletion was already
+/// ordered.
 pub(super) fn cancel_deletion<K: Kv>(
     state: &mut State<K>,
     record: &EncodingRecord,
@@ -203,7 +205,8 @@ pub(super) fn order<K: Kv>(
     Ok(Reply::Applied(Applied::Done))
 }
 
-/// Removes a deleted shard from its tombstone. Does nothing if it was removed before or if its deletion was never ordered.
+/// Removes a deleted shard from its tombstone. Does nothing if it was removed before or if its deletion was never
+/// ordered.
 pub(super) fn deleted<K: Kv>(
     state: &mut State<K>,
     place: &Place,

@@ -233,8 +233,8 @@ fn held(lease: &Lease, epoch: Epoch) -> MetadError {
     }
 }
 
-/// Grants the lease under a new epoch, even to the client that already holds it: after a crash, its own old requests must be
-/// fenced.
+/// Grants the lease under a new epoch, even to the client that already holds it: after a crash, its own old requests
+/// must be fenced.
 pub(super) fn acquire<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,
@@ -263,7 +263,8 @@ pub(super) fn acquire<K: Kv>(
     Ok(Applied::Epoch(volume.epoch))
 }
 
-/// Renews a lease, even after it has expired, unless another client took it over. Without a takeover, nobody else has written.
+/// Renews a lease, even after it has expired, unless another client took it over. Without a takeover, nobody else has
+/// written.
 pub(super) fn renew<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,
@@ -350,7 +351,8 @@ impl<K: Kv> State<K> {
         self.volume(id)?.ok_or_else(|| missing(id))
     }
 
-    /// The volume, if `epoch` is the epoch of its current lease. Refuses writers with an older epoch or a released lease.
+    /// The volume, if `epoch` is the epoch of its current lease. Refuses writers with an older epoch or a released
+    /// lease.
     pub(super) fn volume_for_writer(
         &self,
         id: VolumeId,

@@ -1,4 +1,5 @@
-//! The state machine behind the log: no entry is applied before it is durable on this node. [`super::storage`] explains why.
+//! The state machine behind the log: no entry is applied before it is durable on this node. [`super::storage`] explains
+//! why.
 
 use super::storage::LogStore;
 use crate::raft::{LogEntry, LogId, Response, StorageError, StoredMembership, TypeConfig};

@@ -6,12 +6,13 @@
 //! open:            the log ends before the stored end -> damage
 //! ```
 //!
-//! The stored end shows that entries were lost from the end of the log. A torn tail is cut off, because nobody was told of its entries.
-//! But damage at the end looks like a torn tail: every frame confirms only what was durable *before* it, and a file that was shortened
-//! or removed leaves no trace. Without the stored end, a node that lost acknowledged entries would vote as if it had never had them.
+//! The stored end shows that entries were lost from the end of the log. A torn tail is cut off, because nobody was told
+//! of its entries. But damage at the end looks like a torn tail: every frame confirms only what was durable *before*
+//! it, and a file that was shortened or removed leaves no trace. Without the stored end, a node that lost acknowledged
+//! entries would vote as if it had never had them.
 //!
-//! The stored commit index matters after a power failure. The state on disk may be much older, and a node that starts alone would
-//! otherwise not know what was committed.
+//! The stored commit index matters after a power failure. The state on disk may be much older, and a node that starts
+//! alone would otherwise not know what was committed.
 //!
 //! Invariant: the log holds the stored end, or was purged up to it.
 
@@ -105,8 +106,8 @@ impl DurableEndFile {
         self.stored.lock().committed
     }
 
-    /// Stores the newest durable entry, and the newest committed one. A leader also knows of commits that are not durable on
-    /// its own disk yet; these count only once they are.
+    /// Stores the newest durable entry, and the newest committed one. A leader also knows of commits that are not
+    /// durable on its own disk yet; these count only once they are.
     fn update(
         &self,
         log: &Mutex<Segments>,
@@ -165,7 +166,8 @@ pub(super) async fn keep_updated(
         if stored == Some(newest) {
             continue;
         }
-        let (writer, durable) = (Arc::clone(&file), durable.clone());
+        let writer = Arc::clone(&file);
+        let durable = durable.clone();
         let committed = *committed.lock();
         let written =
             environment::run_blocking(&work, move || writer.update(&log, &durable, committed))

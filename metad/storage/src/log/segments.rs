@@ -181,12 +181,13 @@ impl Segments {
         }
     }
 
-    /// The highest index up to which the log after `behind` is at most `most` large, but at least the next index. `None` if
-    /// there are no further entries.
+    /// The highest index up to which the log after `behind` is at most `most` large, but at least the next index.
+    /// `None` if there are no further entries.
     pub fn fitting(&self, behind: u64, most: LogSize) -> Option<u64> {
         let (last, _) = self.locations.range(behind + 1..).next_back()?;
         // `upto` fits, `above` may not.
-        let (mut upto, mut above) = (behind + 1, last + 1);
+        let mut upto = behind + 1;
+        let mut above = last + 1;
         while above - upto > 1 {
             let middle = upto + (above - upto) / 2;
             if self.amount(Some(behind), middle).within(most) {
@@ -198,8 +199,8 @@ impl Segments {
         Some(upto)
     }
 
-    /// The highest index up to which the log can be purged if the newest entries up to `upto` are kept, as many as both limits
-    /// of `kept` allow.
+    /// The highest index up to which the log can be purged if the newest entries up to `upto` are kept, as many as both
+    /// limits of `kept` allow.
     pub fn purgeable(&self, upto: u64, kept: LogSize) -> Option<u64> {
         let (newest, end) = self.locations.range(..=upto).next_back()?;
         let mut there = self.locations.range(..=upto).rev();
@@ -263,8 +264,8 @@ impl Segments {
     }
 
     fn roll(&mut self) -> Result<(), LogError> {
-        // The mark proves that everything before it was durable. If that does not verify later, it is damage and not a torn
-        // tail.
+        // The mark proves that everything before it was durable. If that does not verify later, it is damage and not a
+        // torn tail.
         self.active.mark()?;
         let id = self.active.header().id;
         let next = create_segment(&self.media, &self.dir, id + 1, self.segment_bytes)?;
@@ -273,8 +274,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Voids everything from `index` on. This need not be durable at once, because everything appended later follows it in the
-    /// file.
+    /// Voids everything from `index` on. This need not be durable at once, because everything appended later follows it
+    /// in the file.
     pub fn truncate(&mut self, index: u64) -> Result<(), LogError> {
         self.active.append(KIND_TRUNCATE, &[&index.to_le_bytes()])?;
         self.locations.split_off(&index);

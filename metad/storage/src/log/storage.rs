@@ -1,35 +1,41 @@
 //! openraft's view of the log, and why a leader may replicate entries before they are durable on its own disk.
 //!
-//! openraft waits for an append before it replicates it. A commit would then take the leader's fdatasync and after it a follower's. To
-//! let them overlap, a leader reports an append as soon as it is *written*. The [`Watermark`] says up to where the log is *durable*:
+//! openraft waits for an append before it replicates it. A commit would then take the leader's fdatasync and after it a
+//! follower's. To let them overlap, a leader reports an append as soon as it is *written*. The [`Watermark`] says up to
+//! where the log is *durable*:
 //!
 //! ```text
-//! leader    write --> report --> replicate --> a majority has written --> openraft: "committed" --> wait --> apply, answer
-//!             \----> fdatasync -------------------------------------> watermark ----------------/
-//! follower  write --> fdatasync --> report --> acknowledge
+//! leader    write -> report -> replicate -> a majority has written -> openraft: "committed" -> wait -> apply, answer
+//!             \----> fdatasync ---------------------------------> watermark -------------------/
+//! follower  write -> fdatasync -> report -> acknowledge
 //! ```
 //!
-//! An entry that openraft on the leader considers committed is really committed once the watermark covers it: then this node and the
-//! followers that acknowledged it are a majority that stores it durably. Until then nobody may see any effect of it:
+//! An entry that openraft on the leader considers committed is really committed once the watermark covers it: then this
+//! node and the followers that acknowledged it are a majority that stores it durably. Until then nobody may see any
+//! effect of it:
 //!
-//! 1. *Apply* waits for the watermark ([`super::apply_after_sync`]), and so do answers, linearizable reads, snapshots and purges.
-//! 2. *Followers* are told a commit index no higher than the watermark ([`LogStore::cap_commit_index`]), so they never apply more than
-//!    the leader could.
-//! 3. *Membership* entries are reported when they are durable, as on a follower: the second step of a membership change needs the first
-//!    one to be committed.
+//! 1. *Apply* waits for the watermark ([`super::apply_after_sync`]), and so do answers, linearizable reads, snapshots
+//!    and purges.
+//! 2. *Followers* are told a commit index no higher than the watermark ([`LogStore::cap_commit_index`]), so they never
+//!    apply more than the leader could.
+//! 3. *Membership* entries are reported when they are durable, as on a follower: the second step of a membership change
+//!    needs the first one to be committed.
 //!
 //! A tail that is not durable exists only while the node that wrote it leads, in the same term:
 //!
-//! 4. *Stepping down and voting* begin with `save_vote`, which first makes the whole log durable. So everything that a follower
-//!    acknowledges is durable, including entries from its own time as leader, and so is the log on which it bases its vote.
-//! 5. *A restart ends the term.* If the stored vote says that a node leads, openraft lets it continue to lead after a restart. But the
-//!    node may have lost its tail while a follower still has it, and would then assign the same ids to other entries. So its own vote is
-//!    returned as not committed, and it has to be elected again in a higher term. Opening the log makes its content durable.
+//! 4. *Stepping down and voting* begin with `save_vote`, which first makes the whole log durable. So everything that a
+//!    follower acknowledges is durable, including entries from its own time as leader, and so is the log on which it
+//!    bases its vote.
+//! 5. *A restart ends the term.* If the stored vote says that a node leads, openraft lets it continue to lead after a
+//!    restart. But the node may have lost its tail while a follower still has it, and would then assign the same ids to
+//!    other entries. So its own vote is returned as not committed, and it has to be elected again in a higher term.
+//!    Opening the log makes its content durable.
 //!
-//! A leader that loses its tail thus loses only entries whose effects nobody has seen. While it runs, its memory and the followers'
-//! disks have them, and a new leader needs the vote of that majority, which is durable first (4). A failed sync is fatal: the watermark
-//! stops, apply fails, and the node stops. A leader whose disk hangs must not block the cluster for ever: after [`STALLED`] it stops
-//! sending heartbeats ([`LeaderPaused`]), and the other nodes elect a new leader.
+//! A leader that loses its tail thus loses only entries whose effects nobody has seen. While it runs, its memory and
+//! the followers' disks have them, and a new leader needs the vote of that majority, which is durable first (4). A
+//! failed sync is fatal: the watermark stops, apply fails, and the node stops. A leader whose disk hangs must not block
+//! the cluster for ever: after [`STALLED`] it stops sending heartbeats ([`LeaderPaused`]), and the other nodes elect a
+//! new leader.
 
 use super::LogError;
 use super::durable_end::{self, DurableEndFile};
@@ -59,8 +65,8 @@ use tokio::time::Instant;
 /// A leader whose log has not become durable for this long pauses.
 pub const STALLED: Duration = Duration::from_millis(500);
 
-/// The command that creates a cluster is among this many first entries. Before it are the first membership and the first
-/// leader's blank entry.
+/// The command that creates a cluster is among this many first entries. Before it are the first membership and the
+/// first leader's blank entry.
 const GENESIS_WITHIN: u64 = 64;
 
 #[doc(hidden)]
@@ -84,8 +90,8 @@ pub struct LogStore {
     durable_end: Arc<DurableEndFile>,
     /// As leader, the node sends nothing until then.
     paused_until: Arc<Mutex<Option<Instant>>>,
-    /// The id of this node. It leads if this is its committed vote. `None`: it never leads, so every append is durable when it
-    /// is reported.
+    /// The id of this node. It leads if this is its committed vote. `None`: it never leads, so every append is durable
+    /// when it is reported.
     node_id: Option<u64>,
     /// The vote that this process saved last.
     vote: Arc<Mutex<Option<Vote>>>,
@@ -140,9 +146,9 @@ impl LogStore {
         tokio::spawn(durable_end::keep_updated(log, upto, work));
     }
 
-    /// Restores the commit index from disk before the node takes part in the cluster. The entries up to it are then applied
-    /// again, so that the node can answer from them while there is no leader. This covers at most `most` after the applied
-    /// entry, to keep the start short. The rest is applied when there is a leader.
+    /// Restores the commit index from disk before the node takes part in the cluster. The entries up to it are then
+    /// applied again, so that the node can answer from them while there is no leader. This covers at most `most` after
+    /// the applied entry, to keep the start short. The rest is applied when there is a leader.
     pub fn restore_commit_index(&self, applied: Option<LogId>, most: LogSize) {
         let stored = self.durable_end.committed();
         let segments = self.segments.lock();
@@ -214,12 +220,13 @@ impl LogStore {
         Ok(())
     }
 
-    /// Lowers the commit index of a leader's request, so that at most `most` of the log is applied at once. openraft would read
-    /// all of it into memory and queue it without a limit. The leader repeats its commit index in the next message.
+    /// Lowers the commit index of a leader's request, so that at most `most` of the log is applied at once. openraft
+    /// would read all of it into memory and queue it without a limit. The leader repeats its commit index in the next
+    /// message.
     ///
-    /// This is safe only for entries that are known to be the leader's: if this log holds the entry before the request's own
-    /// entries, it agrees with the leader up to there. Entries after that one may be from an old term. So the commit index is
-    /// lowered only if the part up to there is already too large.
+    /// This is safe only for entries that are known to be the leader's: if this log holds the entry before the
+    /// request's own entries, it agrees with the leader up to there. Entries after that one may be from an old term. So
+    /// the commit index is lowered only if the part up to there is already too large.
     pub fn limit_apply_batch(
         &self,
         request: &mut AppendEntriesRequest<TypeConfig>,
@@ -250,8 +257,8 @@ impl LogStore {
         self.watermark.wait(end).await
     }
 
-    /// Whether these entries may be reported before they are durable. Only entries that this node appends as the current leader
-    /// may, and no membership entries.
+    /// Whether these entries may be reported before they are durable. Only entries that this node appends as the
+    /// current leader may, and no membership entries.
     fn appends_as_leader(&self, entries: &[LogEntry]) -> bool {
         let vote = *self.vote.lock();
         let (Some(vote), Some(own)) = (vote, self.node_id) else {
@@ -289,8 +296,8 @@ impl LogStore {
         }))
     }
 
-    /// Checks that the vote can be read, and that it exists if this node took part in the cluster. Done at start, so that an
-    /// error does not appear in the middle of an election.
+    /// Checks that the vote can be read, and that it exists if this node took part in the cluster. Done at start, so
+    /// that an error does not appear in the middle of an election.
     pub fn check_vote(&self, took_part: bool) -> Result<(), LogError> {
         let segments = self.segments.lock();
         match segments.load_vote()? {
@@ -301,13 +308,16 @@ impl LogStore {
         }
     }
 
-    /// Removes the entries from the index of `applied` on if the log holds another entry there. Such entries were truncated
-    /// before the state came from a snapshot, but a crash undid that. An applied entry is committed, so no other entry can be
-    /// valid at its index.
+    /// Removes the entries from the index of `applied` on if the log holds another entry there. Such entries were
+    /// truncated before the state came from a snapshot, but a crash undid that. An applied entry is committed, so no
+    /// other entry can be valid at its index.
     pub fn discard_conflicting(&self, applied: LogId) -> Result<(), LogError> {
         let held = self.segments.lock().id_at(applied.index);
         if let Some(held) = held.filter(|held| *held != applied) {
-            tracing::warn!(%held, %applied, "removing entries that were never committed; a crash had undone their removal");
+            tracing::warn!(
+                %held, %applied,
+                "removing entries that were never committed; a crash had undone their removal"
+            );
             self.durable_end.truncate(&self.segments, applied.index)?;
             self.watermark.cut(applied.index);
         }
@@ -466,12 +476,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        // A running sync of the entries to be removed would later advance the watermark over entries that are written in their
-        // place.
+        // A running sync of the entries to be removed would later advance the watermark over entries that are written
+        // in their place.
         self.wait_durable()
             .await
             .map_err(|error| write_failed(&error))?;
-        let (segments, durable_end) = (Arc::clone(&self.segments), Arc::clone(&self.durable_end));
+        let segments = Arc::clone(&self.segments);
+        let durable_end = Arc::clone(&self.durable_end);
         let truncating = move || durable_end.truncate(&segments, log_id.index);
         let truncated = environment::run_blocking(&self.work, truncating).await;
         self.watermark.cut(log_id.index);

@@ -5,8 +5,9 @@
 //! append of a follower --> the same, then its callback; directly on a fast disk
 //! ```
 //!
-//! If the last sync was fast, the caller syncs itself: handing the work to a thread would take longer than the fdatasync. A leader never
-//! does so; see [`super::storage`]. Where no threads may be started (in a simulation), a task does all syncs.
+//! If the last sync was fast, the caller syncs itself: handing the work to a thread would take longer than the
+//! fdatasync. A leader never does so; see [`super::storage`]. Where no threads may be started (in a simulation), a task
+//! does all syncs.
 
 use super::watermark::Watermark;
 use crate::environment::{self, BlockingPool};
@@ -24,8 +25,8 @@ use tokio::time::Instant;
 /// If the last sync took less, a task may sync itself.
 const QUICK: Duration = Duration::from_millis(1);
 
-/// Most appends of a leader that wait to become durable after they were reported. Further appends are reported when they are
-/// durable.
+/// Most appends of a leader that wait to become durable after they were reported. Further appends are reported when
+/// they are durable.
 const AHEAD_MAX: usize = 1_024;
 
 struct PendingSync {

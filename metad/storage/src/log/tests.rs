@@ -63,7 +63,9 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let media: Arc<dyn Media> = Arc::new(DiskMedia);
         let mut log = open(&media, dir.path());
-        let (mut model, mut purged, mut term) = (Vec::<LogId>::new(), None::<LogId>, 1);
+        let mut model = Vec::<LogId>::new();
+        let mut purged = None::<LogId>;
+        let mut term = 1;
         for op in ops {
             let next = model.last().or(purged.as_ref()).map_or(0, |id| id.index + 1);
             match op {

@@ -5,11 +5,11 @@ use qsfs_proto::clock::millis;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// openraft offers a heartbeat after one and a half times this interval, so every 100 ms. The network layer decides which to
-/// send.
+/// openraft offers a heartbeat after one and a half times this interval, so every 100 ms. The network layer decides
+/// which to send.
 const HEARTBEAT_MS: u64 = 67;
-/// Range of openraft's election timeout. The upper value is also its leader lease. Its own elections, after the lease and a
-/// random part of the range, happen only in tests: the service decides itself when to ask for votes.
+/// Range of openraft's election timeout. The upper value is also its leader lease. Its own elections, after the lease
+/// and a random part of the range, happen only in tests: the service decides itself when to ask for votes.
 pub const ELECTION_MS: (u64, u64) = (300, 450);
 /// Size of a snapshot chunk, far below the size limit of a message.
 pub const SNAPSHOT_CHUNK_BYTES: u64 = 2 << 20;

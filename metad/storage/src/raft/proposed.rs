@@ -1,7 +1,7 @@
 //! Proposals and log entries in encoded form. The encoding in the log and in Raft's messages is the same.
 //!
-//! A proposal is encoded once by the leader and decoded once by each follower. From then on both forms are shared: the log writes the
-//! encoded form, replication sends it, and apply reads the decoded form.
+//! A proposal is encoded once by the leader and decoded once by each follower. From then on both forms are shared: the
+//! log writes the encoded form, replication sends it, and apply reads the decoded form.
 
 use super::{LogEntry, LogId, TypeConfig, Vote};
 use bytes::Bytes;

@@ -1,10 +1,10 @@
 //! The tokio runtime for openraft, with two differences.
 //!
-//! - Random numbers come from the generator of this program. openraft's own runtime draws election timeouts without the C library, so a
-//!   simulation could not repeat them.
-//! - Messages have the deadlines of our network. openraft gives up an append after one heartbeat interval, and a vote after the shortest
-//!   election timeout. Both are answered only when they are durable, which may take a second on a busy disk. With openraft's deadlines
-//!   they would be sent again and again and never be acknowledged.
+//! - Random numbers come from the generator of this program. openraft's own runtime draws election timeouts without the
+//!   C library, so a simulation could not repeat them.
+//! - Messages have the deadlines of our network. openraft gives up an append after one heartbeat interval, and a vote
+//!   after the shortest election timeout. Both are answered only when they are durable, which may take a second on a
+//!   busy disk. With openraft's deadlines they would be sent again and again and never be acknowledged.
 
 use openraft::{AsyncRuntime, OptionalSend, TokioInstant, TokioRuntime};
 use rand::RngCore as _;

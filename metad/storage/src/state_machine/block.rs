@@ -2,16 +2,19 @@
 //!
 //! ```text
 //! | crc32 | row | row | ...                     crc32 u32, of everything behind it
-//! row: | shared | rest | value | rest ... | value ... |     the first three: lengths in bytes, varints (7 bits a byte, low first)
+//! row: | shared | rest | value | rest ... | value ... |
 //! ```
 //!
-//! Rows are sorted by key. `shared` is the number of leading bytes that a key has in common with the previous one (0 for the first row),
-//! `rest` the number of the following bytes, which are stored. Keys of a table differ mostly in their last bytes, so this saves space.
+//! The first three fields of a row are lengths in bytes, stored as varints (7 bits a byte, low bits first).
+//!
+//! Rows are sorted by key. `shared` is the number of leading bytes that a key has in common with the previous one (0
+//! for the first row), `rest` the number of the following bytes, which are stored. Keys of a table differ mostly in
+//! their last bytes, so this saves space.
 
 use qsfs_metad_state::state::kv::{KvError, Pair, RowKey};
 
-/// Size limit of a block. sled stores up to 17 values in one page, and writes pages above 128 KiB to separate files that it
-/// does not sync.
+/// Size limit of a block. sled stores up to 17 values in one page, and writes pages above 128 KiB to separate files
+/// that it does not sync.
 pub const BLOCK_BYTES: usize = 6 << 10;
 
 /// Most rows in a block. A lookup reads half of them on average.
@@ -35,7 +38,8 @@ fn put_varint(out: &mut Vec<u8>, mut number: usize) {
 }
 
 fn take_varint(rest: &mut &[u8]) -> Result<usize, KvError> {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     loop {
         let (byte, behind) = rest.split_first().ok_or_else(|| damaged("ends early"))?;
         *rest = behind;
@@ -68,8 +72,8 @@ fn row_bytes(before: &[u8], key: &[u8], value: &[u8]) -> usize {
     varint_bytes(shared) + varint_bytes(rest) + varint_bytes(value.len()) + rest + value.len()
 }
 
-/// Packs rows, which are in key order, into blocks. Returns each block with the key of its first row. There are as few blocks
-/// as the limits allow, of similar size.
+/// Packs rows, which are in key order, into blocks. Returns each block with the key of its first row. There are as few
+/// blocks as the limits allow, of similar size.
 pub fn encode<V: AsRef<[u8]>>(rows: &[(RowKey, V)]) -> Vec<Pair> {
     let mut before: &[u8] = &[];
     let mut total = 0;
@@ -81,7 +85,8 @@ pub fn encode<V: AsRef<[u8]>>(rows: &[(RowKey, V)]) -> Vec<Pair> {
         .div_ceil(BLOCK_BYTES)
         .max(rows.len().div_ceil(BLOCK_ROWS))
         .max(1);
-    let (bytes_max, rows_max) = (total.div_ceil(parts), rows.len().div_ceil(parts));
+    let bytes_max = total.div_ceil(parts);
+    let rows_max = rows.len().div_ceil(parts);
     let by_rows = rows.len().div_ceil(BLOCK_ROWS) == parts;
     let mut blocks: Vec<Pair> = Vec::with_capacity(parts + 1);
     let mut in_last = 0;
@@ -137,7 +142,8 @@ pub fn decode(block: &[u8]) -> Result<Vec<Pair>, KvError> {
     let mut rows: Vec<Pair> = Vec::new();
     while !rest.is_empty() {
         let shared = take_varint(&mut rest)?;
-        let (key_rest, value) = (take_varint(&mut rest)?, take_varint(&mut rest)?);
+        let key_rest = take_varint(&mut rest)?;
+        let value = take_varint(&mut rest)?;
         let before: &[u8] = rows.last().map_or(&[], |(key, _)| key);
         let head = before.get(..shared);
         let mut key = RowKey::with_capacity(shared + key_rest);
@@ -151,14 +157,16 @@ pub fn decode(block: &[u8]) -> Result<Vec<Pair>, KvError> {
     Ok(rows)
 }
 
-/// Checks a block without decoding its rows: its checksum, that its first key is `first` and that all keys are below `below`.
+/// Checks a block without decoding its rows: its checksum, that its first key is `first` and that all keys are below
+/// `below`.
 pub fn check(block: &[u8], first: &[u8], below: Option<&[u8]>) -> Result<(), KvError> {
     let mut rest = verified(block)?;
     let mut key = RowKey::new();
     let mut rows = 0;
     while !rest.is_empty() {
         let shared = take_varint(&mut rest)?;
-        let (key_rest, value) = (take_varint(&mut rest)?, take_varint(&mut rest)?);
+        let key_rest = take_varint(&mut rest)?;
+        let value = take_varint(&mut rest)?;
         let tail = take(&mut rest, key_rest)?;
         take(&mut rest, value)?;
         if shared > key.len() || (rows > 0 && tail <= &key[shared..]) {
@@ -185,7 +193,8 @@ pub fn rows_from(block: &[u8], from: &[u8], max: usize) -> Result<Vec<Pair>, KvE
     let mut rows = Vec::new();
     while !rest.is_empty() && rows.len() < max {
         let shared = take_varint(&mut rest)?;
-        let (key_rest, value) = (take_varint(&mut rest)?, take_varint(&mut rest)?);
+        let key_rest = take_varint(&mut rest)?;
+        let value = take_varint(&mut rest)?;
         if shared > key.len() {
             return Err(damaged("has a shared prefix that is too long"));
         }
@@ -207,7 +216,8 @@ pub fn find<'a>(block: &'a [u8], key: &[u8]) -> Result<Option<&'a [u8]>, KvError
     let mut matched = 0;
     while !rest.is_empty() {
         let shared = take_varint(&mut rest)?;
-        let (key_rest, value) = (take_varint(&mut rest)?, take_varint(&mut rest)?);
+        let key_rest = take_varint(&mut rest)?;
+        let value = take_varint(&mut rest)?;
         let tail = take(&mut rest, key_rest)?;
         let value = take(&mut rest, value)?;
         if shared > matched {
@@ -234,11 +244,13 @@ pub fn around(block: &[u8], key: &[u8]) -> Result<Around, KvError> {
     let mut rest = block;
     take(&mut rest, 4)?;
     // The last lower key and the current one. They are swapped after each row.
-    let (mut lower, mut at) = (RowKey::new(), RowKey::new());
+    let mut lower = RowKey::new();
+    let mut at = RowKey::new();
     let mut any_lower = false;
     while !rest.is_empty() {
         let shared = take_varint(&mut rest)?;
-        let (key_rest, value) = (take_varint(&mut rest)?, take_varint(&mut rest)?);
+        let key_rest = take_varint(&mut rest)?;
+        let value = take_varint(&mut rest)?;
         let head = lower.get(..shared);
         at.clear();
         at.extend_from_slice(head.ok_or_else(|| damaged("has a shared prefix that is too long"))?);
@@ -273,7 +285,10 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn blocks_hold_what_was_put_in_and_find_it(rows in rows(), asked in prop::collection::vec(prop::collection::vec(0u8..4, 0..7).prop_map(RowKey::from_vec), 50)) {
+        fn blocks_hold_what_was_put_in_and_find_it(
+            rows in rows(),
+            asked in prop::collection::vec(prop::collection::vec(0u8..4, 0..7).prop_map(RowKey::from_vec), 50),
+        ) {
             let pairs: Vec<Pair> = rows.clone().into_iter().collect();
             let blocks = encode(&pairs);
             let mut read = Vec::new();

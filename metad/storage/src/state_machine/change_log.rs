@@ -4,8 +4,9 @@
 //! floor .. [index, rows] [index, rows] ... .. applied        everything after `floor` is here
 //! ```
 //!
-//! The change log is in memory only. It begins when the node starts or installs a snapshot, and drops its oldest entries beyond
-//! [`CHANGE_LOG_BYTES_MAX`]. A watcher that needs older changes lists the objects again, or asks another node.
+//! The change log is in memory only. It begins when the node starts or installs a snapshot, and drops its oldest
+//! entries beyond [`CHANGE_LOG_BYTES_MAX`]. A watcher that needs older changes lists the objects again, or asks another
+//! node.
 
 use parking_lot::Mutex;
 use qsfs_metad_state::state::kv::Changed;
@@ -173,7 +174,8 @@ mod tests {
             ask in 0..1_500_u64,
         ) {
             let change_log = ChangeLog::with_limit(10, 40_000);
-            let (mut applied, mut model) = (10, Vec::new());
+            let mut applied = 10;
+            let mut model = Vec::new();
             for (step, changes, bytes) in steps {
                 applied += step;
                 let entry = changes.then(|| noted(applied, bytes));

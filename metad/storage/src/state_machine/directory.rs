@@ -4,8 +4,8 @@
 //! root parts -> segments (a block of `first key -> segment id`) -> blocks (a block of `first key -> block id`)
 //! ```
 //!
-//! A directory never changes. An edited directory shares all unchanged segments with the previous one. So copying the state only means
-//! keeping a directory, and a change reaches the store by writing new pages and then the root.
+//! A directory never changes. An edited directory shares all unchanged segments with the previous one. So copying the
+//! state only means keeping a directory, and a change reaches the store by writing new pages and then the root.
 
 use super::block;
 use qsfs_metad_state::state::kv::{KvError, Pair, RowKey};
@@ -168,8 +168,8 @@ impl Directory {
         }
     }
 
-    /// The directory with other blocks. `edits` has the new page of each changed block by its first key, in order; `None`
-    /// removes the block.
+    /// The directory with other blocks. `edits` has the new page of each changed block by its first key, in order;
+    /// `None` removes the block.
     pub fn edited(
         &self,
         edits: &[(RowKey, Option<u64>)],

@@ -1,4 +1,5 @@
-//! Moves rows from memory to blocks in the store. A changed block is written once, as a new page. Pages in use are never overwritten.
+//! Moves rows from memory to blocks in the store. A changed block is written once, as a new page. Pages in use are
+//! never overwritten.
 //!
 //! ```text
 //! f            format, u32
@@ -6,8 +7,8 @@
 //! r + part     the root: written last, in one batch, which completes the flush
 //! ```
 //!
-//! The new pages take effect only with the new root. So they can be written in small batches, which readers hardly notice, and a crash
-//! leaves the state either as before the flush or as after it.
+//! The new pages take effect only with the new root. So they can be written in small batches, which readers hardly
+//! notice, and a crash leaves the state either as before the flush or as after it.
 
 use super::block::{self, BLOCK_BYTES};
 use super::directory::{BlockEntry, Directory, Position};
@@ -148,8 +149,8 @@ impl Flush<'_> {
 }
 
 impl Flusher {
-    /// Merges layers of changes, oldest first, into the blocks of a directory. Returns the new directory. The pages of the old
-    /// one can be read until [`Self::reclaim`].
+    /// Merges layers of changes, oldest first, into the blocks of a directory. Returns the new directory. The pages of
+    /// the old one can be read until [`Self::reclaim`].
     pub(super) fn merge(
         &mut self,
         store: &dyn KvStore,
@@ -174,7 +175,8 @@ impl Flusher {
             match altered {
                 Altered::Not => continue,
                 Altered::Grew => {}
-                // A small remainder is merged with the next block, so that many deletions do not leave many small blocks.
+                // A small remainder is merged with the next block, so that many deletions do not leave many small
+                // blocks.
                 Altered::Shrank if small(&rows) => {
                     if let Some(next) = next {
                         let (more, _) = changed_block(store, directory, Some(next), &mut changes)?;
@@ -245,8 +247,8 @@ enum Altered {
     Shrank,
 }
 
-/// Reads a block and applies the changes that fall into it, which are removed from `changes`. Without a position, the block is
-/// empty.
+/// Reads a block and applies the changes that fall into it, which are removed from `changes`. Without a position, the
+/// block is empty.
 fn changed_block<'a>(
     store: &dyn KvStore,
     directory: &Directory,

@@ -1,4 +1,5 @@
-//! Converts a state of format 1, which stored every row as a value of its own, by copying it to a new directory in the current format.
+//! Converts a state of format 1, which stored every row as a value of its own, by copying it to a new directory in the
+//! current format.
 
 use super::rows::{MemoryPressure, Rows};
 use super::{StateMachineError, flusher, generation};

@@ -46,7 +46,8 @@ impl StateMachine {
     /// Creates the file for a snapshot from a peer. Removes what was received before.
     pub fn receive(&self) -> Result<SnapshotFile, StateMachineError> {
         let mut incoming = self.shared.incoming.lock();
-        let (env, dir) = (&self.shared.env, &self.shared.dir);
+        let env = &self.shared.env;
+        let dir = &self.shared.dir;
         snapshot::remove_incoming(&*env.media, dir)?;
         *incoming += 1;
         SnapshotFile::create(env, dir, *incoming)
@@ -111,8 +112,8 @@ impl StateMachine {
         })
     }
 
-    /// The newest snapshot. It is read completely first, unless this process wrote it and nobody reported it as damaged. A
-    /// damaged snapshot is not sent but written again from the state.
+    /// The newest snapshot. It is read completely first, unless this process wrote it and nobody reported it as
+    /// damaged. A damaged snapshot is not sent but written again from the state.
     fn verified_snapshot(&self) -> Result<Option<Snapshot<TypeConfig>>, StateMachineError> {
         let env = &self.shared.env;
         let media = &*env.media;
@@ -208,7 +209,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut snapshot = snapshot;
         let prepared = snapshot.take_prepared();
         let part = snapshot.finish().await.map_err(|error| failed(&error))?;
-        let (machine, meta) = (self.clone(), meta.clone());
+        let machine = self.clone();
+        let meta = meta.clone();
         blocking(self, move || {
             let prepared = match prepared {
                 Some(prepared) => prepared,

@@ -5,16 +5,16 @@
 //! reads  -> recent, then frozen, then the block that the directory lists
 //! ```
 //!
-//! Many entries write the same few rows (sums, sessions, log time), and answers to requests are soon deleted again. In memory such
-//! changes replace each other, and neighbouring rows are later written as one block. Nothing is lost by this: until the next
-//! [`Rows::flush`], which first moves everything to the store, the Raft log has the changes. A move takes effect with one write of the
-//! root, together with the row that says which entry was applied last.
+//! Many entries write the same few rows (sums, sessions, log time), and answers to requests are soon deleted again. In
+//! memory such changes replace each other, and neighbouring rows are later written as one block. Nothing is lost by
+//! this: until the next [`Rows::flush`], which first moves everything to the store, the Raft log has the changes. A
+//! move takes effect with one write of the root, together with the row that says which entry was applied last.
 //!
-//! Rows are not written to sled one by one, because a million records then take 2.4 GB on disk instead of 0.34 GB, and 12 GB of
-//! memory while they are loaded.
+//! Rows are not written to sled one by one, because a million records then take 2.4 GB on disk instead of 0.34 GB, and
+//! 12 GB of memory while they are loaded.
 //!
-//! Commits and reads do not wait for a move: it works on layers and a directory that do not change, and swaps pointers at the end. A
-//! copy of the state ([`View`]) keeps the layers and the directory with which it began.
+//! Commits and reads do not wait for a move: it works on layers and a directory that do not change, and swaps pointers
+//! at the end. A copy of the state ([`View`]) keeps the layers and the directory with which it began.
 
 use super::block;
 use super::directory::{Directory, Position};
@@ -73,8 +73,8 @@ struct Inner {
 }
 
 impl Inner {
-    /// Reads and verifies a block, so that later damage causes an error and not a wrong row. The check takes a fifth of the
-    /// time of a lookup in a block.
+    /// Reads and verifies a block, so that later damage causes an error and not a wrong row. The check takes a fifth of
+    /// the time of a lookup in a block.
     fn block(&self, id: u64) -> Result<Vec<u8>, KvError> {
         self.remember_damage(flusher::page(self.store.as_ref(), id).and_then(|page| {
             let verified = block::verify(&page);
@@ -125,7 +125,8 @@ impl Rows {
         Self::open_on(store, generation, false)
     }
 
-    /// Opens or creates a generation and reads every row, so that damage is found now and not while entries are applied.
+    /// Opens or creates a generation and reads every row, so that damage is found now and not while entries are
+    /// applied.
     pub fn open_verified(
         stores: &dyn Stores,
         state: &Path,
@@ -203,8 +204,8 @@ impl Rows {
         }
     }
 
-    /// Moves the rows in memory to the store. After an error they are still in memory, so nothing is lost; the caller has to
-    /// stop.
+    /// Moves the rows in memory to the store. After an error they are still in memory, so nothing is lost; the caller
+    /// has to stop.
     pub fn flush_memory(&self) -> Result<(), KvError> {
         let store = self.inner.store.as_ref();
         let mut flusher = self.inner.flusher.lock();
@@ -308,8 +309,8 @@ impl Kv for Rows {
     }
 }
 
-/// The rows as they were at one moment. Commits and moves continue meanwhile, but pages are removed only after all views are
-/// dropped.
+/// The rows as they were at one moment. Commits and moves continue meanwhile, but pages are removed only after all
+/// views are dropped.
 #[derive(Debug)]
 pub struct View {
     inner: Arc<Inner>,
@@ -419,7 +420,8 @@ fn check_format(store: &dyn KvStore) -> Result<(), KvError> {
 /// The first key of a block, and that of the next one.
 type Between<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// Reads all pages and checks that every block of the directory exists, verifies and holds only rows of its range. Returns pages that nothing refers to, which a crash has left behind.
+/// Reads all pages and checks that every block of the directory exists, verifies and holds only rows of its range.
+/// Returns pages that nothing refers to, which a crash has left behind.
 fn check_pages(store: &dyn KvStore, directory: &Directory) -> Result<Vec<u64>, KvError> {
     let mut expected: HashMap<u64, Option<Between<'_>>> =
         directory.segment_ids().map(|id| (id, None)).collect();

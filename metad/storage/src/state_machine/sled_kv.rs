@@ -1,7 +1,7 @@
 //! sled as the store under the rows: a single tree, which is flushed only on request.
 //!
-//! `flush()` of sled 0.34 does not make data durable on Linux (it uses `sync_file_range`, not fdatasync), and it never syncs pages that
-//! are in separate files. This module syncs both.
+//! `flush()` of sled 0.34 does not make data durable on Linux (it uses `sync_file_range`, not fdatasync), and it never
+//! syncs pages that are in separate files. This module syncs both.
 
 use crate::environment::{KvStore, Stores};
 use qsfs_disk::media::{DiskMedia, Media};

@@ -6,7 +6,8 @@
 //! BLAKE3 of everything before (32 bytes)
 //! ```
 //!
-//! Numbers are little-endian. A snapshot is written under a temporary name, synced and renamed, so a file with a final name is complete.
+//! Numbers are little-endian. A snapshot is written under a temporary name, synced and renamed, so a file with a final
+//! name is complete.
 
 mod file;
 
@@ -380,8 +381,8 @@ pub fn read_meta(media: &dyn Media, path: &Path) -> Result<Meta, StateMachineErr
     SnapshotReader::open(media, path).map(|(_, meta)| meta)
 }
 
-/// Passes all rows to `load`, in batches. If this fails, also at the very end because of a wrong hash, the loaded rows must not
-/// be used.
+/// Passes all rows to `load`, in batches. If this fails, also at the very end because of a wrong hash, the loaded rows
+/// must not be used.
 pub fn read_rows(
     media: &dyn Media,
     path: &Path,

@@ -18,7 +18,7 @@ use qsfs_metad_state::state::changes::Changes;
 use qsfs_metad_state::state::command::{Command, Entry};
 use qsfs_metad_state::state::kv::{Batch, Kv, KvError, MemoryKv, Pair, RowKey};
 use qsfs_metad_state::state::row::Table;
-use qsfs_metad_state::testing::genesis;
+use qsfs_metad_state::testing::{VOLUME, client, genesis, policy, record};
 use qsfs_proto::api::{Mutation, Role};
 use std::sync::Arc;
 
@@ -92,7 +92,8 @@ fn a_snapshot_holds_the_state_from_when_it_was_begun() {
         snapshot_id: "s".into(),
     };
     let view = machine.shared.current.read().kv.view();
-    let (mut next, mut from) = (3_000, RowKey::new());
+    let mut next = 3_000;
+    let mut from = RowKey::new();
     let path = snapshot::write(&DiskMedia, dir.path(), &meta, || {
         fill(&machine, next..next + 50);
         next += 50;
@@ -245,13 +246,13 @@ fn size(path: &std::path::Path) -> u64 {
 /// Commits records, releases them and deletes their pieces again and again, with a snapshot after each round.
 #[test]
 fn state_and_snapshots_stay_bounded_while_records_come_and_go() {
-    use qsfs_metad_state::testing::{VOLUME, client, policy, record};
     use qsfs_proto::api::{BackendAddress, VolumeSettings};
     use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, KeyId, Stream};
     const RECORDS: u64 = 200;
     let dir = tempfile::tempdir().unwrap();
     let machine = StateMachine::open(dir.path()).unwrap();
-    let (mut index, mut now_ms) = (0, 1_000);
+    let mut index = 0;
+    let mut now_ms = 1_000;
     let mut run = |command: Command, later_ms: u64| {
         index += 1;
         now_ms += later_ms;
@@ -349,7 +350,8 @@ fn state_and_snapshots_stay_bounded_while_records_come_and_go() {
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
 
-/// Compares with a golden file. A missing one is created if `QSFS_WRITE_GOLDEN` is set; an existing one is never changed.
+/// Compares with a golden file. A missing one is created if `QSFS_WRITE_GOLDEN` is set; an existing one is never
+/// changed.
 fn golden(name: &str, made: &[u8]) {
     let path = std::path::Path::new(GOLDEN).join(name);
     if !path.exists() && std::env::var_os("QSFS_WRITE_GOLDEN").is_some() {
@@ -505,7 +507,8 @@ proptest! {
                     kv = Rows::open_on(store.clone(), 0, true).unwrap();
                 }
                 KvOp::Range(from, until, max) => {
-                    let (from, until) = (row_key(from), row_key(until));
+                    let from = row_key(from);
+                    let until = row_key(until);
                     prop_assert_eq!(kv.range(&from, &until, max).unwrap(), model.range(&from, &until, max).unwrap());
                 }
                 KvOp::Get(key) => {
@@ -521,7 +524,8 @@ proptest! {
         drop(view);
         kv.flush_memory().unwrap();
         // No replaced pages are left.
-        let (mut pages, blocks) = (0, kv.blocks());
+        let mut pages = 0;
+        let blocks = kv.blocks();
         scan(store.as_ref(), b"p", |_, _| { pages += 1; Ok(true) }).unwrap();
         prop_assert!(pages <= blocks + blocks.div_ceil(2), "{} pages for {} blocks", pages, blocks);
     }

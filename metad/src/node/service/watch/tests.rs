@@ -67,7 +67,8 @@ fn fixture(limits: WatchLimits) -> Fixture {
     machine
         .apply(vec![entry(1, genesis()), entry(2, agent())])
         .unwrap();
-    let (fresh, stop) = (Staleness::default(), CancellationToken::new());
+    let fresh = Staleness::default();
+    let stop = CancellationToken::new();
     fresh.record_up_to_date(Instant::now());
     let watchers = Watchers::new(machine.clone(), fresh, limits, stop.clone());
     Fixture {
@@ -251,7 +252,8 @@ async fn watches_end_with_their_node() {
     assert!(watch.ended.await.is_err(), "without a word");
 }
 
-/// A restored cluster counts from the beginning. A client that had watched the old one would have waited forever and missed all changes.
+/// A restored cluster counts from the beginning. A client that had watched the old one would have waited forever and
+/// missed all changes.
 #[tokio::test]
 async fn an_index_that_never_comes_is_refused_and_one_that_does_is_waited_for() {
     let mut at = fixture(LIMITS);

@@ -24,7 +24,8 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// More records than a scan reads in one step.
 const RECORDS: u64 = PAGE as u64 * 2 + 10;
 
-/// Commands for two locations with two backends each, a 2+2 volume that survives a location, and records on all backends.
+/// Commands for two locations with two backends each, a 2+2 volume that survives a location, and records on all
+/// backends.
 fn filled() -> Vec<Command> {
     let mut commands = vec![genesis()];
     for (location, agent) in [("loc1", 1), ("loc2", 2)] {

@@ -39,7 +39,8 @@ impl Releases {
             shard_bytes,
             ..record(datafile, Stream::Data, &[FULL.0, 3, 5, 7])
         };
-        let (volume, epoch) = (VOLUME, self.world.epoch);
+        let volume = VOLUME;
+        let epoch = self.world.epoch;
         self.world.mutate(Mutation::CommitDatafiles {
             volume,
             epoch,

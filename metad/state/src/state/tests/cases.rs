@@ -512,7 +512,8 @@ fn a_group_has_the_same_effect_as_its_proposals_one_by_one() {
         // A retry of the first, in the same group.
         proposal(1, "x", 1),
     ];
-    let (mut single, mut grouped) = (MemoryCluster::new(), MemoryCluster::new());
+    let mut single = MemoryCluster::new();
+    let mut grouped = MemoryCluster::new();
     let one_by_one: Vec<_> = proposals.iter().map(|entry| single.apply(entry)).collect();
     let group = Entry::internal(1_003, Command::Group(proposals.clone()));
     assert_eq!(grouped.apply(&group), Ok(Reply::Group(one_by_one.clone())));
@@ -594,7 +595,8 @@ fn unknown_revoked_and_expired_tokens_are_refused() {
     );
 }
 
-/// A node that the old cluster had admitted after the copy had the same id as a new node, and could take over the new cluster.
+/// A node that the old cluster had admitted after the copy had the same id as a new node, and could take over the new
+/// cluster.
 #[test]
 fn a_restarted_cluster_uses_ids_that_the_old_one_cannot_have_assigned() {
     // This must also work if the clock is at 1970.
@@ -636,8 +638,8 @@ fn a_restarted_cluster_uses_ids_that_the_old_one_cannot_have_assigned() {
     }
 }
 
-/// A cluster that had been restarted before was restored twice from one backup. The second copy assigned the same ids as the
-/// first, whose nodes were still running and took it over.
+/// A cluster that had been restarted before was restored twice from one backup. The second copy assigned the same ids
+/// as the first, whose nodes were still running and took it over.
 #[test]
 fn clusters_restarted_from_one_backup_have_different_ids() {
     let begin = |from: &MemoryKv, drawn: u32| {
@@ -658,12 +660,13 @@ fn clusters_restarted_from_one_backup_have_different_ids() {
         (copy, id)
     };
     let (backup, before) = begin(&MemoryCluster::new().kv, 7);
-    let (first, second) = (begin(&backup, 1_000).1, begin(&backup, 2_000).1);
+    let first = begin(&backup, 1_000).1;
+    let second = begin(&backup, 2_000).1;
     assert!(first > before && second > before && first != second);
 }
 
-/// After a restore, a writer continued without comparing its commits with the records. Its next journal became the head, the
-/// journals before it had no record, and the volume could never be mounted again.
+/// After a restore, a writer continued without comparing its commits with the records. Its next journal became the
+/// head, the journals before it had no record, and the volume could never be mounted again.
 #[test]
 fn nobody_commits_to_a_restored_cluster_before_acquiring_the_lease_again() {
     let mut cluster = MemoryCluster::new();

@@ -65,7 +65,8 @@ fn a_writer_that_ignores_the_tail_ends_it_with_its_first_commit() {
 #[test]
 fn a_backend_holds_the_tail_of_a_removed_volume_until_that_is_deleted_for_good() {
     let mut cluster = MemoryCluster::new();
-    let (volume, epoch) = (VOLUME, cluster.acquire(1, false).unwrap());
+    let volume = VOLUME;
+    let epoch = cluster.acquire(1, false).unwrap();
     let holders = |cluster: &MemoryCluster| -> Vec<_> {
         cluster
             .state()

@@ -82,7 +82,8 @@ async fn held(case: &Case) -> LogStore {
 
 async fn takes(case: Case) -> Result<(), TestCaseError> {
     let log = held(&case).await;
-    let (before, said) = (case.leaders[case.before], case.leaders[case.committed]);
+    let before = case.leaders[case.before];
+    let said = case.leaders[case.committed];
     let mut request = AppendEntriesRequest {
         vote: Vote::new_committed(9, 2),
         prev_log_id: Some(before),
@@ -125,8 +126,8 @@ proptest! {
     }
 }
 
-/// A single entry exceeded the limit and was the last known one. The follower then took over the whole commit index of the
-/// leader.
+/// A single entry exceeded the limit and was the last known one. The follower then took over the whole commit index of
+/// the leader.
 #[tokio::test]
 async fn a_large_entry_that_is_the_last_known_one_is_applied_alone() {
     let leaders: Vec<_> = (0..12).map(|index| id(5, index)).collect();

@@ -181,7 +181,8 @@ fn ids(log: &LogStore) -> Vec<LogId> {
 async fn crashes(ops: Vec<Op>) -> Result<(), TestCaseError> {
     let mut media = SimMedia::new();
     let mut log = open(Arc::new(media.clone()), 600);
-    let (mut written, mut term) = (Vec::<LogId>::new(), 0);
+    let mut written = Vec::<LogId>::new();
+    let mut term = 0;
     for op in ops {
         let next = written.len() as u64;
         match op {
