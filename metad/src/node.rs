@@ -43,9 +43,9 @@ use membership::removal;
 use peers::inbound::Inbound;
 use peers::node_info::NodeInfo;
 use peers::staleness::{self, Staleness};
+use planning::agent_probe;
 use planning::leader_memory::LeaderMemory;
 use planning::reencode::Reencoder;
-use planning::{agent_probe, leader};
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::{Identity, LiveIdentity};
 use service::watch::{WatchLimits, Watchers};
@@ -210,7 +210,8 @@ impl NodeTasks {
         let clock = Arc::clone(&core.machine.environment().clock);
         let consensus = Consensus::start(core.raft.clone(), core.machine.clone(), clock);
         let memory = Arc::new(LeaderMemory::default());
-        let leader_task = leader::run(consensus.clone(), Arc::clone(&memory), stop.clone());
+        let leader_task =
+            planning::leader::run(consensus.clone(), Arc::clone(&memory), stop.clone());
         let network = core.network.clone();
         let staleness = Staleness::default();
         let staleness_task = staleness::run(
