@@ -10,6 +10,7 @@ use qsfs_metad::{
 use qsfs_proto::api::ClusterSettings;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::context::Context;
+use qsfs_proto::status::FindingKind;
 use qsfs_zstor::id::{ClientId, DatafileId};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -114,8 +115,11 @@ async fn counted(client: &MetadClient) -> bool {
     let Ok(status) = client.status().await else {
         return false;
     };
-    let counting = status.findings.iter().any(|f| f.name == "STILL_COUNTING");
-    !counting && status.quorum.voters > 0 && !status.quorum.leader.is_empty()
+    let counting = status
+        .findings
+        .iter()
+        .any(|f| f.is(FindingKind::StillCounting));
+    !counting && status.quorum.voters > 0 && status.quorum.leader().is_some()
 }
 
 pub(crate) async fn run(root: &Path, backup: &Path, context: &Context) -> Result<()> {

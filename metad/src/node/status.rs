@@ -330,6 +330,11 @@ fn volume_inputs(
     let said = report
         .map(|writer| writer.report.clone())
         .unwrap_or_default();
+    // The last report of an unmounted writer no longer applies.
+    let while_writing =
+        |reason: Option<&str>| reason.filter(|_| writes).unwrap_or_default().to_owned();
+    let push_blocked = while_writing(said.push_blocked());
+    let disk_full = while_writing(said.disk_full());
     VolumeInputs {
         status: VolumeStatus {
             name: volume.name.to_string(),
@@ -364,17 +369,8 @@ fn volume_inputs(
             loss_budget: health.budget().unwrap_or(untouched),
         },
         push_interval_ms: volume.settings.push_interval_ms,
-        // The last report of an unmounted writer no longer applies.
-        push_blocked: if writes {
-            said.push_blocked
-        } else {
-            String::new()
-        },
-        disk_full: if writes {
-            said.disk_full
-        } else {
-            String::new()
-        },
+        push_blocked,
+        disk_full,
         silent_writer_s: (writes && !fresh && (listening || !leads || age_ms.is_some()))
             .then(|| age_ms.map(|age_ms| age_ms / 1_000)),
     }

@@ -5,7 +5,7 @@
 
 use super::findings::StatusInputs;
 use crate::state::backends::BackendLoad;
-use qsfs_proto::api::{Backend, Intent, Verdict};
+use qsfs_proto::api::{Backend, BackendFacts, Intent, Verdict};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_proto::units;
 use std::collections::BTreeMap;
@@ -70,8 +70,8 @@ fn backend_text(inputs: &StatusInputs<'_>, entry: &LoadedBackend) -> String {
     let Backend {
         id, location, node, ..
     } = &entry.0;
-    let what = match failure(inputs, &entry.0) {
-        None | Some("") => "does not answer".to_owned(),
+    let what = match failure(inputs, &entry.0).and_then(BackendFacts::problem) {
+        None => "does not answer".to_owned(),
         Some(problem) => format!("has failed ({problem})"),
     };
     let advice = advice(&[entry], "Mount or repair its disk");
@@ -109,10 +109,9 @@ fn is_silent(backend: &Backend) -> bool {
     matches!(backend.verdict, Verdict::Down | Verdict::Lost)
 }
 
-/// Why the backend has failed, if its agent has reported a failure.
-fn failure<'a>(inputs: &StatusInputs<'a>, backend: &Backend) -> Option<&'a str> {
-    let facts = inputs.facts.get(&backend.id)?;
-    (!facts.healthy).then_some(facts.problem.as_str())
+/// Returns the facts of the backend if its agent has reported a failure.
+fn failure<'a>(inputs: &StatusInputs<'a>, backend: &Backend) -> Option<&'a BackendFacts> {
+    inputs.facts.get(&backend.id).filter(|facts| !facts.healthy)
 }
 
 /// Whether the finding about an unreachable address covers this backend.
