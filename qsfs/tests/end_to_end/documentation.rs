@@ -8,7 +8,7 @@ fn repository(path: &str) -> String {
     fs::read_to_string(root.join(path)).unwrap()
 }
 
-/// `docs/zdb.md` lists every difference from 0-db with its test.
+/// `docs/reference/zdb.md` lists every difference from 0-db with its test.
 #[test]
 fn every_documented_difference_from_0_db_has_a_test() {
     let sources: String = [
@@ -20,7 +20,7 @@ fn every_documented_difference_from_0_db_has_a_test() {
     ]
     .map(repository)
     .concat();
-    let page = repository("docs/zdb.md");
+    let page = repository("docs/reference/zdb.md");
     let table = page
         .split("## Where it differs")
         .nth(1)
@@ -34,7 +34,7 @@ fn every_documented_difference_from_0_db_has_a_test() {
             let is_file = test.contains('/');
             assert!(
                 is_file || sources.contains(&format!("fn {test}()")),
-                "docs/zdb.md names a test that is not there: {test}"
+                "docs/reference/zdb.md names a test that is not there: {test}"
             );
         }
     }
