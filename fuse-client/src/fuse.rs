@@ -59,7 +59,7 @@ use tokio::sync::watch;
 const READ_AHEAD_KIB: u32 = 4096;
 /// Time for which the kernel caches names and attributes if the mount is the only writer.
 const WRITER_TTL: Duration = Duration::from_secs(24 * 3600);
-/// The same for a follower, because the writer changes its files.
+/// Time for which the kernel caches the names and attributes of a follower, whose files the writer changes.
 const FOLLOWER_TTL: Duration = qsfs_volume::session::FOLLOWER_CACHE_MAX;
 
 /// Pause between checks whether the worker threads have ended.
@@ -91,7 +91,7 @@ pub enum Access {
 /// Options of mount(8) that the kernel knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MountFlags {
-    /// Who may use it.
+    /// The users who may use the mount.
     pub access: Access,
     /// Reading updates an access time that is older than the last change or than a day. If false, reading never does.
     pub relatime: bool,
@@ -125,7 +125,7 @@ impl Default for MountFlags {
 #[derive(Debug)]
 pub struct MountHandle {
     mount_point: PathBuf,
-    /// `None` if it was unmounted before it could be found in the mount table.
+    /// `None` if the volume was unmounted before it could be found in the mount table.
     volume: Option<MountedVolume>,
     notifier: Notifier,
     opened: Arc<OpenedInodes>,
@@ -284,7 +284,8 @@ fn explain(mount_point: &Path, source: std::io::Error) -> FuseError {
         return FuseError::Missing {
             path,
             missing: "/dev/fuse",
-            advice: "load the kernel module with `modprobe fuse`, or give the container the device /dev/fuse and CAP_SYS_ADMIN",
+            advice: "load the kernel module with `modprobe fuse`, or give the container the device /dev/fuse and \
+                CAP_SYS_ADMIN",
         };
     }
     if source.kind() == std::io::ErrorKind::PermissionDenied
@@ -317,7 +318,8 @@ fn explain(mount_point: &Path, source: std::io::Error) -> FuseError {
         return FuseError::Missing {
             path,
             missing: "the line `user_allow_other` in /etc/fuse.conf",
-            advice: "without it only root may open a mount to others: ask the administrator to add it, or leave out allow_other and allow_root",
+            advice: "without it only root may open a mount to others: ask the administrator to add it, or leave out \
+                allow_other and allow_root",
         };
     }
     FuseError::Io {
@@ -344,7 +346,7 @@ fn raise_read_ahead(mount_point: &Path) {
 }
 
 impl MountHandle {
-    /// The mount point.
+    /// Returns the directory at which the volume is mounted.
     pub fn mount_point(&self) -> &Path {
         &self.mount_point
     }

@@ -1,13 +1,13 @@
 //! A session: everything that a mounted volume needs besides the kernel's mount.
 //!
 //! ```text
-//! begin: acquire the lease -> recover -> take over the tail -> take the inventory -> start push  (then `run` mounts the filesystem)
+//! begin: acquire the lease -> recover -> take over the tail -> take the inventory -> start the push
 //! end:   push what is at risk -> stop -> set aside what is left if fenced -> release the lease
 //! ```
 //!
 //! Calls go one way: the session knows the parts of the `mount`, and they do not know it. What the store reports
 //! reaches the `event_loop`, which decides about sealing, pushing, eviction and checkpoints. The lease is renewed
-//! beside it (`renewal`).
+//! beside it (`renewal`). Whether the session follows or writes is its `role`.
 
 mod comparison;
 mod event_loop;
@@ -87,9 +87,9 @@ use view::VolumeView;
 /// Longest time for which a front end may cache the names and attributes of a follower.
 pub const FOLLOWER_CACHE_MAX: Duration = Duration::from_millis(500);
 
-/// Longest wait of a new follower for the tail. It reads the rest while it is mounted.
+/// The longest wait of a new follower for the tail. The follower reads the rest while it is mounted.
 const FIRST_LOOK_MAX: Duration = Duration::from_secs(5);
-/// Time that a session that ends waits for jobs on the local disk.
+/// How long an ending session waits for jobs on the local disk.
 const JOBS_END_MAX: Duration = Duration::from_secs(10);
 
 /// Input of [`Session::begin`].
@@ -100,7 +100,7 @@ pub struct SessionParts {
     pub connector: Arc<dyn Connector>,
     /// The volume, as first looked up.
     pub volume: Volume,
-    /// Its key.
+    /// The key of the volume.
     pub key: VolumeKey,
     /// State directory, locked by the caller.
     pub dir: StateDir,
@@ -138,7 +138,7 @@ pub struct Session {
     stranded: Arc<StrandedReporter>,
     volume: Volume,
     client: ClientId,
-    /// The id under which it holds the lease, or would hold it.
+    /// The id under which this session holds the lease, or would hold it.
     holder_id: ClientId,
     client_file: Arc<Mutex<ClientFile>>,
     options: TailOptions,
@@ -375,7 +375,7 @@ impl Session {
         self.mount.role.lease()
     }
 
-    /// The epoch held; for a follower, that of the volume.
+    /// Returns the epoch of the lease. A follower returns the epoch of the volume.
     pub fn epoch(&self) -> Epoch {
         self.context.epoch.get()
     }
@@ -385,12 +385,12 @@ impl Session {
         &self.volume
     }
 
-    /// The local store.
+    /// Returns the store of the datafiles on the local disk.
     pub fn local(&self) -> &Arc<LocalStore> {
         self.store.local()
     }
 
-    /// The fetcher.
+    /// Returns the reader of the datafiles on the backends.
     pub const fn fetcher(&self) -> &Arc<Fetcher> {
         &self.fetcher
     }
@@ -409,7 +409,7 @@ impl Session {
         self.mount.cache.evict_all()
     }
 
-    /// The cache.
+    /// Returns the cache, which decides which local datafiles are evicted.
     pub fn cache(&self) -> &Arc<Cache> {
         &self.mount.cache
     }
@@ -447,7 +447,7 @@ impl Session {
         }
     }
 
-    /// The limits of the mount. Those of the rates hold for the whole process.
+    /// Returns the limits of the mount. The limits on rates hold for the whole process.
     pub fn limits(&self) -> Limits {
         Limits {
             upload: scheduler().upload().limit(),
@@ -514,7 +514,7 @@ impl Session {
             local.stop();
             filesystem.namespace().flush()
         });
-        // The next mount may begin as soon as this one has ended: nothing of it may work in the state directory then.
+        // The next mount may begin as soon as this one has ended, so no job may work in the state directory after that.
         let (stopped, jobs) = tokio::join!(
             stopped,
             tokio::time::timeout(JOBS_END_MAX, self.stop_event_loop())
@@ -541,7 +541,8 @@ impl Session {
                 }
             }
             Err(error) => {
-                tracing::error!(%error, "datafiles that were not pushed cannot be moved aside; they stay where they are")
+                tracing::error!(%error, "datafiles that were not pushed cannot be moved aside; they stay where they \
+                    are")
             }
         }
     }

@@ -133,7 +133,7 @@ impl Adapter {
 /// Held while a worker handles a request. The fields are dropped in this order, so the wait for the next request is not
 /// timed.
 struct BegunRequest<'a> {
-    /// A request that is answered later takes it along.
+    /// A request that is answered later takes the timer along.
     timer: HistogramTimer,
     _span: EnteredSpan,
     _worker: BusyWorker<'a>,

@@ -63,7 +63,7 @@ impl Drop for RemoteRead {
     }
 }
 
-/// See the module.
+/// The task that tells the kernel of a follower which cached pages and sizes the writer has changed.
 pub(super) struct Invalidator {
     pub(super) filesystem: Arc<FileSystem>,
     pub(super) following: Arc<Following>,
@@ -139,7 +139,8 @@ impl Invalidator {
         self.kernel.inval_inode(INodeNo(ino.0), start, bytes)
     }
 
-    /// `sendfile` and `splice` never ask for a new size. The only way to tell it to the kernel is to store data there.
+    /// `sendfile` and `splice` never ask for a new size. The only way to tell the kernel the size is to store data at
+    /// the new end.
     fn raise_size(&self, ino: Ino, size: u64, last_byte: u8) -> io::Result<()> {
         let last = size - 1..size;
         if self

@@ -43,7 +43,7 @@ impl MoreMountFlags {
     }
 }
 
-/// Mounts the filesystem. The adapter handles access times itself, so other users than root can do without these flags.
+/// Mounts the filesystem. The adapter handles access times itself, so users other than root can do without these flags.
 pub(super) fn start_session(
     adapter: Adapter,
     mount_point: &Path,

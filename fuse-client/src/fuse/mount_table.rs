@@ -42,7 +42,8 @@ pub fn mounts_of(volume: &str) -> Vec<PathBuf> {
     lines.filter(of_volume).map(|line| line.path).collect()
 }
 
-/// The options of a mount, and then those of its filesystem. They are no part of the entry, because they can change.
+/// Returns the options of a mount, followed by the options of its filesystem. They are not part of the entry, because
+/// they can change.
 pub(super) fn options_of(entry: &MountTableEntry) -> Vec<String> {
     let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     let table = String::from_utf8_lossy(&table);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// A read or sync that is answered within this time is never interrupted, as on a local disk.
 const BRIEF_WAIT: Duration = Duration::from_millis(200);
-/// The same if the signal is not known, and may therefore be harmless.
+/// The time within which a request is not interrupted if the signal is unknown, and may therefore be harmless.
 const BRIEF_WAIT_FOR_UNKNOWN_SIGNAL: Duration = Duration::from_millis(600);
 
 /// The bit of a signal in the masks of `/proc/PID/status`.
@@ -39,7 +39,7 @@ pub(super) enum WaitKind {
     DirectRead,
     /// Room for a write, or the end of the delay that slows a writer down.
     Write,
-    /// The same for pages that were changed through a mapping.
+    /// Room for pages that were changed through a mapping, or the end of their delay.
     Writeback,
     /// A sync, or the writeback of mappings that precedes a request.
     Sync,
@@ -50,13 +50,13 @@ pub(super) enum WaitKind {
 /// State of the thread that has sent a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallerState {
-    /// It has no reason to stop waiting.
+    /// The thread has no reason to stop waiting.
     Waits,
-    /// It has a signal that ends it or asks it to stop.
+    /// The thread has a signal that ends it or asks it to stop.
     Stops,
-    /// It has ended.
+    /// The thread has ended.
     Gone,
-    /// It is outside of our PID namespace, `/proc` hides it, or the kernel itself has sent the request.
+    /// The thread is outside of our PID namespace, `/proc` hides it, or the kernel itself has sent the request.
     Hidden,
 }
 

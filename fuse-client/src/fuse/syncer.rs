@@ -17,7 +17,7 @@ struct SyncRequest {
     _timer: HistogramTimer,
 }
 
-/// See the module.
+/// Lets the `fsync` requests that wait at the same time share one sync.
 #[derive(Default)]
 pub(super) struct Syncer {
     /// The requests for the next sync, at most one per thread that waits in `fsync`. `None` while no worker syncs.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Time between two looks at the callers.
+/// Time between two checks of the callers.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 struct WaitingRequest {
@@ -29,18 +29,18 @@ struct WaitingRequest {
 struct WaitList {
     /// Has at most as many entries as the kernel has requests without an answer.
     requests: HashMap<u64, WaitingRequest>,
-    /// The thread runs.
+    /// Whether the thread that checks the callers is running.
     watched: bool,
 }
 
-/// See the module.
+/// The requests that wait, which are ended early when their programs are interrupted.
 #[derive(Default)]
 pub(super) struct Waits {
     list: Mutex<WaitList>,
     signalled: Condvar,
 }
 
-/// Keeps a request among the waiting ones until it is dropped.
+/// Keeps a request in the list of waiting requests until this value is dropped.
 struct Listed {
     waits: Arc<Waits>,
     request: u64,
@@ -128,7 +128,7 @@ impl Waits {
                 let state = |caller| (caller, CallerState::of(caller));
                 callers.into_iter().map(state).collect()
             });
-            // A request that was listed during the look may have been sent after its caller has handled the signal.
+            // A request that was listed during the check may have been sent after its caller has handled the signal.
             let ends = |_: &u64, one: &mut WaitingRequest| {
                 let seen = states.get(&one.caller).filter(|_| one.since <= looked);
                 seen.is_some_and(|&state| {

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 pub const WORKER_THREADS: usize = 4;
 /// Longest wait for the next request, and so the most processor time that a request wastes.
 const POLL_MAX: Duration = Duration::from_micros(50);
-/// A program counts as alone after so many requests in a row.
+/// A program counts as the only user of the mount after this many requests in a row.
 const ALONE_AFTER: u64 = 32;
-/// Time between two looks of a worker that has stepped aside.
+/// Time between two checks by a worker that has stepped aside.
 const ASIDE_LOOK_EVERY: Duration = Duration::from_millis(4);
 
 #[derive(Debug, Default)]
@@ -27,11 +27,11 @@ struct Activity {
     occupied: usize,
     /// The thread that sent the last request.
     caller: u32,
-    /// Short requests that it has sent in a row.
+    /// The number of short requests that this thread has sent in a row.
     in_a_row: u64,
 }
 
-/// See the module.
+/// Decides whether a worker polls for the next request or steps aside when it has answered one.
 #[derive(Debug, Default)]
 pub struct Workers {
     activity: Mutex<Activity>,
@@ -45,7 +45,7 @@ pub struct Workers {
 pub struct BusyWorker<'a>(&'a Workers);
 
 impl Workers {
-    /// Sets the FUSE device. No worker polls before.
+    /// Sets the FUSE device. No worker polls until it is set.
     pub fn set_device(&self, device: OwnedFd) {
         *self.device.lock() = Some(device);
     }

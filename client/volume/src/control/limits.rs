@@ -7,17 +7,17 @@ use serde::{Deserialize, Serialize};
 /// The limits of a mount. In JSON, a rate is the text that its option takes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Limits {
-    /// Of all that is sent to backends.
+    /// The limit on the rate of everything that is sent to backends.
     #[serde(with = "text")]
     pub upload: Limit,
-    /// Of all that is fetched from backends.
+    /// The limit on the rate of everything that is fetched from backends.
     #[serde(with = "text")]
     pub download: Limit,
-    /// Of the data that waits to be pushed.
+    /// The limit on the data that waits to be pushed.
     pub max_at_risk: MaxAtRisk,
 }
 
-/// New values of [`Limits`]. What is absent stays as it is.
+/// New values of [`Limits`]. A limit that is absent stays as it is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LimitsChange {

@@ -36,7 +36,8 @@ pub enum FuseError {
     },
     /// A process uses the mount.
     #[error(
-        "{0} is in use: close the files that are open there (`fuser -vm {0}` or `lsof {0}` lists them) or unmount lazily"
+        "{0} is in use: close the files that are open there (`fuser -vm {0}` or `lsof {0}` lists them) or unmount \
+         lazily"
     )]
     Busy(PathBuf),
 }

@@ -4,7 +4,7 @@
 //! ```text
 //! metad refuses the epoch held, only because the cluster began anew -> acquire the lease again, announce the key
 //!   no record, local copy      -> mark it `.sealed` and push it again, in the old order
-//!   no record, no local copy   -> give metad the saved record again; without one the contents are lost, which is reported
+//!   no record, no local copy   -> give metad the saved record again, or report the contents as lost
 //! -> write to `client.toml` that this is done -> commit under the new epoch
 //! ```
 //!
@@ -45,7 +45,7 @@ const AGENTS_LOOK_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Comparison {
     pub(super) context: TransferContext,
     pub(super) holder_id: ClientId,
-    /// Ends with the session.
+    /// This token is cancelled when the session ends.
     pub(super) tasks: CancellationToken,
     pub(super) client_file: Arc<Mutex<ClientFile>>,
     pub(super) mount: Arc<Mount>,
@@ -53,8 +53,8 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    /// metad refused the epoch held. If that is only because the cluster began anew, acquires another one and continues
-    /// under it.
+    /// Called when metad has refused the epoch of the lease. If the only reason is that the cluster began anew, this
+    /// acquires a new epoch and continues under it.
     pub(super) async fn resume(&self) -> Result<Refused, MountError> {
         let context = &self.context;
         let cluster = context.cluster.as_ref();
@@ -67,7 +67,8 @@ impl Comparison {
             return Ok(Refused::TakenOver);
         }
         tracing::warn!(
-            "the metadata nodes were restored from an older state; comparing what was committed since with their records"
+            "the metadata nodes were restored from an older state; comparing what was committed since with their \
+             records"
         );
         let lease = lease::acquire(cluster, context.volume, self.holder_id, true).await?;
         // The backup may be from before a rotation. A kit that metad accepts must open all that is committed.
@@ -96,7 +97,8 @@ impl Comparison {
             file.set_began_anew(began_anew);
             file.clone()
         };
-        // Before anything is committed under this epoch: a later mount would take it for that of another writer.
+        // Save the epoch before anything is committed under it. Otherwise a later mount would take it for the epoch of
+        // another writer.
         file.save(context.store.dir())?;
         self.mount.compared(began_anew, &records, lost);
         context.epoch.set(epoch);
@@ -105,12 +107,13 @@ impl Comparison {
             %epoch, datafiles = again.len(),
             "this mount continues; datafiles that the restored metadata nodes have no record of are pushed again"
         );
-        // If this fails, the queue retries by itself.
+        // If this fails, the queue retries automatically.
         let _ = self.pusher.retry_now().await;
         Ok(Refused::Resumed)
     }
 
-    /// Whether the restored volume has a head that this writer has never seen. Its journals do not fit after that head.
+    /// Whether the restored volume has a head that this writer has never seen. The journals of this writer do not
+    /// continue that head.
     async fn has_forked(&self, volume: &Volume, began_anew: u64) -> Result<bool, MountError> {
         let cluster = &self.context.cluster;
         let store = &self.context.store;
@@ -131,9 +134,9 @@ impl Comparison {
 
 /// Whether the cluster began anew after `held` was acquired, and no other client acquired the lease since.
 fn is_free(volume: &Volume, began_anew: u64, held: Epoch, client: ClientId) -> bool {
-    // An epoch up to ours means that a version restored it that did not raise the epochs.
+    // An epoch up to ours means that the cluster was restored by a version that did not raise the epochs.
     let untouched = volume.epoch == Epoch(began_anew) || volume.epoch <= held;
-    // This client acquired it in an attempt that was interrupted.
+    // This client acquired the lease in an attempt that was interrupted.
     let ours = volume
         .lease
         .as_ref()
@@ -155,8 +158,8 @@ pub(super) fn live_elsewhere(
         .collect())
 }
 
-/// Gives metad the saved records of these datafiles, of which it has none. Returns the records that it took, and what
-/// is lost.
+/// Gives metad the saved records of these datafiles, which metad has no records of. Returns the records that metad
+/// accepted, and what is lost.
 pub(super) async fn give_saved(
     context: &TransferContext,
     epoch: Epoch,
@@ -262,7 +265,8 @@ async fn give(
                     match commit(vec![record.clone()]).await {
                         Ok(_) => given.push(record.clone()),
                         Err(error) if is_final(&error) => {
-                            tracing::error!(datafile = %record.datafile, %error, "metad refuses the saved record of a datafile");
+                            let datafile = record.datafile;
+                            tracing::error!(%datafile, %error, "metad refuses the saved record of a datafile");
                         }
                         Err(error) => return Err(metad(error)),
                     }

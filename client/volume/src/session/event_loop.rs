@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-/// Time between refreshes of what is known of the backends and looks at the cache.
+/// Time between two refreshes of what is known of the backends. The cache is checked at the same interval.
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
 /// Age at which a mount that does not push asks for the backends again, if they have plenty of room.
 const IDLE_REFRESH_AFTER: Duration = Duration::from_secs(25);
@@ -123,7 +123,7 @@ impl JobSchedule {
     }
 }
 
-/// See the module.
+/// The task that turns the events of the local store and of a timer into jobs, and runs them.
 pub(super) struct EventLoop {
     mount: Arc<Mount>,
     context: TransferContext,
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(jobs.step(due), [FollowUp::Run(MountJob::Seal)]);
         assert_eq!(jobs.step(due), []);
         assert_eq!(jobs.step(due), []);
-        // Another kind does not wait for it.
+        // A job of another kind does not wait for the running job.
         let wanted = jobs.step(MountEvent::Store(StoreEvent::Unreadable));
         assert_eq!(wanted, [FollowUp::Report]);
         assert_eq!(

@@ -30,14 +30,14 @@ use tokio::task::block_in_place;
 /// How current a follower is.
 #[derive(Debug, Clone)]
 pub(super) struct FollowerAge {
-    /// It has everything that the cluster had at this time.
+    /// The follower has everything that the cluster had at this time.
     pub(super) current_at: Instant,
-    /// Why it has not got further.
+    /// Why the follower has nothing newer.
     pub(super) problem: String,
 }
 
-/// Its methods may be cancelled. Work on the disk is therefore done in place, where nothing goes on behind the caller's
-/// back.
+/// Applies the journals and the tail of another writer to the namespace. Its methods may be cancelled, so they work on
+/// the disk in place: no other thread goes on after a cancellation.
 pub(super) struct Follower {
     context: TransferContext,
     fetcher: Arc<Fetcher>,
@@ -104,12 +104,13 @@ impl Follower {
         }
     }
 
-    /// Whether the state directory has changes of its own, which nothing of another writer fits.
+    /// Whether the state directory has unpushed changes of its own. The changes of another writer cannot be applied on
+    /// top of them.
     pub(super) fn has_unpushed(&self) -> bool {
         self.context.store.unpushed_bytes() > 0
     }
 
-    /// Fails if it shows what is not in the volume.
+    /// Fails if the follower shows changes that are not in the volume.
     pub(super) fn check(&self) -> Result<(), MountError> {
         Ok(self.receiver.check()?)
     }
@@ -153,7 +154,8 @@ impl Follower {
             };
             if self.receiver.found_foreign_tail() {
                 tracing::warn!(
-                    "the tail does not continue the state of the volume: its writer was put back to an earlier image, or cloned"
+                    "the tail does not continue the state of the volume: its writer was put back to an earlier image, \
+                     or cloned"
                 );
             }
             match recovered {
@@ -165,8 +167,8 @@ impl Follower {
         }
         let committed = self.committed(&view.volume).await?;
         self.receiver.check_data(&committed)?;
-        // metad first: if it refuses, this is still a follower. A crash in between leaves less than the tail, which the
-        // next mount notices.
+        // Tell metad first: if metad refuses, this session is still a follower. After a crash in between, the local
+        // store has less than the tail, which the next mount notices.
         let log = take_over(
             TailLink::of(&self.context).as_ref(),
             log,
@@ -182,7 +184,8 @@ impl Follower {
         Ok(log)
     }
 
-    /// The committed datafiles that a takeover must know: the newest ones, and those that the tail has or names.
+    /// Returns the committed datafiles that a takeover must know: the newest datafiles, and the datafiles that the tail
+    /// contains or refers to.
     async fn committed(&self, volume: &Volume) -> Result<BTreeSet<DatafileId>, MountError> {
         let head = volume.head.datafile;
         let wanted = self.receiver.datafiles()?;
@@ -220,8 +223,9 @@ impl Follower {
         MountError::StateFile {
             step: "follow the volume with the state in",
             path: self.context.store.dir().root().to_owned(),
-            reason: "the metadata nodes were restored from a backup that lacks changes which this mount shows. It keeps its state \
-                     unless the machine that wrote them pushes them again. To see the volume as it is now, unmount it and mount it again"
+            reason: "the metadata nodes were restored from a backup that lacks changes which this mount shows. It \
+                keeps its state unless the machine that wrote them pushes them again. To see the volume as it is now, \
+                unmount it and mount it again"
                 .to_owned(),
         }
     }

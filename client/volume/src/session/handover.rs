@@ -1,7 +1,7 @@
 //! The handover of a volume: what a standby says about its readiness, and how the writer steps down.
 //!
 //! ```text
-//! request in metad -> the standby sees it, checks itself, and accepts in its report -> the writer pushes and steps down
+//! request in metad -> the standby checks itself and accepts in its report -> the writer pushes and steps down
 //! ```
 //!
 //! If the standby fails after that, the former writer takes the volume back ([`super::failover`]).

@@ -26,7 +26,7 @@ use tokio::task::block_in_place;
 /// What the session reads and recovers before it starts anything.
 pub(super) struct MountInputs {
     pub(super) view: VolumeView,
-    /// When the cluster began anew whose records were read; 0 if never.
+    /// The records were read from a cluster that began anew at this epoch; 0 if it never did.
     pub(super) began_anew: u64,
     pub(super) backends: Arc<Backends>,
     pub(super) fetcher: Arc<Fetcher>,
@@ -44,7 +44,7 @@ impl MountInputs {
         let id = parts.volume.id;
         let mut view = VolumeView::read(cluster.as_ref(), id).await?;
         let volume = view.volume.clone();
-        // Before the records are listed: if the cluster begins anew after this, the next renewal finds out.
+        // Read this before the records are listed: if the cluster begins anew later, the next renewal finds out.
         let began_anew = cluster.began_anew();
         let records = Arc::new(records_for_recovery(parts, &volume).await?);
         take_back_unknown(parts, &volume, &records, began_anew, standby)?;
@@ -101,9 +101,9 @@ impl MountInputs {
             view.tail.log.segments.clear();
             show_snapshot(&recovered.namespace, &volume, name)?;
         }
-        // Only now: with an epoch written earlier, an interrupted recovery would look complete. A follower has the
-        // state at the head, and perhaps changes that its own client never pushed, so it takes the epoch of the head,
-        // not that of the current writer.
+        // Save the epoch only now: if it were saved earlier, an interrupted recovery would look complete. A follower
+        // has the state at the head, and perhaps changes that its own client never pushed. So it saves the epoch of the
+        // head, not the epoch of the current writer.
         let known = parts.client_file.epoch();
         let followed = head.map_or(known, |head| head.epoch.max(known));
         let epoch = lease.map_or(followed, |lease| lease.epoch.get());
@@ -115,7 +115,7 @@ impl MountInputs {
                 .await;
             measured.map_err(MountError::metad("list the backends"))?;
         }
-        // A follower takes its state for that of the present cluster. A writer finds out with its next renewal.
+        // A follower assumes that its state belongs to the present cluster. A writer finds out with its next renewal.
         if lease.is_none() && parts.cluster.began_anew() != began_anew {
             return Err(MountError::Metad {
                 step: "recover the volume",
@@ -134,7 +134,7 @@ impl MountInputs {
     }
 }
 
-/// See [`RecoverFrom::records`].
+/// Lists the records that recovery needs; see [`RecoverFrom::records`].
 async fn records_for_recovery(
     parts: &SessionParts,
     volume: &Volume,
@@ -175,8 +175,7 @@ fn show_snapshot(namespace: &Namespace, volume: &Volume, name: &str) -> Result<(
     })
 }
 
-/// Whether the newest journals in the state directory are those of another client. Only that client can push them
-/// again.
+/// Whether another client wrote the newest journals in the state directory. Only that client can push them again.
 fn has_followed(parts: &SessionParts, standby: bool) -> Result<bool, MountError> {
     if parts.media.exists(&parts.dir.followed()) {
         return Ok(true);
@@ -198,9 +197,9 @@ fn wrote_after_backup(parts: &SessionParts, volume: &Volume, records: &[Encoding
     !saved.is_empty()
 }
 
-/// After metad was restored from a backup: marks datafiles as not pushed that it has no record of. Must come before
-/// recovery, which pushes them again or keeps them aside. What a mere follower has fetched stays as it is, and recovery
-/// drops it.
+/// After metad was restored from a backup, marks the datafiles that metad has no record of as not pushed. This must
+/// come before recovery, which pushes them again or keeps them aside. Datafiles that a follower has only fetched stay
+/// as they are, and recovery drops them.
 fn take_back_unknown(
     parts: &mut SessionParts,
     volume: &Volume,
@@ -220,7 +219,8 @@ fn take_back_unknown(
     if datafiles > 0 {
         tracing::warn!(
             datafiles,
-            "the metadata nodes were restored from an older state and have no record of some datafiles, which count as not pushed again"
+            "the metadata nodes were restored from an older state and have no record of some datafiles, which count as \
+             not pushed again"
         );
     }
     parts.client_file.set_began_anew(began_anew);

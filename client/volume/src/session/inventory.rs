@@ -27,7 +27,7 @@ const SMALL_VOLUME_DATAFILES: usize = 10_000;
 /// Pause after metad did not answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// The listing of all records of a volume, which a writer needs before it pushes.
 pub(super) struct Inventory {
     pub(super) context: TransferContext,
     pub(super) mount: Arc<Mount>,
@@ -35,8 +35,8 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    /// Returns a future with the datafiles below policy. It is ready unless the inventory may be taken while the volume
-    /// is mounted.
+    /// Returns a future that yields the datafiles below policy. The future is ready at once, unless the inventory may
+    /// be taken while the volume is mounted.
     pub(super) async fn begin(
         self,
     ) -> Result<BoxFuture<'static, BTreeSet<DatafileId>>, MountError> {
@@ -99,7 +99,7 @@ impl Inventory {
         *self.mount.lost.lock() = lost;
         draft = self.add(&given, draft, &mut below_policy);
         block_in_place(|| {
-            // Until the records of a restored metad are verified, the saved ones may be the only ones with shards.
+            // Until the records of a restored metad are verified, only the saved records may lead to existing shards.
             if self.mount.store.catalog().unverified().is_pending() {
                 draft = draft.and_then(|draft| draft.with(SavedRecords::load(media, dir).values()));
             }
@@ -107,7 +107,8 @@ impl Inventory {
             if let Err(error) =
                 draft.and_then(|draft| context.saved_records.install(media, dir, draft))
             {
-                tracing::warn!(%error, "the records of committed datafiles cannot be saved; they are needed only if metad is restored from a backup");
+                tracing::warn!(%error, "the records of committed datafiles cannot be saved; they are needed only if \
+                    metad is restored from a backup");
             }
         });
         Ok(below_policy)

@@ -25,7 +25,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Time between two looks at what is left to re-encrypt.
+/// Time between two checks of what is left to re-encrypt.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
 /// Pause after metad has not taken the secret for the label.
 const SEND_AGAIN_AFTER: Duration = Duration::from_secs(60);
@@ -70,8 +70,8 @@ pub(super) async fn announce(
     Ok(())
 }
 
-/// Lets the recovery kit open the label of the cluster. It is repeated until metad takes it, which an older version
-/// does not, or until `cancelled`.
+/// Sends metad the secret with which the recovery kit opens the label of the cluster. The call is repeated until metad
+/// accepts it or `cancelled` is cancelled. Older versions of metad never accept it.
 pub(super) fn send_label_secret(context: &TransferContext, cancelled: &CancellationToken) {
     let (context, epoch) = (context.clone(), context.epoch.get());
     let sending = async move {

@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 /// Most files named in the report.
 const FILES_MAX: usize = 5;
-/// Most files and directories searched for them.
+/// The most files and directories that are searched for lost contents.
 const LOOKED_AT_MAX: usize = 200_000;
 
-/// See the module.
+/// The file contents that exist nowhere any more, for the report of the mount.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct LostContents {
     /// The lost datafiles, with the bytes of file contents in each.
@@ -60,8 +60,8 @@ impl LostContents {
         }
         let bytes: u64 = self.datafiles.values().sum();
         let mut text = format!(
-            "{bytes} bytes of file contents are lost: metad has no record of {} datafiles, and this machine has no copy of them. Reading \
-             them fails",
+            "{bytes} bytes of file contents are lost: metad has no record of {} datafiles, and this machine has no \
+             copy of them. Reading them fails",
             self.datafiles.len()
         );
         let mut before = "; they are in ";

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The parts of a recovered volume that the session shares with its tasks.
 pub(super) struct Mount {
-    /// For log lines.
+    /// The id of the volume, which log lines show.
     pub(super) volume: VolumeId,
     /// When the volume was created, ms since the Unix epoch.
     pub(super) created_ms: u64,
@@ -96,7 +96,7 @@ impl Mount {
         if self.compaction.run(cancelled)? || self.dead_data_is_left() {
             self.seal_journal();
         } else if self.namespace().snapshot_bytes() > 0 && self.compaction.stays_nearly_full()? {
-            // As the last resort, because users may want these files back.
+            // This is the last resort, because users may want these files back.
             self.remove_oldest_scheduled(cancelled);
         }
         Ok(())
@@ -163,7 +163,8 @@ impl Mount {
         if self.checkpoint_wanted.load(Ordering::Acquire) {
             return true;
         }
-        // Before the catalog is read: a checkpoint that is sealed meanwhile must be seen in one of the two.
+        // Check this before the catalog is read, so that a checkpoint that is sealed meanwhile is seen here or in the
+        // catalog.
         if self.store.is_sealing_checkpoint() {
             return false;
         }
@@ -248,8 +249,9 @@ impl Mount {
 pub(super) fn report_gap(gap: Gap, namespace: &Namespace) -> String {
     let age = Time::now().seconds - namespace.clock().seconds;
     let text = format!(
-        "operations {} to {} of the volume's journal are missing, and later ones cannot be read: the volume is mounted read-only in its state \
-         before them, {} min old. The machine that wrote them may still have them: mount the volume there with its old state directory",
+        "operations {} to {} of the volume's journal are missing, and later ones cannot be read: the volume is mounted \
+         read-only in its state before them, {} min old. The machine that wrote them may still have them: mount the \
+         volume there with its old state directory",
         gap.after + 1,
         gap.before - 1,
         age.max(0) / 60,

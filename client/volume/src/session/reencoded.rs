@@ -11,25 +11,27 @@ use tokio::task::block_in_place;
 
 /// Records that are requested at once. metad re-encodes the oldest datafiles first.
 const BATCH: usize = 32;
-/// Shortest and longest pause. The longest is far less than the default time for which former shards are kept.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The pause while records change, or while there is nothing to do.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The longest pause, which is far less than the default time for which former shards are kept.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Runs until it is dropped.
 pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
-    // Until they are verified, the records of a restored metad are older than the saved ones.
+    // Until they are verified, the records of a restored metad are older than the saved records.
     let is_in_doubt =
         || !mount.cache.may_evict() || mount.store.catalog().unverified().is_pending();
-    let mut pause = PAUSES.0;
+    let mut pause = PAUSE_MIN;
     loop {
         tokio::time::sleep(pause).await;
         let geometry = context.policy().geometry;
         let outdated =
             block_in_place(|| context.saved_records.with_other_geometry(geometry, BATCH));
         if outdated.is_empty() || is_in_doubt() {
-            pause = PAUSES.0;
+            pause = PAUSE_MIN;
             continue;
         }
-        pause = (pause * 5 / 4).clamp(PAUSES.0, PAUSES.1);
+        pause = (pause * 5 / 4).clamp(PAUSE_MIN, PAUSE_MAX);
         let Ok(records) = context.cluster.records(context.volume, &outdated).await else {
             continue;
         };
@@ -39,7 +41,7 @@ pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
         match block_in_place(|| context.saved_records.update(&outdated, records)) {
             Ok(0) => {}
             Ok(BATCH) => pause = Duration::ZERO,
-            Ok(_) => pause = PAUSES.0,
+            Ok(_) => pause = PAUSE_MIN,
             Err(error) => tracing::warn!(%error, "cannot save the records of re-encoded datafiles"),
         }
     }

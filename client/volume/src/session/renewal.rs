@@ -83,7 +83,7 @@ pub(super) struct LeaseRenewal {
     /// The epoch of the writer that took over; set before anything is stopped, so that a mount that is attached later
     /// is stopped too.
     superseded_by: Mutex<Option<Epoch>>,
-    /// The same, published after everything is stopped.
+    /// The same epoch, which is published after everything is stopped.
     fenced: watch::Sender<Option<Epoch>>,
 }
 
@@ -97,7 +97,7 @@ impl LeaseRenewal {
         }
     }
 
-    /// The mount is recovered. To be called once.
+    /// Connects the recovered mount to the renewal. Call this only once.
     pub(super) fn attach(&self, mount: Arc<Mount>, comparison: Option<Comparison>) {
         let attached = Attached { mount, comparison };
         if self.attached.set(attached).is_err() {
@@ -131,7 +131,7 @@ impl LeaseRenewal {
         }
     }
 
-    /// What to report with a renewal: nothing during recovery.
+    /// Returns the report that goes with a renewal. It is empty during recovery.
     pub(super) fn client_report(&self) -> ClientReport {
         let attached = self.attached.get();
         attached.map_or_else(ClientReport::default, |attached| {
@@ -139,8 +139,8 @@ impl LeaseRenewal {
         })
     }
 
-    /// Whether metad has a record of all that counts as committed here: not after it was restored from a backup, until
-    /// that was compared.
+    /// Whether metad has a record of everything that counts as committed here. After metad was restored from a backup,
+    /// this is false until the records have been compared.
     fn is_compared(&self) -> bool {
         match self.attached.get() {
             Some(attached) => attached.mount.cache.may_evict(),
@@ -148,8 +148,8 @@ impl LeaseRenewal {
         }
     }
 
-    /// Whether a renewed lease is of no use: the cluster began anew under a running mount, or the mount has stopped
-    /// writing by itself. A cluster that was restored by an old version still renews the lease.
+    /// Whether a renewed lease is of no use, because the cluster began anew under a running mount, or because the mount
+    /// has stopped writing on its own. A cluster that was restored by an old version still renews the lease.
     pub(super) fn is_outdated(&self) -> bool {
         let attached = self.attached.get();
         attached.is_some_and(|attached| {
@@ -158,8 +158,8 @@ impl LeaseRenewal {
         })
     }
 
-    /// metad refused the epoch held because `current` is newer. Finds out why, and stops all writes if another writer
-    /// took over.
+    /// Called when metad has refused the epoch of the lease because `current` is newer. Finds out why, and stops all
+    /// writes if another writer took over.
     pub(super) async fn refused(&self, current: Epoch) -> Refused {
         let attached = self.attached.get();
         let comparison = attached.and_then(|attached| attached.comparison.as_ref());
@@ -175,7 +175,8 @@ impl LeaseRenewal {
             }
             Ok(refused) => refused,
             Err(error) => {
-                tracing::warn!(%error, "what was committed cannot be compared with the restored metadata nodes yet; it is retried");
+                tracing::warn!(%error, "what was committed cannot be compared with the restored metadata nodes yet; it \
+                    is retried");
                 Refused::Later
             }
         }

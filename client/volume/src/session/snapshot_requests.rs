@@ -14,7 +14,8 @@ const PUSH_LIMIT: WaitLimit = WaitLimit::NoProgressFor(Duration::from_secs(600))
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 impl Session {
-    /// Runs until it is dropped. `write_back` is as for [`Self::change_roles`].
+    /// Carries out the snapshot requests that arrive through metad, until the future is dropped. `write_back` is the
+    /// same as for [`Self::change_roles`].
     pub(crate) async fn serve_snapshot_requests(&self, write_back: impl Fn()) {
         let mut views = self.views.subscribe();
         while views.changed().await.is_ok() && self.local().fenced().is_none() {
@@ -43,9 +44,10 @@ impl Session {
         };
         match self.snapshots(action).await {
             Ok(_) | Err(FsError::NotFound | FsError::Apply(ApplyError::Exists)) => {}
-            // A request that stays would block all further ones.
+            // A request that is not ended would block all further requests.
             Err(FsError::Apply(ApplyError::SnapshotHeld)) => {
-                tracing::warn!(snapshot = %request.name, "this snapshot is not removed as requested, because it has a hold");
+                tracing::warn!(snapshot = %request.name, "this snapshot is not removed as requested, because it has a \
+                    hold");
             }
             Err(error) => return Err(error.into()),
         }

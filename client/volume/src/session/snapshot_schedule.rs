@@ -34,8 +34,8 @@ fn month(seconds: i64) -> i64 {
     })
 }
 
-/// Whether a snapshot is due: the last scheduled one, or the creation of the volume, is of another period of the
-/// shortest kind. A later period counts too, because a clock may have been wrong then.
+/// Whether a snapshot is due. That is so when the last scheduled snapshot, or the creation of the volume, lies in
+/// another period of the shortest kind. A later period counts too, because a clock may have been wrong then.
 pub(super) fn is_due(
     rule: &KeepRule,
     snapshots: &[SnapshotInfo],

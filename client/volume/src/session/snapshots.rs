@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use time::OffsetDateTime;
 
-/// Most snapshots within one second that get a name by themselves.
+/// The most snapshots within one second that get an automatic name.
 const SAME_NAME_MAX: u32 = 100;
 /// Error of a request whose thread panicked or was cancelled.
 const INTERRUPTED: FsError = FsError::Invalid("the request was interrupted");
@@ -77,8 +77,8 @@ impl Session {
     }
 }
 
-/// The changes from one snapshot to another one or to the present state. If the second is the older one, the changes
-/// that lead back to it.
+/// Returns the changes from one snapshot to another snapshot or to the present state. If the second snapshot is older,
+/// the changes lead back to it.
 fn compare(
     filesystem: &FileSystem,
     from: &str,
@@ -116,7 +116,7 @@ fn carry_out(filesystem: &FileSystem, action: SnapshotAction) -> Result<Snapshot
     match action {
         SnapshotAction::List => match namespace.snapshot_sizes() {
             Ok(measured) => sizes = measured,
-            // Measuring writes to the local disk. If that is full, the list is needed all the more.
+            // Measuring writes to the local disk. If the disk is full, the list is shown without sizes.
             Err(error) => tracing::warn!(%error, "the sizes of the snapshots cannot be measured"),
         },
         SnapshotAction::Create { name } => {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::block_in_place;
 
-/// Age from which a change that is not in the tail is reported. The loss of a writer may always cost so much.
+/// The age from which a change that is not in the tail is reported. Younger changes can be lost with any writer.
 pub(super) const USUAL_WINDOW: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -87,7 +87,7 @@ impl StrandedReporter {
         }
     }
 
-    /// What metad should have. Blocking.
+    /// Returns the report that metad should have now. Blocking.
     fn find(&self, window: Duration) -> Result<Reported, MountError> {
         let store = &self.mount.store;
         let epoch = self.context.epoch.get();

@@ -39,13 +39,13 @@ pub enum SyncError {
     Settle(#[from] SettleError),
     /// Everything is committed, some of it below policy.
     #[error(
-        "everything is committed, but {datafiles} datafiles are below policy ({missing}); they are re-silvered when that is \
-         possible. With --allow-degraded this counts as success"
+        "everything is committed, but {datafiles} datafiles are below policy ({missing}); they are re-silvered when \
+         that is possible. With --allow-degraded this counts as success"
     )]
     BelowPolicy {
-        /// How many.
+        /// The number of datafiles below policy.
         datafiles: usize,
-        /// What is missing.
+        /// What is missing for the full policy.
         missing: String,
     },
     /// Everything is committed, but older contents are lost.
@@ -107,7 +107,8 @@ impl Session {
         let retried = tokio::time::timeout_at(until.into(), pusher.retry_now()).await;
         retried.map_err(|_| SettleError::Deadline {
             waiting: self.local().catalog().all().iter().filter(|file| file.name.stage == Stage::Sealed).count(),
-            why: "the records of the volume are still being read, or the local disk does not answer; try again".to_owned(),
+            why: "the records of the volume are still being read, or the local disk does not answer; try \
+                again".to_owned(),
         })??;
         let total_bytes = self
             .until_committed(pusher, target, limit, progress)
@@ -175,8 +176,8 @@ impl Session {
         }
     }
 
-    /// After a restore of metad, waits until no local copy is the only one any more. With `evicted_too`, it also
-    /// waits for the records of evicted datafiles, which can take long on a large volume.
+    /// After a restore of metad, waits until no datafile exists only as a local copy. With `evicted_too`, it also waits
+    /// for the records of evicted datafiles, which can take long on a large volume.
     async fn until_verified(&self, limit: WaitLimit, evicted_too: bool) -> Result<(), SettleError> {
         let unverified = self.mount.store.catalog().unverified();
         let mut last = (0, 0);

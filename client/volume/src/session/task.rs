@@ -24,7 +24,7 @@ impl<T: Send + 'static> SessionTask<T> {
         Self::new(tokio::spawn(run(cancelled.clone())), cancelled)
     }
 
-    /// Waits for its end. `None` if it has panicked.
+    /// Cancels the task and waits for its result. Returns `None` if the task has panicked.
     pub(super) async fn stop(self) -> Option<T> {
         drop(self.cancel);
         self.handle.await.ok()

@@ -19,6 +19,7 @@ use crate::store::catalog::LocalFile;
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use qsfs_proto::api::{MetadError, Mutation, ShardReport};
+use qsfs_proto::backoff::Backoff;
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
@@ -32,8 +33,8 @@ use tokio::task::block_in_place;
 const RECORDS_AT_ONCE: usize = 32;
 /// Time for which backends that do not answer are awaited, before their shards count as gone.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// First and longest pause before the records are tried again that could not be settled.
-const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+/// The pauses before the records that could not be settled are tried again.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
 /// Why a record is not settled yet.
 #[derive(Debug, thiserror::Error)]
@@ -84,7 +85,7 @@ pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
         };
         tokio::select! {
             () = verification.run() => {}
-            // Finished, or restored again.
+            // The verification has finished, or metad was restored again.
             () = async { drop(states.wait_for(|state| state.began_anew != Some(began_anew)).await) } => {}
         }
     }
@@ -98,8 +99,8 @@ struct Verification<'a> {
     begun: Instant,
     /// The datafiles whose records are in doubt.
     left: BTreeSet<DatafileId>,
-    /// How far the records of evicted datafiles were looked at; `None` at the end. Long after a restore, scrubs have
-    /// done that.
+    /// The id up to which the records of evicted datafiles were checked; `None` when all were. Long after a restore,
+    /// scrubs have checked them.
     listed_to: Option<DatafileId>,
     /// Stripes that were stored again, and that metad has not taken yet.
     stored: BTreeMap<DatafileId, EncodingRecord>,
@@ -109,7 +110,7 @@ struct Verification<'a> {
 
 impl Verification<'_> {
     async fn run(mut self) {
-        let mut pause = RETRY_PAUSES.0;
+        let mut backoff = RETRY_BACKOFF;
         let unverified = self.mount.store.catalog().unverified();
         loop {
             let problem = match self.round().await {
@@ -121,15 +122,14 @@ impl Verification<'_> {
             };
             tracing::warn!("{problem}; local copies stay, and it is tried again");
             unverified.update(self.began_anew, |state| state.problem = Some(problem));
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_PAUSES.1);
+            tokio::time::sleep(backoff.next_pause()).await;
         }
         block_in_place(|| unverified.finish(&self.context.store, self.began_anew));
     }
 
     /// Returns a datafile that is still in doubt, if there is one.
     async fn round(&mut self) -> Result<Option<(DatafileId, Unsettled)>, MetadError> {
-        // Local copies first: writers may be waiting for their room.
+        // Settle the local copies first, because writers may be waiting for the space that they take.
         let mut unsettled = self.settle(self.left.iter().copied().collect()).await?;
         while let Some(after) = self.listed_to {
             let cluster = &self.context.cluster;
@@ -147,8 +147,8 @@ impl Verification<'_> {
         Ok(unsettled)
     }
 
-    /// The evicted datafiles that files use and whose first shard is not found. One request for each is enough, because
-    /// a stripe is deleted as a whole.
+    /// Returns the evicted datafiles that files use and whose first shard is not found. One request per datafile is
+    /// enough, because a stripe is deleted as a whole.
     async fn evicted_in_doubt(&self, mut records: Vec<EncodingRecord>) -> Vec<DatafileId> {
         let context = self.context;
         let namespace = self.mount.filesystem.namespace();
@@ -320,7 +320,7 @@ async fn find_shards(context: &TransferContext, record: &EncodingRecord) -> Shar
     ShardsFound(join_all(probes).await)
 }
 
-/// Whether a shard is on the backend that the record names; `None` if that backend does not answer.
+/// Whether a shard is on the backend that the record refers to; `None` if that backend does not answer.
 async fn probe_shard(backends: &Backends, record: &EncodingRecord, shard: usize) -> Option<bool> {
     let backend = record.shards.get(shard)?.backend;
     // Otherwise each record would wait for a backend that hangs.

@@ -36,7 +36,7 @@ impl VolumeView {
         id: VolumeId,
     ) -> Result<Self, MountError> {
         let asked = Instant::now();
-        // In this order, the head has what was dropped from the tail.
+        // Read the tail first, so that the head contains whatever was dropped from the tail.
         let tail = tail.await.map_err(MountError::metad("look up the tail"))?;
         let volume = cluster
             .volume_after_earlier_reads(id)
@@ -67,7 +67,7 @@ impl VolumeView {
 /// Whether this is a writer, and the volume has a head that it has not committed.
 fn has_foreign_head(mount: &Mount, volume: &Volume) -> bool {
     let head = volume.head.datafile;
-    // In this order, because the local copy of a journal is dropped after a later one is committed.
+    // Check the catalog first, because the local copy of a journal is dropped after a later journal is committed.
     let is_sealed_here = mount.store.catalog().get(head).is_some();
     let is_behind = |pusher: Pusher| pusher.status().head.datafile < head;
     !is_sealed_here && mount.pusher().is_some_and(is_behind)

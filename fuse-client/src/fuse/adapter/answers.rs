@@ -45,7 +45,7 @@ impl Adapter {
         {
             Ok(true) => forget_attributes(&self.notifier, file),
             Ok(false) => {}
-            // Opening the file succeeds without it.
+            // The file is opened even if its access time cannot be updated.
             Err(error) => tracing::debug!(%error, "cannot update an access time"),
         }
     }

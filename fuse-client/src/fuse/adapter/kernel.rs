@@ -51,7 +51,8 @@ impl Adapter {
         let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
     }
 
-    /// How long the kernel may cache the names of a directory. Those of snapshots change without its knowledge.
+    /// Returns how long the kernel may cache the names of a directory. The names of snapshots change without the
+    /// kernel's knowledge.
     pub(super) fn name_ttl(&self, directory: INodeNo) -> Duration {
         if ino(directory).is_snapshot_list() {
             Duration::ZERO

@@ -29,7 +29,7 @@ const LATE_MAX: Duration = Duration::from_secs(25);
 /// What the schedule needs besides the filesystem.
 pub(in crate::session) struct SnapshotKeeper {
     cluster: Arc<dyn Cluster>,
-    /// Since when a snapshot is due that is not made yet, and why the last attempt has failed.
+    /// The time since which a snapshot is due but not made, and why the last attempt has failed.
     due: Mutex<Option<(Instant, String)>>,
 }
 
@@ -86,7 +86,7 @@ impl Mount {
         let rule = namespace.keep_rule()?;
         let snapshots = filesystem.snapshots()?;
         if is_due(&rule, &snapshots, created, Time::now()) && namespace.changed_since_snapshot()? {
-            // Before the attempt, because it may hang.
+            // Note this before the attempt, because the attempt may hang.
             self.keeper.note_due(None);
             create_named_by_time(filesystem, "", true)?;
         }
@@ -131,13 +131,13 @@ impl Mount {
             let name = String::from_utf8_lossy(&oldest.name);
             tracing::warn!(snapshot = %name, "the volume is nearly full: its oldest scheduled snapshot is removed");
             self.filesystem.prune_snapshots(Time::now(), &|| false)?;
-            // Its data can be released now.
+            // The data of the removed snapshot can be released now.
             self.store.ask_for_room();
         }
         Ok(())
     }
 
-    /// Returns the snapshots that have no hold and no reader on any machine; none if metad does not answer.
+    /// Returns the snapshots that have no hold and no reader on any machine. Returns none if metad does not answer.
     fn unused<'a>(
         &self,
         snapshots: Vec<&'a SnapshotInfo>,

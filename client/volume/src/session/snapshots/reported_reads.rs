@@ -6,7 +6,8 @@ use qsfs_zstor::id::VolumeId;
 use std::collections::BTreeSet;
 
 const PREFIX: &str = "read-snapshot-";
-/// Most snapshots in a report, which must stay below 64 KiB. The oldest ones are named, because they are removed first.
+/// The most snapshots in a report, which must stay below 64 KiB. The report lists the oldest snapshots, because they
+/// are removed first.
 const SNAPSHOTS_MAX: usize = 512;
 
 /// The entries for the report of a mount that reads the snapshots with these numbers.
