@@ -3,21 +3,23 @@
 use crate::binary::Binary;
 use crate::process;
 use nix::sys::signal::Signal;
-use std::collections::BTreeSet;
+use parking_lot::Mutex;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::Duration;
 use tempfile::TempDir;
 
 /// Time limit for the first output of a daemon.
 const FIRST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum number of attempts to get an address that was not used before.
-const ADDRESSES_MAX: usize = 1_000;
+/// Ports for daemons. Linux assigns ports from 32768 upwards by itself, so no connection takes one of these meanwhile.
+/// The default ports of `qsfs` are outside this range too.
+const TEST_PORTS: Range<u16> = 11_000..17_000;
 
 /// A temporary directory with running daemons.
 pub struct Daemons {
@@ -204,20 +206,36 @@ impl Drop for Daemons {
     }
 }
 
-/// Returns a free loopback address that no other test of this process has received.
+/// Returns a free loopback address that no other running test has received, in this process or in another one.
 ///
 /// # Panics
 /// If there is none.
 pub fn free_address() -> String {
-    // A daemon binds its address some time after it was chosen. Until then, the system could return it again.
-    static GIVEN: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
-    for _ in 0..ADDRESSES_MAX {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let address = listener.local_addr().expect("it is bound");
-        let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
-        if given.insert(address) {
+    // A daemon binds its address some time after it was chosen, and again after each restart. The UDP port with the
+    // same number marks the address as taken until this process ends.
+    static CLAIMS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    for port in TEST_PORTS {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        if let Ok(claim) = UdpSocket::bind(address)
+            && TcpListener::bind(address).is_ok()
+        {
+            CLAIMS.lock().push(claim);
             return address.to_string();
         }
     }
-    panic!("no port is free that was not given before");
+    panic!("all ports in {TEST_PORTS:?} are taken");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_stays_claimed_and_can_be_bound() {
+        let address = free_address();
+        assert_ne!(free_address(), address);
+        // This is how another process would find out.
+        assert!(UdpSocket::bind(&address).is_err());
+        assert!(TcpListener::bind(&address).is_ok());
+    }
 }
