@@ -53,7 +53,7 @@ failover *ARGS:
 # Run three tests for longer than `just test` does, MINUTES each: a mounted volume, simulated metadata nodes, and real ones under faults
 soak MINUTES="10":
     just soak-volume --seconds $(({{MINUTES}} * 60))
-    QSFS_SIM_SECONDS=$(({{MINUTES}} * 60)) cargo test -p qsfs-jepsen-tests --test simulation fresh_seeds -- --nocapture
+    QSFS_SIM_SECONDS=$(({{MINUTES}} * 60)) cargo test -p qsfs-jepsen-tests --test simulation fresh_seeds -- --ignored --nocapture
     just jepsen --seconds $(({{MINUTES}} * 60))
 
 # Simulate a metadata cluster under faults from a seed, such as `just sim 7 --faults partition,crash --trace`

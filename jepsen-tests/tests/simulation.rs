@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Seeds that always run, including those that once found a bug.
-const FIXED: [u64; 23] = [
+const FIXED: [u64; 25] = [
     1,
     2,
     3,
@@ -21,6 +21,8 @@ const FIXED: [u64; 23] = [
     10,
     11,
     12,
+    13,
+    14,
     21,
     37,
     107,
@@ -102,6 +104,7 @@ fn fixed_seeds_cause_no_violation() {
 }
 
 #[test]
+#[ignore = "its seeds come from the clock, so it could fail any commit; `just soak` runs it"]
 fn fresh_seeds_cause_no_violation() {
     let told = std::env::var("QSFS_SIM_SECONDS").ok();
     let span = told.map_or(FRESH, |text| Duration::from_secs(text.parse().unwrap()));

@@ -24,7 +24,7 @@ impl BackgroundReader {
     pub(super) fn start(machine: &'static str, root: PathBuf, history: StateHistory) -> Self {
         let (sender, stop) = mpsc::channel();
         let thread = thread::spawn(move || {
-            let mut places = Steps::new(rand::random());
+            let mut places = Steps::new(crc32fast::hash(machine.as_bytes()).into());
             let mut kept_open = None;
             for pauses in 0.. {
                 if stop.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout) {
