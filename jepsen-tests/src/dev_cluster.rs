@@ -2,6 +2,7 @@
 
 use crate::binary::{Binary, CommandOutput};
 use crate::process;
+use crate::requirements::{is_installed, is_set, skip};
 use crate::wait::{holds, wait_for, wait_within};
 use nix::sys::signal::Signal;
 use qsfs_proto::status::{Status, VolumeStatus};
@@ -49,21 +50,17 @@ pub struct DevCluster {
 /// # Panics
 /// If they cannot run, but `CI` or `QSFS_REQUIRE_FUSE` is set.
 pub fn skip_reason() -> Option<String> {
-    let missing = match File::options().read(true).write(true).open("/dev/fuse") {
-        Ok(_) => None,
-        Err(error) => Some(format!("/dev/fuse cannot be opened: {error}")),
+    let reason = match File::options().read(true).write(true).open("/dev/fuse") {
+        Err(error) => format!("/dev/fuse cannot be opened: {error}"),
+        Ok(_) if nix::unistd::geteuid().is_root() || is_installed("fusermount3") => return None,
+        Ok(_) => "this machine lacks fusermount3".to_owned(),
     };
-    let required = ["QSFS_REQUIRE_FUSE", "CI"]
-        .iter()
-        .any(|name| std::env::var(name).is_ok_and(|value| !value.is_empty() && value != "0"));
-    match missing {
-        Some(reason) if required => panic!("this run requires FUSE, and {reason}"),
-        Some(reason) => {
-            println!("skipped: {reason}");
-            Some(reason)
-        }
-        None => None,
-    }
+    assert!(
+        !is_set("QSFS_REQUIRE_FUSE"),
+        "this run requires FUSE, and {reason}"
+    );
+    skip(&reason);
+    Some(reason)
 }
 
 impl DevCluster {

@@ -38,8 +38,6 @@ fn has_tun_devices() -> bool {
     let Err(error) = opened else {
         return true;
     };
-    let why = format!("/dev/net/tun cannot be opened: {error}");
-    assert!(std::env::var_os("CI").is_none(), "{why}");
-    println!("skipped: {why}");
+    crate::requirements::skip(&format!("/dev/net/tun cannot be opened: {error}"));
     false
 }

@@ -13,6 +13,7 @@
 //! - [`dev_cluster`]: a `qsfs dev` cluster that is removed with its test
 //! - [`daemons`]: daemons that a test starts one by one, removed in the same way
 //! - [`wait`]: waits for a condition instead of sleeping
+//! - [`requirements`]: skips what a machine cannot run, and says so
 //! - [`tree`]: creates and compares directory trees
 //! - [`crash_consistency`]: checks what a crash left of a sequence of operations
 //! - [`sim`]: a metad cluster in virtual time, reproducible from a seed
@@ -31,6 +32,7 @@ pub mod lab;
 pub mod losses;
 pub mod metad;
 pub mod process;
+pub mod requirements;
 pub mod sim;
 pub mod soak;
 pub mod tree;

@@ -6,6 +6,7 @@
 //! --pdeathsig` kills `unshare`.
 
 use crate::binary::run_within;
+use crate::requirements::{SKIPPED, is_installed, show, skip};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -28,11 +29,9 @@ pub fn obstacle() -> Option<String> {
     if !nix::unistd::geteuid().is_root() {
         return Some("network namespaces and mounts need root".into());
     }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = |tool: &str| std::env::split_paths(&path).any(|dir| dir.join(tool).is_file());
     let missing: Vec<_> = TOOLS
         .iter()
-        .filter(|(tool, _)| !found(tool))
+        .filter(|(tool, _)| !is_installed(tool))
         .map(|(tool, package)| format!("{tool} (package {package})"))
         .collect();
     if !missing.is_empty() {
@@ -127,8 +126,7 @@ pub fn is_inside(test: &str) -> bool {
         return true;
     }
     if let Some(why) = obstacle() {
-        assert!(std::env::var_os("CI").is_none(), "{why}");
-        println!("skipped: {why}");
+        skip(&why);
         return false;
     }
     // Temporary files are created here, because a killed test does not delete them.
@@ -150,7 +148,13 @@ pub fn is_inside(test: &str) -> bool {
         ended.stdout,
         ended.stderr
     );
-    // Shown with `--nocapture`.
-    print!("{}", ended.stderr);
+    for line in ended.stderr.lines() {
+        if line.starts_with(SKIPPED) {
+            show(line);
+        } else {
+            // Shown with `--nocapture`.
+            println!("{line}");
+        }
+    }
     false
 }

@@ -1,6 +1,7 @@
 //! A mount in use: memory-mapped writes are synced, and the mount is not unmounted while a program uses it.
 
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
 use std::fs;
@@ -74,7 +75,7 @@ impl Drop for RunningProgram {
 
 #[test]
 fn a_mount_in_use_is_synced_whole_and_stays() {
-    if skip_reason().is_some() {
+    if skip_reason().is_some() || !has_programs(&["python3"]) {
         return;
     }
     let small = ["--locations", "1", "--backends", "2", "--policy", "1+1"];
@@ -146,8 +147,7 @@ fn a_running_program_is_not_truncated(cluster: &DevCluster) {
 
 /// When the process of a mount exited, it unmounted whatever was mounted at its mount point by then.
 fn what_is_mounted_next_stays(cluster: &DevCluster) {
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: only root can mount something else");
+    if !is_root_to("mount something else") {
         return;
     }
     cluster.start_again(&["mount"]);

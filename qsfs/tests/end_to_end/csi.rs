@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use orchestrator::{Orchestrator, capability, claim, mebibytes, retried};
 use qsfs_csi::{self as csi, Mode};
 use qsfs_jepsen_tests::process;
+use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::wait::{holds, wait_for};
 use tonic::{Code, Status};
 
@@ -233,6 +234,9 @@ fn rights_are_limited_and_kits_are_renewed() {
 
 #[test]
 fn a_volume_in_use_is_expanded_and_copied() {
+    if !has_programs(&["setfattr", "setfacl"]) {
+        return;
+    }
     let Some(k8s) = Orchestrator::start("a_volume_in_use_is_expanded_and_copied") else {
         return;
     };

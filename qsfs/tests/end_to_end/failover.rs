@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
 use qsfs_jepsen_tests::failover::{ClientMachine, WriterFault, run};
 use qsfs_jepsen_tests::metad::sandbox;
+use qsfs_jepsen_tests::requirements::is_root_to;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
 use std::fs::{self, File};
@@ -161,8 +162,8 @@ fn remote_fsync_replaces_a_member_and_degrades_only_if_it_may() {
 
 #[test]
 fn a_member_whose_disk_is_full_is_replaced() {
-    if !nix::unistd::geteuid().is_root() {
-        return println!("skipped: only root may mount a small disk");
+    if !is_root_to("mount a small disk") {
+        return;
     }
     let Some(cluster) = start() else { return };
     let writer = ClientMachine::mount(&cluster, 1, &["--takeover", "--fsync", "remote"]);

@@ -2,12 +2,12 @@
 
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
 use qsfs_jepsen_tests::failover::ClientMachine;
+use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::Path;
-use std::process::Command;
 
 /// Serves the site from the follower and requests all its pages, while rsync updates them on the writer.
 const SERVE_DURING_UPDATES: &str = r"
@@ -51,8 +51,8 @@ fn start() -> Option<DevCluster> {
 /// Up to a quarter of the requests failed.
 #[test]
 fn a_web_server_on_a_follower_serves_a_site_that_rsync_updates() {
-    if Command::new("rsync").arg("-V").output().is_err() {
-        return println!("skipped: rsync is missing on this machine");
+    if !has_programs(&["python3", "rsync"]) {
+        return;
     }
     let Some(cluster) = start() else { return };
     let follower = ClientMachine::mount(&cluster, 1, &["-o", "ro"]);

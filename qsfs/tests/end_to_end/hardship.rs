@@ -5,6 +5,7 @@ mod limits;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::CommandOutput;
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::requirements::is_root_to;
 use qsfs_jepsen_tests::tree::files_below;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
@@ -362,8 +363,7 @@ fn cache_limit(cluster: &DevCluster) {
 
 /// Fills a real disk, if this test may mount one.
 fn client_disk(cluster: &DevCluster) {
-    if !nix::unistd::geteuid().is_root() {
-        println!("skipped: only root may mount a small disk for the state directory");
+    if !is_root_to("mount a small disk") {
         return;
     }
     let second = SecondVolume::create(cluster, "small", &[]);

@@ -8,6 +8,7 @@ use qsfs_jepsen_tests::binary::CommandOutput;
 use qsfs_jepsen_tests::crash_consistency::{self, CrashHistory, DirectoryModel};
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
 use qsfs_jepsen_tests::failover::ClientMachine;
+use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::tree::{TreeOptions, build, compare, files_below};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
@@ -31,7 +32,8 @@ const CRASH_AFTER: usize = 1_500;
 
 #[test]
 fn a_volume_lives_through_its_accidents() {
-    if skip_reason().is_some() {
+    let programs = ["git", "sqlite3", "setfacl", "getfattr", "chattr"];
+    if skip_reason().is_some() || !has_programs(&programs) {
         return;
     }
     let mut cluster = DevCluster::start(

@@ -4,6 +4,7 @@
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::{COMMAND_DEADLINE, run_within};
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
 use std::fs;
@@ -68,7 +69,7 @@ fn python(script: &str, arguments: &[&str]) -> String {
 
 #[test]
 fn linux_uses_a_mounted_volume_in_every_way() {
-    if skip_reason().is_some() {
+    if skip_reason().is_some() || !has_programs(&["python3"]) {
         return;
     }
     let small = ["--locations", "1", "--backends", "2", "--policy", "1+1"];
@@ -78,14 +79,12 @@ fn linux_uses_a_mounted_volume_in_every_way() {
     );
     names_may_contain_any_bytes(&cluster);
     linked_files_and_birth_times_survive_a_crash(&cluster);
-    if nix::unistd::geteuid().is_root() {
+    if is_root_to("remount and act as other users") && has_programs(&["fusermount3", "pgrep"]) {
         a_remount_changes_read_only_mode(&cluster);
         owners_are_mapped(&cluster);
         only_administrators_see_trusted_attributes(&cluster);
         handles_survive_a_remount(&cluster);
         an_ordinary_user_opens_a_mount_to_others(&cluster);
-    } else {
-        eprintln!("skipped: the rest needs root");
     }
     a_mount_ends_without_its_cluster(&cluster);
 }

@@ -3,6 +3,7 @@
 use crate::filled_cluster::{FilledCluster, assert_has};
 use qsfs_jepsen_tests::binary::tool;
 use qsfs_jepsen_tests::daemons::{Daemons, free_address};
+use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::wait_for;
 use qsfs_proto::api::Mutation;
@@ -12,7 +13,6 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 const ALERTS: &str = include_str!("../../../packaging/monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../packaging/monitoring/dashboard.json");
@@ -20,14 +20,7 @@ const MANUAL: &str = include_str!("../../../docs/monitoring.md");
 
 /// Starts a cluster if these programs are installed. In CI they must be.
 fn start_with(programs: &[&str]) -> Option<FilledCluster> {
-    for program in programs {
-        if Command::new(program).arg("--version").output().is_err() {
-            assert!(std::env::var_os("CI").is_none(), "{program} is missing");
-            eprintln!("skipped: {program} is missing");
-            return None;
-        }
-    }
-    FilledCluster::start()
+    has_programs(programs).then(FilledCluster::start)?
 }
 
 fn curl(test: &FilledCluster, arguments: &[&str]) -> String {
@@ -41,7 +34,7 @@ fn curl(test: &FilledCluster, arguments: &[&str]) -> String {
 
 #[test]
 fn prometheus_loads_the_rules_and_finds_every_metric() {
-    let Some(test) = start_with(&["prometheus", "curl"]) else {
+    let Some(test) = start_with(&["prometheus", "promtool", "curl"]) else {
         return;
     };
     test.check_file();

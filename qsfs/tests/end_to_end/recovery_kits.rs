@@ -4,6 +4,7 @@
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::requirements::is_root_to;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{Daemons, DevCluster, DevOptions, free_address, process, wait_for};
 use std::fs::{self, File};
@@ -248,7 +249,7 @@ fn a_kit_changed_by_an_editor_or_mail_program_still_works() {
 /// pushing.
 #[test]
 fn a_dev_mount_starts_again_after_an_unmount() {
-    if skip_reason().is_some() {
+    if skip_reason().is_some() || !is_root_to("call umount(2)") {
         return;
     }
     let cluster = DevCluster::start(

@@ -1,6 +1,7 @@
 //! Short soak tests of a mounted volume. `just soak` and `just soak-volume` run longer, with other seeds.
 
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
+use qsfs_jepsen_tests::requirements::skip;
 use qsfs_jepsen_tests::soak::mixed::{self, MixedOptions, SoakEvent};
 use qsfs_jepsen_tests::soak::{SMALL_CAPACITY, SoakOptions, run};
 use std::path::PathBuf;
@@ -30,8 +31,7 @@ fn mounts_show_only_true_states_through_commands_failures_and_restores() {
         let Some(missing) = event.missing_requirement() else {
             return true;
         };
-        assert!(std::env::var_os("CI").is_none(), "{event} needs {missing}");
-        println!("skipped: the event {event} needs {missing}");
+        skip(&format!("the event {event} needs {missing}"));
         false
     });
     let report = mixed::run(&MixedOptions {

@@ -4,6 +4,7 @@ mod import;
 mod kills;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use qsfs_jepsen_tests::requirements::skip;
 use qsfs_jepsen_tests::{Daemons, process, wait_for};
 use qsfs_zdb::client::{ClientConfig, ClientTls, Password, ZdbClient};
 use std::fs;
@@ -484,7 +485,7 @@ fn a_filesystem_without_a_size_is_not_full() {
         .args(["-t", "tmpfs", "-o", "size=0", "tmpfs", &data])
         .status();
     if !mounted.is_ok_and(|status| status.success()) {
-        eprintln!("skipped: only root can mount a filesystem");
+        skip("only root can mount a filesystem");
         return;
     }
     let address = serve(&mut daemons, "zdb", &[]);

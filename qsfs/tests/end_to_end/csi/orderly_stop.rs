@@ -5,6 +5,7 @@ use super::{WRITER, signal_mount};
 use crate::filled_cluster::assert_has;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::process;
+use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::wait::{holds, wait_for};
 
 /// Starts with the volume `a` at `~/pod` on `n1`.
@@ -154,6 +155,9 @@ fn what_a_node_has_kept_is_pushed_or_becomes_a_finding() {
 /// NodeUnstageVolume answered OK after ten minutes, and nothing ever pushed the data.
 #[test]
 fn no_call_succeeds_while_changes_cannot_be_pushed() {
+    if !has_programs(&["curl", "promtool"]) {
+        return;
+    }
     let Some(mut k8s) = start("no_call_succeeds_while_changes_cannot_be_pushed") else {
         return;
     };

@@ -2,6 +2,7 @@
 
 use super::*;
 use nix::sys::statvfs::statvfs;
+use qsfs_jepsen_tests::requirements::has_programs;
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::symlink;
 use std::thread::{self, JoinHandle};
@@ -30,8 +31,7 @@ fn a_full_disk_blocks_no_reader_and_writes_resume_with_free_space() {
     if skip_reason().is_some() {
         return;
     }
-    if !nix::unistd::geteuid().is_root() {
-        println!("skipped: only root may mount a small disk for the state directory");
+    if !is_root_to("mount a small disk") {
         return;
     }
     let mut cluster = start("2GiB");
@@ -128,8 +128,7 @@ fn a_disk_is_used_again_after_failed_syncs() {
     if skip_reason().is_some() {
         return;
     }
-    if !nix::unistd::geteuid().is_root() {
-        println!("skipped: only root may mount a small disk for the state directory");
+    if !is_root_to("mount a small disk") || !has_programs(&["mkfs.ext4", "fstrim"]) {
         return;
     }
     let mut cluster = start("2GiB");

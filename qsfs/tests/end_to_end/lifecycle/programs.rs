@@ -3,19 +3,12 @@
 
 use qsfs_jepsen_tests::DevCluster;
 use qsfs_jepsen_tests::dev_cluster::shell;
+use qsfs_jepsen_tests::requirements::is_root_to;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
-
-fn is_root(what: &str) -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("   skipped: only root {what}");
-    }
-    root
-}
 
 /// Permissions, flags and contents that these steps leave.
 pub(super) fn picture(mount: &Path) -> String {
@@ -72,7 +65,7 @@ user::rwx user:65534:rwx group::rwx mask::rwx other::---
 
 /// Backups failed on `/var/log/journal`, which has ACLs on every Debian system.
 pub(super) fn acls(cluster: &DevCluster) {
-    if is_root("gives files away") {
+    if is_root_to("give files away") {
         assert_eq!(shell(cluster.mount(), ACLS), ACLS_ON_EXT4);
     } else {
         shell(cluster.mount(), "mkdir acls && setfacl -m u:1:rx acls");
@@ -81,7 +74,7 @@ pub(super) fn acls(cluster: &DevCluster) {
 
 /// Mounts an overlay with its upper layer on the volume, as container engines do.
 pub(super) fn overlay(cluster: &DevCluster) {
-    if !is_root("mounts an overlay") {
+    if !is_root_to("mount an overlay") {
         return;
     }
     let output = shell(
@@ -113,7 +106,7 @@ fn refused<T>(what: &str, outcome: io::Result<T>) {
 /// `chattr +i` and `+a` also apply to root and to descriptors that were opened before. (On ext4, an old
 /// descriptor can still overwrite a file that has become append-only.)
 pub(super) fn flags(cluster: &DevCluster) {
-    if !is_root("protects files") {
+    if !is_root_to("protect files") {
         shell(cluster.mount(), "mkdir flags");
         return;
     }

@@ -7,6 +7,7 @@ use qsfs_fuse_client::namespace::{Ino, Time};
 use qsfs_fuse_client::run::{MountOptions, run_unmounted};
 use qsfs_fuse_client::session::Session;
 use qsfs_jepsen_tests::dev_cluster::shell;
+use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for};
 use serde_json::Value;
@@ -133,7 +134,7 @@ fn snapshots_give_no_privileges_and_take_no_names_away() {
         )
     };
     shell(root, &format!("mkdir new && {}", copy("new")));
-    if nix::unistd::geteuid().is_root() {
+    if is_root_to("act as other users") && has_programs(&["setfacl"]) {
         check_privileges(&cluster);
     }
     cluster.on_mount(&["snapshot", "create"], &["named"]).ok();
