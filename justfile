@@ -6,6 +6,14 @@ check:
 test:
     cargo test --workspace
 
+# Run the tests as CI does: each in its own process, with a time limit. Needs cargo-nextest; ARGS select tests by name
+nextest *ARGS:
+    .ci/test {{ARGS}}
+
+# Look for known vulnerabilities in the dependencies; needs cargo-deny and the internet
+audit:
+    cargo deny check advisories
+
 # Run the benchmarks, and update the table in docs/reference/benchmarks.md
 bench *ARGS:
     cargo bench -p qsfs --bench whole -- {{ARGS}} --write "{{justfile_directory()}}/docs/reference/benchmarks.md"
