@@ -1,5 +1,7 @@
 //! Runs the `qsfs` binary like a user or a script, always with a deadline.
 
+use crate::wait::{wait_for, wait_for_success};
+use qsfs_proto::status::Status;
 use std::ffi::OsStr;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -139,6 +141,35 @@ impl Binary {
         command.args(arguments);
         run_within(&mut command, COMMAND_DEADLINE)
     }
+
+    /// Runs `qsfs status --json`, and parses its output.
+    pub fn status(&self) -> Result<Status, String> {
+        let output = self.run(["status", "--json"]);
+        serde_json::from_str(&output.stdout)
+            .map_err(|error| format!("no status ({error}): {output:?}"))
+    }
+
+    /// Waits for a status that meets the condition, and returns it.
+    #[track_caller]
+    pub fn wait_status(&self, what: &str, condition: impl Fn(&Status) -> bool) -> Status {
+        wait_for(what, || match self.status()? {
+            status if condition(&status) => Ok(status),
+            status => Err(format!("{status:?}")),
+        })
+    }
+
+    /// Waits until the metadata nodes have a leader that answers.
+    #[track_caller]
+    pub fn wait_for_leader(&self) {
+        wait_for_success("a leader", || self.run(["token", "list"]));
+    }
+
+    /// Creates a join token for this role, as soon as there is a leader.
+    #[track_caller]
+    pub fn create_token(&self, role: &str) -> String {
+        let output = wait_for_success("a token", || self.run(["token", "create", "--role", role]));
+        output.stdout.trim().to_owned()
+    }
 }
 
 /// Runs a command and captures its output. Kills it at the deadline.
@@ -185,6 +216,14 @@ pub fn tool(dir: &Path, program: &str, arguments: &[&str]) -> CommandOutput {
         .current_dir(dir)
         .stdin(Stdio::null());
     run_within(&mut command, COMMAND_DEADLINE)
+}
+
+/// Splits a command line at white space, and replaces `~` with `base`.
+pub(crate) fn words(line: &str, base: &Path) -> Vec<String> {
+    let base = base.to_string_lossy();
+    line.split_whitespace()
+        .map(|word| word.replace('~', &base))
+        .collect()
 }
 
 fn code(status: ExitStatus) -> i32 {

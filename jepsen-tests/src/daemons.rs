@@ -106,23 +106,76 @@ impl Daemons {
     /// If the bootstrap does not complete in time.
     pub fn bootstrap(&mut self, name: &str, more: &[&str]) -> (String, Vec<String>, Binary) {
         let address = free_address();
-        let (data, file) = (self.path(name), self.path(&format!("{name}.toml")));
-        let usual = [
-            "--cluster",
-            &file,
-            "metad",
-            "bootstrap",
-            "--name",
+        let file = self.path(&format!("{name}.toml"));
+        let command = ["--cluster", &file, "metad", "bootstrap"];
+        let data = self.path(name);
+        let place = place(name, "ams", &address, &data);
+        let printed = self.start_and_hear(
             name,
-            "--location",
-            "ams",
-            "--listen",
-            &address,
-            "--data",
-            &data,
-        ];
-        let printed = self.start_and_hear(name, &[&usual, more].concat(), "cluster file: ");
+            &[&command[..], &place, more].concat(),
+            "cluster file: ",
+        );
         (address, printed, self.binary.with_cluster(file))
+    }
+
+    /// Starts a metad that joins the cluster of the token, and returns its address.
+    pub fn join_metad(&mut self, name: &str, location: &str, token: &str) -> String {
+        self.join("metad", name, location, token, &[])
+    }
+
+    /// Starts an agent that joins the cluster of the token, and returns its address. Each of its [disks](Self::disk)
+    /// is a backend of 1 GiB.
+    pub fn join_agent(
+        &mut self,
+        name: &str,
+        location: &str,
+        token: &str,
+        disks: u32,
+        more: &[&str],
+    ) -> String {
+        let backend = |number| format!("{}=1GiB", self.disk(name, number).display());
+        let backends: Vec<_> = (1..=disks).map(backend).collect();
+        let mut options = more.to_vec();
+        options.extend(backends.iter().flat_map(|backend| ["--backend", backend]));
+        self.join("agent", name, location, token, &options)
+    }
+
+    fn join(
+        &mut self,
+        role: &str,
+        name: &str,
+        location: &str,
+        token: &str,
+        more: &[&str],
+    ) -> String {
+        let address = free_address();
+        let data = self.path(name);
+        let place = place(name, location, &address, &data);
+        self.start(name, &[&[role, "join", token][..], &place, more].concat());
+        address
+    }
+
+    /// The directory of a backend that [`Self::join_agent`] creates. Numbers begin with 1.
+    pub fn disk(&self, agent: &str, number: u32) -> PathBuf {
+        self.base().join(format!("{agent}-disk{number}"))
+    }
+
+    /// Starts a `metad` or an `agent` again, on the data directory of this name.
+    pub fn serve(&mut self, role: &str, name: &str, more: &[&str]) {
+        let data = self.path(name);
+        self.start(name, &[&[role, "serve", "--data", &data], more].concat());
+    }
+
+    /// Starts a standalone 0-db on the directory `data`, and returns its address.
+    ///
+    /// # Panics
+    /// If it is not ready in time.
+    pub fn serve_zdb(&mut self, name: &str, data: &str, more: &[&str]) -> String {
+        const READY: &str = "ready on ";
+        let data = self.path(data);
+        let serve = ["zdb", "serve", "--data", &data, "--listen", "127.0.0.1:0"];
+        let printed = self.start_and_hear(name, &[&serve, more].concat(), READY);
+        printed.last().expect("the last line was awaited")[READY.len()..].to_owned()
     }
 
     fn spawn(&mut self, name: &str, arguments: &[&str], output: Stdio) -> &mut Child {
@@ -166,6 +219,21 @@ impl Daemons {
         self.wait_end(name)
     }
 
+    /// Kills a daemon with SIGKILL.
+    ///
+    /// # Panics
+    /// If no such daemon was started, or if it had exited before.
+    #[track_caller]
+    pub fn kill(&mut self, name: &str) {
+        process::signal(self.pid(name), Signal::SIGKILL);
+        assert_eq!(
+            self.wait_end(name),
+            None,
+            "{name} had exited: {}",
+            self.log(name)
+        );
+    }
+
     /// Waits until a daemon exits, and returns its exit code; `None` if a signal ended it.
     ///
     /// # Panics
@@ -204,6 +272,35 @@ impl Drop for Daemons {
             process::unmount_lazily(&entry.path());
         }
     }
+}
+
+/// The options that tell a new daemon its name, its location, its address and its data directory.
+pub fn place<'a>(
+    name: &'a str,
+    location: &'a str,
+    address: &'a str,
+    data: &'a str,
+) -> [&'a str; 8] {
+    [
+        "--name",
+        name,
+        "--location",
+        location,
+        "--listen",
+        address,
+        "--data",
+        data,
+    ]
+}
+
+/// The join tokens for this role among the lines that a command has printed.
+pub fn printed_tokens(lines: impl IntoIterator<Item = impl AsRef<str>>, role: &str) -> Vec<String> {
+    let prefix = format!("{role} ");
+    let token = |line: &str| line.strip_prefix(&prefix).map(str::to_owned);
+    lines
+        .into_iter()
+        .filter_map(|line| token(line.as_ref()))
+        .collect()
 }
 
 /// Returns a free loopback address that no other running test has received, in this process or in another one.

@@ -3,7 +3,7 @@
 use crate::binary::{Binary, CommandOutput};
 use crate::process;
 use crate::requirements::{is_installed, is_set, skip};
-use crate::wait::{holds, wait_for, wait_within};
+use crate::wait::{holds, wait_for, wait_for_success, wait_within};
 use nix::sys::signal::Signal;
 use qsfs_proto::status::{Status, VolumeStatus};
 use std::fs::{self, File};
@@ -187,6 +187,16 @@ impl DevCluster {
         self.binary.run(arguments)
     }
 
+    /// The words of a command line, in which `~` stands for [`Self::base`].
+    pub fn words(&self, line: &str) -> Vec<String> {
+        crate::binary::words(line, self.base())
+    }
+
+    /// Runs a command line of `qsfs`, in which `~` stands for [`Self::base`].
+    pub fn run(&self, line: &str) -> CommandOutput {
+        self.binary.run(self.words(line))
+    }
+
     /// Runs `qsfs dev VERB … --data-dir D`, which must succeed.
     pub fn dev(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = self.binary.command();
@@ -220,10 +230,7 @@ impl DevCluster {
 
     /// Repeats `qsfs sync MOUNT` until it succeeds: backends that have just returned may not accept shards yet.
     pub fn sync_in_full(&self) {
-        wait_for("a sync at full policy", || {
-            let output = self.on_mount(&["sync"], &[]);
-            holds(output.code == 0, output.stderr)
-        });
+        wait_for_success("a sync at full policy", || self.on_mount(&["sync"], &[]));
     }
 
     /// `qsfs sync MOUNT --allow-degraded`, which must succeed.
@@ -250,19 +257,7 @@ impl DevCluster {
 
     /// `qsfs status --json`, parsed.
     pub fn status(&self) -> Result<Status, String> {
-        let output = self.binary.run(["status", "--json"]);
-        if output.code != 0 && output.stdout.is_empty() {
-            return Err(format!(
-                "status ended with {}: {}",
-                output.code, output.stderr
-            ));
-        }
-        serde_json::from_str(&output.stdout).map_err(|error| {
-            format!(
-                "status is not the JSON of the contract: {error}: {}",
-                output.stdout
-            )
-        })
+        self.binary.status()
     }
 
     /// The volume `dev` in the status.

@@ -41,7 +41,7 @@ pub mod wait;
 pub use binary::{Binary, CommandOutput};
 pub use daemons::{Daemons, free_address};
 pub use dev_cluster::{DevCluster, DevOptions};
-pub use wait::{wait_for, wait_within};
+pub use wait::{wait_for, wait_for_success, wait_within};
 
 // Former names, kept for programs that use them.
 #[doc(hidden)]

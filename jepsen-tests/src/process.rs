@@ -1,6 +1,7 @@
 //! Finds processes by the pid files of a dev directory. A pid is valid only if the command line of that process
 //! contains the directory.
 
+use crate::wait::{holds, wait_for};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs;
@@ -22,6 +23,14 @@ pub fn is_alive(pid: i32) -> bool {
         stat.rsplit_once(')')
             .is_some_and(|(_, rest)| !rest.trim_start().starts_with('Z'))
     })
+}
+
+/// Waits until a process has ended.
+#[track_caller]
+pub fn wait_until_ended(pid: i32) {
+    wait_for(&format!("process {pid} to end"), || {
+        holds(!is_alive(pid), "it runs")
+    });
 }
 
 /// Sends a signal. Does nothing if the process has exited.

@@ -1,5 +1,6 @@
 //! Waits for a condition with a deadline, so that no test depends on a fixed sleep.
 
+use crate::binary::CommandOutput;
 use std::fmt::Display;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -11,24 +12,44 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Calls `look` until it returns `Ok`. Panics with its last error after [`PATIENCE`].
+#[track_caller]
 pub fn wait_for<T, E: Display>(what: &str, look: impl FnMut() -> Result<T, E>) -> T {
     wait_within(PATIENCE, what, look)
 }
 
 /// Calls `look` until it returns `Ok`. Panics with its last error after `patience`.
+#[track_caller]
 pub fn wait_within<T, E: Display>(
     patience: Duration,
     what: &str,
-    mut look: impl FnMut() -> Result<T, E>,
+    look: impl FnMut() -> Result<T, E>,
 ) -> T {
+    match poll(patience, POLL_INTERVAL, look) {
+        Ok(found) => found,
+        Err(complaint) => panic!("waited {patience:?} for {what}; last seen: {complaint}"),
+    }
+}
+
+/// Repeats a command until it succeeds, and returns its output. Panics with its last output after [`PATIENCE`].
+#[track_caller]
+pub fn wait_for_success(what: &str, mut run: impl FnMut() -> CommandOutput) -> CommandOutput {
+    wait_for(what, || match run() {
+        output if output.code == 0 => Ok(output),
+        output => Err(output.stdout + &output.stderr),
+    })
+}
+
+/// Calls `look` at every `interval` until it returns `Ok`. Returns its last error after `patience`.
+pub fn poll<T, E>(
+    patience: Duration,
+    interval: Duration,
+    mut look: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
     let deadline = Instant::now() + patience;
     loop {
         match look() {
-            Ok(found) => return found,
-            Err(complaint) if Instant::now() >= deadline => {
-                panic!("waited {patience:?} for {what}; last seen: {complaint}")
-            }
-            Err(_) => sleep(POLL_INTERVAL),
+            Err(_) if Instant::now() < deadline => sleep(interval),
+            outcome => return outcome,
         }
     }
 }

@@ -48,7 +48,9 @@ impl ClientMachine {
         };
         wait_for("a client to mount", || {
             assert!(!client.has_ended(), "client {number} has ended");
-            holds(client.state.join("control.sock").exists(), "not mounted")
+            let is_ready =
+                client.state.join("control.sock").exists() && process::is_mounted(&client.dir);
+            holds(is_ready, "not mounted")
         });
         client
     }

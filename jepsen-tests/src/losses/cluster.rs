@@ -69,9 +69,7 @@ impl ThreeLocations {
 
     /// The words of a command line, with `~` replaced.
     pub fn words(&self, line: &str) -> Vec<String> {
-        line.split_whitespace()
-            .map(|word| word.replace('~', &self.daemons.base().to_string_lossy()))
-            .collect()
+        crate::binary::words(line, self.daemons.base())
     }
 
     /// Runs a command line of `qsfs` as the admin.
@@ -222,10 +220,9 @@ impl ThreeLocations {
             "mount files ~/mnt --kit ~/files.kit --takeover -f --state-dir ~/client",
         );
         wait_for("the mount", || {
-            holds(
-                self.path("client/control.sock").exists(),
-                self.daemons.log("client"),
-            )
+            let is_ready =
+                self.path("client/control.sock").exists() && process::is_mounted(&self.path("mnt"));
+            holds(is_ready, self.daemons.log("client"))
         });
     }
 

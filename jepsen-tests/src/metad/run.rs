@@ -10,6 +10,7 @@ use super::plan::{Fault, FaultKind, FaultStep, Target, plan};
 use super::report::{FaultSeen, RunReport};
 use super::testbed::{Disk, NODES_MAX, Testbed, enter_client};
 use super::workload::{Actor, Workload, insist};
+use crate::wait::poll;
 use anyhow::{Context as _, bail, ensure};
 use qsfs_proto::api::{Applied, BackendAddress, Member, Mutation};
 use qsfs_proto::client::{MetadClient, Timing};
@@ -344,23 +345,19 @@ impl FaultRun {
 
     /// Waits until a write that was invoked from now on has succeeded, and returns its time.
     fn wait_for_write(&self) -> anyhow::Result<u64> {
-        let (from, after_ns) = (self.recorder.events().len(), self.now_ns());
-        let deadline = Instant::now() + HEALED_WITHIN;
-        loop {
-            let written = self
-                .recorder
-                .events()
-                .into_iter()
-                .skip(from)
-                .find(|event| event.kind == Ended::Ok && !event.operation.is_read());
-            if let Some(written) = written {
-                return Ok(written.time.max(after_ns));
-            }
-            if Instant::now() > deadline {
-                bail!("no write succeeded within {HEALED_WITHIN:?} after the end of the fault");
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let from = self.recorder.events().len();
+        let after_ns = self.now_ns();
+        let written = poll(HEALED_WITHIN, Duration::from_millis(50), || {
+            let mut events = self.recorder.events().into_iter().skip(from);
+            let written =
+                events.find(|event| event.kind == Ended::Ok && !event.operation.is_read());
+            written.ok_or_else(|| {
+                anyhow::anyhow!(
+                    "no write succeeded within {HEALED_WITHIN:?} after the end of the fault"
+                )
+            })
+        })?;
+        Ok(written.time.max(after_ns))
     }
 
     /// Current leader, if any.

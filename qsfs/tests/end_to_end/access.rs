@@ -1,6 +1,7 @@
 //! Fenced clients, rotated keys and split recovery kits.
 
 use crate::filled_cluster::{FilledCluster, assert_has};
+use crate::harness::PROGRAM;
 use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_jepsen_tests::binary::tool;
 use qsfs_jepsen_tests::wait::holds;
@@ -157,7 +158,7 @@ fn golden_parts_restore_a_golden_kit_with_a_rotated_key() {
     let joined = home.path().join("joined.kit");
     tool(
         &golden,
-        env!("CARGO_BIN_EXE_qsfs"),
+        PROGRAM,
         &[
             "key",
             "combine",

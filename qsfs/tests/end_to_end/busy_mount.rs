@@ -1,9 +1,9 @@
 //! A mount in use: memory-mapped writes are synced, and the mount is not unmounted while a program uses it.
 
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use crate::harness::dev_cluster;
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
-use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
+use qsfs_jepsen_tests::{DevCluster, process};
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -75,14 +75,12 @@ impl Drop for RunningProgram {
 
 #[test]
 fn a_mount_in_use_is_synced_whole_and_stays() {
-    if skip_reason().is_some() || !has_programs(&["python3"]) {
+    if !has_programs(&["python3"]) {
         return;
     }
-    let small = ["--locations", "1", "--backends", "2", "--policy", "1+1"];
-    let cluster = DevCluster::start(
-        Path::new(env!("CARGO_BIN_EXE_qsfs")),
-        DevOptions::with(&small),
-    );
+    let Some(cluster) = dev_cluster("--locations 1 --backends 2 --policy 1+1") else {
+        return;
+    };
     memory_mapped_writes_are_synced(&cluster);
     a_running_program_is_not_truncated(&cluster);
     a_busy_mount_is_not_unmounted(&cluster);
@@ -156,8 +154,6 @@ fn what_is_mounted_next_stays(cluster: &DevCluster) {
         cluster.base(),
         "umount mnt && mount -t tmpfs next mnt && touch mnt/file",
     );
-    wait_for("the process of the mount to end", || {
-        holds(!process::is_alive(pid), "alive")
-    });
+    process::wait_until_ended(pid);
     shell(cluster.base(), "test -e mnt/file && umount mnt");
 }

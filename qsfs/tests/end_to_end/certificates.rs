@@ -1,13 +1,15 @@
 //! Certificates with a lifetime of seconds: running processes renew theirs, stopped ones return with a
 //! documented command, and expired certificates are refused.
 
+use crate::harness::daemons;
 use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
+use qsfs_jepsen_tests::daemons::printed_tokens;
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, free_address, wait_for};
+use qsfs_jepsen_tests::{Daemons, wait_for, wait_for_success};
+use qsfs_proto::clock::now_ms;
 use serde_json::Value;
 use std::fs;
-use std::path::Path;
 
 /// Lifetime of all certificates. A busy machine can renew in time, for which a third of it is left.
 const LIFETIME: &str = "24s";
@@ -41,14 +43,12 @@ impl Cluster {
     }
 
     fn wait_healthy(&self, what: &str) {
-        wait_for(what, || {
-            let status = self.status()?;
-            let up = status["backends"].as_array().map_or(0, |all| {
-                all.iter()
-                    .filter(|backend| backend["state"] == "up")
-                    .count()
-            });
-            holds(status["quorum"]["healthy"] == 3 && up == 2, &status)
+        self.admin.wait_status(what, |status| {
+            let up = status
+                .backends
+                .iter()
+                .filter(|backend| backend.state == "up");
+            status.quorum.healthy == 3 && up.count() == 2
         });
     }
 
@@ -70,32 +70,9 @@ fn certificate(output: &CommandOutput) -> (u64, u64) {
     )
 }
 
-fn now_ms() -> u64 {
-    let now = std::time::SystemTime::now();
-    let now = now.duration_since(std::time::UNIX_EPOCH).unwrap();
-    u64::try_from(now.as_millis()).unwrap()
-}
-
 fn start() -> Cluster {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
-    let (address, data, file) = (
-        free_address(),
-        daemons.path("m1"),
-        daemons.path("admin.toml"),
-    );
-    let arguments = [
-        "--cluster",
-        &file,
-        "metad",
-        "bootstrap",
-        "--name",
-        "m1",
-        "--location",
-        "ams",
-        "--listen",
-        &address,
-        "--data",
-        &data,
+    let mut daemons = daemons();
+    let settings = [
         "--heartbeat",
         "300ms",
         "--down-after",
@@ -103,51 +80,11 @@ fn start() -> Cluster {
         "--certificate-life",
         LIFETIME,
     ];
-    let output = daemons.start_and_hear("m1", &arguments, "cluster file: ");
-    let tokens = |role: &str| -> Vec<String> {
-        let prefix = format!("{role} ");
-        let of_role = output.iter().filter_map(|line| line.strip_prefix(&prefix));
-        of_role.map(str::to_owned).collect()
-    };
-    for ((name, location), token) in [("m2", "par"), ("m3", "fra")].iter().zip(tokens("metad")) {
-        let (address, data) = (free_address(), daemons.path(name));
-        let arguments = [
-            "metad",
-            "join",
-            &token,
-            "--name",
-            name,
-            "--location",
-            location,
-            "--listen",
-            &address,
-            "--data",
-            &data,
-        ];
-        daemons.start(name, &arguments);
-    }
-    let disks = [1, 2].map(|n| format!("{}=1GiB", daemons.path(&format!("disk{n}"))));
-    let (address, data) = (free_address(), daemons.path("a1"));
-    let token = tokens("agent").remove(0);
-    let arguments = [
-        "agent",
-        "join",
-        &token,
-        "--name",
-        "n1",
-        "--location",
-        "ams",
-        "--listen",
-        &address,
-        "--data",
-        &data,
-        "--backend",
-        &disks[0],
-        "--backend",
-        &disks[1],
-    ];
-    daemons.start("a1", &arguments);
-    let admin = daemons.binary().with_cluster(file);
+    let (_, output, admin) = daemons.bootstrap("m1", &settings);
+    let tokens = printed_tokens(&output, "metad");
+    daemons.join_metad("m2", "par", &tokens[0]);
+    daemons.join_metad("m3", "fra", &tokens[1]);
+    daemons.join_agent("a1", "ams", &printed_tokens(&output, "agent")[0], 2, &[]);
     let cluster = Cluster { daemons, admin };
     cluster.wait_healthy("three voters and two backends");
     cluster
@@ -188,7 +125,8 @@ fn certificates_are_renewed_under_load_and_expired_ones_refused() {
         &token,
     ];
     client.run(join).ok();
-    for file in ["client", "admin"] {
+    // `m1.toml` is the cluster file of the admin.
+    for file in ["client", "m1"] {
         fs::copy(
             cluster.path(&format!("{file}.toml")),
             cluster.path(&format!("{file}-old.toml")),
@@ -234,7 +172,7 @@ fn certificates_are_renewed_under_load_and_expired_ones_refused() {
     }
     assert!(rounds > 3, "{rounds} rounds in {LIFETIMES} lives");
     // Commands renewed the cluster files that they used.
-    for file in ["client", "admin"] {
+    for file in ["client", "m1"] {
         let show = |name: &str| {
             let file = cluster.path(&format!("{name}.toml"));
             let shown =
@@ -301,7 +239,7 @@ fn expired_cluster_files_are_refused(cluster: &Cluster, client_file: &str) {
     late.run(["certificate", "renew", "--token-file", &token])
         .ok();
     late.run(["backend", "list"]).ok();
-    let old = cluster.path("admin-old.toml");
+    let old = cluster.path("m1-old.toml");
     let late = cluster.daemons.binary().with_cluster(&old);
     late.run(["token", "list"])
         .code_is(1)
@@ -327,17 +265,13 @@ fn daemons_return_after_expiry(cluster: &mut Cluster) {
         cluster.status()?;
         holds(ends.iter().all(|ends_ms| now_ms() > *ends_ms), "not yet")
     });
-    let (metad, agent) = (cluster.path("m2"), cluster.path("a1"));
-    cluster
-        .daemons
-        .start("m2", &["metad", "serve", "--data", &metad]);
-    cluster
-        .daemons
-        .start("a1", &["agent", "serve", "--data", &agent]);
+    let agent = cluster.path("a1");
+    cluster.daemons.serve("metad", "m2", &[]);
+    cluster.daemons.serve("agent", "a1", &[]);
     assert_eq!(cluster.daemons.wait_end("a1"), Some(1));
     let output = cluster.daemons.log("a1");
     assert!(
-        output.contains("certificate of agent ams/n1 ended") && output.contains("--token-file"),
+        output.contains("certificate of agent ams/a1 ended") && output.contains("--token-file"),
         "{output}"
     );
     let renew = ["certificate", "renew", "--data", &agent];
@@ -351,9 +285,7 @@ fn daemons_return_after_expiry(cluster: &mut Cluster) {
         .admin
         .run([&renew[..], &["--token-file", &token]].concat())
         .ok();
-    cluster
-        .daemons
-        .start("a1", &["agent", "serve", "--data", &agent]);
+    cluster.daemons.serve("agent", "a1", &[]);
     cluster.wait_healthy("the metad and the agent are back");
     let status = cluster.status().unwrap();
     assert_eq!(
@@ -367,16 +299,15 @@ fn daemons_return_after_expiry(cluster: &mut Cluster) {
 /// lifetime of the previous one.
 #[test]
 fn a_certificate_renewed_by_hand_has_the_configured_lifetime() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let (_, _, admin) = daemons.bootstrap("m1", &[]);
     let data = daemons.path("m1");
     let life_ms = |more: &[&str]| {
         let show = ["certificate", "show", "--json"];
         certificate(&admin.run([&show, more].concat())).1
     };
-    wait_for("the setting to be known to all", || {
-        let output = admin.run(["metad", "settings", "--certificate-life", "30d"]);
-        holds(output.code == 0, output.stderr)
+    wait_for_success("the setting to be known to all", || {
+        admin.run(["metad", "settings", "--certificate-life", "30d"])
     });
     admin.run(["certificate", "renew", "--data", &data]).ok();
     admin

@@ -1,12 +1,13 @@
 //! Elections of the metadata nodes: a leader that one node cannot reach stays, a dead one is replaced.
 
+use crate::harness::daemons;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::Binary;
+use qsfs_jepsen_tests::daemons::{place, printed_tokens};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{Daemons, free_address, process, wait_for};
 use serde_json::Value;
 use std::fs;
-use std::path::Path;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
@@ -91,44 +92,28 @@ fn votes(daemons: &Daemons) -> Vec<Vec<u8>> {
 /// leader was deposed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_others_reach_is_not_deposed() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let mut proxies = vec![
         SwitchableProxy::new().await,
         SwitchableProxy::new().await,
         SwitchableProxy::new().await,
     ];
-    let (data, file) = (daemons.path("m1"), daemons.path("admin.toml"));
-    let place = |proxy: &SwitchableProxy| {
-        let (inside, outside) = (proxy.inside.clone(), proxy.outside.clone());
-        [
-            "--location",
-            "ams",
-            "--listen",
-            &inside,
-            "--advertise",
-            &outside,
-        ]
-        .map(str::to_owned)
-    };
-    let first = place(&proxies[0]);
-    let mut arguments = vec![
-        "--cluster",
-        &file,
-        "metad",
-        "bootstrap",
-        "--name",
-        "m1",
-        "--data",
-        &data,
-    ];
-    arguments.extend(first.iter().map(String::as_str));
-    let output = daemons.start_and_hear("m1", &arguments, "cluster file: ");
-    let tokens = output.iter().filter_map(|line| line.strip_prefix("metad "));
-    for ((name, token), proxy) in ["m2", "m3"].into_iter().zip(tokens).zip(&proxies[1..]) {
-        let (data, own) = (daemons.path(name), place(proxy));
-        let mut arguments = vec!["metad", "join", token, "--name", name, "--data", &data];
-        arguments.extend(own.iter().map(String::as_str));
-        daemons.start(name, &arguments);
+    let file = daemons.path("admin.toml");
+    let mut tokens = Vec::new();
+    for (name, proxy) in ["m1", "m2", "m3"].into_iter().zip(&proxies) {
+        let data = daemons.path(name);
+        let mut options = place(name, "ams", &proxy.inside, &data).to_vec();
+        options.extend(["--advertise", &proxy.outside]);
+        if name == "m1" {
+            let bootstrap = [&["--cluster", &file, "metad", "bootstrap"][..], &options].concat();
+            tokens = printed_tokens(
+                daemons.start_and_hear(name, &bootstrap, "cluster file: "),
+                "metad",
+            );
+        } else {
+            let token = tokens.remove(0);
+            daemons.start(name, &[&["metad", "join", &token][..], &options].concat());
+        }
     }
     let admin = daemons.binary().with_cluster(&file);
     let before = members(&admin, "three voters", are_healthy);

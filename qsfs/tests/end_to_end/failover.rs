@@ -4,30 +4,21 @@
 
 mod writer_changes;
 
+use crate::harness::dev_cluster;
 use clap::ValueEnum;
 use nix::sys::signal::Signal;
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::{ClientMachine, WriterFault, run};
 use qsfs_jepsen_tests::metad::sandbox;
 use qsfs_jepsen_tests::requirements::is_root_to;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
+use qsfs_jepsen_tests::{DevCluster, process, wait_for};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
 
 fn start() -> Option<DevCluster> {
-    let options = DevOptions::with(&[
-        "--push-interval",
-        "15m",
-        "--lease-ttl",
-        "6s",
-        "--lost-after",
-        "10m",
-    ]);
-    skip_reason()
-        .is_none()
-        .then(|| DevCluster::start(Path::new(env!("CARGO_BIN_EXE_qsfs")), options))
+    dev_cluster("--push-interval 15m --lease-ttl 6s --lost-after 10m")
 }
 
 fn write_durably(dir: &Path, name: &str, text: &str) {

@@ -1,10 +1,10 @@
 //! A small dev cluster with a file in its volume, for tests of what operators do to a running cluster.
 
+use crate::harness::dev_cluster;
+use qsfs_jepsen_tests::DevCluster;
 use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
-use qsfs_jepsen_tests::{DevCluster, DevOptions};
+use qsfs_jepsen_tests::dev_cluster::shell;
 use serde_json::Value;
-use std::path::Path;
 
 pub(crate) struct FilledCluster {
     pub(crate) cluster: DevCluster,
@@ -13,14 +13,11 @@ pub(crate) struct FilledCluster {
 impl FilledCluster {
     /// Four agents with one backend each. The volume has a copy of `~/original` as `file`. `None` if mounts are not possible.
     pub(crate) fn start() -> Option<Self> {
-        if skip_reason().is_some() {
-            return None;
-        }
-        let options = "--backends 2 --policy 2+2 --capacity 1G --datafile-size 4M --tombstone-grace 1s --down-after 8s --lost-after 1h";
-        let options = DevOptions::with(&options.split(' ').collect::<Vec<_>>());
-        let filled = Self {
-            cluster: DevCluster::start(Path::new(env!("CARGO_BIN_EXE_qsfs")), options),
-        };
+        let cluster = dev_cluster(
+            "--backends 2 --policy 2+2 --capacity 1G --datafile-size 4M --tombstone-grace 1s --down-after 8s \
+             --lost-after 1h",
+        )?;
+        let filled = Self { cluster };
         filled.cluster.stop_snapshot_schedule();
         filled.shell("head -c 9000001 /dev/urandom > original && cp original mnt/file");
         filled.cluster.sync_in_full();
@@ -29,8 +26,7 @@ impl FilledCluster {
 
     /// Runs a command line of `qsfs`, in which `~` is the directory of the test.
     pub(crate) fn run_as(&self, binary: &Binary, line: &str) -> CommandOutput {
-        let base = self.cluster.base().to_str().unwrap();
-        binary.run(line.split(' ').map(|word| word.replace('~', base)))
+        binary.run(self.cluster.words(line))
     }
 
     /// [`Self::run_as`] the admin.

@@ -1,13 +1,13 @@
 //! Programs on a follower, while the writer replaces and removes their files.
 
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use crate::harness::dev_cluster;
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
+use qsfs_jepsen_tests::{DevCluster, wait_for};
 use std::fs::{self, File};
 use std::io::Read;
-use std::path::Path;
 
 /// Serves the site from the follower and requests all its pages, while rsync updates them on the writer.
 const SERVE_DURING_UPDATES: &str = r"
@@ -40,12 +40,7 @@ while min(seen) < 20:
 ";
 
 fn start() -> Option<DevCluster> {
-    let options =
-        "--backends 2 --policy 2+2 --push-interval 1s --tombstone-grace 3s --lost-after 1h";
-    let options = DevOptions::with(&options.split(' ').collect::<Vec<_>>());
-    skip_reason()
-        .is_none()
-        .then(|| DevCluster::start(Path::new(env!("CARGO_BIN_EXE_qsfs")), options))
+    dev_cluster("--backends 2 --policy 2+2 --push-interval 1s --tombstone-grace 3s --lost-after 1h")
 }
 
 /// Up to a quarter of the requests failed.

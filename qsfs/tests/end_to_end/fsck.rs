@@ -1,7 +1,7 @@
 //! `qsfs fsck`.
 
 use crate::filled_cluster::assert_has;
-use crate::losses::start;
+use crate::harness::three_locations;
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
 use serde_json::Value;
 use std::fs;
@@ -14,7 +14,9 @@ pub(crate) fn unreadable(cluster: &mut ThreeLocations) -> Vec<String> {
 
 #[test]
 fn bad_shards_are_found_and_repaired() {
-    let Some(mut cluster) = start() else { return };
+    let Some(mut cluster) = three_locations() else {
+        return;
+    };
     cluster.run("fsck files").ok();
     cluster.run("fsck nothing").code_is(10);
     cluster.change_files();
@@ -51,7 +53,9 @@ fn bad_shards_are_found_and_repaired() {
 
 #[test]
 fn exactly_the_files_that_cannot_be_read_are_named() {
-    let Some(mut cluster) = start() else { return };
+    let Some(mut cluster) = three_locations() else {
+        return;
+    };
     // All of it fits into one datafile, also before the mount has measured its link.
     cluster.shell(
         "mkdir mnt/d && for n in $(seq 10 49); do head -c 300000 /dev/urandom > mnt/d/$n; done",
@@ -74,7 +78,9 @@ fn exactly_the_files_that_cannot_be_read_are_named() {
 
 #[test]
 fn a_busy_writer_causes_no_false_alarm_in_fsck_or_drill() {
-    let Some(cluster) = start() else { return };
+    let Some(cluster) = three_locations() else {
+        return;
+    };
     let run = |line| cluster.admin.run(cluster.words(line)).ok();
     std::thread::scope(|scope| {
         let checks = scope.spawn(|| {

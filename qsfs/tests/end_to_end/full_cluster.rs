@@ -1,8 +1,8 @@
 //! A cluster whose backends are full.
 
-use qsfs_jepsen_tests::dev_cluster::skip_reason;
+use crate::harness::dev_cluster;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_within};
+use qsfs_jepsen_tests::wait_within;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use std::fs::{self, File};
@@ -32,20 +32,10 @@ fn write(path: &Path, bytes_max: usize) -> usize {
 /// Deleted shards were kept for the whole grace, an hour, also by backends without any space left.
 #[test]
 fn the_space_of_deleted_files_can_soon_be_written_again() {
-    if skip_reason().is_some() {
+    let Some(cluster) = dev_cluster("--capacity 32MiB --datafile-size 4MiB --tombstone-grace 1h")
+    else {
         return;
-    }
-    let cluster = DevCluster::start(
-        Path::new(env!("CARGO_BIN_EXE_qsfs")),
-        DevOptions::with(&[
-            "--capacity",
-            "32MiB",
-            "--datafile-size",
-            "4MiB",
-            "--tombstone-grace",
-            "1h",
-        ]),
-    );
+    };
     cluster.stop_snapshot_schedule();
     let file = cluster.mount().join("file");
     let full = write(&file, usize::MAX);
@@ -66,18 +56,10 @@ fn the_space_of_deleted_files_can_soon_be_written_again() {
 #[test]
 fn a_full_volume_recovers_though_every_datafile_keeps_live_files() {
     const FILE_BYTES: usize = 1 << 20;
-    if skip_reason().is_some() {
+    let Some(cluster) = dev_cluster("--capacity 48MiB --datafile-size 64MiB --push-interval 15m")
+    else {
         return;
-    }
-    let options = DevOptions::with(&[
-        "--capacity",
-        "48MiB",
-        "--datafile-size",
-        "64MiB",
-        "--push-interval",
-        "15m",
-    ]);
-    let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_qsfs")), options);
+    };
     cluster.stop_snapshot_schedule();
     let file = |number: usize| cluster.mount().join(number.to_string());
     let files = (0..1_000)

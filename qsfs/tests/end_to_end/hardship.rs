@@ -2,13 +2,14 @@
 
 mod limits;
 
+use crate::harness::dev_cluster;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::CommandOutput;
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::requirements::is_root_to;
 use qsfs_jepsen_tests::tree::files_below;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
+use qsfs_jepsen_tests::{DevCluster, process, wait_for, wait_for_success};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use std::fs::{self, File};
@@ -22,19 +23,10 @@ const AGENTS: [&str; 4] = [
     "agent-loc2-2",
 ];
 
-fn start(capacity: &str) -> DevCluster {
-    let options = [
-        "--datafile-size",
-        "4MiB",
-        "--push-interval",
-        "10m",
-        "--capacity",
-        capacity,
-    ];
-    DevCluster::start(
-        Path::new(env!("CARGO_BIN_EXE_qsfs")),
-        DevOptions::with(&options),
-    )
+fn start(capacity: &str) -> Option<DevCluster> {
+    dev_cluster(&format!(
+        "--datafile-size 4MiB --push-interval 10m --capacity {capacity}"
+    ))
 }
 
 /// Random bytes, which do not compress.
@@ -103,10 +95,7 @@ impl<'a> SecondVolume<'a> {
 
     /// Waits for a sync at full policy, which fails until all killed agents are back.
     fn sync_in_full(&self) {
-        wait_for("a sync in full", || {
-            let output = self.on(&["sync"], &[]);
-            holds(output.code == 0, output.stderr)
-        });
+        wait_for_success("a sync in full", || self.on(&["sync"], &[]));
     }
 
     fn kill(&self) {
@@ -115,9 +104,7 @@ impl<'a> SecondVolume<'a> {
             .find(|(_, line)| line.contains("mount"))
             .unwrap();
         process::signal(pid, Signal::SIGKILL);
-        wait_for("the mount to be dead", || {
-            holds(!process::is_alive(pid), "alive")
-        });
+        process::wait_until_ended(pid);
     }
 
     /// Unmounts the volume, then the disk of its state directory.
@@ -148,10 +135,9 @@ fn name_of(path: &Path) -> String {
 
 #[test]
 fn damaged_local_files_are_reported() {
-    if skip_reason().is_some() {
+    let Some(mut cluster) = start("2GiB") else {
         return;
-    }
-    let mut cluster = start("2GiB");
+    };
     let second = SecondVolume::create(&cluster, "harmed", &[]);
     second.mount();
     let kept = random_bytes(1, 700_000);
@@ -269,10 +255,9 @@ fn damage_to_pushed(second: &SecondVolume<'_>, kept: &[u8]) {
 
 #[test]
 fn disks_are_full() {
-    if skip_reason().is_some() {
+    let Some(mut cluster) = start("48MiB") else {
         return;
-    }
-    let mut cluster = start("48MiB");
+    };
     eprintln!("-- the cache limit");
     cache_limit(&cluster);
     eprintln!("-- the client's disk");
@@ -438,10 +423,9 @@ fn backends(cluster: &DevCluster) {
 /// An agent that dies during a rebuild delays it, but loses no data.
 #[test]
 fn a_rebuild_completes_after_an_agent_died() {
-    if skip_reason().is_some() {
+    let Some(mut cluster) = start("2GiB") else {
         return;
-    }
-    let mut cluster = start("2GiB");
+    };
     let contents = random_bytes(5, 48 << 20);
     fs::write(cluster.mount().join("large"), &contents).unwrap();
     cluster.sync();

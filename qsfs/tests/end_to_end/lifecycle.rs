@@ -3,15 +3,16 @@
 
 mod programs;
 
+use crate::harness::dev_cluster;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::CommandOutput;
 use qsfs_jepsen_tests::crash_consistency::{self, CrashHistory, DirectoryModel};
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::tree::{TreeOptions, build, compare, files_below};
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
+use qsfs_jepsen_tests::{DevCluster, process, wait_for};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::fs::{self, File};
@@ -33,20 +34,13 @@ const CRASH_AFTER: usize = 1_500;
 #[test]
 fn a_volume_lives_through_its_accidents() {
     let programs = ["git", "sqlite3", "setfacl", "getfattr", "chattr"];
-    if skip_reason().is_some() || !has_programs(&programs) {
+    if !has_programs(&programs) {
         return;
     }
-    let mut cluster = DevCluster::start(
-        Path::new(env!("CARGO_BIN_EXE_qsfs")),
-        DevOptions::with(&[
-            "--datafile-size",
-            "4MiB",
-            "--push-interval",
-            "5s",
-            "--capacity",
-            "2GiB",
-        ]),
-    );
+    let Some(mut cluster) = dev_cluster("--datafile-size 4MiB --push-interval 5s --capacity 2GiB")
+    else {
+        return;
+    };
     let tree = cluster.scratch("tree");
     step("real input", || real_input(&cluster, &tree));
     step("real programs", || real_programs(&cluster));
@@ -408,9 +402,7 @@ fn mount_dies(cluster: &DevCluster) {
         }
     }
     killer.join().unwrap();
-    wait_for("the mount to be dead", || {
-        holds(!process::is_alive(pid), "alive")
-    });
+    process::wait_until_ended(pid);
     cluster.start_again(&["mount"]);
     let observed = DirectoryModel::read(&dir).unwrap();
     match crash_consistency::check(&history, &observed) {

@@ -1,8 +1,7 @@
 //! The limits of a mount's link. An upload limit also stands in for a slow link here.
 
-use qsfs_jepsen_tests::dev_cluster::skip_reason;
+use crate::harness::dev_cluster;
 use qsfs_jepsen_tests::tree::files_below;
-use qsfs_jepsen_tests::{DevCluster, DevOptions};
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -18,11 +17,9 @@ const MIB: u64 = 1 << 20;
 /// `cp` of more than the cache holds ended with ENOSPC on a slow link, although the push went on.
 #[test]
 fn a_writer_that_is_faster_than_its_link_slows_down_and_stays_within_its_limits() {
-    if skip_reason().is_some() {
+    let Some(mut cluster) = dev_cluster("--no-push") else {
         return;
-    }
-    let binary = Path::new(env!("CARGO_BIN_EXE_qsfs"));
-    let mut cluster = DevCluster::start(binary, DevOptions::with(&["--no-push"]));
+    };
     let (kit, mount, state) = (
         cluster.base().join("slow.kit"),
         cluster.scratch("slow"),
@@ -84,11 +81,9 @@ fn a_writer_that_is_faster_than_its_link_slows_down_and_stays_within_its_limits(
 /// The journal that `umount` seals makes a checkpoint due. `umount` failed when its push took more than 30 seconds.
 #[test]
 fn umount_waits_for_a_checkpoint_that_is_pushed_slowly() {
-    if skip_reason().is_some() {
+    let Some(mut cluster) = dev_cluster("--no-push") else {
         return;
-    }
-    let binary = Path::new(env!("CARGO_BIN_EXE_qsfs"));
-    let mut cluster = DevCluster::start(binary, DevOptions::with(&["--no-push"]));
+    };
     let (kit, mount, state) = (
         cluster.base().join("links.kit"),
         cluster.scratch("links"),

@@ -1,12 +1,13 @@
 //! Uses of a mounted volume besides reading and writing: remounts, mapped owners, file handles, access for
 //! other users, and shutdown.
 
+use crate::harness::{PROGRAM, dev_cluster};
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::{COMMAND_DEADLINE, run_within};
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
+use qsfs_jepsen_tests::{DevCluster, process, wait_for, wait_for_success};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
@@ -69,14 +70,12 @@ fn python(script: &str, arguments: &[&str]) -> String {
 
 #[test]
 fn linux_uses_a_mounted_volume_in_every_way() {
-    if skip_reason().is_some() || !has_programs(&["python3"]) {
+    if !has_programs(&["python3"]) {
         return;
     }
-    let small = ["--locations", "1", "--backends", "2", "--policy", "1+1"];
-    let cluster = DevCluster::start(
-        Path::new(env!("CARGO_BIN_EXE_qsfs")),
-        DevOptions::with(&small),
-    );
+    let Some(cluster) = dev_cluster("--locations 1 --backends 2 --policy 1+1") else {
+        return;
+    };
     names_may_contain_any_bytes(&cluster);
     linked_files_and_birth_times_survive_a_crash(&cluster);
     if is_root_to("remount and act as other users") && has_programs(&["fusermount3", "pgrep"]) {
@@ -92,7 +91,7 @@ fn linux_uses_a_mounted_volume_in_every_way() {
 fn names_may_contain_any_bytes(cluster: &DevCluster) {
     let line = "name=$(printf 'caf\\351'); mkdir -p \"$name\"; echo x >\"$name/$name\"; \"$QSFS\" info \"$name/$name\"; \
                 \"$QSFS\" info --json \"$name/$name\"; \"$QSFS\" sync \"$name\"";
-    let line = format!("QSFS={}; {line}", env!("CARGO_BIN_EXE_qsfs"));
+    let line = format!("QSFS={PROGRAM}; {line}");
     let output = shell(cluster.mount(), &line);
     assert!(
         output.contains("inode") && output.contains("233"),
@@ -160,7 +159,7 @@ fn linked_files_and_birth_times_survive_a_crash(cluster: &DevCluster) {
 
 /// Remounts with mount(8), which runs mount.fuse3, which runs `qsfs qsfs:dev DIR -o OPTIONS`.
 fn a_remount_changes_read_only_mode(cluster: &DevCluster) {
-    let program = Path::new(env!("CARGO_BIN_EXE_qsfs")).parent().unwrap();
+    let program = Path::new(PROGRAM).parent().unwrap();
     let remount = |how: &str| {
         // mount(8) only searches system directories for helpers.
         let line = format!(
@@ -177,10 +176,7 @@ fn a_remount_changes_read_only_mode(cluster: &DevCluster) {
     let open = fs::File::create(&file).unwrap();
     remount("ro").fails_naming(&["busy", "fuser -vm"]);
     drop(open);
-    wait_for("a remount after the last close", || {
-        let output = remount("ro");
-        holds(output.code == 0, output.stderr)
-    });
+    wait_for_success("a remount after the last close", || remount("ro"));
     let refused = fs::write(&file, b"x").unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::ReadOnlyFilesystem);
     remount("rw").ok();
@@ -305,7 +301,7 @@ fn an_ordinary_user_opens_a_mount_to_others(cluster: &DevCluster) {
     let create = ["volume", "create", "mine", "--policy", "1+1", "--kit", &kit];
     cluster.qsfs(&create).ok();
     fs::copy(cluster.data().join("cluster.toml"), at("cluster.toml")).unwrap();
-    fs::copy(env!("CARGO_BIN_EXE_qsfs"), at("qsfs")).unwrap();
+    fs::copy(PROGRAM, at("qsfs")).unwrap();
     for name in ["mnt", "state"] {
         fs::create_dir(at(name)).unwrap();
     }
@@ -394,10 +390,7 @@ fn a_mount_ends_without_its_cluster(cluster: &DevCluster) {
     assert!(log.contains("pushed by the next mount"), "{log}");
     cluster.start_again(&servers);
     cluster.start_again(&["mount"]);
-    wait_for("metad to lead again", || {
-        let output = cluster.qsfs(&place);
-        holds(output.code == 0, output.stderr)
-    });
+    wait_for_success("metad to lead again", || cluster.qsfs(&place));
     for dir in [&mount, cluster.mount()] {
         assert_eq!(fs::read(dir.join("at-risk")).unwrap(), b"kept");
         cluster.qsfs(&["sync", &text(dir)]).ok();

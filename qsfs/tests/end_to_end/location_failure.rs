@@ -1,10 +1,11 @@
 //! Each location fails and returns, a backend is lost for good, and the dev cluster is stopped, started again
 //! and cleaned up.
 
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use crate::harness::dev_cluster;
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::tree::{TreeOptions, build, compare};
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
+use qsfs_jepsen_tests::{DevCluster, process, wait_for};
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -17,24 +18,10 @@ const TREE: TreeOptions = TreeOptions {
 
 #[test]
 fn data_survives_the_failure_of_a_location() {
-    if skip_reason().is_some() {
+    let options = "--datafile-size 4MiB --push-interval 60s --lost-after 20s --tombstone-grace 1s --capacity 2GiB";
+    let Some(mut cluster) = dev_cluster(options) else {
         return;
-    }
-    let mut cluster = DevCluster::start(
-        Path::new(env!("CARGO_BIN_EXE_qsfs")),
-        DevOptions::with(&[
-            "--datafile-size",
-            "4MiB",
-            "--push-interval",
-            "60s",
-            "--lost-after",
-            "20s",
-            "--tombstone-grace",
-            "1s",
-            "--capacity",
-            "2GiB",
-        ]),
-    );
+    };
     let tree = cluster.scratch("tree");
     build(&tree, 2, TREE).unwrap();
     shell(cluster.base(), "cp -a tree mnt/");

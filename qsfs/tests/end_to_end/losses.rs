@@ -1,16 +1,9 @@
 //! Every loss of a machine or a location, alone and in combinations.
 
-use qsfs_jepsen_tests::dev_cluster::skip_reason;
-use qsfs_jepsen_tests::losses::{Loss, ThreeLocations};
+use crate::harness::three_locations;
+use qsfs_jepsen_tests::losses::Loss;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use std::path::Path;
-
-pub(crate) fn start() -> Option<ThreeLocations> {
-    skip_reason()
-        .is_none()
-        .then(|| ThreeLocations::start(Path::new(env!("CARGO_BIN_EXE_qsfs"))))
-}
 
 fn losses_of(row: &str) -> Vec<Loss> {
     let none = Loss::default;
@@ -45,7 +38,9 @@ fn losses_of(row: &str) -> Vec<Loss> {
 
 #[test]
 fn every_single_loss_is_survived_as_the_manual_says() {
-    let Some(mut cluster) = start() else { return };
+    let Some(mut cluster) = three_locations() else {
+        return;
+    };
     let manual = include_str!("../../../docs/operations.md").lines();
     let rows: Vec<_> = manual
         .skip_while(|line| !line.starts_with("| what is lost |"))
@@ -78,7 +73,9 @@ fn every_single_loss_is_survived_as_the_manual_says() {
 
 #[test]
 fn combinations_within_the_policy_lose_nothing() {
-    let Some(mut cluster) = start() else { return };
+    let Some(mut cluster) = three_locations() else {
+        return;
+    };
     let seeds = std::env::var("QSFS_LOSS_SEEDS").unwrap_or("0..3".into());
     let (first, end) = seeds.split_once("..").unwrap();
     cluster.rehearse(&Loss {

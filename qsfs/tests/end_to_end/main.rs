@@ -21,6 +21,7 @@ mod followers;
 mod fsck;
 mod full_cluster;
 mod hardship;
+mod harness;
 mod lifecycle;
 mod link_limits;
 mod linux_mount;

@@ -1,9 +1,11 @@
 //! A cluster that is set up by hand, one process at a time, and what happens after mistakes.
 
+use crate::harness::daemons;
 use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
+use qsfs_jepsen_tests::daemons::{place, printed_tokens};
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, free_address, process, wait_for};
+use qsfs_jepsen_tests::{Daemons, free_address, process, wait_for, wait_for_success};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -48,12 +50,6 @@ fn bootstrap(daemons: &mut Daemons, name: &str) -> (String, Vec<String>) {
     (address, output)
 }
 
-fn tokens(output: &[String], role: &str) -> Vec<String> {
-    let prefix = format!("{role} ");
-    let of_role = output.iter().filter_map(|line| line.strip_prefix(&prefix));
-    of_role.map(str::to_owned).collect()
-}
-
 #[test]
 fn a_cluster_is_set_up_by_hand() {
     if skip_reason().is_some() {
@@ -77,7 +73,7 @@ fn a_cluster_is_set_up_by_hand() {
 }
 
 fn start() -> Cluster {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let (first, output) = bootstrap(&mut daemons, "m1");
     let file = daemons.base().join("m1.toml");
     assert_eq!(
@@ -88,8 +84,8 @@ fn start() -> Cluster {
         qsfs: daemons.binary().with_cluster(file),
         metads: vec![first],
         agents: Vec::new(),
-        metad_tokens: tokens(&output, "metad"),
-        agent_tokens: tokens(&output, "agent"),
+        metad_tokens: printed_tokens(&output, "metad"),
+        agent_tokens: printed_tokens(&output, "agent"),
         daemons,
     };
     assert!(
@@ -98,69 +94,29 @@ fn start() -> Cluster {
     );
     for (name, location) in [("m2", "par"), ("m3", "fra")] {
         let token = cluster.metad_tokens.remove(0);
-        let address = free_address();
-        let data = cluster.path(name);
-        cluster.daemons.start(
-            name,
-            &[
-                "metad",
-                "join",
-                &token,
-                "--name",
-                name,
-                "--location",
-                location,
-                "--listen",
-                &address,
-                "--data",
-                &data,
-            ],
-        );
+        let address = cluster.daemons.join_metad(name, location, &token);
         cluster.metads.push(address);
     }
     for (name, location) in [("a1", "ams"), ("a2", "par")] {
         let token = cluster.agent_tokens.remove(0);
         let token_file = cluster.path(&format!("{name}.token"));
         fs::write(&token_file, token).unwrap();
-        join_agent(&mut cluster, name, location, &token_file);
+        let from_file = format!("--token-file={token_file}");
+        let address = cluster
+            .daemons
+            .join_agent(name, location, &from_file, 2, &[]);
+        cluster.agents.push(address);
     }
-    wait_for("three voters and four backends", || {
-        let output = cluster.run(&["status", "--json"]);
-        let status: serde_json::Value =
-            serde_json::from_str(&output.stdout).map_err(|_| output.stderr.clone())?;
-        let up = status["backends"]
-            .as_array()
-            .map_or(0, |all| all.iter().filter(|b| b["state"] == "up").count());
-        holds(status["quorum"]["healthy"] == 3 && up == 4, &status)
-    });
     cluster
-}
-
-fn join_agent(cluster: &mut Cluster, name: &str, location: &str, token_file: &str) {
-    let (address, data) = (free_address(), cluster.path(name));
-    let backends = [1, 2].map(|n| format!("{}=1GiB", cluster.path(&format!("{name}-disk{n}"))));
-    cluster.daemons.start(
-        name,
-        &[
-            "agent",
-            "join",
-            "--token-file",
-            token_file,
-            "--name",
-            name,
-            "--location",
-            location,
-            "--listen",
-            &address,
-            "--data",
-            &data,
-            "--backend",
-            &backends[0],
-            "--backend",
-            &backends[1],
-        ],
-    );
-    cluster.agents.push(address);
+        .qsfs
+        .wait_status("three voters and four backends", |status| {
+            let up = status
+                .backends
+                .iter()
+                .filter(|backend| backend.state == "up");
+            status.quorum.healthy == 3 && up.count() == 4
+        });
+    cluster
 }
 
 fn volumes(cluster: &Cluster) {
@@ -252,21 +208,8 @@ fn bad_tokens(cluster: &mut Cluster) {
     let (address, data) = (free_address(), cluster.path("nobody"));
     let backend = format!("{}=1GiB", cluster.path("nobody-disk"));
     let join = |cluster: &Cluster, token: &str| {
-        cluster.run(&[
-            "agent",
-            "join",
-            token,
-            "--name",
-            "nobody",
-            "--location",
-            "ams",
-            "--listen",
-            &address,
-            "--data",
-            &data,
-            "--backend",
-            &backend,
-        ])
+        let place = place("nobody", "ams", &address, &data);
+        cluster.run(&[&["agent", "join", token, "--backend", &backend][..], &place].concat())
     };
     let used = fs::read_to_string(cluster.path("a1.token")).unwrap();
     join(cluster, &used).fails_naming(&["token"]);
@@ -328,24 +271,18 @@ fn bad_tokens(cluster: &mut Cluster) {
 
 fn another_cluster(cluster: &mut Cluster) {
     let (address, output) = bootstrap(&mut cluster.daemons, "stranger");
-    let token = tokens(&output, "agent").remove(0);
+    let token = printed_tokens(&output, "agent").remove(0);
     let data = cluster.path("a1");
     let backend = format!("{}=1GiB", cluster.path("stranger-disk"));
-    let other = cluster.run(&[
-        "agent",
-        "join",
-        &token,
-        "--name",
-        "a1",
-        "--location",
-        "ams",
-        "--listen",
-        &free_address(),
-        "--data",
-        &data,
-        "--backend",
-        &backend,
-    ]);
+    let listen = free_address();
+    let place = place("a1", "ams", &listen, &data);
+    let other = cluster.run(
+        &[
+            &["agent", "join", &token, "--backend", &backend][..],
+            &place,
+        ]
+        .concat(),
+    );
     assert!(other.code == 1, "{other:?}");
     // The certificate of one cluster with the address of another: both sides refuse the connection.
     let ours = fs::read_to_string(cluster.path("m1.toml")).unwrap();
@@ -500,14 +437,8 @@ fn first_metad_dies(cluster: &mut Cluster) {
         )
     });
     cluster.run(&["status"]).ok();
-    let data = cluster.path("m1");
-    cluster
-        .daemons
-        .start("m1", &["metad", "serve", "--data", &data]);
-    wait_for("three metads again", || {
-        let output = cluster.run(&["health"]);
-        holds(output.code == 0, output.stdout)
-    });
+    cluster.daemons.serve("metad", "m1", &[]);
+    wait_for_success("three metads again", || cluster.run(&["health"]));
 }
 
 fn no_quorum(cluster: &mut Cluster) {
@@ -531,10 +462,7 @@ fn no_quorum(cluster: &mut Cluster) {
     refused.code_is(13);
     let health = cluster.run(&["health"]);
     assert!(health.code >= 2, "{health:?}");
-    let data = cluster.path("m2");
-    cluster
-        .daemons
-        .start("m2", &["metad", "serve", "--data", &data]);
+    cluster.daemons.serve("metad", "m2", &[]);
     wait_for("a quorum again", || {
         let output = cluster.run(&["volume", "list", "--json"]);
         holds(

@@ -2,49 +2,19 @@
 
 mod forks;
 
+use crate::harness::daemons;
 use qsfs_jepsen_tests::binary::Binary;
+use qsfs_jepsen_tests::daemons::{place, printed_tokens};
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, free_address, wait_for};
+use qsfs_jepsen_tests::{Daemons, free_address, wait_for, wait_for_success};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-fn printed_tokens(output: &str) -> Vec<String> {
-    let lines = output
-        .lines()
-        .filter_map(|line| line.strip_prefix("metad "));
-    lines.map(str::to_owned).collect()
-}
-
-fn join(daemons: &mut Daemons, name: &str, location: &str, token: &str) {
-    let (address, data) = (free_address(), daemons.path(name));
-    let arguments = [
-        "metad",
-        "join",
-        token,
-        "--name",
-        name,
-        "--location",
-        location,
-        "--listen",
-        &address,
-        "--data",
-        &data,
-    ];
-    daemons.start(name, &arguments);
-}
-
-fn wait_for_voters(qsfs: &Binary, voters: u64) {
-    wait_for("the voters", || {
-        let output = qsfs.run(["status", "--json"]);
-        let status: serde_json::Value =
-            serde_json::from_str(&output.stdout).map_err(|_| output.stderr.clone())?;
-        let quorum = &status["quorum"];
-        holds(
-            quorum["voters"] == voters && quorum["healthy"] == voters,
-            &status,
-        )
+fn wait_for_voters(qsfs: &Binary, voters: u32) {
+    qsfs.wait_status("the voters", |status| {
+        status.quorum.voters == voters && status.quorum.healthy == voters
     });
 }
 
@@ -70,13 +40,11 @@ struct Cluster {
 
 /// Starts the nodes m1, m2 and m3.
 fn start() -> Cluster {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let (_, output, qsfs) = daemons.bootstrap("m1", &[]);
-    let output = output.join("\n");
-    let tokens = printed_tokens(&output);
-    for (name, (location, token)) in [("m2", ("par", &tokens[0])), ("m3", ("fra", &tokens[1]))] {
-        join(&mut daemons, name, location, token);
-    }
+    let tokens = printed_tokens(&output, "metad");
+    daemons.join_metad("m2", "par", &tokens[0]);
+    daemons.join_metad("m3", "fra", &tokens[1]);
     wait_for_voters(&qsfs, 3);
     Cluster { daemons, qsfs }
 }
@@ -137,19 +105,8 @@ fn inspect_node(cluster: &Cluster) {
 fn restore_backup(cluster: &mut Cluster, backup: &str) {
     let (address, data) = (free_address(), cluster.daemons.path("n1"));
     let file = format!("{data}/cluster.toml");
-    let mut arguments = vec![
-        "metad",
-        "restore",
-        backup,
-        "--name",
-        "n1",
-        "--location",
-        "ams",
-        "--listen",
-        &address,
-        "--data",
-        &data,
-    ];
+    let mut arguments = vec!["metad", "restore", backup];
+    arguments.extend(place("n1", "ams", &address, &data));
     let qsfs = cluster.daemons.binary().with_cluster(&file);
     let plan = qsfs.run(&arguments).ok().stdout;
     assert!(
@@ -159,25 +116,21 @@ fn restore_backup(cluster: &mut Cluster, backup: &str) {
     assert!(!Path::new(&data).exists());
     arguments.push("--apply");
     let output = qsfs.run(&arguments).ok().stdout;
-    cluster
-        .daemons
-        .start("n1", &["metad", "serve", "--data", &data]);
+    cluster.daemons.serve("metad", "n1", &[]);
     wait_for_voters(&qsfs, 1);
     assert_eq!(
         count_tokens(&qsfs),
         3,
         "what was there when it was backed up"
     );
-    let tokens = printed_tokens(&output);
-    join(&mut cluster.daemons, "n2", "par", &tokens[0]);
-    join(&mut cluster.daemons, "n3", "fra", &tokens[1]);
+    let tokens = printed_tokens(output.lines(), "metad");
+    cluster.daemons.join_metad("n2", "par", &tokens[0]);
+    cluster.daemons.join_metad("n3", "fra", &tokens[1]);
     wait_for_voters(&qsfs, 3);
     create_tokens(&qsfs, 1);
     // The nodes that joined have the complete state: nothing is missing without the first one.
     cluster.daemons.stop("n1");
-    wait_for("the other two", || {
-        holds(qsfs.run(["token", "list"]).code == 0, "no leader yet")
-    });
+    qsfs.wait_for_leader();
     assert_eq!(count_tokens(&qsfs), 4);
     let plan = qsfs.run(["metad", "remove", "n1"]).ok().stdout;
     assert!(plan.contains("--apply"), "{plan}");
@@ -202,17 +155,12 @@ fn recover_survivor(cluster: &mut Cluster) {
         .run(["metad", "recover", "--data", &data, "--apply"])
         .ok()
         .stdout;
-    cluster
-        .daemons
-        .start("n3", &["metad", "serve", "--data", &data]);
+    cluster.daemons.serve("metad", "n3", &[]);
     wait_for_voters(&qsfs, 1);
     assert_eq!(count_tokens(&qsfs), 4);
-    join(
-        &mut cluster.daemons,
-        "o1",
-        "ams",
-        &printed_tokens(&output)[0],
-    );
+    cluster
+        .daemons
+        .join_metad("o1", "ams", &printed_tokens(output.lines(), "metad")[0]);
     wait_for_voters(&qsfs, 2);
 }
 
@@ -312,16 +260,16 @@ struct SmallCluster {
 
 impl SmallCluster {
     fn start() -> Self {
-        let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+        let mut daemons = daemons();
         let quick = ["--heartbeat", "300ms", "--lease-ttl", "3s"];
         let (address, output, qsfs) = daemons.bootstrap("m1", &quick);
-        let token = output.iter().find_map(|line| line.strip_prefix("agent "));
+
         let mut cluster = Self {
             daemons,
             qsfs,
             address,
         };
-        cluster.join_agent("a1", token.unwrap());
+        cluster.join_agent("a1", &printed_tokens(&output, "agent")[0]);
         let kit = cluster.daemons.path("v.kit");
         let create = ["volume", "create", "v", "--policy", "2+1", "--kit", &kit];
         cluster.qsfs.run(create).ok();
@@ -330,22 +278,17 @@ impl SmallCluster {
 
     /// Joins an agent with three backends.
     fn join_agent(&mut self, name: &str, token: &str) {
-        let disks =
-            [1, 2, 3].map(|n| format!("{}=1GiB", self.daemons.path(&format!("{name}-disk{n}"))));
-        let (listen, data) = (free_address(), self.daemons.path(name));
-        let mut join = vec!["agent", "join", token, "--name", name];
-        join.extend(["--location", "ams", "--listen", &listen, "--data", &data]);
-        join.extend(disks.iter().flat_map(|disk| ["--backend", disk]));
-        self.daemons.start(name, &join);
+        self.daemons.join_agent(name, "ams", token, 3, &[]);
         self.wait_for_backends(name);
     }
 
     fn wait_for_backends(&self, agent: &str) {
-        wait_for("three backends", || {
-            let status = status(&self.qsfs)?;
-            let all = status["backends"].as_array().into_iter().flatten();
-            let up = all.filter(|one| one["node"] == agent && one["state"] == "up");
-            holds(up.count() == 3, &status)
+        self.qsfs.wait_status("three backends", |status| {
+            let up = status
+                .backends
+                .iter()
+                .filter(|backend| backend.node == agent && backend.state == "up");
+            up.count() == 3
         });
     }
 
@@ -379,12 +322,10 @@ impl SmallCluster {
     fn restore(&mut self, backup: &str) {
         self.daemons.stop("m1");
         let data = self.daemons.path("n1");
-        let mut restore = vec!["metad", "restore", backup, "--name", "n1"];
-        restore.extend(["--location", "ams", "--listen", &self.address]);
-        restore.extend(["--data", &data, "--apply"]);
+        let mut restore = vec!["metad", "restore", backup, "--apply"];
+        restore.extend(place("n1", "ams", &self.address, &data));
         self.qsfs.run(&restore).ok();
-        let serve = ["metad", "serve", "--data", &data];
-        self.daemons.start("n1", &serve);
+        self.daemons.serve("metad", "n1", &[]);
     }
 }
 
@@ -510,9 +451,8 @@ fn an_agent_that_joined_after_the_restored_backup_is_known_again() {
     cluster.on(&["cache", "evict"], &mount, &["--all"]);
     cluster.restore(&backup);
     cluster.wait_for_backends("a2");
-    wait_for("a sync in full", || {
-        let output = cluster.qsfs.run(["sync", mount.to_str().unwrap()]);
-        holds(output.code == 0, output.stderr)
+    wait_for_success("a sync in full", || {
+        cluster.qsfs.run(["sync", mount.to_str().unwrap()])
     });
     cluster.on(&["cache", "evict"], &mount, &["--all"]);
     check(&mount, &all);

@@ -1,6 +1,7 @@
 //! Three metadata nodes under partitions, kill -9, SIGSTOP and full disks, judged by all checkers. `just soak`
 //! and `just jepsen` run longer, with membership changes and other seeds.
 
+use crate::harness::PROGRAM;
 use qsfs_jepsen_tests::metad::plan::FaultKind;
 use qsfs_jepsen_tests::metad::run::{RunOptions, run};
 use qsfs_jepsen_tests::metad::sandbox;
@@ -31,7 +32,7 @@ fn metad_upholds_its_guarantees_under_faults() {
         disk: Disk::Tmpfs,
         out,
         work,
-        binary: PathBuf::from(env!("CARGO_BIN_EXE_qsfs")),
+        binary: PathBuf::from(PROGRAM),
     })
     .unwrap();
     assert!(report.is_well(), "{report}");

@@ -1,11 +1,11 @@
 //! Which nodes may start as a metad, and which may be removed. Membership changes under load are tested by
 //! `just jepsen`.
 
+use crate::harness::daemons;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, free_address, process, wait_for};
+use qsfs_jepsen_tests::{Daemons, process, wait_for};
 use std::fs;
-use std::path::Path;
 
 fn bootstrap(daemons: &mut Daemons, name: &str) -> String {
     daemons.bootstrap(name, &[]);
@@ -14,7 +14,7 @@ fn bootstrap(daemons: &mut Daemons, name: &str) -> String {
 
 #[test]
 fn a_metad_with_the_state_of_another_cluster_does_not_start() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     for name in ["a1", "b1"] {
         let file = bootstrap(&mut daemons, name);
         let warned = daemons.log(name);
@@ -23,9 +23,7 @@ fn a_metad_with_the_state_of_another_cluster_does_not_start() {
             "one location holds the majority: {warned}"
         );
         let qsfs = daemons.binary().with_cluster(file);
-        wait_for("the first metad", || {
-            holds(qsfs.run(["token", "list"]).code == 0, "no leader yet")
-        });
+        qsfs.wait_for_leader();
         assert_eq!(daemons.stop(name), Some(0));
     }
     // Combine the certificate of one cluster with the state of another.
@@ -46,9 +44,7 @@ fn a_metad_with_the_state_of_another_cluster_does_not_start() {
     }
     daemons.start("again", &["metad", "serve", "--data", &data]);
     let qsfs = daemons.binary().with_cluster(daemons.path("a1.toml"));
-    wait_for("it serves again", || {
-        holds(qsfs.run(["token", "list"]).code == 0, "no leader yet")
-    });
+    qsfs.wait_for_leader();
     // A node with an empty data directory must not start to vote without joining.
     let empty = daemons.path("empty");
     daemons.start("lost", &["metad", "serve", "--data", &empty]);
@@ -58,29 +54,11 @@ fn a_metad_with_the_state_of_another_cluster_does_not_start() {
 
 #[test]
 fn a_removal_that_costs_the_majority_is_refused() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let file = bootstrap(&mut daemons, "m1");
     let qsfs = daemons.binary().with_cluster(file);
     for name in ["m2", "m3"] {
-        let token = wait_for("a token", || {
-            let output = qsfs.run(["token", "create", "--role", "metad"]);
-            holds(output.code == 0, output.stderr.clone()).map(|()| output.stdout)
-        });
-        let (address, data) = (free_address(), daemons.path(name));
-        let arguments = [
-            "metad",
-            "join",
-            token.trim(),
-            "--name",
-            name,
-            "--location",
-            "par",
-            "--listen",
-            &address,
-            "--data",
-            &data,
-        ];
-        daemons.start(name, &arguments);
+        daemons.join_metad(name, "par", &qsfs.create_token("metad"));
     }
     let shown = |role_and_state: &str, count: usize| {
         let output = qsfs.run(["metad", "members"]);

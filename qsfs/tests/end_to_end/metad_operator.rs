@@ -1,56 +1,39 @@
 //! Operations on metadata nodes that are wrong, interrupted or repeated. For those that succeed, see
 //! `metad_backup.rs`.
 
-use nix::sys::signal::Signal;
+use crate::harness::daemons;
 use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
-use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, free_address, process, wait_for};
+use qsfs_jepsen_tests::daemons::{place, printed_tokens};
+use qsfs_jepsen_tests::wait::{holds, poll};
+use qsfs_jepsen_tests::{Daemons, free_address, wait_for};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time limit for `recover` to save the state of the survivor.
 const SAVED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Arguments that create a metad. `first` is the subcommand, followed by a token to join.
 fn node<'a>(first: &[&'a str], name: &'a str, address: &'a str, data: &'a str) -> Vec<&'a str> {
-    let rest = [
-        "--name",
-        name,
-        "--location",
-        "ams",
-        "--listen",
-        address,
-        "--data",
-        data,
-    ];
-    [&["metad"], first, &rest].concat()
+    [&["metad"], first, &place(name, "ams", address, data)].concat()
 }
 
 /// Starts the first metad of a cluster, and returns its output and an admin's binary.
 fn bootstrap(daemons: &mut Daemons) -> (Vec<String>, Binary) {
     let (_, output, admin) = daemons.bootstrap("m1", &[]);
-    wait_for("the first metad", || {
-        holds(admin.run(["token", "list"]).code == 0, "no leader yet")
-    });
+    admin.wait_for_leader();
     (output, admin)
-}
-
-fn metad_tokens(output: &[String]) -> Vec<&str> {
-    let lines = output.iter().filter_map(|line| line.strip_prefix("metad "));
-    lines.collect()
 }
 
 /// Starts the nodes m1, m2 and m3.
 fn start_three(daemons: &mut Daemons) -> Binary {
     let (output, admin) = bootstrap(daemons);
-    for (name, token) in ["m2", "m3"].iter().zip(metad_tokens(&output)) {
-        let (address, data) = (free_address(), daemons.path(name));
-        daemons.start(name, &node(&["join", token], name, &address, &data));
+    for (name, token) in ["m2", "m3"].iter().zip(printed_tokens(&output, "metad")) {
+        daemons.join_metad(name, "ams", &token);
     }
     wait_for("three voters", || {
         let output = admin.run(["metad", "members"]).stdout;
@@ -79,7 +62,7 @@ fn files(dir: &Path) -> BTreeSet<String> {
 /// without `--apply`.
 #[test]
 fn recover_acts_only_on_a_lost_cluster_and_only_with_apply() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let admin = start_three(&mut daemons);
     let data = daemons.base().join("m3");
     wait_for_saved_log_end(&data);
@@ -134,11 +117,9 @@ fn recover_acts_only_on_a_lost_cluster_and_only_with_apply() {
         assert!(done.contains(word), "{word} is missing: {done}");
     }
     recover(&daemons, true).fails_naming(&["only voter", "metad serve"]);
-    daemons.start("m3", &["metad", "serve", "--data", &path]);
+    daemons.serve("metad", "m3", &[]);
     let admin = daemons.binary().with_cluster(data.join("cluster.toml"));
-    wait_for("the recovered metad", || {
-        holds(admin.run(["token", "list"]).code == 0, "no leader yet")
-    });
+    admin.wait_for_leader();
 }
 
 /// Waits until a metad has saved the position up to which its log reaches.
@@ -182,19 +163,17 @@ fn interrupt_recovery(daemons: &mut Daemons) {
     let arguments = ["metad", "recover", "--data", &data, "--apply"];
     daemons.start("recovery", &arguments);
     // The file exists only during an election, so poll often.
-    let deadline = Instant::now() + SAVED_WITHIN;
-    while !saved.exists() {
-        assert!(Instant::now() < deadline, "the survivor is not saved");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    process::signal(daemons.pid("recovery"), Signal::SIGKILL);
-    assert_eq!(daemons.wait_end("recovery"), None, "it was killed in time");
+    poll(SAVED_WITHIN, Duration::from_millis(1), || {
+        fs::metadata(&saved)
+    })
+    .expect("the survivor is saved");
+    daemons.kill("recovery");
 }
 
 /// The leader could not be removed, and there was no way to make another node the leader.
 #[test]
 fn leadership_is_transferred_on_request_and_before_a_removal() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let admin = start_three(&mut daemons);
     let leader = || {
         let output = admin.run(["metad", "members"]).ok().stdout;
@@ -232,7 +211,7 @@ fn leadership_is_transferred_on_request_and_before_a_removal() {
 /// not be restored.
 #[test]
 fn an_impossible_or_unusable_backup_is_reported_at_once() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let (_, admin) = bootstrap(&mut daemons);
     let (data, file) = (daemons.path("m1"), daemons.path("meta.backup"));
     let back_up = |data: &str| admin.run(["metad", "backup", "--data", data, "--to", &file]);
@@ -289,7 +268,7 @@ fn an_impossible_or_unusable_backup_is_reported_at_once() {
 /// A bootstrap whose port was taken printed tokens, exited, and prevented the next attempt.
 #[test]
 fn a_failed_bootstrap_can_be_repeated_and_a_lost_admin_file_replaced() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let data = daemons.path("m0");
@@ -338,30 +317,24 @@ fn a_failed_bootstrap_can_be_repeated_and_a_lost_admin_file_replaced() {
     }
 }
 
-fn kill(daemons: &mut Daemons, name: &str) {
-    process::signal(daemons.pid(name), Signal::SIGKILL);
-    assert_eq!(daemons.wait_end(name), None);
-}
-
 /// After a kill, the saved list of voters is older than the log. `recover` took three voters for none, and
 /// three of formerly five for five, so it created a second cluster beside the first.
 #[test]
 fn a_killed_survivor_knows_the_voters() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let admin = start_three(&mut daemons);
     wait_for_saved_log_end(&daemons.base().join("m3"));
-    kill(&mut daemons, "m3");
-    kill(&mut daemons, "m1");
+    daemons.kill("m3");
+    daemons.kill("m1");
     recover(&daemons, true).fails_naming(&["of 3 voters", "enough for a majority"]);
-    kill(&mut daemons, "m2");
+    daemons.kill("m2");
     // A single node still lists the addresses of the others.
-    let path = daemons.path("m3");
-    daemons.start("m3", &["metad", "serve", "--data", &path]);
+    daemons.serve("metad", "m3", &[]);
     wait_for("the members, as one knows them", || {
         let output = admin.run(["metad", "members"]).stdout;
         holds(output.matches("127.0.0.1:").count() >= 3, &output)
     });
-    kill(&mut daemons, "m3");
+    daemons.kill("m3");
     let plan = recover(&daemons, false).ok().stdout;
     assert!(plan.contains("m3 holds everything"), "{plan}");
     recover(&daemons, true).ok();
@@ -370,12 +343,12 @@ fn a_killed_survivor_knows_the_voters() {
 /// The other cluster was killed, so only its log identifies it.
 #[test]
 fn a_metad_refuses_the_log_of_another_cluster() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
-    let mut others = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut others = daemons();
+    let mut daemons = daemons();
     bootstrap(&mut daemons);
     bootstrap(&mut others);
-    kill(&mut daemons, "m1");
-    kill(&mut others, "m1");
+    daemons.kill("m1");
+    others.kill("m1");
     for part in ["log", "state", "snapshot"] {
         let (from, to) = (
             others.base().join("m1").join(part),
@@ -388,8 +361,7 @@ fn a_metad_refuses_the_log_of_another_cluster() {
             fs::rename(&from, &to).unwrap();
         }
     }
-    let path = daemons.path("m1");
-    daemons.start("m1", &["metad", "serve", "--data", &path]);
+    daemons.serve("metad", "m1", &[]);
     assert_eq!(daemons.wait_end("m1"), Some(1));
     let output = daemons.log("m1");
     assert!(output.contains("it will not run"), "{output}");
@@ -399,19 +371,17 @@ fn a_metad_refuses_the_log_of_another_cluster() {
 /// certificate authority.
 #[test]
 fn a_metad_replaces_its_missing_certificate() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let (_, admin) = bootstrap(&mut daemons);
     daemons.stop("m1");
-    let (path, dir) = (daemons.path("m1"), daemons.base().join("m1/identity"));
+    let dir = daemons.base().join("m1/identity");
     fs::write(dir.join("cert.pem"), "").unwrap();
     fs::remove_file(dir.join("key.pem")).unwrap();
-    daemons.start("m1", &["metad", "serve", "--data", &path]);
-    wait_for("the metad", || {
-        holds(admin.run(["token", "list"]).code == 0, "no leader yet")
-    });
+    daemons.serve("metad", "m1", &[]);
+    admin.wait_for_leader();
     daemons.stop("m1");
     fs::remove_file(dir.join("ca.pem")).unwrap();
-    daemons.start("m1", &["metad", "serve", "--data", &path]);
+    daemons.serve("metad", "m1", &[]);
     assert_eq!(daemons.wait_end("m1"), Some(1));
     assert!(daemons.log("m1").contains("from another metad"));
 }

@@ -1,24 +1,22 @@
 //! mount(8) and umount(8) with the helpers of the package.
 
 use crate::filled_cluster::assert_has;
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use crate::harness::{PROGRAM, dev_cluster};
+use qsfs_jepsen_tests::DevCluster;
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::metad::sandbox;
-use qsfs_jepsen_tests::{DevCluster, DevOptions};
-use std::path::Path;
 
 /// Starts a cluster with the unmounted volume `data`, in a sandbox that has the helpers, and an `fstab` in its base.
 fn start(test: &str) -> Option<DevCluster> {
-    if skip_reason().is_some() || !sandbox::is_inside(&format!("mount_helpers::{test}")) {
+    if !sandbox::is_inside(&format!("mount_helpers::{test}")) {
         return None;
     }
-    let program = env!("CARGO_BIN_EXE_qsfs");
-    let options = DevOptions::with(&["--backends", "2", "--policy", "2+2"]);
-    let cluster = DevCluster::start(Path::new(program), options);
+    let cluster = dev_cluster("--backends 2 --policy 2+2")?;
     let install = format!(
-        r#"mkdir data sbin; ln -s {program} sbin/mount.qsfs; ln -s {program} sbin/umount.fuse.qsfs
+        r#"mkdir data sbin; ln -s {PROGRAM} sbin/mount.qsfs; ln -s {PROGRAM} sbin/umount.fuse.qsfs
         sbin=$(realpath /sbin); mount -t overlay helpers -o "lowerdir=$PWD/sbin:$sbin" "$sbin"; mount -t tmpfs run /run
         mkdir -p /run/systemd/system
-        HOME=$PWD {program} --cluster dev/cluster.toml volume create data --policy 2+2
+        HOME=$PWD {PROGRAM} --cluster dev/cluster.toml volume create data --policy 2+2
         echo "data $PWD/data qsfs _netdev,x-systemd.automount,kit=$PWD/data.kit,state_dir=$PWD/state 0 0" > fstab"#
     );
     shell(cluster.base(), &install);

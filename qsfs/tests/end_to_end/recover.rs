@@ -1,7 +1,7 @@
 //! All metadata nodes are lost: `recover --from-backends` and `metad restore --from-backends`.
 
 use crate::filled_cluster::assert_has;
-use crate::losses::start;
+use crate::harness::three_locations;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::losses::{Backends, Loss, ThreeLocations};
 use qsfs_jepsen_tests::wait::{holds, wait_for};
@@ -25,7 +25,9 @@ fn recover_line(cluster: &ThreeLocations) -> String {
 
 #[test]
 fn a_recovery_resumes_and_says_what_it_does_not_use() {
-    let Some(mut cluster) = start() else { return };
+    let Some(mut cluster) = three_locations() else {
+        return;
+    };
     let (line, backends) = (recover_line(&cluster), Backends::of(&cluster));
     cluster.change_files();
     // One piece is destroyed, and another exists twice with different contents.
@@ -85,7 +87,9 @@ fn a_recovery_resumes_and_says_what_it_does_not_use() {
 
 #[test]
 fn a_loss_beyond_the_policy_must_be_accepted_and_its_files_are_named() {
-    let Some(mut cluster) = start() else { return };
+    let Some(mut cluster) = three_locations() else {
+        return;
+    };
     let (line, backends) = (recover_line(&cluster), Backends::of(&cluster));
     cluster.shell("head -c 100000 /dev/urandom > mnt/gone");
     cluster.run("sync ~/mnt").ok();
@@ -109,7 +113,9 @@ fn a_loss_beyond_the_policy_must_be_accepted_and_its_files_are_named() {
 
 #[test]
 fn a_backup_reaches_the_backends_by_itself_and_survives_a_location() {
-    let Some(mut cluster) = start() else { return };
+    let Some(mut cluster) = three_locations() else {
+        return;
+    };
     cluster.change_files();
     cluster
         .run("volume create guest --policy 4+2 --kit ~/guest.kit")
@@ -117,7 +123,7 @@ fn a_backup_reaches_the_backends_by_itself_and_survives_a_location() {
     cluster
         .run("volume set guest --kit-recovers-cluster no")
         .ok();
-    let changed_ms = u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+    let changed_ms = qsfs_proto::clock::now_ms();
     cluster.wait_status("a backup", |status| {
         status["last_stored_backup_ms"].as_u64() > Some(changed_ms)
     });

@@ -1,12 +1,13 @@
 //! Recovery kits work after their metadata nodes were replaced; unpushed data of a fenced writer is listed and
 //! exported; data of a deleted volume does not prevent a new one.
 
+use crate::harness::{PROGRAM, daemons, dev_cluster};
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
 use qsfs_jepsen_tests::requirements::is_root_to;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, DevCluster, DevOptions, free_address, process, wait_for};
+use qsfs_jepsen_tests::{Daemons, process, wait_for, wait_for_success};
 use std::fs::{self, File};
 use std::path::Path;
 
@@ -18,7 +19,7 @@ struct Cluster {
 }
 
 fn start() -> Cluster {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let more = ["--heartbeat", "300ms", "--lease-ttl", "5s"];
     let (address, _, qsfs) = daemons.bootstrap("m1", &more);
     let mut cluster = Cluster {
@@ -26,35 +27,13 @@ fn start() -> Cluster {
         metads: vec![address],
         daemons,
     };
-    let (token, address) = (cluster.token("agent"), free_address());
-    let data = cluster.path("a1");
-    let backends = [1, 2].map(|n| format!("{}=1GiB", cluster.path(&format!("disk{n}"))));
-    let join = [
-        "agent",
-        "join",
-        &token,
-        "--name",
-        "a1",
-        "--location",
-        "ams",
-        "--listen",
-        &address,
-        "--data",
-        &data,
-        "--backend",
-        &backends[0],
-        "--backend",
-        &backends[1],
-    ];
-    cluster.daemons.start("a1", &join);
+    let token = cluster.qsfs.create_token("agent");
+    cluster.daemons.join_agent("a1", "ams", &token, 2, &[]);
     let kit = cluster.path("early.kit");
-    wait_for("a volume", || {
-        let create = [
-            "volume", "create", "early", "--policy", "1+1", "--kit", &kit,
-        ];
-        let output = cluster.qsfs.run(create);
-        holds(output.code == 0, output.stderr)
-    });
+    let create = [
+        "volume", "create", "early", "--policy", "1+1", "--kit", &kit,
+    ];
+    wait_for_success("a volume", || cluster.qsfs.run(create));
     cluster
 }
 
@@ -63,38 +42,16 @@ impl Cluster {
         self.daemons.path(name)
     }
 
-    fn token(&self, role: &str) -> String {
-        let token = wait_for("a token", || {
-            let output = self.qsfs.run(["token", "create", "--role", role]);
-            holds(output.code == 0, output.stderr.clone()).map(|()| output.stdout)
-        });
-        token.trim().to_owned()
-    }
-
     fn join_metad(&mut self, name: &str) {
-        let (token, address) = (self.token("metad"), free_address());
-        let data = self.path(name);
-        let join = [
-            "metad",
-            "join",
-            &token,
-            "--name",
-            name,
-            "--location",
-            "par",
-            "--listen",
-            &address,
-            "--data",
-            &data,
-        ];
-        self.daemons.start(name, &join);
-        self.metads.push(address);
+        let token = self.qsfs.create_token("metad");
+        self.metads
+            .push(self.daemons.join_metad(name, "par", &token));
     }
 
     /// The binary with an empty home directory, as on a new machine.
     fn elsewhere(&self, home: &str) -> Binary {
         fs::create_dir(self.path(home)).unwrap();
-        Binary::new(env!("CARGO_BIN_EXE_qsfs"), self.path(home))
+        Binary::new(PROGRAM, self.path(home))
     }
 
     fn mount(&self, machine: &Binary, dir: &str, more: &[&str]) -> CommandOutput {
@@ -140,13 +97,10 @@ fn a_kit_works_after_its_metadata_nodes_were_replaced() {
         .ok();
     let text = fs::read_to_string(&late).unwrap();
     assert!(cluster.metads.iter().all(|metad| text.contains(metad)));
-    let token = cluster.token("client");
+    let token = cluster.qsfs.create_token("client");
 
     process::signal(cluster.daemons.pid("m1"), Signal::SIGKILL);
-    wait_for("another leader", || {
-        let output = cluster.qsfs.run(["token", "list"]);
-        holds(output.code == 0, output.stderr)
-    });
+    cluster.qsfs.wait_for_leader();
 
     eprintln!("-- a machine that has only the old kit gets advice");
     let bare = cluster.elsewhere("bare");
@@ -231,7 +185,7 @@ fn a_kit_changed_by_an_editor_or_mail_program_still_works() {
 
     let joined = cluster.elsewhere("windows");
     let token_file = cluster.path("token.txt");
-    fs::write(&token_file, utf16(&cluster.token("client"))).unwrap();
+    fs::write(&token_file, utf16(&cluster.qsfs.create_token("client"))).unwrap();
     joined
         .run(["client", "join", "--token-file", &token_file])
         .ok();
@@ -249,13 +203,12 @@ fn a_kit_changed_by_an_editor_or_mail_program_still_works() {
 /// pushing.
 #[test]
 fn a_dev_mount_starts_again_after_an_unmount() {
-    if skip_reason().is_some() || !is_root_to("call umount(2)") {
+    if !is_root_to("call umount(2)") {
         return;
     }
-    let cluster = DevCluster::start(
-        Path::new(env!("CARGO_BIN_EXE_qsfs")),
-        DevOptions::with(&["--push-interval", "1h"]),
-    );
+    let Some(cluster) = dev_cluster("--push-interval 1h") else {
+        return;
+    };
     let file = cluster.mount().join("file");
     fs::write(&file, vec![7; 30_000_000]).unwrap();
     // umount(8) does not push first, unlike `qsfs umount`.
@@ -311,10 +264,7 @@ fn unpushed_data_of_a_fenced_writer_is_listed() {
     new.run(["umount", &cluster.path("new")]).ok();
 
     // The old process may still be running.
-    let back = wait_for("the old client to be back", || {
-        let output = mount_old();
-        holds(output.code == 0, &output.stderr).map(|()| output)
-    });
+    let back = wait_for_success("the old client to be back", mount_old);
     for word in [
         "not pushed",
         "took over the volume",
@@ -384,9 +334,7 @@ fn a_fenced_client_exports_its_unpushed_files() {
     let before = inside(listing);
     let (pid, _) = process::all_naming(Path::new(&state)).remove(0);
     process::signal(pid, Signal::SIGKILL);
-    wait_for("the mount to be dead", || {
-        holds(!process::is_alive(pid), "alive")
-    });
+    process::wait_until_ended(pid);
     process::unmount_lazily(Path::new(&old));
 
     let new = cluster.elsewhere("new-home");

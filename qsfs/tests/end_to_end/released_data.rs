@@ -1,9 +1,10 @@
 //! Data written by released versions can be read completely. `jepsen-tests/released/README.md` describes it.
 
+use crate::harness::{PROGRAM, daemons};
 use aws_lc_rs::digest::{Context, SHA256};
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::metad::sandbox;
-use qsfs_jepsen_tests::{Daemons, DevCluster, DevOptions, wait_for};
+use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -129,7 +130,7 @@ fn a_released_cluster_is_read_completely() {
     {
         return;
     }
-    let binary = Path::new(env!("CARGO_BIN_EXE_qsfs"));
+    let binary = Path::new(PROGRAM);
     let cluster = DevCluster::start_on(binary, DevOptions::default(), |data| {
         unpack("cluster.tar.zst", data);
         let agents = fs::read_dir(data)
@@ -174,17 +175,10 @@ fn a_released_cluster_is_read_completely() {
 
 #[test]
 fn a_released_0_db_is_read_completely() {
-    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let mut daemons = daemons();
     let data = daemons.path("data");
     unpack("zdb.tar.zst", Path::new(&data));
-    let serve = ["zdb", "serve", "--mode", "mixed", "--data", &data];
-    let ready = "ready on ";
-    let output = daemons.start_and_hear(
-        "zdb",
-        &[&serve[..], &["--listen", "127.0.0.1:0"]].concat(),
-        ready,
-    );
-    let address = output.last().unwrap().strip_prefix(ready).unwrap();
+    let address = daemons.serve_zdb("zdb", "data", &["--mode", "mixed"]);
     let client = redis::Client::open(format!("redis://{address}/")).unwrap();
     let mut connection = wait_for("a connection", || client.get_connection());
     let expected = fs::read_to_string(released("zdb.json")).unwrap();

@@ -1,9 +1,9 @@
 //! Volumes that are removed, and brought back or deleted for good.
 
+use crate::harness::dev_cluster;
 use qsfs_jepsen_tests::binary::CommandOutput;
-use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
+use qsfs_jepsen_tests::{DevCluster, wait_for};
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
@@ -56,10 +56,9 @@ impl Volumes {
 /// A volume that was removed by mistake was lost at once.
 #[test]
 fn a_removed_volume_can_be_brought_back_until_it_is_deleted_for_good() {
-    if skip_reason().is_some() {
+    let Some(cluster) = dev_cluster("") else {
         return;
-    }
-    let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_qsfs")), DevOptions::default());
+    };
     let dir = cluster.scratch("photos");
     let dir = dir.to_str().unwrap().to_owned();
     let volumes = Volumes { cluster, dir };

@@ -1,21 +1,15 @@
 //! Repairs and scrubs are paused, limited and resumed.
 
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use crate::harness::dev_cluster;
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
+use qsfs_jepsen_tests::{DevCluster, wait_for, wait_for_success};
 use qsfs_proto::status::{BackendStatus, Status};
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 const PIECE_BYTES: u64 = 512 << 10;
-
-fn wait_status(cluster: &DevCluster, what: &str, wanted: impl Fn(&Status) -> bool) -> Status {
-    wait_for(what, || {
-        let status = cluster.status()?;
-        holds(wanted(&status), format!("{status:?}")).map(|()| status)
-    })
-}
 
 /// The bytes on the backends that are up.
 fn stored_bytes(status: &Status) -> u64 {
@@ -29,30 +23,22 @@ fn stored_bytes(status: &Status) -> u64 {
 /// Replaces the leader, and waits until all agents that run report to the new one.
 fn change_leader(cluster: &DevCluster) -> Status {
     let former = cluster.status().unwrap().quorum.leader;
-    wait_for("another leader", || {
-        let output = cluster.qsfs(&["metad", "transfer"]);
-        holds(output.code == 0, output.stderr)
-    });
+    wait_for_success("another leader", || cluster.qsfs(&["metad", "transfer"]));
     wait_for("the agents to report", || {
         let output = cluster.qsfs(&["scrub", "status", "--json"]);
         let reported = output.stdout.matches("\"healthy\"").count();
         holds(reported == 12, output.stdout)
     });
-    wait_status(cluster, "a new leader", |status| {
-        status.quorum.leader != former
-    })
+    cluster
+        .binary()
+        .wait_status("a new leader", |status| status.quorum.leader != former)
 }
 
 #[test]
 fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
-    if skip_reason().is_some() {
+    let Some(cluster) = dev_cluster("--locations 3 --backends 4 --policy 4+2") else {
         return;
-    }
-    let options = ["--locations", "3", "--backends", "4", "--policy", "4+2"];
-    let cluster = DevCluster::start(
-        Path::new(env!("CARGO_BIN_EXE_qsfs")),
-        DevOptions::with(&options),
-    );
+    };
     shell(
         cluster.base(),
         "head -c 12M /dev/urandom > file && cp file mnt/",
@@ -70,9 +56,11 @@ fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
     assert!(shown.contains("loc2 is limited to 1"), "{shown}");
 
     eprintln!("-- the limit holds a rebuild");
-    let full = wait_status(&cluster, "the shards to be reported", |status| {
-        stored_bytes(status) > 18 << 20
-    });
+    let full = cluster
+        .binary()
+        .wait_status("the shards to be reported", |status| {
+            stored_bytes(status) > 18 << 20
+        });
     let lost = full
         .backends
         .iter()
@@ -88,12 +76,14 @@ fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
     let (_, dir) = dirs.iter().max_by_key(|(_, dir)| size(dir)).unwrap();
     fs::remove_dir_all(dir).unwrap();
     let is_down = |backend: &&BackendStatus| backend.state == "down";
-    let down = wait_status(&cluster, "the backend to be down", |status| {
-        status.backends.iter().any(|backend| is_down(&backend))
-    });
+    let down = cluster
+        .binary()
+        .wait_status("the backend to be down", |status| {
+            status.backends.iter().any(|backend| is_down(&backend))
+        });
     let id = down.backends.iter().find(is_down).unwrap().id.to_string();
     cluster.qsfs(&["backend", "give-up", &id, "--apply"]).ok();
-    wait_status(&cluster, "a rebuild to run", |status| {
+    cluster.binary().wait_status("a rebuild to run", |status| {
         !status.resilver.working_at.is_empty()
     });
     let is_held = |status: &Status| {
@@ -125,7 +115,7 @@ fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
 
     eprintln!("-- both continue");
     cluster.qsfs(&["scrub", "resume"]).ok();
-    let status = wait_status(&cluster, "the scrubs to end", |status| {
+    let status = cluster.binary().wait_status("the scrubs to end", |status| {
         let mut up = status
             .backends
             .iter()

@@ -1,15 +1,15 @@
 //! A cluster of three sites behind slow links. The tests assert outcomes and bytes; `just bench-wan` measures times.
 
+use crate::harness::{PROGRAM, dev_cluster};
 use qsfs_jepsen_tests::lab::LabHost::{self, Ams, C1, C2, Par};
 use qsfs_jepsen_tests::lab::{self, AddressPlan, LabCluster, LabNetwork};
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, process, wait_for};
+use qsfs_jepsen_tests::{process, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_qsfs");
 const MB: u64 = 1_000_000;
 
 /// Runs the test in a sandbox, and there returns a cluster behind these links.
@@ -240,8 +240,9 @@ fn a_dev_cluster_with_slow_links_is_used_like_any_other() {
     if !lab::is_inside("slow_links::a_dev_cluster_with_slow_links_is_used_like_any_other") {
         return;
     }
-    let options = DevOptions::with(&["--link", "Home"]);
-    let mut cluster = DevCluster::start(Path::new(PROGRAM), options);
+    let Some(mut cluster) = dev_cluster("--link Home") else {
+        return;
+    };
     let links = doctor_links(&cluster.qsfs(&["doctor", "--json"]).stdout);
     assert_eq!(links.len(), 2);
     for link in &links {

@@ -1,27 +1,16 @@
 //! Clusters with one disk at each location go on pushing after the loss that their policy promises to survive.
 
 use crate::filled_cluster::assert_has;
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use crate::harness::dev_cluster;
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
-use std::path::Path;
+use qsfs_jepsen_tests::{DevCluster, wait_for};
 use std::time::Duration;
 
 fn start(locations: &str, policy: &str) -> Option<DevCluster> {
-    let options = [
-        "--locations",
-        locations,
-        "--backends",
-        "1",
-        "--policy",
-        policy,
-        "--lost-after",
-        "1h",
-    ];
-    let program = Path::new(env!("CARGO_BIN_EXE_qsfs"));
-    skip_reason()
-        .is_none()
-        .then(|| DevCluster::start(program, DevOptions::with(&options)))
+    dev_cluster(&format!(
+        "--locations {locations} --backends 1 --policy {policy} --lost-after 1h"
+    ))
 }
 
 /// Pushes a new file while these agents are down, and reads it from the others.

@@ -2,27 +2,20 @@
 
 mod readers;
 
-use qsfs_jepsen_tests::dev_cluster::skip_reason;
+use crate::harness::dev_cluster;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
+use qsfs_jepsen_tests::wait_for;
 use serde_json::Value;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-
-fn start(options: &[&str]) -> Option<DevCluster> {
-    let binary = Path::new(env!("CARGO_BIN_EXE_qsfs"));
-    let options = DevOptions::with(options);
-    skip_reason()
-        .is_none()
-        .then(|| DevCluster::start(binary, options))
-}
 
 /// There was no way back: a file removed or overwritten by mistake was gone.
 #[test]
 fn a_snapshot_survives_a_killed_mount_and_is_readable_from_another_machine() {
-    let Some(cluster) = start(&[]) else { return };
+    let Some(cluster) = dev_cluster("") else {
+        return;
+    };
     let root = cluster.mount();
     let snapshot = |arguments: &[&str]| cluster.qsfs(&[&["snapshot"], arguments].concat());
     cluster.stop_snapshot_schedule();
@@ -81,7 +74,9 @@ fn a_snapshot_survives_a_killed_mount_and_is_readable_from_another_machine() {
 
 #[test]
 fn a_volume_returns_to_a_snapshot_and_back() {
-    let Some(cluster) = start(&[]) else { return };
+    let Some(cluster) = dev_cluster("") else {
+        return;
+    };
     let dir = cluster.scratch("photos");
     let (kit, path) = (cluster.base().join("photos.kit"), dir.to_str().unwrap());
     let kit = kit.to_str().unwrap();
@@ -118,7 +113,9 @@ fn a_volume_returns_to_a_snapshot_and_back() {
 
 #[test]
 fn the_quota_of_a_directory_is_enforced_and_exact_after_a_crash() {
-    let Some(cluster) = start(&[]) else { return };
+    let Some(cluster) = dev_cluster("") else {
+        return;
+    };
     let dir = cluster.mount().join("d");
     let path = dir.to_str().unwrap();
     fs::create_dir(&dir).unwrap();
@@ -149,7 +146,9 @@ fn the_quota_of_a_directory_is_enforced_and_exact_after_a_crash() {
 /// Readers got the bytes of a refused write from the kernel's cache, although they were never stored.
 #[test]
 fn a_refused_write_leaves_nothing_in_the_page_cache() {
-    let Some(cluster) = start(&[]) else { return };
+    let Some(cluster) = dev_cluster("") else {
+        return;
+    };
     let dir = cluster.mount().join("d");
     fs::create_dir(&dir).unwrap();
     cluster
@@ -174,7 +173,7 @@ fn a_refused_write_leaves_nothing_in_the_page_cache() {
 /// 240 MB of deleted files gave back 13 MB, because a few others shared their datafiles.
 #[test]
 fn deleted_files_give_their_space_back_though_others_share_their_datafiles() {
-    let Some(cluster) = start(&["--datafile-size", "2MiB"]) else {
+    let Some(cluster) = dev_cluster("--datafile-size 2MiB") else {
         return;
     };
     cluster.stop_snapshot_schedule();

@@ -1,5 +1,6 @@
 //! Short soak tests of a mounted volume. `just soak` and `just soak-volume` run longer, with other seeds.
 
+use crate::harness::PROGRAM;
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::requirements::skip;
 use qsfs_jepsen_tests::soak::mixed::{self, MixedOptions, SoakEvent};
@@ -16,7 +17,7 @@ fn a_busy_volume_has_what_was_written_and_gives_back_the_rest() {
         seed: 1,
         time: Duration::from_secs(20),
         capacity: SMALL_CAPACITY.into(),
-        binary: PathBuf::from(env!("CARGO_BIN_EXE_qsfs")),
+        binary: PathBuf::from(PROGRAM),
     });
     println!("{}", report.unwrap());
 }
@@ -38,7 +39,7 @@ fn mounts_show_only_true_states_through_commands_failures_and_restores() {
         seed: 1,
         time: Duration::from_secs(120),
         events,
-        binary: PathBuf::from(env!("CARGO_BIN_EXE_qsfs")),
+        binary: PathBuf::from(PROGRAM),
     });
     println!("{}", report.unwrap());
 }

@@ -1,11 +1,11 @@
 //! Changes that only a former writer has are a finding, until somebody has exported or discarded them.
 
+use crate::harness::dev_cluster;
 use nix::sys::signal::Signal;
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
-use std::path::Path;
+use qsfs_jepsen_tests::{DevCluster, wait_for};
 
 /// Waits until there are so many findings about stranded data, and returns their texts.
 fn wait_stranded(cluster: &DevCluster, count: usize) -> Vec<String> {
@@ -35,24 +35,10 @@ fn writer_with_changes(cluster: &DevCluster, number: u32) -> ClientMachine {
 /// The machine was switched off, another one took over without its changes, and the status said "ok".
 #[test]
 fn the_changes_of_a_lost_writer_are_a_finding_until_they_are_exported_or_discarded() {
-    if skip_reason().is_some() {
+    let Some(cluster) = dev_cluster("--backends 2 --policy 2+2 --push-interval 15m") else {
         return;
-    }
-    let options = DevOptions::with(&[
-        "--backends",
-        "2",
-        "--policy",
-        "2+2",
-        "--push-interval",
-        "15m",
-    ]);
-    let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_qsfs")), options);
-    let base = cluster.base().to_str().unwrap();
-    let run = |line: &str| {
-        cluster
-            .binary()
-            .run(line.split(' ').map(|word| word.replace('~', base)))
     };
+    let run = |line: &str| cluster.run(line);
     run("umount ~/mnt").ok();
 
     // The changes of a writer are not stranded, and neither are those that it has pushed before it was lost.

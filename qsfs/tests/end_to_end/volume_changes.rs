@@ -1,16 +1,12 @@
 //! Changes of a volume that would leave it, or another volume, in trouble.
 
 use crate::filled_cluster::assert_has;
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
-use qsfs_jepsen_tests::{DevCluster, DevOptions};
-use std::path::Path;
+use crate::harness::dev_cluster;
+use qsfs_jepsen_tests::DevCluster;
+use qsfs_jepsen_tests::dev_cluster::shell;
 
 fn start() -> Option<DevCluster> {
-    let options = "--backends 2 --policy 2+2 --capacity 16MiB --datafile-size 1MiB --lost-after 1h";
-    let options = DevOptions::with(&options.split(' ').collect::<Vec<_>>());
-    skip_reason()
-        .is_none()
-        .then(|| DevCluster::start(Path::new(env!("CARGO_BIN_EXE_qsfs")), options))
+    dev_cluster("--backends 2 --policy 2+2 --capacity 16MiB --datafile-size 1MiB --lost-after 1h")
 }
 
 /// The policy was accepted, and re-encoding filled every backend.
@@ -36,11 +32,7 @@ fn a_policy_that_cannot_fit_is_refused_and_a_long_push_interval_gets_a_warning()
 #[test]
 fn volumes_mount_after_they_have_swapped_names() {
     let Some(cluster) = start() else { return };
-    let base = cluster.base().to_str().unwrap();
-    let run = |line: &str| {
-        let words = line.split(' ').map(|word| word.replace('~', base));
-        cluster.binary().run(words).ok();
-    };
+    let run = |line: &str| cluster.run(line).ok();
     shell(cluster.base(), "mkdir old new");
     run("volume create photos --policy 2+2 --kit ~/old.kit");
     run("mount photos ~/old");

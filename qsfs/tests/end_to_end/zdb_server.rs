@@ -3,6 +3,7 @@
 mod import;
 mod kills;
 
+use crate::harness::daemons;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use qsfs_jepsen_tests::requirements::skip;
 use qsfs_jepsen_tests::{Daemons, process, wait_for};
@@ -15,25 +16,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-const READY: &str = "ready on ";
 const PATIENCE: Duration = Duration::from_secs(60);
-
-fn daemons() -> Daemons {
-    Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")))
-}
 
 /// Starts a server on a free port, and returns its address.
 fn serve(daemons: &mut Daemons, name: &str, more: &[&str]) -> String {
-    let data = daemons.path("data");
-    let mut arguments = vec!["zdb", "serve", "--data", &data, "--listen", "127.0.0.1:0"];
-    arguments.extend(more);
-    let output = daemons.start_and_hear(name, &arguments, READY);
-    output
-        .last()
-        .unwrap()
-        .strip_prefix(READY)
-        .unwrap()
-        .to_owned()
+    daemons.serve_zdb(name, "data", more)
 }
 
 fn framed(words: &[&[u8]]) -> Vec<u8> {
@@ -63,11 +50,6 @@ fn tcp(address: &str) -> TcpStream {
     let stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream
-}
-
-fn kill(daemons: &mut Daemons, name: &str) {
-    process::signal(daemons.pid(name), nix::sys::signal::Signal::SIGKILL);
-    assert_eq!(daemons.wait_end(name), None);
 }
 
 #[test]
@@ -176,7 +158,7 @@ fn what_was_acknowledged_survives_a_kill() {
             let request = framed(&[b"SET", format!("late {number}").as_bytes(), b"x"]);
             stream.write_all(&request).unwrap();
         }
-        kill(&mut daemons, &name);
+        daemons.kill(&name);
     }
 }
 

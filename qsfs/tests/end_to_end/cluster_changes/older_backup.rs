@@ -5,7 +5,7 @@ use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fuse_client::push::saved_records::SavedRecords;
 use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::wait_for;
+use qsfs_jepsen_tests::{wait_for, wait_for_success};
 use std::sync::Arc;
 
 /// Destroys all metadata nodes, and starts the first one again from `~/backup`.
@@ -50,9 +50,8 @@ fn the_writer_gives_a_restored_metad_its_key_and_records_that_have_shards() {
     test.cluster.sync_degraded();
     test.run("key verify-kit --kit ~/dev/volume.kit")
         .code_is(12);
-    wait_for("the whole volume to be on the backends", || {
-        let output = test.run("fsck dev --kit ~/new.kit --read-data");
-        holds(output.code == 0, output.stdout + &output.stderr)
+    wait_for_success("the whole volume to be on the backends", || {
+        test.run("fsck dev --kit ~/new.kit --read-data")
     });
     test.check_file();
     test.shell("cmp cached mnt/cached");

@@ -69,7 +69,7 @@ impl Orchestrator {
     /// `None` outside of the sandbox, which ends all bind mounts.
     pub(super) fn start(test: &str) -> Option<Self> {
         let mut cluster = qsfs_jepsen_tests::metad::sandbox::is_inside(&format!("csi::{test}"))
-            .then(crate::losses::start)??;
+            .then(crate::harness::three_locations)??;
         cluster
             .run("kubernetes certificate --authority ~/m0 --to ~/provisioner.toml")
             .ok();

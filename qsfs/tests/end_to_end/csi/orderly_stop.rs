@@ -4,9 +4,9 @@ use super::orchestrator::{Orchestrator, claim, retried};
 use super::{WRITER, signal_mount};
 use crate::filled_cluster::assert_has;
 use nix::sys::signal::Signal;
-use qsfs_jepsen_tests::process;
 use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::wait::{holds, wait_for};
+use qsfs_jepsen_tests::{process, wait_for_success};
 
 /// Starts with the volume `a` at `~/pod` on `n1`.
 fn start(test: &str) -> Option<Orchestrator> {
@@ -78,9 +78,7 @@ fn changes_leave_a_node_before_their_pod_or_driver_has_ended() {
     write_slowly_pushed(&mut k8s);
     let driver = k8s.cluster.pid("n2");
     k8s.cluster.signal("n2", Signal::SIGTERM);
-    wait_for("the driver to end", || {
-        holds(!process::is_alive(driver), "it runs")
-    });
+    process::wait_until_ended(driver);
     switch_off(&mut k8s, "n2");
     start_pod(&k8s, "n3");
     k8s.cluster.shell("cmp file pod/file");
@@ -215,11 +213,9 @@ fn a_claim_is_told_that_lost_backends_have_reduced_its_policy() {
     let status = k8s.cluster.status();
     let backends = status["backends"].as_array().unwrap();
     for backend in backends.iter().filter(|backend| backend["node"] == *agent) {
-        wait_for("the backend to be down", || {
-            let output = k8s
-                .cluster
-                .run(&format!("backend give-up {} --apply", backend["id"]));
-            holds(output.code == 0, output.stderr)
+        wait_for_success("the backend to be down", || {
+            k8s.cluster
+                .run(&format!("backend give-up {} --apply", backend["id"]))
         });
     }
     let mut request = claim("pvc-1", "");

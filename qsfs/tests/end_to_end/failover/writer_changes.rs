@@ -1,23 +1,17 @@
 //! A clone, a handover or the removal of a disk never leaves a volume without its writer or without its last changes.
 
+use crate::harness::dev_cluster;
 use nix::sys::signal::Signal;
-use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
+use qsfs_jepsen_tests::{DevCluster, wait_for};
 use std::fs;
 use std::path::Path;
 
 /// Starts a cluster with short leases, whose volume is not mounted.
-fn start(more: &[&str]) -> Option<DevCluster> {
-    if skip_reason().is_some() {
-        return None;
-    }
-    let options = [&["--push-interval", "15m", "--lease-ttl", "3s"][..], more].concat();
-    let cluster = DevCluster::start(
-        Path::new(env!("CARGO_BIN_EXE_qsfs")),
-        DevOptions::with(&options),
-    );
+fn start(more: &str) -> Option<DevCluster> {
+    let cluster = dev_cluster(&format!("--push-interval 15m --lease-ttl 3s {more}"))?;
     cluster.on_mount(&["umount"], &[]).ok();
     Some(cluster)
 }
@@ -38,7 +32,7 @@ fn clone_state(cluster: &DevCluster, state: &Path, number: u32) {
 /// metad gave the lease to every mount with the client id of its holder, and the running writer became read-only.
 #[test]
 fn a_copy_of_the_state_directory_gets_the_lease_only_when_the_writer_is_gone() {
-    let Some(cluster) = start(&[]) else { return };
+    let Some(cluster) = start("") else { return };
     let writer = ClientMachine::mount(&cluster, 1, &[]);
     shell(&writer.dir, "echo 1 > file");
     cluster.qsfs(&["sync", text(&writer.dir)]).ok();
@@ -73,7 +67,7 @@ fn a_copy_of_the_state_directory_gets_the_lease_only_when_the_writer_is_gone() {
 /// The writer stepped down for a standby that lacked the new key, and nobody could write.
 #[test]
 fn the_writer_keeps_the_volume_unless_the_standby_can_take_over() {
-    let Some(cluster) = start(&[]) else { return };
+    let Some(cluster) = start("") else { return };
     let writer = ClientMachine::mount(&cluster, 1, &[]);
     let [frozen, outdated] =
         [2, 3].map(|number| ClientMachine::mount(&cluster, number, &["--standby"]));
@@ -115,7 +109,7 @@ fn the_writer_keeps_the_volume_unless_the_standby_can_take_over() {
 /// Both backends with the tail of a lost client were called empty and retired. A confirmed file was lost.
 #[test]
 fn a_backend_with_the_tail_of_a_lost_client_is_not_empty() {
-    let Some(cluster) = start(&["--locations", "3", "--backends", "2", "--policy", "2+1"]) else {
+    let Some(cluster) = start("--locations 3 --backends 2 --policy 2+1") else {
         return;
     };
     let writer = ClientMachine::mount(&cluster, 1, &["--fsync", "remote"]);

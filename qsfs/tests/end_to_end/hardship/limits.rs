@@ -28,13 +28,12 @@ fn fill_disk(dir: &Path, but: u64) -> PathBuf {
 /// free space.
 #[test]
 fn a_full_disk_blocks_no_reader_and_writes_resume_with_free_space() {
-    if skip_reason().is_some() {
-        return;
-    }
     if !is_root_to("mount a small disk") {
         return;
     }
-    let mut cluster = start("2GiB");
+    let Some(mut cluster) = start("2GiB") else {
+        return;
+    };
     let second = SecondVolume::create(&cluster, "tight", &[]);
     fs::create_dir(&second.state).unwrap();
     shell(
@@ -125,13 +124,12 @@ fn a_full_disk_blocks_no_reader_and_writes_resume_with_free_space() {
 /// thinly provisioned and overcommitted, so writes succeed and syncs fail.
 #[test]
 fn a_disk_is_used_again_after_failed_syncs() {
-    if skip_reason().is_some() {
-        return;
-    }
     if !is_root_to("mount a small disk") || !has_programs(&["mkfs.ext4", "fstrim"]) {
         return;
     }
-    let mut cluster = start("2GiB");
+    let Some(mut cluster) = start("2GiB") else {
+        return;
+    };
     let second = SecondVolume::create(&cluster, "thin", &[]);
     fs::create_dir(&second.state).unwrap();
     // The metadata of the filesystem has its space; that of files is returned to the pool.
@@ -174,10 +172,10 @@ fn a_disk_is_used_again_after_failed_syncs() {
 #[test]
 fn a_quota_limits_file_contents_and_can_be_changed_while_mounted() {
     const MIB: u64 = 1 << 20;
-    if skip_reason().is_some() {
+
+    let Some(mut cluster) = start("2GiB") else {
         return;
-    }
-    let mut cluster = start("2GiB");
+    };
     let second = SecondVolume::create(&cluster, "bounded", &[]);
     let set = |quota: &str| {
         cluster
@@ -248,10 +246,9 @@ fn a_quota_limits_file_contents_and_can_be_changed_while_mounted() {
 /// SIGHUP stopped every daemon, and `mount.log` grew without limit.
 #[test]
 fn logs_are_reopened_after_rotation_and_the_mount_log_is_bounded() {
-    if skip_reason().is_some() {
+    let Some(mut cluster) = start("2GiB") else {
         return;
-    }
-    let mut cluster = start("2GiB");
+    };
     let second = SecondVolume::create(&cluster, "logged", &[]);
     eprintln!("-- a large log is put aside, in place of an older one");
     fs::create_dir(&second.state).unwrap();

@@ -1,6 +1,6 @@
 //! What the users of a snapshot can rely on, and what they cannot do with one.
 
-use super::start;
+use crate::harness::dev_cluster;
 use nix::errno::Errno;
 use qsfs_fuse_client::fuse::{now, own_caller};
 use qsfs_fuse_client::namespace::{Ino, Time};
@@ -62,7 +62,9 @@ fn schedule_snapshots(cluster: &DevCluster, snapshots: &[(&str, i64)]) {
 /// then got ENOENT.
 #[test]
 fn the_schedule_outlives_a_wrong_clock_and_spares_what_is_read_or_held() {
-    let Some(cluster) = start(&[]) else { return };
+    let Some(cluster) = dev_cluster("") else {
+        return;
+    };
     unmount(&cluster, cluster.mount());
     let earlier = [
         ("followed", -4),
@@ -121,7 +123,9 @@ fn the_schedule_outlives_a_wrong_clock_and_spares_what_is_read_or_held() {
 /// that an ACL had opened to them. No tree with this name in it could be copied in.
 #[test]
 fn snapshots_give_no_privileges_and_take_no_names_away() {
-    let Some(cluster) = start(&[]) else { return };
+    let Some(cluster) = dev_cluster("") else {
+        return;
+    };
     let root = cluster.mount();
     shell(
         cluster.base(),

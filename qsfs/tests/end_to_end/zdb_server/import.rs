@@ -98,7 +98,7 @@ fn an_interrupted_import_continues_and_keeps_all_ids() {
             Err(format!("{bytes} bytes"))
         }
     });
-    kill(&mut daemons, "import");
+    daemons.kill("import");
     let serve_copy = ["zdb", "serve", "--data", &copy, "--listen", "127.0.0.1:0"];
     daemons.binary().run(serve_copy).fails_naming(&[
         "not a complete copy",
@@ -112,8 +112,7 @@ fn an_interrupted_import_continues_and_keeps_all_ids() {
         "{done}"
     );
 
-    let output = daemons.start_and_hear("copy", &serve_copy, READY);
-    let mut stream = tcp(output.last().unwrap().strip_prefix(READY).unwrap());
+    let mut stream = tcp(&daemons.serve_zdb("copy", "copy", &[]));
     exchange(
         &mut stream,
         &[&[b"SELECT", b"blocks", b"secret"]],
