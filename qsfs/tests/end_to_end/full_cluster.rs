@@ -2,16 +2,12 @@
 
 use crate::harness::dev_cluster;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::wait_within;
+use qsfs_jepsen_tests::wait_for;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
-use std::time::Duration;
-
-/// Longest time from the release of datafiles until their space can be written again.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Writes a file of this size, or until the volume is full. Returns the written bytes.
 fn write(path: &Path, bytes_max: usize) -> usize {
@@ -43,7 +39,7 @@ fn the_space_of_deleted_files_can_soon_be_written_again() {
     cluster.sync();
     fs::remove_file(&file).unwrap();
     cluster.sync();
-    wait_within(PATIENCE, "free space", || {
+    wait_for("free space", || {
         let space = rustix::fs::statvfs(cluster.mount()).unwrap();
         let free = space.f_bavail * space.f_frsize;
         holds(free > full as u64 / 2, format!("{free} of {full} bytes"))

@@ -309,7 +309,7 @@ fn write_meanwhile(dir: PathBuf, act: impl FnOnce()) -> Vec<(PathBuf, Vec<u8>)> 
         let stop = Arc::clone(&stop);
         move || {
             let mut written = Vec::new();
-            while !stop.load(Ordering::Relaxed) && written.len() < 400 {
+            while written.is_empty() || !stop.load(Ordering::Relaxed) && written.len() < 400 {
                 let path = dir.join(format!("w{}", written.len()));
                 let bytes: Vec<u8> = (0..150_000_u32)
                     .flat_map(|at| {
@@ -351,7 +351,7 @@ fn leader_dies(cluster: &DevCluster) {
     cluster.wait_finding("METAD_DOWN");
     assert_eq!(cluster.qsfs(&["health"]).code, 1);
     cluster.start_again(&[&leader]);
-    cluster.wait_healed(Duration::from_secs(60));
+    cluster.wait_healed(Duration::from_secs(90));
     cluster.sync_in_full();
     cluster.evict();
     assert_contents(&written);

@@ -56,7 +56,12 @@ fn location_dies(cluster: &DevCluster, tree: &Path, location: &str) {
         let down = cluster.wait_finding("LOCATION_DOWN");
         holds(down == [location], format!("{down:?}"))
     });
-    assert_eq!(cluster.qsfs(&["health"]).code, health_code(cluster));
+    // The verdict may change between the two commands.
+    wait_for("the exit code of `health` to match the verdict", || {
+        let found = cluster.qsfs(&["health"]).code;
+        let expected = health_code(cluster);
+        holds(found == expected, format!("{found} instead of {expected}"))
+    });
     // Nothing is left to push, but existing data is now below policy.
     cluster
         .on_mount(&["sync"], &["--timeout", "5"])

@@ -269,8 +269,8 @@ fn an_impossible_or_unusable_backup_is_reported_at_once() {
 #[test]
 fn a_failed_bootstrap_can_be_repeated_and_a_lost_admin_file_replaced() {
     let mut daemons = daemons();
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = taken.local_addr().unwrap().to_string();
+    let address = free_address();
+    let taken = TcpListener::bind(&address).unwrap();
     let data = daemons.path("m0");
     let arguments = node(&["bootstrap"], "m0", &address, &data);
     let failed = daemons.binary().run(&arguments);

@@ -114,12 +114,12 @@ fn prometheus_loads_the_rules_and_finds_every_metric() {
             holds(answer.contains(r#""result":[{"#), answer)
         });
     }
-    let rules = curl(&test, &[&format!("{address}/api/v1/rules")]);
-    assert_eq!(
-        rules.matches(r#""health":"ok""#).count(),
-        ALERTS.matches("- alert:").count(),
-        "{rules}"
-    );
+    // A rule is healthy only after its first evaluation.
+    wait_for("all rules to be healthy", || {
+        let rules = curl(&test, &[&format!("{address}/api/v1/rules")]);
+        let healthy = rules.matches(r#""health":"ok""#).count();
+        holds(healthy == ALERTS.matches("- alert:").count(), rules)
+    });
 }
 
 /// The document as a new Chromium profile has loaded it.

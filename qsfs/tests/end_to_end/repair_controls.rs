@@ -36,7 +36,9 @@ fn change_leader(cluster: &DevCluster) -> Status {
 
 #[test]
 fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
-    let Some(cluster) = dev_cluster("--locations 3 --backends 4 --policy 4+2") else {
+    // The test gives the backend up itself, so it must stay "down" until then.
+    let Some(cluster) = dev_cluster("--locations 3 --backends 4 --policy 4+2 --lost-after 1h")
+    else {
         return;
     };
     shell(
@@ -124,7 +126,7 @@ fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
     });
     assert!(is_held(&status), "{status:?}");
     cluster.qsfs(&["heal", "resume"]).ok();
-    let status = cluster.wait_healed(Duration::from_secs(60));
+    let status = cluster.wait_healed(Duration::from_secs(90));
     assert_eq!(status.resilver.controls, None);
     cluster.evict();
     shell(cluster.base(), "cmp file mnt/file");

@@ -84,11 +84,12 @@ fn three_disks_push_narrower_stripes_and_keep_the_policy_of_new_volumes() {
     cluster.kill(&["agent-loc1-1"]);
     read_from_backends(&cluster);
     cluster.wait_finding("LOCATION_DOWN");
-    let backends = cluster.status().unwrap().backends;
-    let down = backends
-        .iter()
-        .find(|backend| backend.state == "down")
-        .unwrap();
+    let down = wait_for("the backend to be down", || {
+        let mut backends = cluster.status()?.backends.into_iter();
+        backends
+            .find(|backend| backend.state == "down")
+            .ok_or("none is down".to_owned())
+    });
     cluster
         .qsfs(&["backend", "give-up", &down.id.to_string(), "--apply"])
         .ok();
