@@ -3,6 +3,7 @@
 mod api;
 mod orchestrator;
 mod orderly_stop;
+mod secrets;
 
 use crate::filled_cluster::assert_has;
 use nix::sys::signal::Signal;
@@ -182,54 +183,6 @@ fn deletes_in_order(k8s: &mut Orchestrator) {
     wait_for("the kit to be deleted", || {
         holds(!k8s.api.lock().secrets.contains_key(&kept), "it is there")
     });
-}
-
-#[test]
-fn rights_are_limited_and_kits_are_renewed() {
-    let Some(mut k8s) = Orchestrator::start("rights_are_limited_and_kits_are_renewed") else {
-        return;
-    };
-    for line in [
-        "volume rm files --now --apply",
-        "volume create x --policy 2+2 --kit ~/x.kit",
-        "token create --role client",
-        "backend drain 1 --apply",
-        "metad settings --lease-ttl 20s",
-    ] {
-        k8s.cluster
-            .run(&format!("--cluster ~/provisioner.toml {line}"))
-            .fails_naming(&["certificate"]);
-    }
-    assert!(
-        !k8s.cluster
-            .run("--cluster ~/provisioner.toml volume list")
-            .ok()
-            .stdout
-            .contains("files")
-    );
-    k8s.cluster
-        .run("metad settings --certificate-life 20s")
-        .ok();
-    k8s.create(claim("a", "")).unwrap();
-    k8s.cluster.run("metad settings --certificate-life 1d").ok();
-    let old = k8s.kit("a");
-    let parsed = qsfs_fuse_client::kit::RecoveryKit::parse(&old, "".as_ref()).unwrap();
-    let ends_ms = parsed.identity.expires_ms().unwrap();
-    wait_for("its end", || {
-        holds(
-            std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() > u128::from(ends_ms),
-            "the certificate is valid",
-        )
-    });
-    k8s.restart("controller");
-    wait_for("a new kit", || holds(k8s.kit("a") != old, "it is the same"));
-    k8s.stage("n1", "a", WRITER).unwrap();
-    let logs = k8s.cluster.shell("cat *.log");
-    let key = old
-        .lines()
-        .find_map(|line| line.strip_prefix("key = "))
-        .unwrap();
-    assert!(!logs.contains(key.trim_matches('"')) && !logs.contains("PRIVATE KEY"));
 }
 
 #[test]
