@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_jepsen_tests::binary::run_within;
 use qsfs_jepsen_tests::losses::{Backends, Loss, ThreeLocations};
 use qsfs_shards::NewObject;
+use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::codec::ObjectIds;
 use qsfs_zstor::id::{DatafileId, Salt};
 use std::fs;

@@ -5,13 +5,13 @@ use crate::{remount, take_over};
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use qsfs_disk::media::DiskMedia;
-use qsfs_fuse_client::namespace::{Action, Ino, Namespace, Operation};
-use qsfs_fuse_client::store::StoreSettings;
-use qsfs_fuse_client::store::layout::StateDir;
-use qsfs_fuse_client::store::open::{OpenContext, open};
-use qsfs_fuse_client::store_api::DataExtent;
+use qsfs_fs::namespace::{Action, Ino, Namespace, Operation};
+use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::api::Mutation;
 use qsfs_proto::context::Context;
+use qsfs_volume::store::StoreSettings;
+use qsfs_volume::store::layout::StateDir;
+use qsfs_volume::store::open::{OpenContext, open};
 use qsfs_zstor::id::{ClientId, DatafileId, Salt, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::fs;
@@ -32,7 +32,7 @@ async fn commit_records(cluster: &Cluster, count: u64) -> Result<Range<u64>> {
         .list_records(volume.id, Some(Stream::Data), DatafileId(0), 1)
         .await?;
     let model = first.pop().context("the volume has no data")?;
-    let lease = qsfs_fuse_client::lease::acquire(&metad, volume.id, client, true).await?;
+    let lease = qsfs_volume::lease::acquire(&metad, volume.id, client, true).await?;
     let ids = volume.head.datafile.0 + 100..volume.head.datafile.0 + 100 + count;
     let record = |id| EncodingRecord {
         datafile: DatafileId(id),
@@ -51,7 +51,7 @@ async fn commit_records(cluster: &Cluster, count: u64) -> Result<Range<u64>> {
     };
     let batches = stream::iter(ids.clone().map(record)).chunks(RECORDS_PER_COMMIT);
     batches.then(commit).try_for_each(async |_| Ok(())).await?;
-    qsfs_fuse_client::lease::release(&metad, &lease).await;
+    qsfs_volume::lease::release(&metad, &lease).await;
     Ok(ids)
 }
 
@@ -80,7 +80,7 @@ fn append_to_file(cluster: &Cluster, ino: Ino, ids: Range<u64>) -> Result<()> {
             clear_privileges: false,
         };
         store.append_journal(
-            &Operation::new(sequence, qsfs_fuse_client::fuse::now(), write).encode(),
+            &Operation::new(sequence, qsfs_fs::namespace::Time::now(), write).encode(),
         )?;
     }
     Ok(store.sync()?)

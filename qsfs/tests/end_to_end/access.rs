@@ -2,12 +2,12 @@
 
 use crate::filled_cluster::{FilledCluster, assert_has};
 use crate::harness::PROGRAM;
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_jepsen_tests::binary::tool;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::wait_for;
 use qsfs_proto::api::Backend;
 use qsfs_proto::context::Context;
+use qsfs_volume::kit::RecoveryKit;
 use qsfs_zdb::client::{ClientConfig, ClientTls, Password, ZdbClient};
 use qsfs_zstor::id::ClientId;
 use qsfs_zstor::key::VolumeKey;

@@ -192,8 +192,7 @@ async fn the_web_page_needs_a_login_and_shows_text_as_text() {
     );
 
     // The certificate of a kit shows its own volume, until it is fenced.
-    let kit =
-        qsfs_fuse_client::kit::RecoveryKit::load(&test.cluster.base().join("second.kit")).unwrap();
+    let kit = qsfs_volume::kit::RecoveryKit::load(&test.cluster.base().join("second.kit")).unwrap();
     let pem = kit.identity.to_pem();
     fs::write(
         test.cluster.base().join("kit.pem"),

@@ -2,10 +2,10 @@
 
 use crate::filled_cluster::FilledCluster;
 use qsfs_disk::media::{DiskMedia, Media};
-use qsfs_fuse_client::push::saved_records::SavedRecords;
-use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{wait_for, wait_for_success};
+use qsfs_volume::push::saved_records::SavedRecords;
+use qsfs_volume::store::layout::StateDir;
 use std::sync::Arc;
 
 /// Destroys all metadata nodes, and starts the first one again from `~/backup`.

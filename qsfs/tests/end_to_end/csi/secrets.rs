@@ -2,11 +2,11 @@
 
 use super::WRITER;
 use super::orchestrator::{Orchestrator, claim};
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_jepsen_tests::wait::{holds, wait_for};
 use qsfs_proto::api::Secret;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::clock::now_ms;
+use qsfs_volume::kit::RecoveryKit;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;

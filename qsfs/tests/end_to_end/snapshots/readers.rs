@@ -2,14 +2,14 @@
 
 use crate::harness::dev_cluster;
 use nix::errno::Errno;
-use qsfs_fuse_client::fuse::{now, own_caller};
-use qsfs_fuse_client::namespace::{Ino, Time};
+use qsfs_fs::filesystem::Caller;
+use qsfs_fs::namespace::{Ino, Time};
 use qsfs_fuse_client::run::{MountOptions, run_unmounted};
-use qsfs_fuse_client::session::Session;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for};
+use qsfs_volume::session::Session;
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -39,14 +39,14 @@ fn schedule_snapshots(cluster: &DevCluster, snapshots: &[(&str, i64)]) {
     let make = async |session: &Session| {
         let filesystem = &session.filesystem;
         let file = filesystem
-            .create(Ino::ROOT, b"f", 0o644, own_caller())
+            .create(Ino::ROOT, b"f", 0o644, Caller::current())
             .unwrap();
         filesystem
-            .write(file.ino, 0, b"old", false, own_caller())
+            .write(file.ino, 0, b"old", false, Caller::current())
             .unwrap();
         for (name, hours) in snapshots {
             let time = Time {
-                seconds: now().seconds + hours * 3_600,
+                seconds: Time::now().seconds + hours * 3_600,
                 nanos: 0,
             };
             filesystem
