@@ -12,9 +12,8 @@ use std::time::{Duration, Instant};
 /// Maximum run time of a command in a test. A command that exceeds it hangs, which is a bug.
 pub const COMMAND_DEADLINE: Duration = Duration::from_secs(120);
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::CommandOutput as Outcome;
+pub use crate::compat::binary::*;
 
 /// Result of a finished command.
 #[derive(Debug, Clone)]

@@ -24,6 +24,7 @@
 //! - [`metad`]: histories of metad clients and their checkers
 
 pub mod binary;
+mod compat;
 pub mod crash_consistency;
 pub mod daemons;
 pub mod dev_cluster;
@@ -43,12 +44,5 @@ pub use daemons::{Daemons, free_address};
 pub use dev_cluster::{DevCluster, DevOptions};
 pub use wait::{wait_for, wait_for_success, wait_within};
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use binary::CommandOutput as Outcome;
-#[doc(hidden)]
-pub mod history {
-    pub use crate::crash_consistency::{
-        CrashHistory as History, DirectoryModel as Model, FileOperation as Operation, check,
-    };
-}
+pub use crate::compat::root::*;

@@ -27,8 +27,5 @@ pub mod sandbox;
 pub mod testbed;
 pub mod workload;
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use sandbox as privately;
-#[doc(hidden)]
-pub use testbed as arena;
+pub use crate::compat::metad::*;

@@ -37,9 +37,8 @@ use std::time::Duration;
 use turmoil::Sim;
 use world::SimWorld;
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use self::{SimOptions as Options, SimReport as Report};
+pub use crate::compat::sim::*;
 
 /// Number of hosts that can run a metad; three do at the start.
 const HOSTS: usize = 5;

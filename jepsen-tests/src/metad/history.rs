@@ -17,9 +17,8 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, BufRead, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-// Former names, kept for programs that use them.
 #[doc(hidden)]
-pub use self::{EventKind as Kind, OpenCall as Call};
+pub use crate::compat::metad_history::*;
 
 /// Kind of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -7,9 +7,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::FaultKind as Kind;
+pub use crate::compat::metad_plan::*;
 
 /// A kind of faults that users can select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

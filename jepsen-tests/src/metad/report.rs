@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::RunReport as Report;
+pub use crate::compat::metad_report::*;
 
 /// An executed step of the plan. Times are in nanoseconds since the start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -33,9 +33,8 @@ const HEALED_WITHIN: Duration = Duration::from_secs(60);
 /// Number of nodes at the start and at the end.
 const VOTERS: usize = 3;
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::RunOptions as Options;
+pub use crate::compat::metad_run::*;
 
 /// Options of a run.
 #[derive(Debug, Clone)]

@@ -24,9 +24,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::Testbed as Arena;
+pub use crate::compat::metad_testbed::*;
 
 /// Maximum number of nodes.
 pub const NODES_MAX: usize = 5;

@@ -6,9 +6,8 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use std::fmt;
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::SimFault as Fault;
+pub use crate::compat::sim_plan::*;
 
 /// The node that a fault hits, selected by its role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

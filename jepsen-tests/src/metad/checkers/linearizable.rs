@@ -18,9 +18,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 const NAME: &str = "linearizable";
 
-// Former name, kept for programs that use it.
 #[doc(hidden)]
-pub use self::SearchLimits as Limits;
+pub use crate::compat::metad_linearizable::*;
 
 /// Limits of the search.
 #[derive(Debug, Clone, Copy)]
