@@ -1,14 +1,13 @@
 //! Agents whose disks are unmounted, whose address is wrong, or whose attached 0-db may lose data. Real
 //! processes without a mount.
 
+use crate::harness::daemons;
 use qsfs_jepsen_tests::binary::Binary;
-use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, free_address, wait_for};
-use qsfs_proto::status::Status;
+use qsfs_jepsen_tests::{Daemons, free_address};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 struct Cluster {
     daemons: Daemons,
@@ -16,8 +15,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn start() -> Self {
-        let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    /// A silent backend is down after two seconds, and lost after `lost_after`.
+    fn start(lost_after: &str) -> Self {
+        let mut daemons = daemons();
         let short = [
             "--heartbeat",
             "200ms",
@@ -26,63 +26,30 @@ impl Cluster {
             "--down-after",
             "2s",
             "--lost-after",
-            "4s",
+            lost_after,
         ];
         let (_, _, qsfs) = daemons.bootstrap("m1", &short);
         Self { daemons, qsfs }
     }
 
     fn disk(&self, name: &str) -> PathBuf {
-        self.daemons.base().join(format!("{name}-disk"))
+        self.daemons.disk(name, 1)
     }
 
     /// Joins an agent with one backend, and returns its address.
     fn join(&mut self, name: &str, location: &str, more: &[&str]) -> String {
-        let token = self.qsfs.run(["token", "create", "--role", "agent"]).ok();
-        let (address, data) = (free_address(), self.daemons.path(name));
-        let backend = format!("{}=1GiB", self.disk(name).display());
-        let usual = [
-            "agent",
-            "join",
-            token.stdout.trim(),
-            "--name",
-            name,
-            "--location",
-            location,
-            "--listen",
-            &address,
-            "--data",
-            &data,
-            "--backend",
-            &backend,
-        ];
-        self.daemons.start(name, &[&usual, more].concat());
-        address
-    }
-
-    fn serve(&mut self, name: &str, more: &[&str]) {
-        let data = self.daemons.path(name);
-        let usual = ["agent", "serve", "--data", &data];
-        self.daemons.start(name, &[&usual, more].concat());
-    }
-
-    /// Waits until the status satisfies `wanted`.
-    fn wait(&self, what: &str, wanted: impl Fn(&Status) -> bool) -> Status {
-        wait_for(what, || {
-            let output = self.qsfs.run(["status", "--json"]);
-            let status: Status = serde_json::from_str(&output.stdout).map_err(|_| output.stderr)?;
-            let seen = format!("{:?} {:?}", status.findings, status.backends);
-            holds(wanted(&status), seen).map(|()| status)
-        })
+        let token = self.qsfs.create_token("agent");
+        self.daemons.join_agent(name, location, &token, 1, more)
     }
 
     fn wait_state(&self, node: &str, state: &str) {
-        self.wait(&format!("{node} to be {state}"), |status| {
-            status
-                .backends
-                .iter()
-                .any(|b| b.node == node && b.state == state)
-        });
+        self.qsfs
+            .wait_status(&format!("{node} to be {state}"), |status| {
+                status
+                    .backends
+                    .iter()
+                    .any(|b| b.node == node && b.state == state)
+            });
     }
 }
 
@@ -90,7 +57,7 @@ impl Cluster {
 /// even if it had become lost by then.
 #[test]
 fn a_backend_is_used_again_when_its_disk_is_mounted() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start("4s");
     cluster.join("n1", "ams", &[]);
     cluster.join("n2", "par", &[]);
     cluster.wait_state("n1", "up");
@@ -106,8 +73,8 @@ fn a_backend_is_used_again_when_its_disk_is_mounted() {
     };
     assert_eq!(cluster.daemons.stop("n1"), Some(0));
     unmount();
-    cluster.serve("n1", &[]);
-    cluster.wait("the disk to be missed", |status| {
+    cluster.daemons.serve("agent", "n1", &[]);
+    cluster.qsfs.wait_status("the disk to be missed", |status| {
         let texts = status.findings.iter().map(|finding| &finding.text);
         texts
             .clone()
@@ -124,7 +91,7 @@ fn a_backend_is_used_again_when_its_disk_is_mounted() {
     // The backend is "down" for two seconds only, which a busy machine can miss.
     cluster.wait_state("n1", "lost");
     mount();
-    cluster.wait("all backends to be up", |status| {
+    cluster.qsfs.wait_status("all backends to be up", |status| {
         status
             .findings
             .iter()
@@ -137,13 +104,13 @@ fn a_backend_is_used_again_when_its_disk_is_mounted() {
 /// read, and the loss budget was wrong.
 #[test]
 fn an_unreachable_agent_is_down_until_its_address_is_corrected() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start("1h");
     let first = cluster.join("n1", "ams", &[]);
     let nowhere = free_address();
     let second = cluster.join("n2", "par", &["--advertise", &nowhere]);
     let unreachable = |cluster: &Cluster, words: [&str; 2]| {
         let what = format!("n2 to be unreachable: {words:?}");
-        cluster.wait(&what, |status| {
+        cluster.qsfs.wait_status(&what, |status| {
             let named = status.findings.iter().any(|finding| {
                 (finding.name.as_str(), finding.subject.as_str()) == ("AGENT_UNREACHABLE", "par/n2")
                     && words.iter().all(|word| finding.text.contains(word))
@@ -161,11 +128,15 @@ fn an_unreachable_agent_is_down_until_its_address_is_corrected() {
     unreachable(&cluster, [&nowhere, "--advertise"]);
     assert_eq!(cluster.daemons.stop("n2"), Some(0));
     // Another agent answers at this address.
-    cluster.serve("n2", &["--advertise", &first]);
+    cluster
+        .daemons
+        .serve("agent", "n2", &["--advertise", &first]);
     unreachable(&cluster, [&first, "ams/n1"]);
     assert_eq!(cluster.daemons.stop("n2"), Some(0));
-    cluster.serve("n2", &["--advertise", &second]);
-    cluster.wait("n2 to be reached", |status| {
+    cluster
+        .daemons
+        .serve("agent", "n2", &["--advertise", &second]);
+    cluster.qsfs.wait_status("n2 to be reached", |status| {
         status.backends.iter().all(|backend| backend.state == "up")
             && status
                 .findings
@@ -175,22 +146,8 @@ fn an_unreachable_agent_is_down_until_its_address_is_corrected() {
     // The address is saved.
     assert_eq!(cluster.daemons.stop("n2"), Some(0));
     cluster.wait_state("n2", "down");
-    cluster.serve("n2", &[]);
+    cluster.daemons.serve("agent", "n2", &[]);
     cluster.wait_state("n2", "up");
-}
-
-/// Starts a standalone 0-db, and returns its address.
-fn start_zdb(cluster: &mut Cluster, name: &str) -> String {
-    const READY: &str = "ready on ";
-    let data = cluster.daemons.path(name);
-    let serve = ["zdb", "serve", "--data", &data, "--listen", "127.0.0.1:0"];
-    let output = cluster.daemons.start_and_hear(name, &serve, READY);
-    output
-        .last()
-        .unwrap()
-        .strip_prefix(READY)
-        .unwrap()
-        .to_owned()
 }
 
 /// Starts a proxy that hides the revision of a 0-db, and returns its address. Like the original 0-db, the
@@ -226,19 +183,21 @@ fn start_proxy_without_revision(server: String) -> String {
 /// that.
 #[test]
 fn an_attached_0_db_that_may_not_sync_is_a_finding() {
-    let mut cluster = Cluster::start();
-    let ours = start_zdb(&mut cluster, "ours");
-    let [silent, told] =
-        ["silent", "told"].map(|name| start_proxy_without_revision(start_zdb(&mut cluster, name)));
+    let mut cluster = Cluster::start("1h");
+    let ours = cluster.daemons.serve_zdb("ours", "ours", &[]);
+    let [silent, told] = ["silent", "told"]
+        .map(|name| start_proxy_without_revision(cluster.daemons.serve_zdb(name, name, &[])));
     let attach = |address: &str, more: &str| format!("zdb://{address}/default?capacity=1GiB{more}");
     cluster.join("n1", "ams", &["--attach", &attach(&silent, "")]);
     cluster.join("n2", "par", &["--attach", &attach(&ours, "")]);
     cluster.join("n3", "fra", &["--attach", &attach(&told, "&sync=yes")]);
-    let status = cluster.wait("six backends, and a finding about one", |status| {
-        let up = status.backends.iter().filter(|b| b.state == "up").count();
-        let unsynced = status.findings.iter().any(|f| f.name == "BACKEND_UNSYNCED");
-        up == 6 && unsynced
-    });
+    let status = cluster
+        .qsfs
+        .wait_status("six backends, and a finding about one", |status| {
+            let up = status.backends.iter().filter(|b| b.state == "up").count();
+            let unsynced = status.findings.iter().any(|f| f.name == "BACKEND_UNSYNCED");
+            up == 6 && unsynced
+        });
     let unsynced = status
         .findings
         .iter()
