@@ -270,7 +270,8 @@ mod tests {
 
     fn history(seed: u64, length: usize) -> (CrashHistory, DirectoryModel) {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (mut history, mut model) = (CrashHistory::default(), DirectoryModel::default());
+        let mut history = CrashHistory::default();
+        let mut model = DirectoryModel::default();
         for _ in 0..length {
             let operation = model.propose(&mut rng);
             model.apply(&operation);

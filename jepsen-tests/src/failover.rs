@@ -1,5 +1,5 @@
-//! Failover with real processes. In each round the writer fails under a constant load, and one of two standbys takes over. It must have
-//! every operation that was acknowledged as remote, or that a standby has shown.
+//! Failover with real processes. In each round the writer fails under a constant load, and one of two standbys takes
+//! over. It must have every operation that was acknowledged as remote, or that a standby has shown.
 
 mod client;
 mod load;
@@ -163,10 +163,8 @@ impl FailoverRun<'_> {
                 usize::try_from(file.len()).unwrap_or(0) / BLOCK_BYTES
             })
         };
-        let (begun, time) = (
-            Instant::now(),
-            Duration::from_millis(self.rng.random_range(1_000..5_000)),
-        );
+        let begun = Instant::now();
+        let time = Duration::from_millis(self.rng.random_range(1_000..5_000));
         while begun.elapsed() < time || shown() == 0 {
             ensure!(begun.elapsed() < PATIENCE, "the standby shows nothing");
             let missing = load.acknowledged().get(shown()).copied();
@@ -186,7 +184,10 @@ impl FailoverRun<'_> {
     fn strike(&mut self, writer: &ClientMachine, fault: WriterFault) -> anyhow::Result<()> {
         let own = format!("meta skgid {}", writer.group);
         let filter = |rules: String| {
-            self.firewall(&format!("add table inet failover {{ chain out {{ type filter hook output priority 0; {rules}; }}; }}"))
+            self.firewall(&format!(
+                "add table inet failover {{ chain out {{ type filter hook output priority \
+                0; {rules}; }}; }}"
+            ))
         };
         match fault {
             WriterFault::Kill => writer.signal(Signal::SIGKILL),

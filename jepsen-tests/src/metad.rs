@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   clients ──▶ Recorder ──▶ history (JSON lines) ──┐
-//!   the healed cluster ──▶ FinalState ──────────────┼──▶ checkers ──▶ Summary, or Violation with the events that show it
+//!   the healed cluster ──▶ FinalState ──────────────┼──▶ checkers ──▶ Summary, or Violation with its events
 //!   stopped nodes ──▶ NodeHash ─────────────────────┘
 //! ```
 //!

@@ -4,7 +4,7 @@
 //! ```text
 //!              plan (from the seed) ──▶ Nemesis ──▶ hosts, network, disks, clocks
 //!   c1 c2 c3 ── MetadClient ── gRPC over turmoil ──▶ m1 .. m5: UnreliableService ▶ metad ▶ Segments ▶ SimMedia
-//!      │                                               └─ ApplyObserver: outcome of every entry, compared between nodes
+//!      │                                               └─ ApplyObserver: compares outcomes between nodes
 //!      └──▶ history ──▶ checkers (`crate::metad::checkers`)          op: admits, replaces, looks at the end
 //! ```
 //!
@@ -113,7 +113,8 @@ pub fn run(options: &SimOptions, mut tick: impl FnMut(Duration)) -> SimReport {
     sim.client("op", Operator::new(&world, waiting).run(NODES));
     let numbers = Arc::default();
     for number in 1..=workload::CLIENTS {
-        let (world, numbers) = (Arc::clone(&world), Arc::clone(&numbers));
+        let world = Arc::clone(&world);
+        let numbers = Arc::clone(&numbers);
         world.busy.fetch_add(1, Ordering::Relaxed);
         let number = u8::try_from(number).expect("there are few");
         let reads_only = usize::from(number) == workload::CLIENTS;

@@ -99,15 +99,15 @@ impl fmt::Display for SoakReport {
             kills,
             snapshots,
         } = self.counters;
-        let (written, compared, held) = (
-            written_bytes >> 20,
-            self.compared_bytes >> 20,
-            self.held_bytes >> 20,
-        );
+        let written = written_bytes >> 20;
+        let compared = self.compared_bytes >> 20;
+        let held = self.held_bytes >> 20;
         write!(
             f,
-            "{steps} steps: {written} MiB written, {refused} writes refused by a full volume, {kills} kills of the mount, {snapshots} \
-             snapshots; up to {held} MiB held, {compared} MiB compared; stored bytes were at most {} % of the held ones after a wait ({} times), and {} % before",
+            "{steps} steps: {written} MiB written, {refused} writes refused by a full volume, \
+             {kills} kills of the mount, {snapshots} \
+             snapshots; up to {held} MiB held, {compared} MiB compared; \
+             stored bytes were at most {} % of the held ones after a wait ({} times), and {} % before",
             self.stored_percent, self.space_checks, self.stored_percent_busy
         )
     }
@@ -263,7 +263,8 @@ impl Soak {
         self.volume.sync();
         let cluster = &self.volume.cluster;
         cluster.on_mount(&["umount"], &[]).ok();
-        let (dir, state) = (cluster.scratch("elsewhere"), cluster.scratch("state"));
+        let dir = cluster.scratch("elsewhere");
+        let state = cluster.scratch("state");
         let home = cluster.scratch("home-elsewhere");
         let kit = cluster.data().join("volume.kit");
         let machine = Binary::new(cluster.binary().path(), home);

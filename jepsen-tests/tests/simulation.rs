@@ -79,7 +79,8 @@ fn in_parallel<T: Send>(next: impl FnMut() -> Option<T> + Send, work: impl Fn(T)
 }
 
 fn run_seeds(next: impl FnMut() -> Option<u64> + Send) -> usize {
-    let (failed, ran) = (Mutex::new(Vec::new()), Mutex::new(0));
+    let failed = Mutex::new(Vec::new());
+    let ran = Mutex::new(0);
     in_parallel(next, |seed| {
         let ended = sim(&[&seed.to_string()]);
         *ran.lock().unwrap() += 1;

@@ -1,4 +1,5 @@
-//! `just bench-recovery [recover] [fsck]`: how the time of `qsfs recover` grows with the records, and that of `qsfs fsck` with the files.
+//! `just bench-recovery [recover] [fsck]`: how the time of `qsfs recover` grows with the records, and that of
+//! `qsfs fsck` with the files.
 
 use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -27,10 +28,8 @@ fn seconds(cluster: &ThreeLocations, line: &str) -> f64 {
 
 /// Stores small datafiles that no file uses, with one piece per shard.
 fn add_stripes(cluster: &ThreeLocations, count: u64) -> Result<()> {
-    let (backends, kit) = (
-        Backends::of(cluster),
-        RecoveryKit::load(&cluster.path("files.kit"))?,
-    );
+    let backends = Backends::of(cluster);
+    let kit = RecoveryKit::load(&cluster.path("files.kit"))?;
     let (record, stripe) = backends.newest_data();
     let places: Vec<_> = record.shards.iter().map(|shard| shard.backend).collect();
     let store = async |number| {

@@ -22,11 +22,10 @@ pub struct ClientMachine {
 impl ClientMachine {
     /// Mounts the volume with these options. `number` must be new in this cluster.
     pub fn mount(cluster: &DevCluster, number: u32, options: &[&str]) -> Self {
-        let (dir, home) = (
-            cluster.scratch(&format!("client-{number}")),
-            cluster.scratch(&format!("dev/client-{number}")),
-        );
-        let (state, group) = (home.join("state"), 40_000 + number);
+        let dir = cluster.scratch(&format!("client-{number}"));
+        let home = cluster.scratch(&format!("dev/client-{number}"));
+        let state = home.join("state");
+        let group = 40_000 + number;
         let mut command = cluster.binary().command();
         command
             .args(["mount", "-f", "dev"])

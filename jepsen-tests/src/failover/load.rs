@@ -27,7 +27,8 @@ pub(super) struct WriteLoad {
 
 impl WriteLoad {
     pub(super) fn start(path: &Path, seed: u64) -> std::io::Result<Self> {
-        let (mut file, acknowledged) = (File::create(path)?, Arc::new(Mutex::new(Vec::new())));
+        let mut file = File::create(path)?;
+        let acknowledged = Arc::new(Mutex::new(Vec::new()));
         let times = Arc::clone(&acknowledged);
         let thread = thread::spawn(move || {
             for number in 0.. {

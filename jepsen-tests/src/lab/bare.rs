@@ -83,7 +83,8 @@ pub fn tcp_rate(network: &LabNetwork, senders: &[LabHost], receivers: &[LabHost]
             });
         }
         sleep(SETTLING_TIME.max(round_trip * ROUND_TRIPS_MIN));
-        let (before, start) = (received(), Instant::now());
+        let before = received();
+        let start = Instant::now();
         sleep(MEASURING_TIME.max(round_trip * ROUND_TRIPS_MIN));
         (received() - before) as f64 / start.elapsed().as_secs_f64()
     });
@@ -110,7 +111,8 @@ pub fn ping_during(
         socket
     });
     let target = far.local_addr().expect("it is bound");
-    let (start, stopped) = (Instant::now(), &AtomicBool::new(false));
+    let start = Instant::now();
+    let stopped = &AtomicBool::new(false);
     let is_running = || !stopped.load(Ordering::Relaxed);
     scope(|scope| {
         let stop = Stop(stopped);

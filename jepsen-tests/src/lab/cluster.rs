@@ -47,7 +47,8 @@ impl LabCluster {
     pub fn start(program: &Path, network: LabNetwork) -> Self {
         let base = tempfile::Builder::new().prefix("qsfs-lab-").tempdir();
         let base = base.expect("a temporary directory can be made");
-        let (tmpfs, size) = (Some("tmpfs"), Some("size=1t"));
+        let tmpfs = Some("tmpfs");
+        let size = Some("size=1t");
         mount(tmpfs, base.path(), tmpfs, MsFlags::empty(), size).expect("root can mount");
         let cluster = Self {
             network,

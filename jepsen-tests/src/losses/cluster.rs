@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 const LOCATIONS: [&str; 3] = ["ams", "par", "fra"];
 
-/// Each location has a metadata node, and an agent with the backends `a` and `b`. The 4+2 volume `files` is mounted at `~/mnt`, and
-/// `~/expected` has what it must have. Every machine is the directory of its name in `~`.
+/// Each location has a metadata node, and an agent with the backends `a` and `b`. The 4+2 volume `files` is mounted at
+/// `~/mnt`, and `~/expected` has what it must have. Every machine is the directory of its name in `~`.
 pub struct ThreeLocations {
     daemons: Daemons,
     /// The program on the admin's machine.
@@ -30,7 +30,8 @@ pub struct ThreeLocations {
 impl ThreeLocations {
     /// Starts all of it, and waits until the kit could recover the cluster.
     pub fn start(binary: &Path) -> Self {
-        let (daemons, part) = (Daemons::new(binary), || rand::random_range(1..255));
+        let daemons = Daemons::new(binary);
+        let part = || rand::random_range(1..255);
         let mut cluster = Self {
             admin: Binary::new(binary, daemons.path("admin"))
                 .with_cluster(daemons.path("admin/cluster.toml")),
@@ -229,7 +230,10 @@ impl ThreeLocations {
     /// Creates, changes and deletes files, and pushes.
     pub fn change_files(&mut self) {
         let name = self.new_name('f');
-        self.shell(&format!("head -c 1500000 /dev/urandom > new && for d in expected mnt; do cp new $d/{name} && echo {name} >> $d/log && ls $d/f* | head -n -8 | xargs rm -f || exit; done"));
+        self.shell(&format!(
+            "head -c 1500000 /dev/urandom > new && for d in expected mnt; do cp new $d/{name} \
+            && echo {name} >> $d/log && ls $d/f* | head -n -8 | xargs rm -f || exit; done"
+        ));
         self.run("sync ~/mnt").ok();
     }
 

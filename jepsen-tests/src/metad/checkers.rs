@@ -3,9 +3,9 @@
 //!
 //! | checker | holds when |
 //! | --- | --- |
-//! | [`linearizable`] | what each volume's clients saw is explained by one order of whole operations, each between its call and its answer |
+//! | [`linearizable`] | one order of the operations, each between its call and its answer, explains what clients saw |
 //! | [`exactly_once`] | a repeated request has one answer and one effect |
-//! | [`fencing`] | nothing succeeds under an old epoch; one holder per epoch; epochs grow; a living lease is not given away |
+//! | [`fencing`] | nothing succeeds in an old epoch; one holder per epoch; epochs grow; a live lease is kept |
 //! | [`no_lost_commit`] | every acknowledged commit is there at the end, and nothing that failed or was never asked |
 //! | [`head`] | the head never goes back, and all that it leads to has a record |
 //! | [`deterministic`] | nodes that applied the same entries hold the same rows |

@@ -82,8 +82,10 @@ pub fn run(options: RunOptions) -> anyhow::Result<RunReport> {
     let stop = AtomicBool::new(false);
     let applied = std::thread::scope(|scope| {
         for number in 0..run.options.clients {
-            let (workload, stop) = (&workload, &stop);
-            let (context, seed) = (run.context.clone(), run.options.seed);
+            let workload = &workload;
+            let stop = &stop;
+            let context = run.context.clone();
+            let seed = run.options.seed;
             scope.spawn(move || {
                 if let Err(error) = client(number, &context, seed, workload, stop) {
                     // A client that cannot start does not invalidate the run: the report counts the operations.

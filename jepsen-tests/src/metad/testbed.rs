@@ -453,7 +453,8 @@ impl Testbed {
     /// Drops all packets from these hosts to a node.
     fn drop_packets(&self, number: usize, from: &[String]) -> anyhow::Result<()> {
         let rules = format!(
-            "flush ruleset\ntable inet faults {{\n chain arriving {{\n  type filter hook input priority 0\n  ip saddr {{ {} }} drop\n }}\n}}\n",
+            "flush ruleset\ntable inet faults {{\n chain arriving {{\n  type filter hook input priority 0\n  \
+             ip saddr {{ {} }} drop\n }}\n}}\n",
             from.join(", ")
         );
         self.nft(number, &rules)

@@ -11,6 +11,7 @@ const ONE_WAY_MAX_MS: u64 = 1_300;
 /// time passes, so the round trip grows as it does during the slow start of a TCP transfer.
 pub(super) fn latency(now_ms: u64) -> Duration {
     let at_ms = now_ms % CYCLE_MS;
-    let (filling, draining) = (at_ms / 2, CYCLE_MS - at_ms);
+    let filling = at_ms / 2;
+    let draining = CYCLE_MS - at_ms;
     Duration::from_millis(filling.min(draining).clamp(1, ONE_WAY_MAX_MS))
 }

@@ -96,7 +96,8 @@ impl RaftTransport for UnreliableRaft {
             std::future::pending::<()>().await;
         }
         if let Some(later) = fate.again_after {
-            let (inner, copy) = (Arc::clone(&self.inner), payload.clone());
+            let inner = Arc::clone(&self.inner);
+            let copy = payload.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(later).await;
                 drop(inner.handle(from, rpc, copy).await);

@@ -169,7 +169,8 @@ pub fn random(seed: u64, span_ms: u64, kinds: &[&str]) -> FaultPlan {
 
 fn add_fault(builder: &mut PlanBuilder, kind: &str) {
     let span = builder.about(2_000);
-    let (who, other) = (builder.who(), builder.who());
+    let who = builder.who();
+    let other = builder.who();
     match kind {
         "partition" => {
             match builder.random.random_range(0..4) {
@@ -264,7 +265,9 @@ pub fn directed(variant: Variant, seed: u64, rounds: u64) -> FaultPlan {
 /// Adds one round, and returns its duration.
 fn round(builder: &mut PlanBuilder, variant: Variant) -> u64 {
     let jitter = builder.random.random_range(0..120);
-    let (leader, first, second) = (Who::Leader, Who::First, Who::Second);
+    let leader = Who::Leader;
+    let first = Who::First;
+    let second = Who::Second;
     match variant {
         Variant::VoteNotSynced => {
             // The voter forgets its vote, while the previous leader still considers itself the leader.

@@ -41,7 +41,9 @@ impl MetadService for UnreliableService {
         let mutation = super::broken::proposed(&self.world, mutation);
         let fate = self.world.draw_fate();
         if let Some(later) = fate.again_after {
-            let (inner, caller, copy) = (Arc::clone(&self.inner), caller.clone(), mutation.clone());
+            let inner = Arc::clone(&self.inner);
+            let caller = caller.clone();
+            let copy = mutation.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(later).await;
                 drop(inner.mutate(&caller, id, copy).await);

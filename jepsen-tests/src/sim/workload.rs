@@ -323,7 +323,8 @@ impl Worker {
     async fn perform(&mut self, volume: u8, operation: Operation) {
         let key = key_of(volume);
         let bad_place = self.random.random_bool(0.05);
-        let (client, number) = (self.client.clone(), self.number);
+        let client = self.client.clone();
+        let number = self.number;
         // Any node answers a stale read.
         let at = self.random.random_range(0..NODES);
         let call = self.process.invoke(&key, operation.clone());
@@ -337,10 +338,8 @@ impl Worker {
         };
         let name = format!("c{number}");
         self.world.note(&name, format_args!("{key} {text}"));
-        let (epochs, metas) = (
-            &mut self.epochs[usize::from(volume)],
-            &mut self.metas[usize::from(volume)],
-        );
+        let epochs = &mut self.epochs[usize::from(volume)];
+        let metas = &mut self.metas[usize::from(volume)];
         match &result {
             Ok(Operation::AcquireLease { epoch, .. }) => *epochs = *epoch,
             Ok(Operation::CommitDatafiles { datafiles, .. }) => {

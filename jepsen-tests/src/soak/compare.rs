@@ -38,7 +38,8 @@ pub enum Difference {
     },
     /// A file has other contents.
     #[error(
-        "{path}: byte {offset} of {bytes} is {found:#04x}, and should be {expected:#04x}; {more} of the next bytes differ, too"
+        "{path}: byte {offset} of {bytes} is {found:#04x}, and should be {expected:#04x}; \
+         {more} of the next bytes differ, too"
     )]
     Bytes {
         /// The file.
@@ -133,7 +134,8 @@ pub fn compare_file(path: &Path, expected: &ExpectedContents) -> Result<u64, Dif
     while offset < bytes {
         let length =
             usize::try_from(bytes - offset).map_or(BLOCK_BYTES, |left| left.min(BLOCK_BYTES));
-        let (found, wanted) = (&mut found[..length], &mut wanted[..length]);
+        let found = &mut found[..length];
+        let wanted = &mut wanted[..length];
         file.read_exact(found).map_err(unreadable(path))?;
         expected.read(offset, wanted);
         if found != wanted {
@@ -162,7 +164,8 @@ mod tests {
     #[test]
     fn a_tree_that_differs_in_anything_is_noticed() {
         let dir = tempfile::tempdir().unwrap();
-        let (root, elsewhere) = (dir.path().join("root"), dir.path().join("elsewhere"));
+        let root = dir.path().join("root");
+        let elsewhere = dir.path().join("elsewhere");
         let place = FilePlace {
             directory: 3,
             name: 4,

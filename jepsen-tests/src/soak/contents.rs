@@ -99,7 +99,8 @@ pub(super) fn origin(bytes: &[u8]) -> Option<(u64, u64)> {
 fn scramble(number: u64) -> u64 {
     const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
     const LOW: u64 = 0xffff_ffff;
-    let (mut high, mut low) = (number >> 32, number & LOW);
+    let mut high = number >> 32;
+    let mut low = number & LOW;
     high ^= (low + 1).wrapping_mul(FACTOR) >> 32;
     low ^= (high + 1).wrapping_mul(FACTOR) >> 32;
     high ^= (low + 1).wrapping_mul(FACTOR) >> 32;
@@ -137,7 +138,8 @@ impl ExpectedContents {
         self.segments = match bytes < before {
             true => self.range(0, bytes),
             false => {
-                let (bytes, source) = (bytes - before, SegmentSource::Hole);
+                let bytes = bytes - before;
+                let source = SegmentSource::Hole;
                 let mut all = std::mem::take(&mut self.segments);
                 all.push(SeedSegment { bytes, source });
                 all
@@ -152,7 +154,8 @@ impl ExpectedContents {
     }
 
     fn range(&self, offset: u64, bytes: u64) -> Vec<SeedSegment> {
-        let (mut skip, mut left) = (offset, bytes);
+        let mut skip = offset;
+        let mut left = bytes;
         let mut found = Vec::new();
         for segment in &self.segments {
             if skip >= segment.bytes {
@@ -251,7 +254,8 @@ mod tests {
 
         #[test]
         fn it_is_what_a_list_of_bytes_would_be(changes in prop::collection::vec(changes(), 1..30)) {
-            let (mut contents, mut bytes) = (ExpectedContents::default(), Vec::new());
+            let mut contents = ExpectedContents::default();
+            let mut bytes = Vec::new();
             for change in changes {
                 match change {
                     Change::Write(at, count, seed) => {

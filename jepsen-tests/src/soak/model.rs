@@ -151,7 +151,8 @@ impl VolumeModel {
     pub fn held_bytes(&self) -> u64 {
         let trees = self.snapshots.values().chain([&self.tree]);
         let contents = trees.flat_map(|tree| tree.contents.values());
-        let (mut seen, mut ranges) = (BTreeSet::new(), SeedRanges::new());
+        let mut seen = BTreeSet::new();
+        let mut ranges = SeedRanges::new();
         for contents in contents {
             if seen.insert(Arc::as_ptr(contents)) {
                 contents.add_to(&mut ranges);

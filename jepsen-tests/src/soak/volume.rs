@@ -18,7 +18,8 @@ use std::time::Duration;
 
 /// Bytes of one system call.
 const PART_BYTES: u64 = 1 << 20;
-/// Bytes of one system call while the mount is being killed. It begins at a page boundary, so that it is one request to the mount.
+/// Bytes of one system call while the mount is being killed. It begins at a page boundary, so that it is one request to
+/// the mount.
 const TORN_PART_BYTES: u64 = 64 << 10;
 
 /// What the steps have done, for the report.
@@ -51,7 +52,8 @@ pub fn snapshot_name(number: u8) -> String {
     format!("s{number}")
 }
 
-/// Writes the first bytes of a seed, and returns how many of them were accepted. Fewer are accepted only by a full volume.
+/// Writes the first bytes of a seed, and returns how many of them were accepted. Fewer are accepted only by a full
+/// volume.
 fn write(file: &File, offset: u64, bytes: u64, seed: u64) -> io::Result<u64> {
     let mut buffer = vec![0; usize::try_from(bytes.min(PART_BYTES)).expect("a MiB")];
     let mut done = 0;
@@ -158,12 +160,14 @@ impl SoakVolume {
         if self.model.tree.file(to) == Some(source) {
             return Ok(());
         }
-        let (input, output) = (File::open(self.path(from))?, self.open(to)?);
+        let input = File::open(self.path(from))?;
+        let output = self.open(to)?;
         let source = self.model.tree.contents(source).clone();
         let bytes = bytes.min(source.bytes().saturating_sub(from_offset));
         let mut left = usize::try_from(bytes).expect("a file fits in memory");
         while left > 0 {
-            let (mut read_at, mut write_at) = (from_offset, offset);
+            let mut read_at = from_offset;
+            let mut write_at = offset;
             let copied = copy_file_range(
                 &input,
                 Some(&mut read_at),
@@ -217,10 +221,8 @@ impl SoakVolume {
         let born = file.metadata()?.created()?;
         self.create_parent(place)?;
         self.remove(place)?;
-        let (open, path) = (
-            format!("/proc/self/fd/{}", file.as_raw_fd()),
-            self.path(place),
-        );
+        let open = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let path = self.path(place);
         linkat(CWD, open, CWD, &path, AtFlags::SYMLINK_FOLLOW)?;
         ensure!(
             fs::metadata(&path)?.created()? == born,
@@ -270,8 +272,8 @@ impl SoakVolume {
         }
     }
 
-    /// Kills the mount process while a file is being written. All writes that were answered must be there afterwards, and of the one
-    /// that was not, all or nothing.
+    /// Kills the mount process while a file is being written. All writes that were answered must be there afterwards,
+    /// and of the one that was not, all or nothing.
     fn kill(&mut self, place: FilePlace, after: Duration, seed: u64) -> anyhow::Result<()> {
         self.truncate(place, 0)?;
         let file = self.open(place)?;

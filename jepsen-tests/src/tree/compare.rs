@@ -167,7 +167,8 @@ fn attributes(ours: &Metadata, theirs: &Metadata) -> Vec<(&'static str, String, 
 
 /// Returns the length, and the position of the first different byte.
 fn same_contents(expected: &Path, actual: &Path) -> io::Result<(u64, Option<u64>)> {
-    let (mut ours, mut theirs) = (File::open(expected)?, File::open(actual)?);
+    let mut ours = File::open(expected)?;
+    let mut theirs = File::open(actual)?;
     let (mut our, mut their) = (vec![0; 1 << 18], vec![0; 1 << 18]);
     let mut at = 0;
     loop {
@@ -237,7 +238,8 @@ mod tests {
 
     fn twins() -> (TempDir, PathBuf, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
-        let (a, b) = (dir.path().join("a"), dir.path().join("b"));
+        let a = dir.path().join("a");
+        let b = dir.path().join("b");
         build(&a, 7, SMALL).unwrap();
         let copied = Command::new("cp").arg("-a").arg(&a).arg(&b).status();
         assert!(copied.unwrap().success());
@@ -298,7 +300,8 @@ mod tests {
     #[test]
     fn a_hard_link_that_became_a_copy_is_caught() {
         let dir = tempfile::tempdir().unwrap();
-        let (a, b) = (dir.path().join("a"), dir.path().join("b"));
+        let a = dir.path().join("a");
+        let b = dir.path().join("b");
         for root in [&a, &b] {
             fs::create_dir(root).unwrap();
             for name in ["1", "3"] {

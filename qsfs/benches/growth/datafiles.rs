@@ -87,7 +87,8 @@ fn append_to_file(cluster: &Cluster, ino: Ino, ids: Range<u64>) -> Result<()> {
 }
 
 pub(crate) fn measure(cluster: &Cluster, datafiles: u64) -> Result<()> {
-    let (mount, runtime) = (cluster.mount(), tokio::runtime::Runtime::new()?);
+    let mount = cluster.mount();
+    let runtime = tokio::runtime::Runtime::new()?;
     fs::write(mount.join("small"), "real")?;
     let ino = Ino(fs::File::create(mount.join("large"))?.metadata()?.ino());
     println!(

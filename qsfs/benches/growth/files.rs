@@ -18,7 +18,8 @@ fn contents(number: u64) -> String {
 }
 
 pub(crate) fn measure(cluster: &Cluster, files: u64) -> Result<()> {
-    let (mount, step) = (cluster.mount(), files / ROWS);
+    let mount = cluster.mount();
+    let step = files / ROWS;
     println!("| files | created per second | highest memory, MiB | mount after `kill -9`, s |");
     println!("| ---: | ---: | ---: | ---: |");
     for end in (1..=ROWS).map(|row| row * step) {
@@ -32,7 +33,8 @@ pub(crate) fn measure(cluster: &Cluster, files: u64) -> Result<()> {
             Ok(())
         })?;
         // The memory is that of one process for the whole run, so the mount is killed only at the end.
-        let (rate, memory) = (step as f64 / time, cluster.peak_mib("mount")?);
+        let rate = step as f64 / time;
+        let memory = cluster.peak_mib("mount")?;
         let mounting = match end == files {
             true => format!("{:.1}", remount(cluster)?),
             false => String::new(),

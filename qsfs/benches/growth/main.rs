@@ -1,6 +1,7 @@
 //! `just bench-growth`: how a mount behaves as its volume grows.
 //!
-//! Usage: `cargo bench -p qsfs --bench growth -- [files] [datafiles] [--tenth]`. `--tenth` stops at a tenth of the size.
+//! Usage: `cargo bench -p qsfs --bench growth -- [files] [datafiles] [--tenth]`. `--tenth` stops at a tenth of the
+//! size.
 
 #[expect(
     dead_code,

@@ -29,7 +29,8 @@ fn p99(mut times: Vec<Duration>) -> f64 {
 
 /// Writes and syncs a page, then reads one of another file, again and again. Returns the 99th percentile of both.
 fn use_files(dir: &Path) -> Result<(f64, f64)> {
-    let (mut writes, mut reads) = (Vec::new(), Vec::new());
+    let mut writes = Vec::new();
+    let mut reads = Vec::new();
     let file = File::create(dir.join("written"))?;
     let (mut random, mut page) = (StdRng::seed_from_u64(1), vec![0; PAGE]);
     let begun = Instant::now();

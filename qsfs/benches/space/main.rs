@@ -1,8 +1,9 @@
-//! `just bench-space`: how much space a volume takes for what its files hold, and how much compaction copies, for several
-//! workloads; and how long other programs wait meanwhile (`latency`). Scheduled snapshots are off. `scale`, which runs only
-//! on request, measures a mount with many files and snapshots.
+//! `just bench-space`: how much space a volume takes for what its files hold, and how much compaction copies, for
+//! several workloads; and how long other programs wait meanwhile (`latency`). Scheduled snapshots are off. `scale`,
+//! which runs only on request, measures a mount with many files and snapshots.
 //!
-//! Workloads write as fast as they can. With `steady`, they write at a fixed rate, all at once and each on a cluster of its own.
+//! Workloads write as fast as they can. With `steady`, they write at a fixed rate, all at once and each on a cluster of
+//! its own.
 //!
 //! Usage: `cargo bench -p qsfs --bench space -- [WORKLOAD ...] [steady] [latency] [scale]`
 

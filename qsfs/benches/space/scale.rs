@@ -31,10 +31,8 @@ fn list(dir: &Path) -> Result<()> {
 
 fn print_row(cluster: &Cluster, size: usize, mut snapshot_ms: Vec<f64>) -> Result<()> {
     snapshot_ms.sort_by(f64::total_cmp);
-    let (median, slowest) = (
-        snapshot_ms[snapshot_ms.len() / 2],
-        snapshot_ms[snapshot_ms.len() - 1],
-    );
+    let median = snapshot_ms[snapshot_ms.len() / 2];
+    let slowest = snapshot_ms[snapshot_ms.len() - 1];
     cluster.sync()?;
     let memory = cluster.peak_mib("mount")?;
     cluster.dev("kill", "mount")?;
@@ -56,7 +54,8 @@ pub(crate) fn measure() -> Result<()> {
     )?;
     let file = |dir: usize, file: usize| cluster.mount().join(format!("{dir}/{file}"));
     println!(
-        "\n| files | snapshots | snapshot, ms (slowest) | memory, MiB | mount after `kill -9`, s | listing, ms | in a snapshot, ms |"
+        "\n| files | snapshots | snapshot, ms (slowest) | memory, MiB | mount after `kill -9`, s | listing, \
+         ms | in a snapshot, ms |"
     );
     println!("| ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
     let mut done = 0;

@@ -13,7 +13,8 @@ const COMMITS: u32 = 1_000;
 const RANDOM_WRITES: u32 = 16_384;
 
 fn rate(count: u32, command: &mut Command) -> Result<f64> {
-    let (begun, output) = (Instant::now(), command.output()?);
+    let begun = Instant::now();
+    let output = command.output()?;
     ensure!(
         output.status.success(),
         "{command:?}: {}",
@@ -24,7 +25,8 @@ fn rate(count: u32, command: &mut Command) -> Result<f64> {
 
 /// Writes an archive of files with up to 16 KiB.
 pub(crate) fn make_archive(path: &Path) -> Result<()> {
-    let (mut archive, mut noise) = (tar::Builder::new(File::create(path)?), Noise::new(3));
+    let mut archive = tar::Builder::new(File::create(path)?);
+    let mut noise = Noise::new(3);
     for number in 0..ARCHIVE_FILES {
         let (mut header, mut contents) = (
             tar::Header::new_gnu(),
@@ -72,10 +74,8 @@ pub(crate) fn sqlite_commits(dir: &Path) -> Result<f64> {
 pub(crate) fn write_random(dir: &Path) -> Result<f64> {
     let (path, mut noise, mut page) = (dir.join("random"), Noise::new(13), [0; 4096]);
     crate::files::write_sequential(&path, 64 << 20, 13)?;
-    let (file, begun) = (
-        fs::OpenOptions::new().write(true).open(path)?,
-        Instant::now(),
-    );
+    let file = fs::OpenOptions::new().write(true).open(path)?;
+    let begun = Instant::now();
     for number in 1..=RANDOM_WRITES {
         noise.fill(&mut page);
         file.write_all_at(&page, noise.next() % 16_384 * 4096)?;

@@ -1,7 +1,7 @@
 //! `just bench`: measures the machine and QSFS in one run and compares them. No result makes the run fail.
 //!
-//! Usage: `cargo bench -p qsfs --bench whole -- [mount|tail|memory|shards ...] [--mib N] [--write FILE]`. FILE is a page with two
-//! marks, between which the table is written.
+//! Usage: `cargo bench -p qsfs --bench whole -- [mount|tail|memory|shards ...] [--mib N] [--write FILE]`. FILE is a
+//! page with two marks, between which the table is written.
 
 #[expect(dead_code, reason = "other benchmarks use more of it")]
 mod cluster;
@@ -56,7 +56,8 @@ fn wanted() -> Result<Wanted> {
 fn main() -> Result<()> {
     let wanted = wanted()?;
     let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
-    let (mut report, bytes) = (Report::default(), wanted.mib << 20);
+    let mut report = Report::default();
+    let bytes = wanted.mib << 20;
     for part in &wanted.parts {
         eprintln!("== {part}");
         match part.as_str() {

@@ -1,5 +1,5 @@
-//! A filesystem in memory on the same FUSE crate, which shows the cost of the kernel and the crate alone. Its workers wait
-//! for requests as those of a mount do. It checks no permissions and has no extended attributes.
+//! A filesystem in memory on the same FUSE crate, which shows the cost of the kernel and the crate alone. Its workers
+//! wait for requests as those of a mount do. It checks no permissions and has no extended attributes.
 
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,

@@ -18,8 +18,8 @@ const BUSY_BYTES: u64 = 512 << 20;
 const IDLE_TIME: Duration = Duration::from_secs(20);
 const LOCAL_READ: &str = "sequential read, kernel pages dropped";
 
-/// Runs all measurements in one directory. `cpu` returns the CPU-seconds of the processes that serve it. `settle` waits until they have
-/// no background work.
+/// Runs all measurements in one directory. `cpu` returns the CPU-seconds of the processes that serve it. `settle` waits
+/// until they have no background work.
 fn measure(
     dir: &Path,
     root: &Path,
@@ -27,7 +27,8 @@ fn measure(
     cpu: &dyn Fn() -> Result<f64>,
     settle: &dyn Fn() -> Result<()>,
 ) -> Result<Vec<Row>> {
-    let (file, gib) = (dir.join("sequential"), bytes as f64 / f64::from(1u32 << 30));
+    let file = dir.join("sequential");
+    let gib = bytes as f64 / f64::from(1u32 << 30);
     let before = cpu()?;
     let write = Row::new(
         "sequential write, 1 MiB blocks, fsync at the end",
@@ -69,7 +70,8 @@ fn measure(
     idle_and_busy("sqlite, WAL, one fsync each", "commits/s", &|| {
         everyday::sqlite_commits(dir)
     })?;
-    let (before, small) = (cpu()?, files::small_files(dir)?);
+    let before = cpu()?;
+    let small = files::small_files(dir)?;
     rows.push(Row {
         cpu: Some(cpu()? - before),
         predecessor: Some(1265.0),

@@ -72,7 +72,8 @@ impl Report {
     /// Formats the table as Markdown.
     pub(crate) fn markdown(&self) -> String {
         let mut text = String::from(
-            "| what | unit | plain directory | memory FUSE | QSFS | of plain | of memory FUSE | CPU-s | predecessor | times it |\n\
+            "| what | unit | plain directory | memory FUSE | QSFS | of plain | of memory FUSE | CPU-s | \
+             predecessor | times it |\n\
              | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
         );
         for row in &self.rows {

@@ -52,7 +52,8 @@ fn one(
     let cluster = Cluster::start(root, &arguments)?;
     let file = cluster.mount().join("pushed");
     let all = || Ok::<f64, anyhow::Error>(cluster.cpu_seconds()? + cluster::cpu_seconds("self"));
-    let (megabytes, gib) = (bytes as f64 / 1e6, bytes as f64 / f64::from(1u32 << 30));
+    let megabytes = bytes as f64 / 1e6;
+    let gib = bytes as f64 / f64::from(1u32 << 30);
     let mut row = |what: String, ours, cpu: Option<f64>, predecessor| {
         report.row(Row {
             what,

@@ -68,7 +68,8 @@ fn measure(cluster: &Cluster, option: &str, bytes: u64) -> Result<[f64; 3]> {
 
 fn work(dir: &Path, bytes: u64) -> Result<[f64; 3]> {
     fs::create_dir(dir)?;
-    let (mut file, begun) = (File::create(dir.join("log"))?, Instant::now());
+    let mut file = File::create(dir.join("log"))?;
+    let begun = Instant::now();
     for _ in 0..APPENDS {
         file.write_all(&[1; 4096])?;
         file.sync_all()?;

@@ -30,10 +30,8 @@ async fn a_fenced_client_is_refused_everywhere() {
     let Some(test) = FilledCluster::start() else {
         return;
     };
-    let (laptop, token) = (
-        test.machine("laptop"),
-        test.output("token create --role client"),
-    );
+    let laptop = test.machine("laptop");
+    let token = test.output("token create --role client");
     test.run_as(
         &laptop,
         &format!("client join {} --name Laptop", token.trim()),
@@ -151,10 +149,8 @@ fn after_a_rotation_and_a_reencryption_the_newest_key_alone_opens_everything() {
 /// The golden files are those of a cluster that was made for them.
 #[test]
 fn golden_parts_restore_a_golden_kit_with_a_rotated_key() {
-    let (golden, home) = (
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden"),
-        tempfile::tempdir().unwrap(),
-    );
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+    let home = tempfile::tempdir().unwrap();
     let joined = home.path().join("joined.kit");
     tool(
         &golden,

@@ -61,7 +61,8 @@ fn a_backend_is_used_again_when_its_disk_is_mounted() {
     cluster.join("n1", "ams", &[]);
     cluster.join("n2", "par", &[]);
     cluster.wait_state("n1", "up");
-    let (disk, away) = (cluster.disk("n1"), cluster.disk("away"));
+    let disk = cluster.disk("n1");
+    let away = cluster.disk("away");
     // Like an unmounted disk: its mount point is an empty directory.
     let unmount = || {
         fs::rename(&disk, &away).unwrap();
@@ -160,7 +161,8 @@ fn start_proxy_without_revision(server: String) -> String {
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let mut from = TcpStream::connect(&server).unwrap();
-            let (mut asked, mut to) = (client.try_clone().unwrap(), from.try_clone().unwrap());
+            let mut asked = client.try_clone().unwrap();
+            let mut to = from.try_clone().unwrap();
             std::thread::spawn(move || std::io::copy(&mut asked, &mut to));
             std::thread::spawn(move || {
                 let (mut client, mut part) = (client, vec![0; 1 << 16]);

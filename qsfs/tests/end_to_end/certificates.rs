@@ -95,11 +95,9 @@ fn mount(cluster: &Cluster) -> Option<String> {
     if skip_reason().is_some() {
         return None;
     }
-    let (kit, dir, state) = (
-        cluster.path("v.kit"),
-        cluster.path("mnt"),
-        cluster.path("state"),
-    );
+    let kit = cluster.path("v.kit");
+    let dir = cluster.path("mnt");
+    let state = cluster.path("state");
     let create = ["volume", "create", "v", "--policy", "1+1", "--kit", &kit];
     cluster.admin.run(create).ok();
     fs::create_dir(&dir).unwrap();
@@ -244,7 +242,8 @@ fn expired_cluster_files_are_refused(cluster: &Cluster, client_file: &str) {
     late.run(["token", "list"])
         .code_is(1)
         .fails_naming(&["ended", "--authority"]);
-    let (metad, agent) = (cluster.path("m1"), cluster.path("a1"));
+    let metad = cluster.path("m1");
+    let agent = cluster.path("a1");
     late.run(["certificate", "renew", "--authority", &agent])
         .code_is(1)
         .fails_naming(&["holds no metad"]);

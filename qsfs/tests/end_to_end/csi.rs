@@ -226,11 +226,15 @@ fn a_volume_in_use_is_expanded_and_copied() {
             format!("{found:?}"),
         )
     });
-    k8s.cluster.shell("cd pod && head -c 25M /dev/urandom > big && mkdir -p d/e && (cd d/e && touch $(seq 1500)) && ln big d/hard && ln -s ../big d/soft && mkfifo pipe \
+    k8s.cluster.shell("cd pod && head -c 25M /dev/urandom > big && mkdir -p d/e && (cd d/e \
+        && touch $(seq 1500)) && ln big d/hard && ln -s ../big d/soft && mkfifo pipe \
         && truncate -s 30M holes && echo x >> holes && truncate -s 60M holes && chown 5:6 big && chmod 4751 big \
         && setfattr -n user.a -v b big && setfacl -dm u:7:r d");
     let describe = |dir: &str| {
-        k8s.cluster.shell(&format!("cd {dir} && find . -printf '%p %M %U %G %n %T@ %l\\n' | sort && cksum big holes && getfattr -dm- big d d/e"))
+        k8s.cluster.shell(&format!(
+            "cd {dir} && find . -printf '%p %M %U %G %n %T@ %l\\n' | sort \
+            && cksum big holes && getfattr -dm- big d d/e"
+        ))
     };
     let before = describe("pod");
     repeated(|| k8s.snapshot("a", "s"));
@@ -311,12 +315,11 @@ fn a_volume_leaves_a_dead_node() {
     wait_condition("n1", "n1-a", "POLICY");
 }
 
-/// Kills the driver during a call, and repeats the call. Even rounds count changes of secrets, and all others milliseconds.
+/// Kills the driver during a call, and repeats the call. Even rounds count changes of secrets, and all others
+/// milliseconds.
 fn interrupt(k8s: &mut Orchestrator, driver: &str, round: u32, call: Call<'_>) {
-    let (pid, by_steps) = (
-        k8s.cluster.pid(driver),
-        driver == "controller" && round.is_multiple_of(2),
-    );
+    let pid = k8s.cluster.pid(driver);
+    let by_steps = driver == "controller" && round.is_multiple_of(2);
     k8s.api.lock().kill = by_steps.then_some((round / 2, pid));
     std::thread::scope(|scope| {
         scope.spawn(|| call(k8s));

@@ -118,7 +118,8 @@ async fn a_leader_that_others_reach_is_not_deposed() {
     let admin = daemons.binary().with_cluster(&file);
     let before = members(&admin, "three voters", are_healthy);
     let leading = leader(&before);
-    let (cut_off, third) = ((leading + 1) % 3, (leading + 2) % 3);
+    let cut_off = (leading + 1) % 3;
+    let third = (leading + 2) % 3;
     let voted = votes(&daemons);
 
     // The third node still reaches the leader, and reports that when asked.

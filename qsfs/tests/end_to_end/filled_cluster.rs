@@ -11,7 +11,8 @@ pub(crate) struct FilledCluster {
 }
 
 impl FilledCluster {
-    /// Four agents with one backend each. The volume has a copy of `~/original` as `file`. `None` if mounts are not possible.
+    /// Four agents with one backend each. The volume has a copy of `~/original` as `file`. `None` if mounts are not
+    /// possible.
     pub(crate) fn start() -> Option<Self> {
         let cluster = dev_cluster(
             "--backends 2 --policy 2+2 --capacity 1G --datafile-size 4M --tombstone-grace 1s --down-after 8s \

@@ -24,7 +24,8 @@ fn bad_shards_are_found_and_repaired() {
     let (record, stripe) = backends.newest_data();
     backends.delete(&record, stripe.piece_key(0, 0));
     // Only the contents of this parity piece are wrong.
-    let (backend, key) = (record.shards[5].backend, stripe.piece_key(5, 0));
+    let backend = record.shards[5].backend;
+    let key = stripe.piece_key(5, 0);
     let mut value = backends
         .runtime
         .block_on(async { backends.clients.client(backend)?.get(&key.to_bytes()).await })
@@ -90,7 +91,10 @@ fn a_busy_writer_causes_no_false_alarm_in_fsck_or_drill() {
             }
         });
         while !checks.is_finished() {
-            cluster.shell("cd mnt && mkdir new && for n in 1 2 3; do head -c 300000 /dev/urandom > new/$n; done && rm -rf old && mv new old && date >> log");
+            cluster.shell(
+                "cd mnt && mkdir new && for n in 1 2 3; do head -c 300000 /dev/urandom > new/$n; \
+                done && rm -rf old && mv new old && date >> log",
+            );
             run("sync ~/mnt");
         }
     });

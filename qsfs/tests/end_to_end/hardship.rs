@@ -71,7 +71,9 @@ impl<'a> SecondVolume<'a> {
     }
 
     fn try_mount(&self) -> CommandOutput {
-        let (mount, state, kit) = (text(&self.mount), text(&self.state), self.kit());
+        let mount = text(&self.mount);
+        let state = text(&self.state);
+        let kit = self.kit();
         let mount = [
             "mount",
             self.name,
@@ -275,7 +277,8 @@ fn is_enospc(error: &std::io::Error) -> bool {
 fn write_until_full(dir: &Path, bytes: usize) -> Vec<(PathBuf, Vec<u8>)> {
     let mut written = Vec::new();
     for number in 0..10_000_u64 {
-        let (path, contents) = (dir.join(format!("f{number}")), random_bytes(number, bytes));
+        let path = dir.join(format!("f{number}"));
+        let contents = random_bytes(number, bytes);
         let outcome = fs::write(&path, &contents).and_then(|()| File::open(&path)?.sync_all());
         match outcome {
             Ok(()) => written.push((path, contents)),

@@ -95,12 +95,14 @@ fn real_programs(cluster: &DevCluster) {
         cluster.base(),
         "mkdir repo && cd repo && git init -q && cp -r ../tree/. . && git add -A \
          && git -c user.name=t -c user.email=t@example.org commit -qm first \
-         && cd .. && git clone -q repo mnt/clone && cd mnt/clone && git fsck --strict && test -z \"$(git status --porcelain)\"",
+         && cd .. && git clone -q repo mnt/clone && cd mnt/clone && git fsck --strict \
+         && test -z \"$(git status --porcelain)\"",
     );
     let rows = shell(
         cluster.mount(),
         "sqlite3 data.db 'pragma journal_mode=wal; create table t(n integer primary key, b blob); \
-         with recursive s(n) as (select 1 union all select n+1 from s where n<500) insert into t select n, randomblob(2000) from s; \
+         with recursive s(n) as (select 1 union all select n+1 from s where n<500) insert into t select n, \
+         randomblob(2000) from s; \
          update t set b=zeroblob(10) where n%3=0; pragma integrity_check; select count(*), sum(n) from t;'",
     );
     assert!(rows.contains("ok") && rows.contains("500|125250"), "{rows}");
@@ -375,7 +377,8 @@ fn mount_dies(cluster: &DevCluster) {
     // The directory itself is not part of the history.
     File::open(&dir).unwrap().sync_all().unwrap();
     let mut rng = StdRng::seed_from_u64(7);
-    let (mut history, mut model) = (CrashHistory::default(), DirectoryModel::default());
+    let mut history = CrashHistory::default();
+    let mut model = DirectoryModel::default();
     let pid = cluster.pid("mount").unwrap();
     let (enough, now) = std::sync::mpsc::channel();
     // Kill the mount during the workload, so that an operation is always in progress.
@@ -436,7 +439,8 @@ fn client_machine_lost(cluster: &DevCluster, tree: &Path) {
     fs::rename(&state, old.join("data")).unwrap();
     let elsewhere = cluster.scratch("elsewhere");
     let kit = cluster.data().join("volume.kit");
-    let (kit, new_state) = (kit.to_str().unwrap(), cluster.base().join("new-state"));
+    let kit = kit.to_str().unwrap();
+    let new_state = cluster.base().join("new-state");
     let mount_new: &[&str] = &[
         "mount",
         "dev",

@@ -20,11 +20,9 @@ fn a_writer_that_is_faster_than_its_link_slows_down_and_stays_within_its_limits(
     let Some(mut cluster) = dev_cluster("--no-push") else {
         return;
     };
-    let (kit, mount, state) = (
-        cluster.base().join("slow.kit"),
-        cluster.scratch("slow"),
-        cluster.base().join("slow-state"),
-    );
+    let kit = cluster.base().join("slow.kit");
+    let mount = cluster.scratch("slow");
+    let state = cluster.base().join("slow-state");
     let [kit, dir, state] = [&kit, &mount, &state].map(|path| path.to_str().unwrap());
     let run = |line: &str| cluster.qsfs(&line.split(' ').collect::<Vec<_>>());
     let ask = |line: &str| serde_json::from_str::<Value>(&run(line).ok().stdout).unwrap();
@@ -38,7 +36,8 @@ fn a_writer_that_is_faster_than_its_link_slows_down_and_stays_within_its_limits(
 
     let mut contents = vec![0; 20 << 20];
     StdRng::seed_from_u64(1).fill_bytes(&mut contents);
-    let (mut was_slowed, mut showed_time_left) = (false, false);
+    let mut was_slowed = false;
+    let mut showed_time_left = false;
     thread::scope(|scope| {
         let writer = scope.spawn(|| fs::write(mount.join("film"), &contents));
         while !writer.is_finished() {
@@ -84,11 +83,9 @@ fn umount_waits_for_a_checkpoint_that_is_pushed_slowly() {
     let Some(mut cluster) = dev_cluster("--no-push") else {
         return;
     };
-    let (kit, mount, state) = (
-        cluster.base().join("links.kit"),
-        cluster.scratch("links"),
-        cluster.base().join("links-state"),
-    );
+    let kit = cluster.base().join("links.kit");
+    let mount = cluster.scratch("links");
+    let state = cluster.base().join("links-state");
     let [kit, dir, state] = [&kit, &mount, &state].map(|path| path.to_str().unwrap());
     let run = |line: String| cluster.qsfs(&line.split(' ').collect::<Vec<_>>()).ok();
     run(format!("volume create links --policy 4+4 --kit {kit}"));

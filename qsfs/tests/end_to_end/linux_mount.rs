@@ -20,7 +20,8 @@ const NOBODY: u32 = 65534;
 const HANDLES: &str = r#"
 import ctypes, os, sys
 libc = ctypes.CDLL(None, use_errno=True)
-class Handle(ctypes.Structure): _fields_ = [("bytes", ctypes.c_uint), ("type", ctypes.c_int), ("handle", ctypes.c_ubyte * 128)]
+class Handle(ctypes.Structure):
+    _fields_ = [("bytes", ctypes.c_uint), ("type", ctypes.c_int), ("handle", ctypes.c_ubyte * 128)]
 verb, root, kept = sys.argv[1:]
 names = ["a/b/f", "a/b", "gone"]
 if verb == "keep":
@@ -28,7 +29,8 @@ if verb == "keep":
         for name in names:
             handle, mount = Handle(bytes=128), ctypes.c_int()
             path = os.path.join(root, name).encode()
-            assert libc.name_to_handle_at(-100, path, ctypes.byref(handle), ctypes.byref(mount), 0) == 0, os.strerror(ctypes.get_errno())
+            code = libc.name_to_handle_at(-100, path, ctypes.byref(handle), ctypes.byref(mount), 0)
+            assert code == 0, os.strerror(ctypes.get_errno())
             file.write(bytes(handle))
 else:
     fd = os.open(root, os.O_RDONLY)
@@ -37,7 +39,8 @@ else:
             handle = Handle.from_buffer_copy(file.read(ctypes.sizeof(Handle)))
             found = libc.open_by_handle_at(fd, ctypes.byref(handle), os.O_RDONLY)
             if found < 0: print(name, os.strerror(ctypes.get_errno()))
-            elif os.path.isdir(os.path.join(root, name)): print(name, os.listdir(found), os.readlink(f"/proc/self/fd/{found}") == os.path.join(root, name))
+            elif os.path.isdir(os.path.join(root, name)):
+                print(name, os.listdir(found), os.readlink(f"/proc/self/fd/{found}") == os.path.join(root, name))
             else: print(name, os.read(found, 100).decode())
 "#;
 
@@ -46,12 +49,14 @@ const IDMAP: &str = r#"
 import ctypes, os, struct, subprocess, sys
 source, target = sys.argv[1:]
 libc = ctypes.CDLL(None, use_errno=True)
-holder = subprocess.Popen(["unshare", "--user", "sh", "-c", "echo; read line"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+holder = subprocess.Popen(["unshare", "--user", "sh", "-c", "echo; read line"],
+                          stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 holder.stdout.readline()
 for kind in "uid_map", "gid_map": open(f"/proc/{holder.pid}/{kind}", "w").write("0 100000 65536")
 users = os.open(f"/proc/{holder.pid}/ns/user", os.O_RDONLY)
 tree = libc.syscall(428, -100, source.encode(), 1 | 0o2000000)  # open_tree(OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC)
-mapped = libc.syscall(442, tree, b"", 0x1000, struct.pack("QQQQ", 0x100000, 0, 0, users), 32)  # mount_setattr(MOUNT_ATTR_IDMAP)
+# mount_setattr(MOUNT_ATTR_IDMAP)
+mapped = libc.syscall(442, tree, b"", 0x1000, struct.pack("QQQQ", 0x100000, 0, 0, users), 32)
 error = os.strerror(ctypes.get_errno())
 holder.communicate(b"\n")
 assert mapped == 0, error
@@ -89,7 +94,8 @@ fn linux_uses_a_mounted_volume_in_every_way() {
 }
 
 fn names_may_contain_any_bytes(cluster: &DevCluster) {
-    let line = "name=$(printf 'caf\\351'); mkdir -p \"$name\"; echo x >\"$name/$name\"; \"$QSFS\" info \"$name/$name\"; \
+    let line = "name=$(printf 'caf\\351'); mkdir -p \"$name\"; echo x >\"$name/$name\"; \
+        \"$QSFS\" info \"$name/$name\"; \
                 \"$QSFS\" info --json \"$name/$name\"; \"$QSFS\" sync \"$name\"";
     let line = format!("QSFS={PROGRAM}; {line}");
     let output = shell(cluster.mount(), &line);
@@ -139,7 +145,8 @@ fn linked_files_and_birth_times_survive_a_crash(cluster: &DevCluster) {
         cluster.scratch("follower"),
         text(&cluster.base().join("follower-state")),
     );
-    let (at, kit) = (text(&follower), text(&cluster.data().join("volume.kit")));
+    let at = text(&follower);
+    let kit = text(&cluster.data().join("volume.kit"));
     cluster
         .qsfs(&[
             "mount",
@@ -201,7 +208,8 @@ fn owners_are_mapped(cluster: &DevCluster) {
     shell(
         &mapped,
         "setpriv --reuid 100000 --regid 100000 --clear-groups sh -ec '
-             echo new >new; mkdir dir; ln -s new link; mkfifo fifo; echo more >>old; chmod 4755 new; chown 5:6 new 2>/dev/null || true; mv new dir; truncate -s 1 old'",
+             echo new >new; mkdir dir; ln -s new link; mkfifo fifo; echo more >>old; chmod 4755 new; \
+             chown 5:6 new 2>/dev/null || true; mv new dir; truncate -s 1 old'",
     );
     for name in ["dir/new", "dir", "old"] {
         assert_eq!(owner(theirs.join(name)), (0, 0), "{name}");
@@ -240,7 +248,8 @@ os.setuid(int(user)); print(sorted(os.listxattr(path)))";
 
 /// An NFS server keeps file handles while the volume is unmounted and mounted again.
 fn handles_survive_a_remount(cluster: &DevCluster) {
-    let (mount, kept) = (text(cluster.mount()), text(&cluster.base().join("handles")));
+    let mount = text(cluster.mount());
+    let kept = text(&cluster.base().join("handles"));
     shell(
         cluster.mount(),
         "mkdir -p a/b; echo -n hello >a/b/f; touch gone",
@@ -345,13 +354,15 @@ fn reading_sets_the_access_time(mount: &Path) {
 /// At shutdown, a mount pushed before it unmounted. Without the cluster, systemd killed it after 90 s and left
 /// a dead mount.
 fn a_mount_ends_without_its_cluster(cluster: &DevCluster) {
-    let (mount, state) = (cluster.scratch("other"), cluster.base().join("other-state"));
+    let mount = cluster.scratch("other");
+    let state = cluster.base().join("other-state");
     let kit = text(&cluster.base().join("other.kit"));
     let create = [
         "volume", "create", "other", "--policy", "1+1", "--kit", &kit,
     ];
     cluster.qsfs(&create).ok();
-    let (at, state_dir) = (text(&mount), text(&state));
+    let at = text(&mount);
+    let state_dir = text(&state);
     let place = [
         "mount",
         "other",

@@ -205,7 +205,8 @@ fn volumes(cluster: &Cluster) {
 }
 
 fn bad_tokens(cluster: &mut Cluster) {
-    let (address, data) = (free_address(), cluster.path("nobody"));
+    let address = free_address();
+    let data = cluster.path("nobody");
     let backend = format!("{}=1GiB", cluster.path("nobody-disk"));
     let join = |cluster: &Cluster, token: &str| {
         let place = place("nobody", "ams", &address, &data);
@@ -301,7 +302,8 @@ fn another_cluster(cluster: &mut Cluster) {
 }
 
 fn mounts(cluster: &mut Cluster) {
-    let (mount, state) = (cluster.path("mnt"), cluster.path("state"));
+    let mount = cluster.path("mnt");
+    let state = cluster.path("state");
     fs::create_dir(&mount).unwrap();
     cluster.run(&["mount", "nothing", &mount]).code_is(10);
     let wrong = cluster.path("other.kit");

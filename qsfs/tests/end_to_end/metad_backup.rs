@@ -64,10 +64,8 @@ fn a_cluster_is_restored_from_a_backup_and_from_its_last_survivor() {
 }
 
 fn back_up(cluster: &Cluster) -> String {
-    let (data, file) = (
-        cluster.daemons.path("m1"),
-        cluster.daemons.path("meta.backup"),
-    );
+    let data = cluster.daemons.path("m1");
+    let file = cluster.daemons.path("meta.backup");
     let backup = ["metad", "backup", "--data", &data, "--to", &file];
     let output = cluster.qsfs.run(backup).ok().stdout;
     assert!(output.contains("intact"), "{output}");
@@ -103,7 +101,8 @@ fn inspect_node(cluster: &Cluster) {
 }
 
 fn restore_backup(cluster: &mut Cluster, backup: &str) {
-    let (address, data) = (free_address(), cluster.daemons.path("n1"));
+    let address = free_address();
+    let data = cluster.daemons.path("n1");
     let file = format!("{data}/cluster.toml");
     let mut arguments = vec!["metad", "restore", backup];
     arguments.extend(place("n1", "ams", &address, &data));
@@ -296,10 +295,8 @@ impl SmallCluster {
     fn mount(&self, name: &str, more: &[&str]) -> std::path::PathBuf {
         let mount = self.daemons.base().join(name);
         fs::create_dir_all(&mount).unwrap();
-        let (path, state) = (
-            mount.to_str().unwrap(),
-            self.daemons.path(&format!("{name}-state")),
-        );
+        let path = mount.to_str().unwrap();
+        let state = self.daemons.path(&format!("{name}-state"));
         let kit = self.daemons.path("v.kit");
         let usual = ["mount", "v", path, "--state-dir", &state, "--kit", &kit];
         self.qsfs.run([&usual, more].concat()).ok();
@@ -312,7 +309,8 @@ impl SmallCluster {
     }
 
     fn back_up(&self) -> String {
-        let (data, file) = (self.daemons.path("m1"), self.daemons.path("v.backup"));
+        let data = self.daemons.path("m1");
+        let file = self.daemons.path("v.backup");
         let backup = ["metad", "backup", "--data", &data, "--to", &file];
         self.qsfs.run(backup).ok();
         file

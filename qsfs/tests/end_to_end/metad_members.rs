@@ -27,7 +27,8 @@ fn a_metad_with_the_state_of_another_cluster_does_not_start() {
         assert_eq!(daemons.stop(name), Some(0));
     }
     // Combine the certificate of one cluster with the state of another.
-    let (a, b) = (daemons.base().join("a1"), daemons.base().join("b1"));
+    let a = daemons.base().join("a1");
+    let b = daemons.base().join("b1");
     for state in ["log", "state", "snapshot"] {
         fs::rename(a.join(state), a.join(format!("own-{state}"))).unwrap();
         fs::rename(b.join(state), a.join(state)).unwrap();
@@ -81,7 +82,8 @@ fn a_removal_that_costs_the_majority_is_refused() {
         .filter(|line| line.contains(" voter "))
         .map(|line| line.split_whitespace().nth(1).unwrap())
         .collect();
-    let (dies, stays) = (followers[0], followers[1]);
+    let dies = followers[0];
+    let stays = followers[1];
     process::signal(daemons.pid(dies), Signal::SIGKILL);
     wait_for("one is silent", || shown("voter silent", 1));
     let plan = qsfs.run(["metad", "remove", stays]).ok().stdout;

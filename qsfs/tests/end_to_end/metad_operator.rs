@@ -213,7 +213,8 @@ fn leadership_is_transferred_on_request_and_before_a_removal() {
 fn an_impossible_or_unusable_backup_is_reported_at_once() {
     let mut daemons = daemons();
     let (_, admin) = bootstrap(&mut daemons);
-    let (data, file) = (daemons.path("m1"), daemons.path("meta.backup"));
+    let data = daemons.path("m1");
+    let file = daemons.path("meta.backup");
     let back_up = |data: &str| admin.run(["metad", "backup", "--data", data, "--to", &file]);
     let other = daemons.base().join("agent");
     fs::create_dir(&other).unwrap();
@@ -236,7 +237,8 @@ fn an_impossible_or_unusable_backup_is_reported_at_once() {
     verify().fails_naming(&["ca-key.pem", "not the key"]);
     fs::remove_file(&key).unwrap();
     verify().fails_naming(&["ca-key.pem", "No such file"]);
-    let (address, new) = (free_address(), daemons.path("n1"));
+    let address = free_address();
+    let new = daemons.path("n1");
     let restore = node(&["restore", &file], "n1", &address, &new);
     admin.run(&restore).fails_naming(&["ca-key.pem"]);
     fs::write(&key, own).unwrap();
@@ -284,7 +286,8 @@ fn a_failed_bootstrap_can_be_repeated_and_a_lost_admin_file_replaced() {
 
     // The cluster file is written where commands look for it.
     let (_, admin) = bootstrap(&mut daemons);
-    let (address, other) = (free_address(), daemons.path("other"));
+    let address = free_address();
+    let other = daemons.path("other");
     admin
         .run(node(&["bootstrap"], "o1", &address, &other))
         .fails_naming(&["m1.toml already exists"]);
@@ -300,7 +303,8 @@ fn a_failed_bootstrap_can_be_repeated_and_a_lost_admin_file_replaced() {
     assert!(output.contains(&file), "{output}");
     let token = late.run(["token", "create", "--role", "metad"]).ok().stdout;
 
-    let (address, data) = (free_address(), daemons.path("twin"));
+    let address = free_address();
+    let data = daemons.path("twin");
     late.run(node(&["join", token.trim()], "m1", &address, &data))
         .fails_naming(&["a metad named m1", "qsfs metad remove"]);
 
@@ -350,10 +354,8 @@ fn a_metad_refuses_the_log_of_another_cluster() {
     daemons.kill("m1");
     others.kill("m1");
     for part in ["log", "state", "snapshot"] {
-        let (from, to) = (
-            others.base().join("m1").join(part),
-            daemons.base().join("m1").join(part),
-        );
+        let from = others.base().join("m1").join(part);
+        let to = daemons.base().join("m1").join(part);
         if to.exists() {
             fs::remove_dir_all(&to).unwrap();
         }

@@ -59,13 +59,15 @@ fn prometheus_loads_the_rules_and_finds_every_metric() {
         .unwrap();
         test.shell("grep qsfs_build_info metrics && promtool check metrics < metrics");
     }
-    let (mut prometheus, address) = (Daemons::new(Path::new("prometheus")), free_address());
+    let mut prometheus = Daemons::new(Path::new("prometheus"));
+    let address = free_address();
     let config = json!({
         "global": { "scrape_interval": "2s", "evaluation_interval": "1s" },
         "rule_files": ["alerts.yml"],
         "scrape_configs": [{ "job_name": "qsfs", "static_configs": [{ "targets": targets }] }],
     });
-    let (file, data) = (prometheus.path("config.yml"), prometheus.path("data"));
+    let file = prometheus.path("config.yml");
+    let data = prometheus.path("data");
     fs::write(&file, config.to_string()).unwrap();
     fs::write(prometheus.path("alerts.yml"), ALERTS).unwrap();
     prometheus.start(

@@ -80,7 +80,8 @@ fn options_of_mount_have_their_effect() {
         "cd data; echo text > file; ln -s file link; cat link && exit 1; [ $(readlink link) = file ]",
     );
     let read = || run("cat data/file > /dev/null; ls data > /dev/null; stat -c %x data/file data");
-    let (first, second) = (read(), read());
+    let first = read();
+    let second = read();
     let same: Vec<_> = first
         .lines()
         .zip(second.lines())

@@ -28,7 +28,8 @@ fn a_recovery_resumes_and_says_what_it_does_not_use() {
     let Some(mut cluster) = three_locations() else {
         return;
     };
-    let (line, backends) = (recover_line(&cluster), Backends::of(&cluster));
+    let line = recover_line(&cluster);
+    let backends = Backends::of(&cluster);
     cluster.change_files();
     // One piece is destroyed, and another exists twice with different contents.
     let (record, stripe) = backends.newest_data();
@@ -90,7 +91,8 @@ fn a_loss_beyond_the_policy_must_be_accepted_and_its_files_are_named() {
     let Some(mut cluster) = three_locations() else {
         return;
     };
-    let (line, backends) = (recover_line(&cluster), Backends::of(&cluster));
+    let line = recover_line(&cluster);
+    let backends = Backends::of(&cluster);
     cluster.shell("head -c 100000 /dev/urandom > mnt/gone");
     cluster.run("sync ~/mnt").ok();
     let (record, stripe) = backends.newest_data();

@@ -69,7 +69,8 @@ fn a_kit_works_after_its_metadata_nodes_were_replaced() {
         return;
     }
     let mut cluster = start();
-    let (early, late) = (cluster.path("early.kit"), cluster.path("late.kit"));
+    let early = cluster.path("early.kit");
+    let late = cluster.path("late.kit");
     cluster.join_metad("m2");
     cluster.join_metad("m3");
     wait_for("three voters, and an agent that knows them", || {
@@ -329,7 +330,8 @@ fn a_fenced_client_exports_its_unpushed_files() {
          mkdir -m 750 'a trip'; seq 50000 > 'a trip/notes'; ln 'a trip/notes' 'a trip/again'; ln -s notes 'a trip/link'
          truncate -s 5M holes; chmod 640 'a trip/notes'; touch -d 2001-02-03T04:05:06.789 'a trip/notes' 'a trip'",
     );
-    let listing = "find . -mindepth 1 ! -name untouched \\( -type d -printf '%P/ %m %T@\\n' -o -printf '%P %m %n %s %l %T@\\n' \\) | sort
+    let listing = "find . -mindepth 1 ! -name untouched \\( -type d -printf '%P/ %m %T@\\n' -o -printf '%P %m \
+        %n %s %l %T@\\n' \\) | sort
         find . -type f ! -name untouched -print0 | sort -z | xargs -0 sha256sum";
     let before = inside(listing);
     let (pid, _) = process::all_naming(Path::new(&state)).remove(0);
@@ -394,7 +396,8 @@ fn a_recreated_volume_mounts_with_the_old_state_directory() {
         return;
     }
     let cluster = start();
-    let (dir, state) = (cluster.path("mnt"), cluster.path("state"));
+    let dir = cluster.path("mnt");
+    let state = cluster.path("state");
     let mount = || cluster.mount(&cluster.qsfs, "mnt", &["--state-dir", &state]);
     mount().ok();
     fs::write(format!("{dir}/old"), "old").unwrap();

@@ -154,8 +154,10 @@ fn a_released_cluster_is_read_completely() {
     });
     assert_complete(cluster.mount());
     cluster.sync_in_full();
-    let (elsewhere, state) = (cluster.scratch("elsewhere"), cluster.scratch("state"));
-    let (elsewhere_text, state) = (elsewhere.to_str().unwrap(), state.to_str().unwrap());
+    let elsewhere = cluster.scratch("elsewhere");
+    let state = cluster.scratch("state");
+    let elsewhere_text = elsewhere.to_str().unwrap();
+    let state = state.to_str().unwrap();
     let kit = cluster.data().join("volume.kit");
     let kit = kit.to_str().unwrap();
     cluster.qsfs(&["key", "verify-kit", "--kit", kit]).ok();

@@ -46,7 +46,8 @@ fn a_snapshot_survives_a_killed_mount_and_is_readable_from_another_machine() {
     );
 
     cluster.sync();
-    let (dir, state) = (cluster.scratch("elsewhere"), cluster.scratch("state"));
+    let dir = cluster.scratch("elsewhere");
+    let state = cluster.scratch("state");
     let kit = cluster.data().join("volume.kit");
     let [dir_text, state, kit] = [&dir, &state, &kit].map(|path| path.to_str().unwrap());
     let mount = |source| {
@@ -78,7 +79,8 @@ fn a_volume_returns_to_a_snapshot_and_back() {
         return;
     };
     let dir = cluster.scratch("photos");
-    let (kit, path) = (cluster.base().join("photos.kit"), dir.to_str().unwrap());
+    let kit = cluster.base().join("photos.kit");
+    let path = dir.to_str().unwrap();
     let kit = kit.to_str().unwrap();
     cluster
         .qsfs(&[

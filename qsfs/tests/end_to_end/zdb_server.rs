@@ -139,12 +139,14 @@ fn what_was_acknowledged_survives_a_kill() {
         let address = serve(&mut daemons, &name, &["--listen", &socket]);
         let mut stream = tcp(&address);
         for number in 0..kept {
-            let (key, value) = (format!("k{number}"), format!("value {number}"));
+            let key = format!("k{number}");
+            let value = format!("value {number}");
             let answer = format!("${}\r\n{value}\r\n", value.len());
             exchange(&mut stream, &[&[b"GET", key.as_bytes()]], &answer);
         }
         for _ in 0..50 {
-            let (key, value) = (format!("k{kept}"), format!("value {kept}"));
+            let key = format!("k{kept}");
+            let value = format!("value {kept}");
             let answer = format!("${}\r\n{key}\r\n", key.len());
             exchange(
                 &mut stream,
@@ -228,7 +230,8 @@ fn a_tls_server_refuses_plain_text() {
     let key = rcgen::KeyPair::generate().unwrap();
     let params = rcgen::CertificateParams::new(vec!["zdb.example".to_owned()]).unwrap();
     let certificate = params.self_signed(&key).unwrap();
-    let (cert_file, key_file) = (daemons.path("cert.pem"), daemons.path("key.pem"));
+    let cert_file = daemons.path("cert.pem");
+    let key_file = daemons.path("key.pem");
     fs::write(&cert_file, certificate.pem()).unwrap();
     fs::write(&key_file, key.serialize_pem()).unwrap();
     let address = serve(

@@ -35,7 +35,8 @@ struct Arguments {
 
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    let (mut names, mut rows) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut rows = Vec::new();
     for word in &arguments.words {
         match BenchRow::from_str(word, true) {
             Ok(row) => rows.push(row),
@@ -62,7 +63,8 @@ fn main() -> anyhow::Result<()> {
         patience: Duration::from_secs(arguments.patience),
     };
     sandbox::move_inside()?;
-    let (mut columns, mut has_all) = (Vec::new(), true);
+    let mut columns = Vec::new();
+    let mut has_all = true;
     for (name, profile) in names.into_iter().zip(&profiles) {
         eprintln!("{name}");
         let (figures, has_ended) = run(profile, &rows, &options);

@@ -1,4 +1,5 @@
-//! Makes writers fail under load, checks their standbys, and prints the times. It needs root. See `qsfs_jepsen_tests::failover`.
+//! Makes writers fail under load, checks their standbys, and prints the times. It needs root. See
+//! `qsfs_jepsen_tests::failover`.
 
 use clap::Parser;
 use qsfs_jepsen_tests::failover::{WriterFault, run};

@@ -1,7 +1,8 @@
 //! Runs real metadata nodes under partitions, kill -9, SIGSTOP, full disks and membership changes, then all checkers.
 //!
 //! ```text
-//! qsfs-faults run [--seed N] [--seconds N] [--faults partition,kill,stop,disk,members] [--clients N] [--disk loop|tmpfs] [--out DIR]
+//! qsfs-faults run [--seed N] [--seconds N] [--faults partition,kill,stop,disk,members] [--clients N]
+//!                 [--disk loop|tmpfs] [--out DIR]
 //! qsfs-faults check DIR       runs the checkers again on the files of a run
 //! ```
 //!

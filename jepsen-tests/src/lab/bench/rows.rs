@@ -153,7 +153,8 @@ impl Bench<'_> {
         let bytes = self.file_bytes(self.bare.push_limit());
         let source = self.cluster.noise("file", bytes);
         let mount = self.cluster.mount(C1, VOLUME, "");
-        let (mut time, mut pings) = (Duration::ZERO, Vec::new());
+        let mut time = Duration::ZERO;
+        let mut pings = Vec::new();
         let sent = network.count_bytes(|| {
             pings = ping_during(network, C1, Ams, || {
                 time = timed(|| {
@@ -208,7 +209,9 @@ impl Bench<'_> {
         let mount = self.cluster.mount(C1, VOLUME, "");
         let read = || read_cold_block(&mount, &source, bytes);
         let at_rest = [(); SAMPLES_AT_REST].map(|()| read());
-        let (mut lost_bytes, mut time, mut meanwhile) = (0, Duration::ZERO, Vec::new());
+        let mut lost_bytes = 0;
+        let mut time = Duration::ZERO;
+        let mut meanwhile = Vec::new();
         let sent = self.cluster.network.count_bytes(|| {
             let lost = self.cluster.replace_disk(Par, &backends);
             lost_bytes = lost.used_bytes;

@@ -14,7 +14,8 @@ const NAME: &str = "exactly once";
 /// Checks results, epochs and versions.
 pub fn check(events: &[Event], end: &FinalState) -> Result<Summary, Violation> {
     let repeated = check_answers(&pair(events)?)?;
-    let (mut epochs, mut versions) = (0, 0);
+    let mut epochs = 0;
+    let mut versions = 0;
     for (key, calls) in by_key(requests(events)?) {
         let Some(volume) = end.volumes.get(key) else {
             continue;
@@ -100,7 +101,8 @@ fn check_epochs(key: &str, calls: &[Call<'_>], volume: &FinalVolume) -> Result<u
     let unexplained = last - granted.len() as u64;
     if unexplained > open {
         let what = format!(
-            "volume {key} went through {last} epochs; {} acquisitions were granted and {open} are unknown: some were done twice",
+            "volume {key} went through {last} epochs; {} acquisitions were granted and {open} are unknown: \
+             some were done twice",
             granted.len()
         );
         let shown: Vec<_> = granted.values().copied().collect();

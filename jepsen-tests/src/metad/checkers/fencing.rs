@@ -29,7 +29,8 @@ fn observed_epoch(call: &Call<'_>) -> Option<u64> {
 
 /// Checks all volumes. `lease_ttl_ns` is the lifetime of a lease, if all clocks of the run agree.
 pub fn check(events: &[Event], lease_ttl_ns: Option<u64>) -> Result<Summary, Violation> {
-    let (mut writes, mut grants) = (0, 0);
+    let mut writes = 0;
+    let mut grants = 0;
     for (key, calls) in by_key(requests(events)?) {
         let remade = calls
             .iter()

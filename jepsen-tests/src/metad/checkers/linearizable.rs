@@ -300,13 +300,15 @@ impl Pending {
     }
 
     fn unlink(&mut self, at: usize) {
-        let (previous, next) = (self.previous[at], self.next[at]);
+        let previous = self.previous[at];
+        let next = self.next[at];
         self.next[previous] = next;
         self.previous[next] = previous;
     }
 
     fn relink(&mut self, at: usize) {
-        let (previous, next) = (self.previous[at], self.next[at]);
+        let previous = self.previous[at];
+        let next = self.next[at];
         self.next[previous] = at;
         self.previous[next] = at;
     }
@@ -435,7 +437,9 @@ fn placed(model: &VolumeModel, call: &Call<'_>) -> Option<VolumeModel> {
 
 /// Checks all volumes.
 pub fn check(events: &[Event], limits: &SearchLimits) -> Result<Summary, Violation> {
-    let (mut volumes, mut placed, mut steps) = (0, 0, 0);
+    let mut volumes = 0;
+    let mut placed = 0;
+    let mut steps = 0;
     for (key, mut calls) in by_key(requests(events)?) {
         calls.retain(|call| !is_irrelevant(call));
         steps += search(&calls, limits).map_err(|failure| violation(key, &calls, &failure))?;
@@ -453,7 +457,8 @@ fn violation(key: &str, calls: &[Call<'_>], failure: &SearchFailure) -> Violatio
         "no order explains the answers"
     };
     let what = format!(
-        "{what} on volume {key}: {} of {} operations can be ordered, the first one below not after them; the volume then: {:?}",
+        "{what} on volume {key}: {} of {} operations can be ordered, the first one below not after them; \
+         the volume then: {:?}",
         failure.placed,
         calls.len(),
         failure.model
@@ -638,7 +643,8 @@ mod tests {
         use rand::{Rng, SeedableRng};
         // Small random histories, right and wrong ones, against all permutations.
         let mut rng = rand::rngs::StdRng::seed_from_u64(7);
-        let (mut fine, mut wrong) = (0, 0);
+        let mut fine = 0;
+        let mut wrong = 0;
         for _ in 0..400 {
             let mut history = HistoryBuilder::new();
             history.done(9, Operation::CreateVolume { quota_bytes: 0 });

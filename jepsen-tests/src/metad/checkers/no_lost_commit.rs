@@ -10,7 +10,8 @@ const NAME: &str = "no lost commit";
 
 /// Checks the records and the quota of all volumes.
 pub fn check(events: &[Event], end: &FinalState) -> Result<Summary, Violation> {
-    let (mut kept, mut volumes) = (0, 0);
+    let mut kept = 0;
+    let mut volumes = 0;
     let keys = by_key(requests(events)?);
     for (key, calls) in &keys {
         let made = calls.iter().find(|call| {
@@ -93,7 +94,8 @@ fn check_acknowledged(
 
 fn check_no_others(key: &str, calls: &[Call<'_>], volume: &FinalVolume) -> Result<(), Violation> {
     for record in &volume.records {
-        let (id, attempt) = (record.datafile.0, attempt_of(&record.salt));
+        let id = record.datafile.0;
+        let attempt = attempt_of(&record.salt);
         let commits: Vec<_> = calls
             .iter()
             .filter(|call| match call.operation() {

@@ -10,7 +10,8 @@ const NAME: &str = "placement";
 
 /// Checks all records of the final state.
 pub fn check(end: &FinalState) -> Result<Summary, Violation> {
-    let (mut records, mut below) = (0, 0);
+    let mut records = 0;
+    let mut below = 0;
     for (key, volume) in &end.volumes {
         records += volume.records.len();
         let found = below_policy(key, volume, end)?;

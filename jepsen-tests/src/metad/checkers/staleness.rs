@@ -21,7 +21,8 @@ fn times<'a>(call: &Call<'a>) -> Option<(&'a Operation, u64, u64)> {
 
 /// Checks all stale reads that report an age.
 pub fn check(events: &[Event]) -> Result<Summary, Violation> {
-    let (mut judged, mut oldest_ms) = (0u64, 0);
+    let mut judged = 0u64;
+    let mut oldest_ms = 0;
     for (key, calls) in by_key(requests(events)?) {
         for read in &calls {
             let Some((Operation::StaleRead { seen, age_ms }, asked, _)) = times(read) else {
@@ -35,14 +36,16 @@ pub fn check(events: &[Event]) -> Result<Summary, Violation> {
             let from = asked.saturating_sub(age_ms.saturating_mul(1_000_000));
             if let Some(newer) = newer_epoch(&calls, seen, from) {
                 let what = format!(
-                    "volume {key} was read at epoch {} with an age of at most {age_ms} ms, after a later epoch had been granted",
+                    "volume {key} was read at epoch {} with an age of at most {age_ms} ms, \
+                     after a later epoch had been granted",
                     seen.epoch
                 );
                 return Err(Violation::of(NAME, what, &[newer, read]));
             }
             if let Some(newer) = newer_quota(&calls, seen, from) {
                 let what = format!(
-                    "volume {key} was read with quota {} and an age of at most {age_ms} ms, after that had been replaced",
+                    "volume {key} was read with quota {} and an age of at most {age_ms} ms, \
+                     after that had been replaced",
                     seen.quota_bytes
                 );
                 return Err(Violation::of(NAME, what, &[newer, read]));
@@ -105,7 +108,8 @@ mod tests {
         Operation::StaleRead { seen, age_ms }
     }
 
-    /// A volume, epoch 1, quota 5, epoch 2, quota 7, and then the read. Every event is a millisecond after the one before.
+    /// A volume, epoch 1, quota 5, epoch 2, quota 7, and then the read. Every event is a millisecond after the one
+    /// before.
     fn after(read: Operation) -> Result<Summary, Violation> {
         let mut history = HistoryBuilder::with_writer();
         history.done(0, Operation::SetQuota { bytes: 5 });

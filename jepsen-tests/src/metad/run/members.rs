@@ -43,13 +43,12 @@ impl FaultRun {
         self.testbed.join(of, &token)?;
         let known = self.ids.clone();
         let members = self.wait_for_voters(VOTERS)?;
-        let (name, own) = (self.testbed.name(of).to_owned(), self.testbed.address(of));
+        let name = self.testbed.name(of).to_owned();
+        let own = self.testbed.address(of);
         let new = members.iter().find(|member| member.address == own);
         let old = before.iter().find(|member| member.address == own);
-        let (new, old) = (
-            new.context("it is no member")?.id.0,
-            old.context("it was no member")?.id.0,
-        );
+        let new = new.context("it is no member")?.id.0;
+        let old = old.context("it was no member")?.id.0;
         if known.contains(&new) || new <= old {
             self.trouble.push(format!(
                 "{name} came back as {new}, which was used before ({known:?})"

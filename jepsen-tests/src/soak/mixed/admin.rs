@@ -31,7 +31,8 @@ impl MixedSoak {
     }
 
     pub(super) fn hand_over(&mut self) -> anyhow::Result<()> {
-        let (former, next) = (self.writer, self.choose_other());
+        let former = self.writer;
+        let next = self.choose_other();
         self.prepare_standby(next)?;
         let holder = self.holder_of(next, true);
         self.write_files()?;
@@ -58,7 +59,8 @@ impl MixedSoak {
 
     /// A handover to a standby with the former key may be refused, but must leave a writer.
     pub(super) fn rotate_and_hand_over(&mut self) -> anyhow::Result<()> {
-        let (former, next) = (self.writer, self.choose_other());
+        let former = self.writer;
+        let next = self.choose_other();
         self.prepare_standby(next)?;
         let holder = self.holder_of(next, false);
         self.sync();
@@ -159,7 +161,8 @@ impl MixedSoak {
 
     /// Gives the agent of a backend a new disk, and begins to empty the backend.
     pub(super) fn begin_drain(&mut self, backend: &BackendStatus) -> anyhow::Result<()> {
-        let (id, agent) = (backend.id, &backend.node);
+        let id = backend.id;
+        let agent = &backend.node;
         self.say(format_args!("  backend {id} of {agent} is drained"));
         // All disks but the newest are those of retired backends.
         let disks = self.path(&format!("~/dev/{agent}/disks"));

@@ -59,7 +59,9 @@ impl MixedSoak {
         mut verdict: impl FnMut(&mut Self, SeenTree) -> Result<T, String>,
     ) -> anyhow::Result<T> {
         let machine = &self.machines[at];
-        let (name, dir, history) = (machine.name, machine.dir.clone(), machine.history.clone());
+        let name = machine.name;
+        let dir = machine.dir.clone();
+        let history = machine.history.clone();
         self.note(format_args!("  {name} is read"));
         self.report.trees += 1;
         wait_for(&format!("{name} {what}"), || {
@@ -124,10 +126,8 @@ impl MixedSoak {
 
     /// Checks all mounts, sometimes without their caches. Most of those that have stopped are ended.
     pub(super) fn check_mounts(&mut self) -> anyhow::Result<()> {
-        let (evicted, stays) = (
-            self.random.random_range(0..8),
-            self.random.random_ratio(1, 3),
-        );
+        let evicted = self.random.random_range(0..8);
+        let stays = self.random.random_ratio(1, 3);
         let is_killed = self.random.random();
         if let Some(machine) = self.machines.get(evicted).filter(|one| one.is_in_use()) {
             // A mount that has stopped may refuse.
@@ -205,7 +205,8 @@ impl MixedSoak {
     /// Mounts a former writer again. It must report and give back every file of its last tree that the volume lost.
     pub(super) fn check_export(&mut self, at: usize, last: &ExpectedTree) -> anyhow::Result<()> {
         self.mount(at, MountMode::Standby)?;
-        let (name, target) = (self.machines[at].name, self.path("~/exported"));
+        let name = self.machines[at].name;
+        let target = self.path("~/exported");
         let _ = fs::remove_dir_all(&target);
         let kept = &self.volume.model.tree;
         let mut lost: BTreeSet<_> = last.files().map(|(_, file)| file).collect();

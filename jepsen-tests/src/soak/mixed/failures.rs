@@ -61,7 +61,8 @@ impl MixedSoak {
     }
 
     pub(super) fn crash_writer(&mut self) -> anyhow::Result<()> {
-        let (former, standby) = (self.writer, self.choose_other());
+        let former = self.writer;
+        let standby = self.choose_other();
         self.prepare_standby(standby)?;
         self.work_and_confirm_some()?;
         self.kill(former);
@@ -72,7 +73,8 @@ impl MixedSoak {
     }
 
     pub(super) fn take_over(&mut self) -> anyhow::Result<()> {
-        let (former, next) = (self.writer, self.choose_other());
+        let former = self.writer;
+        let next = self.choose_other();
         self.unmount(next);
         if self.random.random() {
             self.machines[next].wipe();
@@ -92,7 +94,8 @@ impl MixedSoak {
 
     /// The backends with the tail may refuse to be retired. Either way, what was confirmed must stay.
     pub(super) fn drain_tail(&mut self) -> anyhow::Result<()> {
-        let (former, next) = (self.writer, self.choose_other());
+        let former = self.writer;
+        let next = self.choose_other();
         for at in WRITERS.filter(|at| *at != former) {
             self.unmount(at);
         }
@@ -166,7 +169,8 @@ impl MixedSoak {
 
     /// The copy may be refused or wait as a standby. The original must go on, also after the copy has left.
     pub(super) fn clone_machine(&mut self) -> anyhow::Result<()> {
-        let (writer, standby) = (self.writer, self.choose_other());
+        let writer = self.writer;
+        let standby = self.choose_other();
         let at = self.choose(&[writer, writer, standby]);
         self.work_and_confirm_some()?;
         self.say(format_args!("  {} is cloned", self.machines[at].name));

@@ -108,7 +108,8 @@ impl StateHistory {
         }
         let mut foreign: Vec<usize> = (0..read.bytes.len()).collect();
         foreign.retain(|at| read.bytes[*at] != 0);
-        let (mut files, mut tried) = (BTreeSet::new(), BTreeSet::new());
+        let mut files = BTreeSet::new();
+        let mut tried = BTreeSet::new();
         for (_, named) in &states {
             let Some(file) = named.tree.file(read.place) else {
                 continue;

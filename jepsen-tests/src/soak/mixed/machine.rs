@@ -52,7 +52,8 @@ pub(super) fn open_log(path: &Path) -> File {
 /// Copies a directory in the place of another one.
 pub(super) fn copy_directory(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
-    let (source, target) = (from.to_string_lossy(), to.to_string_lossy());
+    let source = from.to_string_lossy();
+    let target = to.to_string_lossy();
     tool(from, "cp", &["-a", &source, &target]).ok();
 }
 
@@ -116,7 +117,8 @@ impl SoakMachine {
     }
 
     fn start_reader(&mut self) {
-        let (dir, history) = (self.dir.clone(), self.history.clone());
+        let dir = self.dir.clone();
+        let history = self.history.clone();
         self.reader = Some(BackgroundReader::start(self.name, dir, history));
     }
 

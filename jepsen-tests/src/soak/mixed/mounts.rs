@@ -36,7 +36,8 @@ impl MixedSoak {
     /// The same for a mount that must not be refused.
     pub(super) fn mount(&mut self, at: usize, mode: MountMode) -> anyhow::Result<()> {
         self.try_mount(at, mode).map_err(|status| {
-            let (name, words) = (self.machines[at].name, self.machines[at].last_words());
+            let name = self.machines[at].name;
+            let words = self.machines[at].last_words();
             anyhow!("{name} cannot mount ({status}): {words}")
         })
     }
@@ -131,7 +132,8 @@ impl MixedSoak {
     /// Waits until this machine is the writer.
     pub(super) fn expect_writer(&mut self, at: usize) -> anyhow::Result<()> {
         self.find_writer()?;
-        let (found, expected) = (self.machines[self.writer].name, self.machines[at].name);
+        let found = self.machines[self.writer].name;
+        let expected = self.machines[at].name;
         anyhow::ensure!(found == expected, "{found} writes instead of {expected}");
         Ok(())
     }

@@ -39,7 +39,8 @@ pub(super) fn requests(step: &SoakStep, tree: &ExpectedTree) -> Vec<SoakStep> {
             return [vec![empty(file)], write(file, 0, bytes, seed)].concat();
         }
         SoakStep::Publish { file, bytes, seed } => {
-            let (bytes, seed) = (bytes % BYTES_MAX, seed * 2);
+            let bytes = bytes % BYTES_MAX;
+            let seed = seed * 2;
             let publish = SoakStep::Publish { file, bytes, seed };
             return vec![SoakStep::Remove { file }, publish];
         }

@@ -87,7 +87,8 @@ impl MixedSoak {
     /// The writer brings back everything, whether it keeps running or is mounted again.
     pub(super) fn restore_under_writer(&mut self) -> anyhow::Result<()> {
         use Interlude::{Nothing, Policy, Rename, Rotation};
-        let (writer, former_kit) = (self.writer, self.kit.clone());
+        let writer = self.writer;
+        let former_kit = self.kit.clone();
         let interlude = self.choose(&[Nothing, Rotation, Rotation, Policy, Rename]);
         self.back_up()?;
         self.work_after_backup(interlude)?;
@@ -146,7 +147,8 @@ impl MixedSoak {
     }
 
     fn restore_for_writer(&mut self, command: &str) -> anyhow::Result<()> {
-        let (writer, dies) = (self.writer, self.random.random_ratio(1, 3));
+        let writer = self.writer;
+        let dies = self.random.random_ratio(1, 3);
         if dies {
             self.kill(writer);
         }
@@ -165,11 +167,10 @@ impl MixedSoak {
         oldest: StateNumber,
         exports: bool,
     ) -> anyhow::Result<()> {
-        let (former, next) = (self.writer, self.choose_other());
-        let (last, sleeps) = (
-            self.volume.model.tree.clone(),
-            self.random.random_ratio(1, 3),
-        );
+        let former = self.writer;
+        let next = self.choose_other();
+        let last = self.volume.model.tree.clone();
+        let sleeps = self.random.random_ratio(1, 3);
         self.kill(next);
         if sleeps {
             self.say(format_args!("  {} sleeps", self.machines[former].name));
@@ -242,7 +243,8 @@ impl MixedSoak {
         for (voters, name) in (2..).zip(&METADS[1..]) {
             let token = self.qsfs("token create --role metad").ok().stdout;
             fs::write(self.path("~/token"), token)?;
-            let (options, dir) = (self.metad_options(name)?, self.cluster().data().join(name));
+            let options = self.metad_options(name)?;
+            let dir = self.cluster().data().join(name);
             let mut command = self.cluster().binary().command();
             command.args(self.words(format_args!("metad join --token-file ~/token {options}")));
             command.env("QSFS_METRICS", "off").env("QSFS_WEB", "off");

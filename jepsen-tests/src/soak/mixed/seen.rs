@@ -139,7 +139,8 @@ mod tests {
 
     /// The states from `oldest` on that a mount with these two files may be in.
     fn states(report: &[u8], log: &[u8], oldest: u64) -> anyhow::Result<Vec<u64>> {
-        let (root, history) = (tempfile::tempdir().unwrap(), history());
+        let root = tempfile::tempdir().unwrap();
+        let history = history();
         fs::create_dir(root.path().join("01")).unwrap();
         fs::write(root.path().join("01/01"), report).unwrap();
         fs::write(root.path().join("01/02"), log).unwrap();

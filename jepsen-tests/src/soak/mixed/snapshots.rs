@@ -142,7 +142,8 @@ impl MixedSoak {
     fn write_fragmented_files(&mut self) -> anyhow::Result<()> {
         let mut files = [1, 2].map(|name| FilePlace { name, ..FILLER });
         for file in files {
-            let (bytes, seed) = (8, 1);
+            let bytes = 8;
+            let seed = 1;
             self.carry_out(&SoakStep::Replace { file, bytes, seed })?;
         }
         for _ in 0..FRAGMENTING_COPIES {
@@ -166,8 +167,10 @@ impl MixedSoak {
         tree: &ExpectedTree,
         disturbance: Option<Disturbance>,
     ) -> anyhow::Result<()> {
-        let (writer, other) = (self.writer, self.choose_other());
-        let (before, tree_before) = (self.history.newest().0, self.volume.model.tree.clone());
+        let writer = self.writer;
+        let other = self.choose_other();
+        let before = self.history.newest().0;
+        let tree_before = self.volume.model.tree.clone();
         for at in WRITERS.filter(|at| *at != writer).chain([writer]) {
             self.unmount(at);
         }
@@ -255,7 +258,8 @@ impl MixedSoak {
     }
 
     fn disturb(&self, restore: &mut Child, disturbance: Disturbance) -> anyhow::Result<()> {
-        let (pid, deadline) = (restore.id().cast_signed(), Instant::now() + PATIENCE);
+        let pid = restore.id().cast_signed();
+        let deadline = Instant::now() + PATIENCE;
         while !has_begun_restore(&self.machines[self.writer].state) {
             if restore.try_wait()?.is_some() || Instant::now() > deadline {
                 self.say("  the restore could not be disturbed");

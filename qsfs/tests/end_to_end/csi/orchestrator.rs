@@ -38,10 +38,8 @@ pub(super) fn id(id: &str) -> csi::Id {
 
 /// A request for 20 MiB. The source is the id of a volume or a snapshot, or empty.
 pub(super) fn claim(name: &str, source: &str) -> csi::NewVolume {
-    let (is_snapshot, source) = (
-        source.contains('@'),
-        (!source.is_empty()).then(|| id(source)),
-    );
+    let is_snapshot = source.contains('@');
+    let source = (!source.is_empty()).then(|| id(source));
     let source = source.map(|id| csi::Source {
         snapshot: is_snapshot.then(|| id.clone()),
         volume: (!is_snapshot).then_some(id),
@@ -73,7 +71,8 @@ impl Orchestrator {
         cluster
             .run("kubernetes certificate --authority ~/m0 --to ~/provisioner.toml")
             .ok();
-        let (runtime, api) = (Runtime::new().unwrap(), Arc::default());
+        let runtime = Runtime::new().unwrap();
+        let api = Arc::default();
         let port = runtime.block_on(MockApi::serve(Arc::clone(&api), &cluster.path("")));
         let mut this = Self {
             cluster,

@@ -40,10 +40,8 @@ fn a_copy_of_the_state_directory_gets_the_lease_only_when_the_writer_is_gone() {
     for number in [2, 3, 4] {
         clone_state(&cluster, &writer.state, number);
     }
-    let (dir, state) = (
-        cluster.scratch("client-2"),
-        cluster.scratch("dev/client-2").join("state"),
-    );
+    let dir = cluster.scratch("client-2");
+    let state = cluster.scratch("dev/client-2").join("state");
     let refused = cluster.qsfs(&["mount", "dev", text(&dir), "--state-dir", text(&state)]);
     assert!(refused.code_is(11).stderr.contains("copy"));
 

@@ -51,7 +51,8 @@ fn a_full_disk_blocks_no_reader_and_writes_resume_with_free_space() {
     let filler = fill_disk(&second.state, 0);
     let write = |mut file: File| thread::spawn(move || file.write_all(&random_bytes(2, 1_000_000)));
     let writers: Vec<JoinHandle<_>> = files.into_iter().map(write).collect();
-    let (mut looks, mut refused) = (0, 0);
+    let mut looks = 0;
+    let mut refused = 0;
     while writers.iter().any(|writer| !writer.is_finished()) {
         // Use names that the kernel has not cached.
         assert!(!second.mount.join(format!("absent{looks}")).exists());
@@ -259,7 +260,8 @@ fn logs_are_reopened_after_rotation_and_the_mount_log_is_bounded() {
     second.mount();
     wait_for("the large log to be put aside", || {
         let length = |path: &Path| fs::metadata(path).map_or(0, |file| file.len());
-        let (new, old) = (length(&own), length(&second.state.join("mount.log.1")));
+        let new = length(&own);
+        let old = length(&second.state.join("mount.log.1"));
         holds(new < 1 << 20 && old >= 16 << 20, format!("{new} {old}"))
     });
     eprintln!("-- log rotation");

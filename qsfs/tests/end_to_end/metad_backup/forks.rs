@@ -28,7 +28,8 @@ fn a_machine_that_is_put_back_to_an_image_continues_from_the_volume() {
         return;
     }
     let cluster = SmallCluster::start();
-    let (base, mount) = (cluster.daemons.base(), cluster.mount("mnt", &[]));
+    let base = cluster.daemons.base();
+    let mount = cluster.mount("mnt", &[]);
     write(&mount, &["base"]);
     cluster.on(&["sync"], &mount, &[]);
     write(&mount, &["early"]);

@@ -16,10 +16,8 @@ use std::path::{Path, PathBuf};
 
 /// Mounts with a state directory of its own, as another machine would.
 fn mount(cluster: &DevCluster, name: &str, source: &str, options: &[&str]) -> PathBuf {
-    let (dir, state) = (
-        cluster.scratch(name),
-        cluster.scratch(&format!("{name}.state")),
-    );
+    let dir = cluster.scratch(name);
+    let state = cluster.scratch(&format!("{name}.state"));
     let kit = cluster.data().join("volume.kit");
     let [at, state, kit] = [&dir, &state, &kit].map(|path| path.to_str().unwrap());
     let arguments = ["mount", source, at, "--kit", kit, "--state-dir", state];

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 fn forward(to: &str, until: &Arc<AtomicUsize>) -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let (to, until) = (to.to_owned(), Arc::clone(until));
+    let to = to.to_owned();
+    let until = Arc::clone(until);
     let passed = Arc::new(AtomicUsize::new(0));
     // The thread ends with the test process.
     std::thread::spawn(move || {
@@ -15,15 +16,17 @@ fn forward(to: &str, until: &Arc<AtomicUsize>) -> String {
             let Ok(server) = TcpStream::connect(&to) else {
                 continue;
             };
-            let (mut from_client, mut to_server) =
-                (client.try_clone().unwrap(), server.try_clone().unwrap());
+            let mut from_client = client.try_clone().unwrap();
+            let mut to_server = server.try_clone().unwrap();
             std::thread::spawn(move || {
                 let _ = std::io::copy(&mut from_client, &mut to_server);
                 let _ = to_server.shutdown(std::net::Shutdown::Both);
             });
-            let (until, passed) = (Arc::clone(&until), Arc::clone(&passed));
+            let until = Arc::clone(&until);
+            let passed = Arc::clone(&passed);
             std::thread::spawn(move || {
-                let (mut from_server, mut to_client) = (server, client);
+                let mut from_server = server;
+                let mut to_client = client;
                 let mut bytes = vec![0; 64 << 10];
                 while let Ok(read @ 1..) = from_server.read(&mut bytes) {
                     while passed.load(Ordering::Relaxed) > until.load(Ordering::Relaxed) {
@@ -76,7 +79,8 @@ fn an_interrupted_import_continues_and_keeps_all_ids() {
         "+OK\r\n+OK\r\n",
     );
 
-    let (copy, passwords) = (daemons.path("copy"), daemons.path("passwords"));
+    let copy = daemons.path("copy");
+    let passwords = daemons.path("passwords");
     let until = Arc::new(AtomicUsize::new(20_000_000));
     let from = forward(&address, &until);
     let arguments = ["zdb", "import", &from, "--data", &copy];
