@@ -1,69 +1,42 @@
-//! Maps errors to errnos. No other module does.
+//! Maps errors to errnos. The mapping itself is [`qsfs_types::ErrorKind::errno`].
 
 use crate::filesystem::FsError;
-use crate::namespace::{ApplyError, NamespaceError, TableError};
-use crate::store_api::StoreError;
 use nix::errno::Errno;
 
 /// Returns the errno with which the system call fails.
 pub fn errno(error: &FsError) -> Errno {
-    match error {
-        FsError::NotFound => Errno::ENOENT,
-        FsError::Stale => Errno::ESTALE,
-        FsError::NotDirectory => Errno::ENOTDIR,
-        FsError::IsDirectory => Errno::EISDIR,
-        FsError::NameTooLong => Errno::ENAMETOOLONG,
-        FsError::Invalid(_) | FsError::NotRegular => Errno::EINVAL,
-        FsError::TooBig => Errno::EFBIG,
-        FsError::NoDataThere => Errno::ENXIO,
-        FsError::NoXattr => Errno::ENODATA,
-        FsError::NotSupported(_) => Errno::EOPNOTSUPP,
-        FsError::NotPermitted(_) => Errno::EPERM,
-        FsError::NoAccess(_) => Errno::EACCES,
-        FsError::ReadOnly(_) => Errno::EROFS,
-        FsError::Apply(error) => apply(error),
-        FsError::Store(error) => store(error),
-        FsError::Namespace(NamespaceError::Table(TableError::SnapshotRemoved)) => Errno::ESTALE,
-        FsError::Namespace(_) => Errno::EIO,
-    }
+    Errno::from_raw(error.kind().errno())
 }
 
-fn apply(error: &ApplyError) -> Errno {
-    match error {
-        ApplyError::NotFound => Errno::ENOENT,
-        ApplyError::Exists => Errno::EEXIST,
-        ApplyError::NotDirectory => Errno::ENOTDIR,
-        ApplyError::IsDirectory => Errno::EISDIR,
-        ApplyError::NotEmpty => Errno::ENOTEMPTY,
-        ApplyError::TooManyLinks => Errno::EMLINK,
-        ApplyError::Loop | ApplyError::NotRegular | ApplyError::Overlap => Errno::EINVAL,
-        ApplyError::TooBig => Errno::EFBIG,
-        ApplyError::LinkToDirectory => Errno::EPERM,
-        ApplyError::NoXattr => Errno::ENODATA,
-        ApplyError::TooManyXattrs
-        | ApplyError::TooManyFiles
-        | ApplyError::TooManySnapshots
-        | ApplyError::Table(TableError::Full(_)) => Errno::ENOSPC,
-        ApplyError::SnapshotHeld => Errno::EBUSY,
-        ApplyError::Table(TableError::SnapshotRemoved) => Errno::ESTALE,
-        ApplyError::InSnapshot => Errno::EROFS,
-        ApplyError::OverQuota => Errno::EDQUOT,
-        ApplyError::OtherQuota => Errno::EXDEV,
-        ApplyError::NestedQuota => Errno::EINVAL,
-        ApplyError::Inconsistent(_) | ApplyError::Table(_) => Errno::EIO,
-    }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::namespace::{ApplyError, NamespaceError, TableError};
+    use crate::store_api::StoreError;
+    use qsfs_zstor::id::{DatafileId, Epoch};
 
-fn store(error: &StoreError) -> Errno {
-    match error {
-        StoreError::NoSpace(_) | StoreError::VolumeFull(_) | StoreError::SpaceReturns(_) => {
-            Errno::ENOSPC
+    #[test]
+    fn errors_of_the_store_and_the_table_have_the_errnos_that_programs_rely_on() {
+        let full = || TableError::Full(String::new());
+        let cases: [(FsError, Errno); 9] = [
+            (StoreError::Fenced(Epoch(2)).into(), Errno::EROFS),
+            (StoreError::SpaceReturns("").into(), Errno::ENOSPC),
+            (StoreError::OverDirectoryQuota(1).into(), Errno::EDQUOT),
+            (StoreError::Released(DatafileId(1)).into(), Errno::EIO),
+            (ApplyError::OtherQuota.into(), Errno::EXDEV),
+            (ApplyError::Table(full()).into(), Errno::ENOSPC),
+            (NamespaceError::Table(full()).into(), Errno::EIO),
+            (
+                ApplyError::Table(TableError::SnapshotRemoved).into(),
+                Errno::ESTALE,
+            ),
+            (
+                NamespaceError::Table(TableError::SnapshotRemoved).into(),
+                Errno::ESTALE,
+            ),
+        ];
+        for (error, expected) in cases {
+            assert_eq!(errno(&error), expected, "{error:?}");
         }
-        StoreError::OverQuota(_) | StoreError::OverDirectoryQuota(_) => Errno::EDQUOT,
-        StoreError::Fenced(_) | StoreError::ReadOnly => Errno::EROFS,
-        StoreError::Unavailable { .. }
-        | StoreError::Released(_)
-        | StoreError::Damaged { .. }
-        | StoreError::Io { .. } => Errno::EIO,
     }
 }

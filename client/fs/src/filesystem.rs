@@ -43,6 +43,7 @@ use crate::namespace::{
 use crate::store_api::{Capacity, DataExtent, Store, StoreError};
 use open_files::OpenFiles;
 use parking_lot::RwLock;
+use qsfs_types::ErrorKind;
 use qsfs_zstor::id::DatafileId;
 use quota_moves::QuotaMoves;
 use removed_inodes::RemovedInodes;
@@ -113,6 +114,30 @@ pub enum FsError {
     /// The namespace cannot be read.
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
+}
+
+impl FsError {
+    /// Returns the kind, from which a front end derives its errno or exit code.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::NotFound => ErrorKind::NotFound,
+            Self::Stale => ErrorKind::Stale,
+            Self::NotDirectory => ErrorKind::NotDirectory,
+            Self::IsDirectory => ErrorKind::IsDirectory,
+            Self::NameTooLong => ErrorKind::NameTooLong,
+            Self::Invalid(_) | Self::NotRegular => ErrorKind::InvalidInput,
+            Self::TooBig => ErrorKind::FileTooLarge,
+            Self::NoDataThere => ErrorKind::NoDataAfterOffset,
+            Self::NoXattr => ErrorKind::NoXattr,
+            Self::NotSupported(_) => ErrorKind::Unsupported,
+            Self::NotPermitted(_) => ErrorKind::NotPermitted,
+            Self::NoAccess(_) => ErrorKind::AccessDenied,
+            Self::ReadOnly(_) => ErrorKind::ReadOnly,
+            Self::Apply(error) => error.kind(),
+            Self::Store(error) => error.kind(),
+            Self::Namespace(error) => error.kind(),
+        }
+    }
 }
 
 /// User and time of a request.

@@ -53,6 +53,7 @@ pub use table::TableError;
 use crate::store_api::DataExtent;
 use operation::FORMAT_FIRST;
 use parking_lot::Mutex;
+use qsfs_types::ErrorKind;
 use rows::{Inode, META_KEY, MetaRow, SnapshotLimit, inode_key};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -109,6 +110,24 @@ pub enum NamespaceError {
     /// A checkpoint is incomplete or damaged.
     #[error("checkpoint is not whole: {0}")]
     Checkpoint(&'static str),
+}
+
+impl NamespaceError {
+    /// Returns the kind, from which a front end derives its errno or exit code.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Table(TableError::SnapshotRemoved) => ErrorKind::Stale,
+            // A full disk is `Other` here: only a refused change, which is an `ApplyError`, reports a lack of space.
+            Self::Table(_)
+            | Self::Unusable(_)
+            | Self::Reset { .. }
+            | Self::Record(_)
+            | Self::Gap { .. }
+            | Self::Replay { .. }
+            | Self::Batch { .. }
+            | Self::Checkpoint(_) => ErrorKind::Other,
+        }
+    }
 }
 
 /// Attributes of an inode, as in `stat(2)`.

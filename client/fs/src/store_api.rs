@@ -6,6 +6,7 @@ use crate::namespace::FileExtent;
 use crate::read_ahead::ReaderPosition;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use qsfs_types::ErrorKind;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -107,6 +108,23 @@ pub enum StoreError {
     /// The mount is read-only. EROFS.
     #[error("this mount is read-only")]
     ReadOnly,
+}
+
+impl StoreError {
+    /// Returns the kind, from which a front end derives its errno or exit code.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::NoSpace(_) | Self::VolumeFull(_) | Self::SpaceReturns(_) => ErrorKind::NoSpace,
+            Self::OverQuota(_) | Self::OverDirectoryQuota(_) => ErrorKind::OverQuota,
+            Self::Fenced(_) => ErrorKind::Held,
+            Self::ReadOnly => ErrorKind::ReadOnly,
+            // `Unavailable` stands for any failed fetch, so it does not prove that too few shards are left.
+            Self::Unavailable { .. }
+            | Self::Released(_)
+            | Self::Damaged { .. }
+            | Self::Io { .. } => ErrorKind::Other,
+        }
+    }
 }
 
 /// File contents in datafiles, and the journal. All methods may be called from many threads.

@@ -36,6 +36,7 @@ use parking_lot::Mutex;
 pub use qsfs_fs::read_ahead::{READ_AHEAD_BYTES_MAX, ReaderPosition};
 use qsfs_fs::store_api::StoreError;
 use qsfs_link::Class;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::codec::{ChunkError, ObjectError, PIECE_BYTES, StripeError, TooFewShards};
 use qsfs_zstor::id::{DatafileId, VolumeId};
@@ -101,6 +102,20 @@ pub enum FetchError {
     /// The task that fetched the bytes panicked or was cancelled.
     #[error("the fetch was interrupted")]
     Lost,
+}
+
+impl FetchError {
+    /// Returns the kind, from which a front end derives its errno or exit code.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::TooFewShards(..) | Self::Deadline => ErrorKind::DataUnavailable,
+            // The request only reads a record, so an unknown outcome just means that metad did not answer.
+            Self::Metad(MetadError::Unknown(_)) => ErrorKind::NoQuorum,
+            Self::Metad(error) => error.kind(),
+            Self::Header(_) | Self::Chunk(_) => ErrorKind::WrongKey,
+            Self::NoRecord(_) | Self::Stripe(_) | Self::PastEnd(_) | Self::Lost => ErrorKind::Other,
+        }
+    }
 }
 
 /// Counters since the start of the process.

@@ -30,6 +30,7 @@ mod worker;
 
 use crate::store::LocalStore;
 use committed_data::CommittedData;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Head;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::collections::BTreeSet;
@@ -104,6 +105,16 @@ pub enum SettleError {
     /// The push task has ended.
     #[error("push has ended")]
     Ended,
+}
+
+impl SettleError {
+    /// Returns the kind, from which a front end derives its errno or exit code.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Fenced(_) => ErrorKind::Held,
+            Self::Deadline { .. } | Self::Ended => ErrorKind::Other,
+        }
+    }
 }
 
 impl Pusher {

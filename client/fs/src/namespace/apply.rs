@@ -23,6 +23,7 @@ use super::rows::{
 use super::snapshots::SNAPSHOT_NUMBER_MAX;
 use super::table::{Draft, ReadRows, TableError};
 use super::{extents, history};
+use qsfs_types::ErrorKind;
 use qsfs_zstor::id::DatafileId;
 use std::ops::ControlFlow;
 
@@ -106,6 +107,33 @@ pub enum ApplyError {
     /// The rows cannot be read. EIO.
     #[error(transparent)]
     Table(#[from] TableError),
+}
+
+impl ApplyError {
+    /// Returns the kind, from which a front end derives its errno or exit code.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::NotFound => ErrorKind::NotFound,
+            Self::Exists => ErrorKind::Exists,
+            Self::NotDirectory => ErrorKind::NotDirectory,
+            Self::IsDirectory => ErrorKind::IsDirectory,
+            Self::NotEmpty => ErrorKind::NotEmpty,
+            Self::TooManyLinks => ErrorKind::TooManyLinks,
+            Self::Loop | Self::NotRegular | Self::Overlap | Self::NestedQuota => {
+                ErrorKind::InvalidInput
+            }
+            Self::TooBig => ErrorKind::FileTooLarge,
+            Self::LinkToDirectory => ErrorKind::NotPermitted,
+            Self::NoXattr => ErrorKind::NoXattr,
+            Self::TooManyXattrs | Self::TooManyFiles | Self::TooManySnapshots => ErrorKind::NoSpace,
+            Self::SnapshotHeld => ErrorKind::Busy,
+            Self::InSnapshot => ErrorKind::ReadOnly,
+            Self::OverQuota => ErrorKind::OverQuota,
+            Self::OtherQuota => ErrorKind::CrossesQuota,
+            Self::Inconsistent(_) => ErrorKind::Other,
+            Self::Table(error) => error.kind(),
+        }
+    }
 }
 
 impl From<RowError> for ApplyError {

@@ -23,6 +23,7 @@ use base::Base;
 use fjall::{Keyspace, Readable, Slice};
 pub(super) use merge::{Merge, MergedKey};
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
+use qsfs_types::ErrorKind;
 pub(super) use replacement::Replacement;
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -74,6 +75,17 @@ pub enum TableError {
     /// A row cannot be decoded.
     #[error(transparent)]
     Row(#[from] RowError),
+}
+
+impl TableError {
+    /// Returns the kind, from which a front end derives its errno or exit code.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Full(_) => ErrorKind::NoSpace,
+            Self::SnapshotRemoved => ErrorKind::Stale,
+            Self::Storage { .. } | Self::Failed(_) | Self::Row(_) => ErrorKind::Other,
+        }
+    }
 }
 
 /// Changed rows; `None` deletes a row.
