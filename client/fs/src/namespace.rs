@@ -33,8 +33,6 @@ mod time;
 pub use apply::FLAGS_KEPT;
 pub use apply::{ApplyError, FILE_BYTES_MAX, XATTR_LIST_BYTES_MAX};
 pub use changes::{CHANGES_MAX, Change};
-/// Former name of [`RowDump`].
-pub use checkpoint::RowDump as Snapshot;
 pub use checkpoint::{BATCH_BYTES_MAX, Loader, RowDump};
 pub use extents::{EXTENT_BYTES_MAX, FileExtent};
 pub(crate) use observer::{ReplayObserver, ReplayStep};
@@ -60,6 +58,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use table::{Draft, Layer, NamespaceTable, ReadRows};
+
+#[doc(hidden)]
+pub use crate::compat::namespace::*;
 
 /// Error of the namespace.
 #[derive(Debug, thiserror::Error)]
@@ -198,9 +199,6 @@ pub struct NamespaceEntry {
     /// Position in the directory; the next page starts after it. It never changes while the entry exists.
     pub cookie: u64,
 }
-
-/// Former name of [`NamespaceEntry`].
-pub type Entry = NamespaceEntry;
 
 /// Result of replaying a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -22,6 +22,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+#[doc(hidden)]
+pub use crate::compat::backends::*;
+
 /// More than a writer stores until a new mount asks for the free space again.
 const PLENTY_BYTES: u64 = 16 << 30;
 /// Longest wait of a new mount for measurements: some heartbeats.
@@ -33,8 +36,6 @@ pub const AVOID_FIRST: Duration = Duration::from_secs(2);
 pub const AVOID_MAX: Duration = Duration::from_secs(30);
 /// Time for which a full backend gets no new shards.
 pub const AVOID_FULL: Duration = Duration::from_secs(20);
-/// Age after which the list of backends is requested again.
-pub const REFRESH: Duration = Duration::from_secs(10);
 /// Timeout of connecting to a backend, besides some round trips.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time for which a backend may move no byte while a request waits.

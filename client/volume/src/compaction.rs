@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A datafile never changes once it is sealed, so dead bytes stay in it until all of it is released. [`mod@choose`]
-//! decides what is rewritten, and [`copies`] in which order. The counters of the namespace count shared bytes several
+//! decides what is rewritten, and [`qsfs_fs::namespace::copies`] in which order. The counters of the namespace count shared bytes several
 //! times, so [`mod@audit`] looks for the dead bytes that they hide.
 //!
 //! Invariants:
@@ -29,10 +29,9 @@ use crate::store::LocalStore;
 use crate::store::layout::Stage;
 use crate::volume_store::VolumeStore;
 use choose::{DatafileUse, IGNORED_PART, Pressure, choose};
-use copies::References;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{FileSystem, FsError};
-pub use qsfs_fs::namespace::copies;
+use qsfs_fs::namespace::copies::References;
 use qsfs_fs::namespace::{LiveBytes, NamespaceError};
 use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::id::{DatafileId, Stream};
@@ -43,6 +42,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
+
+#[doc(hidden)]
+pub use crate::compat::compaction::*;
 
 /// A pause is this many times as long as the step before it.
 const PAUSE_FACTOR: u32 = 8;

@@ -39,7 +39,7 @@ use qsfs_link::Class;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::codec::{ChunkError, ObjectError, PIECE_BYTES, StripeError, TooFewShards};
-use qsfs_zstor::id::{DatafileId, VolumeId};
+use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::HashMap;
@@ -47,11 +47,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
+#[doc(hidden)]
+pub use crate::compat::fetch::*;
+
 /// Size of the cache of plaintext chunks.
 pub const CHUNK_CACHE_BYTES: usize = 96 << 20;
-/// Size of the former cache of pieces.
-#[deprecated(note = "pieces are limited by `PIECE_MEMORY_BYTES`")]
-pub const PIECE_CACHE_BYTES: usize = 24 << 20;
 /// Most bytes of pieces in memory: those that were read ahead, and those from which the rest of their row can be
 /// reconstructed.
 pub const PIECE_MEMORY_BYTES: usize = 104 << 20;
@@ -64,9 +64,6 @@ pub const TRY_AGAIN_FOR: Duration = Duration::from_secs(8);
 /// Time for which a backend may send nothing, beyond what the link explains, before its pieces are reconstructed from
 /// others.
 pub const HEDGE_AFTER: Duration = Duration::from_millis(1_500);
-/// The former time limit of a piece.
-#[deprecated(note = "a piece fails only when its connection moves no bytes")]
-pub const PIECE_DEADLINE: Duration = Duration::from_secs(10);
 /// Most chunks that are decrypted ahead of a sequential reader.
 pub const READ_AHEAD_CHUNKS: u32 = 6;
 /// Most chunks being decrypted ahead, or fetched for that, at the same time, for all readers together.
@@ -134,6 +131,18 @@ enum PieceFailure {
     Missing,
     Corrupt(String),
     Unreachable(String),
+}
+
+impl PieceFailure {
+    /// Describes the failure for the error message of a read.
+    fn describe(&self, shard: usize, backend: BackendId) -> String {
+        let place = format!("shard {shard} on backend {backend}");
+        match self {
+            Self::Missing => format!("{place} is missing"),
+            Self::Corrupt(why) => format!("{place} is corrupt: {why}"),
+            Self::Unreachable(why) => format!("{place}: {why}"),
+        }
+    }
 }
 
 type ChunkResult = Result<Bytes, FetchError>;
@@ -215,7 +224,7 @@ impl Fetcher {
     }
 
     /// Size of the cached chunks and pieces.
-    pub fn cached_bytes(&self) -> usize {
+    pub(crate) fn bytes_in_memory(&self) -> usize {
         self.chunks.lock().bytes() + self.pieces.schedule.lock().bytes()
     }
 

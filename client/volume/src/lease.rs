@@ -20,6 +20,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+#[doc(hidden)]
+pub use crate::compat::lease::*;
+
 /// Deadline of acquiring the lease.
 pub const ACQUIRE_DEADLINE: Duration = Duration::from_secs(30);
 /// Deadline of releasing the lease, short because the unmount waits for it.
@@ -74,9 +77,6 @@ pub struct HeldLease {
     /// Lifetime without renewal.
     pub ttl: Duration,
 }
-
-/// Former name of [`HeldLease`].
-pub type Lease = HeldLease;
 
 /// The name of this machine. In a container, whose own name says little, `QSFS_HOST_NAME` gives it.
 pub(crate) fn host_name() -> String {

@@ -29,20 +29,21 @@ mod upload;
 mod worker;
 
 use crate::store::LocalStore;
-use committed_data::CommittedData;
+use committed_data::{CommitListener, CommittedData};
+use qsfs_fs::store_api::StoreError;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Head;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-/// Former name of [`KnownRecords`].
-pub use taken_back::KnownRecords as Known;
 pub use taken_back::{KnownRecords, TakenBack};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use transfer::TransferContext;
 use worker::PushWorker;
+
+#[doc(hidden)]
+pub use crate::compat::push::*;
 
 /// Transfers at once.
 pub const TRANSFERS_MAX: usize = 2;
@@ -52,7 +53,7 @@ pub const COMMIT_DEADLINE: Duration = Duration::from_secs(20);
 const COMMANDS_MAX: usize = 16;
 /// Longest wait for the task to answer a command: it waits for the local disk itself.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(120);
-/// How much longer than its deadline a seal may take before [`seal_now`] gives up on the local disk.
+/// How much longer than its deadline a seal may take before [`seal_open_datafiles`] gives up on the local disk.
 const SEAL_OVERRUN_MAX: Duration = Duration::from_secs(60);
 
 /// State of the push queue.
@@ -85,7 +86,7 @@ enum PushCommand {
 pub struct Pusher {
     store_changed: Arc<Notify>,
     commands: mpsc::Sender<PushCommand>,
-    status: watch::Receiver<PushStatus>,
+    pub(crate) status: watch::Receiver<PushStatus>,
 }
 
 /// Why waiting for the queue ended early.
@@ -140,7 +141,7 @@ impl Pusher {
         context: TransferContext,
         head: Head,
         below_policy: impl Future<Output = BTreeSet<DatafileId>> + Send + 'static,
-        committed: Arc<CommittedData>,
+        listener: Arc<impl CommitListener>,
         shutdown: tokio_util::sync::CancellationToken,
     ) -> (Self, tokio::task::JoinHandle<()>) {
         let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
@@ -149,7 +150,7 @@ impl Pusher {
             ..PushStatus::default()
         });
         let store_changed = Arc::new(Notify::new());
-        let mut worker = PushWorker::new(context, committed, head, status.clone());
+        let mut worker = PushWorker::new(context, listener, head, status.clone());
         let changed = Arc::clone(&store_changed);
         let task = tokio::spawn(async move {
             let below_policy = worker.measure_during(below_policy);
@@ -224,28 +225,35 @@ impl Pusher {
     }
 }
 
-/// Seals what is open and waits until all of it can be pushed. Returns the newest datafile that must be committed.
-pub async fn seal_now(store: &Arc<LocalStore>, deadline: Instant) -> Result<DatafileId, String> {
-    const LATE: &str = "the deadline passed while datafiles were being sealed";
+/// Why the open datafiles could not be sealed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SealError {
+    #[error("the deadline passed while datafiles were being sealed")]
+    Deadline,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// Seals the open datafiles and waits until they can be pushed. Returns the newest datafile that must be committed.
+pub(crate) async fn seal_open_datafiles(
+    store: &Arc<LocalStore>,
+    deadline: Instant,
+) -> Result<DatafileId, SealError> {
     let store = Arc::clone(store);
     let sealed = tokio::task::spawn_blocking(move || {
-        store.sync().map_err(|error| error.to_string())?;
+        store.sync()?;
         store.rotate();
         let target = store.last_id();
-        match store.wait_sealed(deadline) {
-            Ok(true) => Ok(target),
-            Ok(false) => Err(LATE.to_owned()),
-            Err(error) => Err(error.to_string()),
+        match store.wait_sealed(deadline)? {
+            true => Ok(target),
+            false => Err(SealError::Deadline),
         }
     });
     let given_up = deadline.max(Instant::now()) + SEAL_OVERRUN_MAX;
     match tokio::time::timeout_at(given_up.into(), sealed).await {
-        Ok(sealed) => sealed.map_err(|error| error.to_string())?,
-        Err(_) => Err(LATE.to_owned()),
+        Ok(sealed) => sealed?,
+        Err(_) => Err(SealError::Deadline),
     }
-}
-
-/// Bytes stored so far by all transfers; for progress bars.
-pub fn stored_bytes(context: &TransferContext) -> u64 {
-    context.stored_bytes.load(Ordering::Relaxed)
 }

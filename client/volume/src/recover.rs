@@ -23,7 +23,7 @@ use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::{OpenContext, Opened, local_names, open};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use history::{LocalHistory, set_followed};
-use qsfs_disk::datafile::Datafile;
+use qsfs_disk::datafile::{Datafile, DatafileError};
 use qsfs_disk::media::{Media, OpenMode};
 use qsfs_fs::namespace::Namespace;
 use qsfs_proto::api::Volume;
@@ -324,23 +324,36 @@ fn drop_damaged(from: &RecoverFrom, wanted: &[&EncodingRecord]) -> Result<(), Mo
     Ok(())
 }
 
+/// Why the local copy of a committed meta datafile cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum DamagedCopy {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Datafile(#[from] DatafileError),
+    #[error("it has {bytes} bytes, {pushed_bytes} were pushed")]
+    Length { bytes: u64, pushed_bytes: u64 },
+    #[error("its frames do not verify")]
+    Frames,
+}
+
 /// Checks that a committed meta datafile is complete and that every frame verifies.
 fn verify_pushed(
     media: &Arc<dyn Media>,
     path: &Path,
     id: DatafileId,
     pushed_bytes: u64,
-) -> Result<(), String> {
-    let file = media.open(path, OpenMode::Read);
-    let bytes = file.and_then(|file| file.length());
-    let bytes = bytes.map_err(|error| error.to_string())?;
+) -> Result<(), DamagedCopy> {
+    let bytes = media.open(path, OpenMode::Read)?.length()?;
     if bytes != pushed_bytes {
-        return Err(format!("it has {bytes} bytes, {pushed_bytes} were pushed"));
+        return Err(DamagedCopy::Length {
+            bytes,
+            pushed_bytes,
+        });
     }
-    let inspected = Datafile::inspect(media, path, meta_header(id), &mut |_| {});
-    let (_, report) = inspected.map_err(|error| error.to_string())?;
+    let (_, report) = Datafile::inspect(media, path, meta_header(id), &mut |_| {})?;
     if report.torn_bytes_cut > 0 || !report.damaged.is_empty() {
-        return Err("its frames do not verify".to_owned());
+        return Err(DamagedCopy::Frames);
     }
     Ok(())
 }

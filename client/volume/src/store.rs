@@ -51,13 +51,14 @@ use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use sealer::Sealer;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub use events::{StoreEvent, StoreEvents};
-/// Former name of [`fenced_data`].
-pub use fenced_data as aside;
+
+#[doc(hidden)]
+pub use crate::compat::store::*;
 
 /// Longest time a write waits for local disk space that no push is about to free. Then it fails with ENOSPC.
 pub const WRITER_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -123,6 +124,8 @@ pub struct LocalStore {
     newly_sealed: Mutex<Vec<Arc<LocalFile>>>,
     /// Committed data datafiles that nothing names any more, for the next journal that is closed.
     dead: Mutex<Vec<DatafileId>>,
+    /// If set, each journal that is closed also carries the dead datafiles that this function returns.
+    pub(crate) dead_source: OnceLock<Box<dyn Fn() -> Vec<DatafileId> + Send + Sync>>,
     read_only: AtomicBool,
     unreadable: unreadable::Unreadable,
     counters: StoreCounters,
@@ -168,6 +171,7 @@ impl LocalStore {
             events,
             newly_sealed: Mutex::default(),
             dead: Mutex::default(),
+            dead_source: OnceLock::new(),
             read_only: AtomicBool::new(false),
             unreadable: unreadable::Unreadable::default(),
             counters: StoreCounters::default(),

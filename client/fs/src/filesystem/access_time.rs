@@ -14,13 +14,8 @@ fn is_stale(file: &Attributes, now: Time) -> bool {
 }
 
 impl FileSystem {
-    /// Updates the access time if it is not newer than the last change or is older than a day. Returns whether it was
-    /// updated.
-    pub fn accessed(&self, ino: Ino, now: Time) -> Result<bool, FsError> {
-        self.update_access_time(ino, now, false)
-    }
-
-    /// As [`Self::accessed`]. If `strict`, a recent access time is updated too.
+    /// Updates the access time if it is not newer than the last change or is older than a day. If `strict`, a recent
+    /// access time is updated too. Returns whether the time was updated.
     pub fn update_access_time(&self, ino: Ino, now: Time, strict: bool) -> Result<bool, FsError> {
         let file = self.getattr(ino)?;
         let is_due = strict || is_stale(&file, now);

@@ -25,15 +25,6 @@ impl Namespace {
         Ok(live_datafiles(|| self.table.view())?.into_iter().collect())
     }
 
-    /// Data datafiles that nothing refers to and that were not released yet.
-    pub fn dead_datafiles(&self) -> Result<Vec<DatafileId>, NamespaceError> {
-        let datafiles = self.live_datafiles()?;
-        Ok(datafiles
-            .into_iter()
-            .filter_map(|(datafile, live)| (live == 0).then_some(datafile))
-            .collect())
-    }
-
     /// Attributes of an inode.
     pub fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, NamespaceError> {
         let view = self.attributes_at(ino)?;

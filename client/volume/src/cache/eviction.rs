@@ -4,16 +4,12 @@
 
 use qsfs_zstor::id::DatafileId;
 
+#[doc(hidden)]
+pub use crate::compat::eviction::*;
+
 /// Eviction begins above the high water mark and ends below the low one, both in percent of the limit.
 const HIGH_WATER_PERCENT: u64 = 95;
 const LOW_WATER_PERCENT: u64 = 85;
-
-/// Former name of [`EvictionCandidate`].
-pub type LocalFile = EvictionCandidate;
-/// Former name of [`EvictionRequest`].
-pub type Event = EvictionRequest;
-/// Former name of [`EvictionAction`].
-pub type Action = EvictionAction;
 
 /// What eviction needs to know of a local datafile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,7 +3,6 @@
 //! Programs go first. While they use the mount, copying pauses after every part, unless they write faster than it
 //! copies or space is low. Copies never fill the push queue, where they would keep new data at risk.
 
-use super::copies::PlannedCopy;
 use super::{Compaction, CompactionError, pause_after};
 use crate::space_check::{SpaceClaim, VolumeSpace};
 use crate::store::copies::CopyWriter;
@@ -11,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::Relocation;
 use qsfs_fs::namespace::Time;
+use qsfs_fs::namespace::copies::PlannedCopy;
 use qsfs_fs::store_api::{DataExtent, StoreError};
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeSet;

@@ -100,35 +100,29 @@ impl Fetcher {
         // The schedule must learn the end of every request, or its piece would never be requested again.
         let fetched = AssertUnwindSafe(self.fetch_piece(&request)).catch_unwind();
         let interrupted = |_| Err(PieceFailure::Unreachable(FetchError::Lost.to_string()));
-        let outcome = (fetched.await.unwrap_or_else(interrupted))
-            .map_err(|failure| self.note_failure(&request.object, request.piece, &failure));
+        let outcome = fetched.await.unwrap_or_else(interrupted);
+        if let Err(failure) = &outcome {
+            self.note_failure(&request.object, request.piece, failure);
+        }
         self.pieces.schedule.lock().complete(&request, outcome);
         self.pieces.changed.notify_one();
     }
 
-    /// Reports a shard that is missing or corrupt, and describes the failure.
+    /// Reports a shard that is missing or corrupt.
     fn note_failure(
         self: &Arc<Self>,
         object: &Arc<Object>,
         piece: PieceRef,
         failure: &PieceFailure,
-    ) -> String {
-        let shard = &object.record().shards[piece.shard];
-        let text = match failure {
-            PieceFailure::Unreachable(why) => {
-                return format!("shard {} on backend {}: {why}", piece.shard, shard.backend);
-            }
+    ) {
+        match failure {
+            PieceFailure::Unreachable(_) => {}
             PieceFailure::Missing => {
                 let check = Arc::clone(self).check_missing_shard(Arc::clone(object), piece.shard);
                 tokio::spawn(check.in_current_span());
-                "is missing".to_owned()
             }
-            PieceFailure::Corrupt(why) => {
-                self.report(object, piece.shard, ShardState::Corrupt);
-                format!("is corrupt: {why}")
-            }
-        };
-        format!("shard {} on backend {} {text}", piece.shard, shard.backend)
+            PieceFailure::Corrupt(_) => self.report(object, piece.shard, ShardState::Corrupt),
+        }
     }
 
     /// Reads one piece from its backend. This span is within that of the datafile.

@@ -17,7 +17,9 @@ mod simulation;
 
 use super::choice::{Offer, RowOffers, Supply};
 use super::speeds::{Forecast, Observation, Speeds};
-use super::{FetchError, Object, PIECE_MEMORY_BYTES, READ_AHEAD_BYTES_MAX, ReaderPosition};
+use super::{
+    FetchError, Object, PIECE_MEMORY_BYTES, PieceFailure, READ_AHEAD_BYTES_MAX, ReaderPosition,
+};
 use bytes::Bytes;
 use qsfs_fs::read_ahead::NEAR_BYTES;
 use qsfs_link::Class;
@@ -240,7 +242,11 @@ impl Schedule {
     }
 
     /// Takes the verified payload of a request, or the reason why there is none.
-    pub(super) fn complete(&mut self, request: &PieceRequest, outcome: Result<Bytes, String>) {
+    pub(super) fn complete(
+        &mut self,
+        request: &PieceRequest,
+        outcome: Result<Bytes, PieceFailure>,
+    ) {
         let bytes = outcome.as_ref().map_or(0, Bytes::len);
         self.speeds.completed(request.backend, bytes as u64);
         self.hedge_debt_bytes = (self.hedge_debt_bytes - bytes as f64 * HEDGED_PART).max(0.0);
@@ -259,7 +265,8 @@ impl Schedule {
                     row.deliver(queued.want, self.steps);
                 }
             }
-            Err(reason) => {
+            Err(failure) => {
+                let reason = failure.describe(shard, request.backend);
                 row.degraded = true;
                 for QueuedWant { want, .. } in &mut row.wants {
                     // A newer record may know the shard on another backend.

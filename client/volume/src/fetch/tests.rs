@@ -97,7 +97,7 @@ async fn what_was_read_ahead_is_not_fetched_again() {
     let fetcher = fetcher(&cluster, cluster.clone()).await;
     let reader = Arc::new(ReaderPosition::new(0, Instant::now()));
     fetcher.prefetch_for(&reader, &whole(&plain));
-    until(|| fetcher.cached_bytes() >= plain.len()).await;
+    until(|| fetcher.bytes_in_memory() >= plain.len()).await;
     cluster.set_trouble(&[1, 2, 3, 4, 5, 6], Some(Trouble::Down));
     read_all(&fetcher, &plain).await;
     let pieces = fetcher.counters().pieces.load(Ordering::Relaxed);

@@ -14,6 +14,21 @@ use std::sync::Arc;
 /// Released datafiles in one journal record. An id takes up to 10 bytes.
 const RELEASED_PER_RECORD: usize = RECORD_BYTES_MAX / 16;
 
+/// What the push task tells about commits and releases, and asks before a release.
+pub(crate) trait CommitListener: Send + Sync + 'static {
+    /// Notes that metad has committed these records.
+    fn committed(&self, records: &[EncodingRecord]);
+
+    /// Notes that the local copies of these committed datafiles may be evicted from now on.
+    fn evictable(&self, _records: &[EncodingRecord]) {}
+
+    /// Returns the datafiles of this list that are committed and have no live byte now.
+    fn still_dead(&self, datafiles: &[DatafileId]) -> Vec<DatafileId>;
+
+    /// Notes that metad has released these data datafiles.
+    fn released(&self, datafiles: &[DatafileId]);
+}
+
 /// Size of a committed datafile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DatafileSize {
@@ -116,15 +131,6 @@ impl CommittedData {
         self.still_dead(&unused)
     }
 
-    /// Of these datafiles, those that are committed and without a live byte now.
-    pub(super) fn still_dead(&self, datafiles: &[DatafileId]) -> Vec<DatafileId> {
-        let committed = self.datafiles.lock();
-        let dead = |id: &&DatafileId| {
-            committed.contains_key(*id) && matches!(self.namespace.live_bytes(**id), Ok(0))
-        };
-        datafiles.iter().filter(dead).copied().collect()
-    }
-
     /// Size of these datafiles, as far as they are committed and have no live byte now.
     pub fn dead_bytes(&self, datafiles: &[DatafileId]) -> u64 {
         let dead = self.still_dead(datafiles);
@@ -134,21 +140,35 @@ impl CommittedData {
             .sum()
     }
 
-    /// Removes what metad released.
-    pub(super) fn release(&self, datafiles: &[DatafileId]) {
-        let (mut committed, mut unused) = (self.datafiles.lock(), self.unused.lock());
-        for id in datafiles {
-            committed.remove(id);
-            unused.remove(id);
-        }
-        self.released.lock().extend(datafiles);
-    }
-
     /// What was released and not taken yet, as much as one journal record holds.
     pub fn take_released(&self) -> Vec<DatafileId> {
         let mut released = self.released.lock();
         let left = released.len().saturating_sub(RELEASED_PER_RECORD);
         released.split_off(left)
+    }
+}
+
+impl CommitListener for CommittedData {
+    fn committed(&self, records: &[EncodingRecord]) {
+        self.add(records);
+    }
+
+    fn still_dead(&self, datafiles: &[DatafileId]) -> Vec<DatafileId> {
+        let committed = self.datafiles.lock();
+        let dead = |id: &&DatafileId| {
+            committed.contains_key(*id) && matches!(self.namespace.live_bytes(**id), Ok(0))
+        };
+        datafiles.iter().filter(dead).copied().collect()
+    }
+
+    fn released(&self, datafiles: &[DatafileId]) {
+        let mut committed = self.datafiles.lock();
+        let mut unused = self.unused.lock();
+        for id in datafiles {
+            committed.remove(id);
+            unused.remove(id);
+        }
+        self.released.lock().extend(datafiles);
     }
 }
 

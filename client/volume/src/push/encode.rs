@@ -17,6 +17,9 @@ use qsfs_zstor::key::VolumeKey;
 use std::sync::mpsc;
 use std::time::Instant;
 
+#[doc(hidden)]
+pub use crate::compat::encode::*;
+
 /// Why a datafile cannot be encoded.
 #[derive(Debug, thiserror::Error)]
 pub enum EncodeError {
@@ -63,18 +66,9 @@ impl PlainReader<'_> {
     }
 }
 
-/// Encodes the whole datafile into a spool. Blocking.
-pub fn encode_object(
-    store: &LocalStore,
-    file: &LocalFile,
-    key: &VolumeKey,
-    ids: &ObjectIds,
-) -> Result<(ObjectHeader, Spool), EncodeError> {
-    encode_paced(store, file, key, ids, &|| false)
-}
-
-/// As [`encode_object`], but one chunk at a time and with pauses while `may_pause` says so.
-pub(super) fn encode_paced(
+/// Encodes the whole datafile into a spool. While `may_pause` returns true, chunks are encoded one at a time, with a
+/// pause after each. Blocking.
+pub(crate) fn encode_paced(
     store: &LocalStore,
     file: &LocalFile,
     key: &VolumeKey,

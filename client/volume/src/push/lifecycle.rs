@@ -20,6 +20,9 @@ use qsfs_proto::api::Head;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 
+#[doc(hidden)]
+pub use crate::compat::lifecycle::*;
+
 /// Most records in one commit.
 pub const COMMIT_RECORDS_MAX: usize = 64;
 /// Wait after the first failed attempt. It doubles with each further one.
@@ -41,11 +44,6 @@ pub struct Sealed {
     /// Meta only: committed data datafiles that no file uses any more once this is the head.
     pub dead: Vec<DatafileId>,
 }
-
-/// Former name of [`PushEvent`].
-pub type Event = PushEvent;
-/// Former name of [`PushAction`].
-pub type Action = PushAction;
 
 /// What happened.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -186,11 +184,6 @@ impl Lifecycle {
     /// Datafiles that are not committed yet.
     pub fn ids(&self) -> impl Iterator<Item = DatafileId> + '_ {
         self.entries.keys().copied()
-    }
-
-    /// Whether a datafile up to this id is not committed yet.
-    pub fn any_waiting(&self, up_to: DatafileId) -> bool {
-        self.entries.range(..=up_to).next().is_some()
     }
 
     /// Applies an event and returns what to do next.

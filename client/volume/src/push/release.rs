@@ -1,7 +1,7 @@
 //! Releases datafiles that the newest head does not need any more: first their records in metad, then the local copies.
 
 use super::COMMIT_DEADLINE;
-use super::committed_data::CommittedData;
+use super::committed_data::CommitListener;
 use super::transfer::TransferContext;
 use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_proto::client::RECORDS_MAX;
@@ -18,7 +18,7 @@ pub(super) async fn release(
     context: &TransferContext,
     dead: Vec<DatafileId>,
     metas: Range<DatafileId>,
-    committed: &CommittedData,
+    listener: &dyn CommitListener,
 ) -> bool {
     let released = release_metas(context, metas).await;
     let released = match released {
@@ -27,7 +27,7 @@ pub(super) async fn release(
     };
     match &released {
         Ok(()) => {
-            committed.release(&dead);
+            listener.released(&dead);
             // So that this space is known to return. A failure does no harm: the event loop refreshes it as well.
             let _ = context.backends.refresh(Duration::ZERO).await;
         }

@@ -1,10 +1,10 @@
 //! The push task: feeds the [`Lifecycle`] core with what happened and carries out its actions.
 
-use super::committed_data::CommittedData;
+use super::committed_data::CommitListener;
 use super::interrupted::InterruptedUploads;
 use super::lifecycle::{Lifecycle, PushAction, PushEvent, Sealed};
 use super::meter::PushMeter;
-use super::transfer::{StoredStripe, TransferContext, transfer_or_continue};
+use super::transfer::{StoredStripe, TransferContext, TransferError, transfer_or_continue};
 use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release, unfinished};
 use qsfs_proto::api::{Head, MetadError, Mutation};
 use qsfs_zstor::id::{DatafileId, Salt};
@@ -24,7 +24,7 @@ const FORMER_SALTS_MAX: usize = 16;
 /// What a task that the worker started reports.
 enum Done {
     Encoded(DatafileId),
-    Transferred(DatafileId, Result<StoredDatafile, String>),
+    Transferred(DatafileId, Result<StoredDatafile, PushFailure>),
     /// The number is that of [`PushWorker::restores`] when the commit was sent.
     Committed(u64, Vec<DatafileId>, Result<(), MetadError>),
     /// The same number, and the records that metad has of these datafiles.
@@ -33,6 +33,15 @@ enum Done {
         Vec<DatafileId>,
         Result<Vec<EncodingRecord>, MetadError>,
     ),
+}
+
+/// Why one attempt to push a datafile failed.
+#[derive(Debug, thiserror::Error)]
+enum PushFailure {
+    #[error("the local datafile is gone")]
+    Gone,
+    #[error(transparent)]
+    Transfer(TransferError),
 }
 
 /// A stored stripe that is to be committed.
@@ -57,7 +66,7 @@ enum RecordOrigin {
 /// See the module.
 pub(super) struct PushWorker {
     pub(super) context: Arc<TransferContext>,
-    committed: Arc<CommittedData>,
+    listener: Arc<dyn CommitListener>,
     core: Lifecycle,
     meter: PushMeter,
     stored: BTreeMap<DatafileId, StoredDatafile>,
@@ -80,7 +89,7 @@ pub(super) struct PushWorker {
 impl PushWorker {
     pub(super) fn new(
         context: TransferContext,
-        committed: Arc<CommittedData>,
+        listener: Arc<dyn CommitListener>,
         head: Head,
         status: watch::Sender<PushStatus>,
     ) -> Self {
@@ -89,7 +98,7 @@ impl PushWorker {
         Self {
             meter: PushMeter::new(Arc::clone(&context)),
             context,
-            committed,
+            listener,
             core: Lifecycle::new(head, TRANSFERS_MAX).oldest_first(),
             stored: BTreeMap::new(),
             former_salts: BTreeMap::new(),
@@ -227,7 +236,7 @@ impl PushWorker {
             Done::Transferred(id, Err(why)) => {
                 // First, so that what this attempt has stored does not cancel its error.
                 self.count_progress();
-                if self.errors.insert(id, why).is_none() {
+                if self.errors.insert(id, why.to_string()).is_none() {
                     // So that `qsfs status` shows it at once.
                     self.context.epoch.renew_now();
                 }
@@ -366,9 +375,9 @@ impl PushWorker {
                     let report = move || drop(encoded.try_send(Done::Encoded(id)));
                     transfer_or_continue(&context, &file, &interrupted, report)
                         .await
-                        .map_err(|error| error.to_string())
+                        .map_err(PushFailure::Transfer)
                 }
-                None => Err("the local datafile is gone".to_owned()),
+                None => Err(PushFailure::Gone),
             };
             if let Err(why) = &result {
                 tracing::warn!(%why, "push failed; it is retried");
@@ -436,13 +445,14 @@ impl PushWorker {
             }
             records.push(stripe.record);
         }
-        self.committed.add(&records);
+        self.listener.committed(&records);
+        let saved = records.clone();
         let context = Arc::clone(&self.context);
         let ids = batch.to_vec();
         let marked = tokio::task::spawn_blocking(move || {
             unfinished::forget(&context.store, &ids);
             // Before the local copies may be evicted.
-            if let Err(error) = context.saved_records.add(&records) {
+            if let Err(error) = context.saved_records.add(&saved) {
                 tracing::warn!(%error, "cannot save the records of committed datafiles");
             }
             context.store.mark_pushed(&ids)
@@ -451,6 +461,7 @@ impl PushWorker {
             // The shards are committed: the next mount marks them.
             tracing::warn!(datafiles = ?batch, %error, "cannot mark datafiles as committed");
         }
+        self.listener.evictable(&records);
         if !degraded.is_empty() {
             self.status.send_modify(|status| {
                 Arc::make_mut(&mut status.below_policy).extend(degraded);
@@ -461,12 +472,12 @@ impl PushWorker {
 
     fn start_release(&self, dead: Vec<DatafileId>, meta_before: DatafileId) {
         let context = Arc::clone(&self.context);
-        let committed = Arc::clone(&self.committed);
+        let listener = Arc::clone(&self.listener);
         let metas_from = Arc::clone(&self.metas_from);
         tokio::spawn(async move {
-            let dead = committed.still_dead(&dead);
+            let dead = listener.still_dead(&dead);
             let metas = DatafileId(metas_from.load(Ordering::Relaxed))..meta_before;
-            if release::release(&context, dead, metas, &committed).await {
+            if release::release(&context, dead, metas, listener.as_ref()).await {
                 metas_from.fetch_max(meta_before.0, Ordering::Relaxed);
             }
         });

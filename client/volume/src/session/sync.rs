@@ -7,7 +7,7 @@ use crate::cluster::PolicyStanding;
 use crate::control::{Progress, Synced};
 use crate::lease;
 use crate::push::policy::{below_policy, can_meet_policy};
-use crate::push::{Pusher, SettleError, seal_now};
+use crate::push::{Pusher, SettleError, seal_open_datafiles};
 use crate::store::layout::Stage;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
@@ -100,9 +100,9 @@ impl Session {
         listed
             .map_err(|_| SyncError::Seal("the local disk does not answer".to_owned()))?
             .map_err(|error| SyncError::Seal(error.to_string()))?;
-        let target = seal_now(self.local(), deadline)
+        let target = seal_open_datafiles(self.local(), deadline)
             .await
-            .map_err(SyncError::Seal)?;
+            .map_err(|error| SyncError::Seal(error.to_string()))?;
         let until = deadline.max(Instant::now() + ANSWER_WAIT_MIN);
         let retried = tokio::time::timeout_at(until.into(), pusher.retry_now()).await;
         retried.map_err(|_| SettleError::Deadline {

@@ -458,18 +458,21 @@ impl LocalStore {
     }
 
     fn rotate_journal(&self, reserve: bool) -> Option<DatafileId> {
+        // Ask before taking the journal, so that it contains every operation that made these datafiles dead.
+        let mut dead = self.dead_source.get().map_or_else(Vec::new, |ask| ask());
         let mut active = self.active.journal.lock();
         let journal = active.take();
         let reserved = reserve.then(|| self.allocate_id());
         let barrier = self.rotate_data();
         if let Some(journal) = journal {
+            dead.append(&mut self.dead.lock());
             self.sealer.close(Close::Meta {
                 id: journal.id,
                 file: journal.file,
                 first_byte_ms: journal.first_byte_ms,
                 barrier,
                 checkpoint: false,
-                dead: std::mem::take(&mut *self.dead.lock()),
+                dead,
             });
             // Only now, so that its bytes always count as at risk.
             *self.active.journal_at_risk.lock() = None;

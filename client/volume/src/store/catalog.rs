@@ -174,7 +174,7 @@ impl Catalog {
     }
 
     /// The datafiles that are not committed, with or without copies of committed data.
-    pub(super) fn unpushed(&self, with_copies: bool) -> AtRisk {
+    pub(crate) fn unpushed(&self, with_copies: bool) -> AtRisk {
         let mut risk = AtRisk::default();
         for file in self
             .files

@@ -10,6 +10,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::compat::handles::*;
+
 /// Most files kept open. Each holds a table of checksums: 64 KiB for 64 MiB.
 pub const HANDLES_MAX: usize = 128;
 /// Reads up to this size go through one aligned buffer, longer ones directly into the caller's.
@@ -205,9 +208,6 @@ pub fn read_verified(
     }
     Ok(())
 }
-
-/// Former name of [`DatafileHandles`].
-pub type Handles = DatafileHandles;
 
 /// The open datafiles; the least recently used is closed first.
 #[derive(Debug)]

@@ -9,6 +9,7 @@ use crate::namespace::{
     XattrMode,
 };
 use nix::errno::Errno;
+use qsfs_zstor::id::DatafileId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -62,18 +63,24 @@ fn inode_numbers_never_reach_those_of_snapshots() {
     assert_eq!(code(refused.map(|_| ())), Err(Errno::ENOSPC));
 }
 
+fn dead_datafiles(fs: &FileSystem) -> Vec<DatafileId> {
+    let datafiles = fs.namespace().live_datafiles().unwrap().into_iter();
+    let dead = datafiles.filter(|(_, live_bytes)| *live_bytes == 0);
+    dead.map(|(datafile, _)| datafile).collect()
+}
+
 #[test]
 fn overwritten_and_deleted_data_makes_datafiles_dead_until_released() {
     let (fs, _store, _dir) = fresh(1000);
     let ino = file(&fs, b"f");
     fs.write(ino, 0, &[1; 2500], false, at(6)).unwrap();
-    assert_eq!(fs.namespace().dead_datafiles().unwrap(), []);
+    assert_eq!(dead_datafiles(&fs), []);
     fs.write(ino, 0, &[2; 1000], false, at(7)).unwrap();
-    let dead = fs.namespace().dead_datafiles().unwrap();
+    let dead = dead_datafiles(&fs);
     assert_eq!(dead.len(), 1, "{dead:?}");
     assert_eq!(fs.namespace().live_bytes(dead[0]).unwrap(), 0);
     fs.datafiles_released(dead, at(8).now).unwrap();
-    assert_eq!(fs.namespace().dead_datafiles().unwrap(), []);
+    assert_eq!(dead_datafiles(&fs), []);
 }
 
 #[test]
@@ -433,7 +440,7 @@ fn shared_bytes_keep_their_datafile_alive_until_the_last_file_goes() {
     assert!(read[..7] == [0; 7] && read[7..2407] == [1; 2400]);
     fs.release(second, at(9).now).unwrap();
     fs.unlink(Ino::ROOT, b"b", at(9)).unwrap();
-    let dead = fs.namespace().dead_datafiles().unwrap();
+    let dead = dead_datafiles(&fs);
     assert!(old.iter().all(|(datafile, _)| dead.contains(datafile)));
 }
 
