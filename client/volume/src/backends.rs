@@ -14,6 +14,7 @@ use free_space_estimate::FreeSpaceEstimate;
 use parking_lot::{Mutex, RwLock};
 use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
+use qsfs_proto::backoff::Backoff;
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, Traffic, ZdbClient};
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::placement::{Candidate, Site, capacity_per_shard, narrowed_geometry};
@@ -186,9 +187,10 @@ struct ConnectedBackend {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Backoff {
+struct Avoidance {
     until: Instant,
-    wait: Duration,
+    /// Gives the time for which the backend is avoided after its next failure.
+    backoff: Backoff,
 }
 
 /// What waits for deletion on the backends, as metad last said.
@@ -206,7 +208,7 @@ pub struct Backends {
     known: RwLock<BTreeMap<BackendId, ConnectedBackend>>,
     free_space: RwLock<BTreeMap<BackendId, FreeSpaceEstimate>>,
     deleting: RwLock<PendingDeletions>,
-    backoff: Mutex<BTreeMap<BackendId, Backoff>>,
+    failed: Mutex<BTreeMap<BackendId, Avoidance>>,
     full: Mutex<BTreeMap<BackendId, Instant>>,
     refreshed: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -226,7 +228,7 @@ impl Backends {
             known: RwLock::default(),
             free_space: RwLock::default(),
             deleting: RwLock::default(),
-            backoff: Mutex::default(),
+            failed: Mutex::default(),
             full: Mutex::default(),
             refreshed: tokio::sync::Mutex::new(None),
         }
@@ -298,7 +300,8 @@ impl Backends {
     }
 
     fn has_measurement_before(&self, since: Instant) -> bool {
-        let (free_space, known) = (self.free_space.read(), self.known.read());
+        let free_space = self.free_space.read();
+        let known = self.known.read();
         let up = known.values().filter(|known| {
             known.backend.verdict == Verdict::Up && known.backend.intent == Intent::Serve
         });
@@ -324,10 +327,10 @@ impl Backends {
     /// recently.
     pub fn cost(&self, id: BackendId) -> u64 {
         let troubled = self
-            .backoff
+            .failed
             .lock()
             .get(&id)
-            .is_some_and(|backoff| backoff.until > Instant::now());
+            .is_some_and(|avoidance| avoidance.until > Instant::now());
         let verdict = self
             .known
             .read()
@@ -369,27 +372,23 @@ impl Backends {
 
     /// Ends the avoidance of a backend that has answered.
     pub fn note_ok(&self, id: BackendId) {
-        self.backoff.lock().remove(&id);
+        self.failed.lock().remove(&id);
     }
 
     /// Avoids a backend that was unreachable or did not answer in time.
     pub fn note_failed(&self, id: BackendId) {
-        let mut backoff = self.backoff.lock();
+        let mut failed = self.failed.lock();
         let now = Instant::now();
-        let wait = match backoff.get(&id) {
+        let mut backoff = match failed.get(&id) {
             // Many requests fail at the same time; they count as one failure.
             Some(known) if known.until > now => return,
-            Some(known) => (known.wait * 2).min(AVOID_MAX),
-            None => AVOID_FIRST,
+            Some(known) => known.backoff,
+            None => Backoff::new(AVOID_FIRST, AVOID_MAX),
         };
-        backoff.insert(
-            id,
-            Backoff {
-                until: now + wait,
-                wait,
-            },
-        );
-        drop(backoff);
+        let wait = backoff.next_pause();
+        let until = now + wait;
+        failed.insert(id, Avoidance { until, backoff });
+        drop(failed);
         tracing::info!(backend = %id, ?wait, "backend does not answer: avoiding it for a while");
     }
 
@@ -402,15 +401,15 @@ impl Backends {
     pub fn unfit(&self) -> BTreeSet<BackendId> {
         let now = Instant::now();
         let full = self.full.lock();
-        let backoff = self.backoff.lock();
+        let failed = self.failed.lock();
         let full = full
             .iter()
             .filter(|(_, until)| **until > now)
             .map(|(id, _)| *id);
         full.chain(
-            backoff
+            failed
                 .iter()
-                .filter(|(_, backoff)| backoff.until > now)
+                .filter(|(_, avoidance)| avoidance.until > now)
                 .map(|(id, _)| *id),
         )
         .collect()

@@ -6,11 +6,12 @@ use qsfs_proto::api::{
     PlacementAnswer, RESTORED_GRACE_MS, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
-use qsfs_proto::status::Finding;
+use qsfs_proto::clock::now_ms;
+use qsfs_proto::status::{Finding, FindingKind};
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Records per page of [`Cluster::list_records`].
 pub const RECORDS_PAGE: u32 = 1024;
@@ -191,7 +192,7 @@ impl Cluster for MetadClient {
             .volumes
             .iter()
             .find(|one| one.name == volume.as_str());
-        let counting = |finding: &Finding| finding.name == "STILL_COUNTING";
+        let counting = |finding: &Finding| finding.is(FindingKind::StillCounting);
         let resilver = &status.resilver;
         let below_policy = of_volume.map_or(0, |one| one.below_policy);
         let works = resilver.running > 0 || resilver.pending_shards > 0;
@@ -226,11 +227,8 @@ impl Cluster for MetadClient {
 
 /// Whether metad was restored from a backup lately, so that a datafile without a record may well have been committed.
 pub(crate) fn may_lack_records(cluster: &dyn Cluster) -> bool {
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    now.saturating_sub(Duration::from_secs(cluster.began_anew()))
-        < Duration::from_millis(RESTORED_GRACE_MS)
+    let restored_ms = cluster.began_anew().saturating_mul(1_000);
+    now_ms().saturating_sub(restored_ms) < RESTORED_GRACE_MS
 }
 
 /// Reads all records of a volume, or of one of its streams, page by page.

@@ -47,6 +47,7 @@ use parking_lot::{Mutex, RwLock};
 use qsfs_disk::datafile::DatafileError;
 use qsfs_disk::media::{Media, is_disk_full};
 use qsfs_fs::store_api::StoreError;
+pub(crate) use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use sealer::Sealer;
 use std::collections::BTreeMap;
@@ -601,11 +602,4 @@ fn datafile_error(step: &'static str, path: &Path, error: DatafileError) -> Stor
         DatafileError::Io { source, .. } => io_error(step, path, source),
         other => io_error(step, path, std::io::Error::other(other)),
     }
-}
-
-pub(crate) fn now_ms() -> u64 {
-    let since = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

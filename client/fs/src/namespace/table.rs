@@ -24,6 +24,7 @@ use fjall::{Keyspace, Readable, Slice};
 pub(super) use merge::{Merge, MergedKey};
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
 use qsfs_types::ErrorKind;
+use qsfs_types::backoff::Backoff;
 pub(super) use replacement::Replacement;
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -339,7 +340,7 @@ impl TableInner {
     /// Writes the frozen layer to fjall. After a failure, opens fjall again and repeats, until it succeeds or the table
     /// closes.
     fn flush(&self, layer: &Layer) {
-        let mut pause = REOPEN_PAUSE;
+        let mut backoff = Backoff::new(REOPEN_PAUSE, REOPEN_PAUSE_MAX);
         let mut outcome = self.write(layer);
         while let Err(error) = outcome {
             tracing::error!(%error, "cannot write to the namespace store; changes are kept in memory");
@@ -348,10 +349,9 @@ impl TableInner {
                 disk_full: base::is_full(&self.dir),
             });
             self.flushed.notify_all();
-            if !self.wait_for_room(pause) {
+            if !self.wait_for_room(backoff.next_pause()) {
                 return;
             }
-            pause = (pause * 2).min(REOPEN_PAUSE_MAX);
             outcome = self.reopen(layer).and_then(|()| self.write(layer));
         }
         self.layers.write().frozen = None;

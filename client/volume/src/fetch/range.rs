@@ -6,6 +6,7 @@
 use super::schedule::{Delivery, Need, Want};
 use super::{FetchError, Fetcher, Object, TRY_AGAIN_FOR, search};
 use qsfs_link::Class;
+use qsfs_proto::backoff::Backoff;
 use qsfs_zstor::codec::{PieceRef, ReadPlan};
 use qsfs_zstor::record::EncodingRecord;
 use std::ops::Range;
@@ -47,6 +48,7 @@ impl Fetcher {
         let mut outcome = self.try_range(&object, range.clone(), class, &[]).await;
         let deadline = Instant::now() + TRY_AGAIN_FOR;
         let mut pause = Duration::ZERO;
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         // Shards are searched for only if metad was restored from a backup, because its records may be older than their
         // last move.
         let mut searched = self.cluster.began_anew() == 0;
@@ -68,7 +70,7 @@ impl Fetcher {
                 return Err(error);
             } else {
                 tokio::time::sleep(pause).await;
-                pause = (pause * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
+                pause = backoff.next_pause();
                 // The backends may be reachable again sooner than metad, so neither waits for the other.
                 moved = tokio::select! {
                     Ok(bytes) = self.try_range(&object, range.clone(), class, &[]) => {

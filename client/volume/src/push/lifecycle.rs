@@ -11,14 +11,17 @@
 //! - A meta datafile is committed only after every data datafile up to its barrier, and in the order of ids.
 //! - The head moves with the commit of a meta datafile. It never goes back, unless metad was restored from a backup.
 //! - At most `transfers_max` transfers and one commit run at a time.
-//! - With [`Lifecycle::oldest_first`], a transfer begins only when those of older datafiles are nearly done.
+//! - With `Lifecycle::oldest_first`, a transfer begins only when those of older datafiles are nearly done.
 //! - A datafile leaves the queue only when it is committed. A fenced writer starts nothing more.
 //!
 //! At a restart the queue is filled again with the `.sealed` datafiles of the state directory.
 
 use qsfs_proto::api::Head;
+use qsfs_proto::backoff::Backoff;
+use qsfs_proto::clock::millis;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 #[doc(hidden)]
 pub use crate::compat::lifecycle::*;
@@ -29,6 +32,11 @@ pub const COMMIT_RECORDS_MAX: usize = 64;
 pub const BACKOFF_FIRST_MS: u64 = 250;
 /// Longest wait between attempts.
 pub const BACKOFF_MAX_MS: u64 = 15_000;
+/// The waits of a datafile that has not failed yet.
+const RETRY_BACKOFF: Backoff = Backoff::new(
+    Duration::from_millis(BACKOFF_FIRST_MS),
+    Duration::from_millis(BACKOFF_MAX_MS),
+);
 
 /// A sealed datafile that is to be committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,7 +138,7 @@ enum Phase {
 struct QueueEntry {
     file: Sealed,
     phase: Phase,
-    failures: u32,
+    backoff: Backoff,
     /// Whether its transfer lets that of a younger datafile begin.
     nearly_stored: bool,
 }
@@ -160,13 +168,13 @@ impl Lifecycle {
     /// Makes each transfer wait until those of older datafiles are [`Self::nearly_stored`]. On a slow link the oldest
     /// datafile then has the link to itself, and commits come at even intervals.
     #[must_use]
-    pub const fn oldest_first(mut self) -> Self {
+    pub(crate) const fn oldest_first(mut self) -> Self {
         self.oldest_first = true;
         self
     }
 
     /// Lets the next transfer begin beside that of this datafile. If true, a [`PushEvent::Tick`] must follow.
-    pub fn nearly_stored(&mut self, id: DatafileId) -> bool {
+    pub(crate) fn nearly_stored(&mut self, id: DatafileId) -> bool {
         let entry = self.entries.get_mut(&id);
         entry.is_some_and(|entry| !std::mem::replace(&mut entry.nearly_stored, true))
     }
@@ -241,7 +249,7 @@ impl Lifecycle {
         self.entries.entry(file.id).or_insert(QueueEntry {
             file,
             phase,
-            failures: 0,
+            backoff: RETRY_BACKOFF,
             nearly_stored: false,
         });
     }
@@ -257,8 +265,7 @@ impl Lifecycle {
     fn failed(&mut self, now_ms: u64, ids: &[DatafileId], phase: impl Fn(u64) -> Phase) {
         for id in ids {
             if let Some(entry) = self.entries.get_mut(id) {
-                entry.phase = phase(now_ms + backoff_ms(entry.failures));
-                entry.failures = entry.failures.saturating_add(1);
+                entry.phase = phase(now_ms + millis(entry.backoff.next_pause()));
             }
         }
     }
@@ -323,7 +330,8 @@ impl Lifecycle {
             if free > 0
                 && matches!(entry.phase, Phase::Sealed { not_before_ms } if not_before_ms <= now_ms)
             {
-                (entry.phase, entry.nearly_stored) = (Phase::Encoding, false);
+                entry.phase = Phase::Encoding;
+                entry.nearly_stored = false;
                 actions.push(PushAction::Transfer(entry.file.id));
                 free -= 1;
             }
@@ -349,7 +357,10 @@ impl Lifecycle {
             .filter(|entry| matches!(entry.phase, Phase::Asking { .. }))
             .collect();
         if !unknown.is_empty() {
-            let due = |entry: &&mut QueueEntry| matches!(entry.phase, Phase::Asking { not_before_ms, .. } if not_before_ms <= now_ms);
+            let due = |entry: &&mut QueueEntry| match entry.phase {
+                Phase::Asking { not_before_ms, .. } => not_before_ms <= now_ms,
+                _ => false,
+            };
             if unknown.iter().all(due) {
                 let mut batch = Vec::new();
                 for entry in unknown {
@@ -370,7 +381,10 @@ impl Lifecycle {
 
     /// Commits all stored data datafiles first, else the oldest meta datafile if all data it names is committed.
     fn next_commit(&mut self, now_ms: u64) -> Option<PushAction> {
-        let ready = |entry: &QueueEntry| matches!(entry.phase, Phase::Stored { not_before_ms } if not_before_ms <= now_ms);
+        let ready = |entry: &QueueEntry| match entry.phase {
+            Phase::Stored { not_before_ms } => not_before_ms <= now_ms,
+            _ => false,
+        };
         let data: Vec<DatafileId> = self
             .entries
             .values()
@@ -421,13 +435,6 @@ impl Lifecycle {
             .filter(|at| *at > now_ms)
             .min()
     }
-}
-
-/// The wait after a failure that follows so many earlier ones.
-fn backoff_ms(failures: u32) -> u64 {
-    BACKOFF_FIRST_MS
-        .saturating_mul(1 << failures.min(10))
-        .min(BACKOFF_MAX_MS)
 }
 
 #[cfg(test)]

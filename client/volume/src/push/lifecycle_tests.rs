@@ -205,7 +205,9 @@ fn a_lost_answer_is_asked_for_and_never_committed_blindly_again() {
 
 #[test]
 fn waits_double_and_end_at_the_longest() {
-    assert_eq!(backoff_ms(0), BACKOFF_FIRST_MS);
-    assert_eq!(backoff_ms(1), 2 * BACKOFF_FIRST_MS);
-    assert_eq!(backoff_ms(40), BACKOFF_MAX_MS);
+    let mut backoff = RETRY_BACKOFF;
+    let waits_ms = [(); 41].map(|()| millis(backoff.next_pause()));
+    assert_eq!(waits_ms[0], BACKOFF_FIRST_MS);
+    assert_eq!(waits_ms[1], 2 * BACKOFF_FIRST_MS);
+    assert_eq!(waits_ms[40], BACKOFF_MAX_MS);
 }

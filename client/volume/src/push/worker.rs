@@ -7,6 +7,7 @@ use super::meter::PushMeter;
 use super::transfer::{StoredStripe, TransferContext, TransferError, transfer_or_continue};
 use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release, unfinished};
 use qsfs_proto::api::{Head, MetadError, Mutation};
+use qsfs_proto::clock::millis;
 use qsfs_zstor::id::{DatafileId, Salt};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -217,7 +218,7 @@ impl PushWorker {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+        millis(self.started.elapsed())
     }
 
     async fn on_done(&mut self, done: Done) {

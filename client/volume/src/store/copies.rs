@@ -4,9 +4,10 @@
 use super::append::OpenData;
 use super::layout::Stage;
 use super::sealer::Close;
-use super::{LocalStore, io_error, now_ms};
+use super::{LocalStore, io_error};
 use crate::space_check::reserve_bytes;
 use qsfs_fs::store_api::{DataExtent, StoreError};
+use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::Stream;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

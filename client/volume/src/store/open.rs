@@ -15,10 +15,11 @@ use super::catalog::{Catalog, LocalFile};
 use super::layout::{DatafileName, Stage, StateDir};
 use super::pages::{PAGE_BYTES, PageSums};
 use super::synced_point::{self, SyncedPoint};
-use super::{LocalStore, StoreEvents, StoreSettings, datafile_error, io_error, now_ms};
+use super::{LocalStore, StoreEvents, StoreSettings, datafile_error, io_error};
 use qsfs_disk::datafile::{Datafile, DatafileError};
 use qsfs_disk::media::{Media, MediaFile, OpenMode};
 use qsfs_fs::store_api::{DataExtent, StoreError};
+use qsfs_proto::clock::{millis, now_ms};
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -425,6 +426,5 @@ fn modified_ms(path: &Path) -> u64 {
         .and_then(|meta| meta.modified())
         .ok()
         .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok())
-        .and_then(|since| u64::try_from(since.as_millis()).ok())
-        .unwrap_or_else(now_ms)
+        .map_or_else(now_ms, millis)
 }

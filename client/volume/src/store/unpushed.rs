@@ -6,6 +6,7 @@ use super::layout::Stage;
 use super::{LocalStore, StoreEvent, datafile_error};
 use qsfs_disk::datafile::{Datafile, DatafileReader};
 use qsfs_fs::store_api::StoreError;
+use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::BTreeSet;
 
@@ -80,7 +81,7 @@ impl LocalStore {
             .map(|open| (open.bytes(), open.first_byte_ms()));
         if let Some((bytes, first_byte_ms)) = open {
             let limit = self.settings().datafile_bytes;
-            let age_ms = super::now_ms().abs_diff(first_byte_ms);
+            let age_ms = now_ms().abs_diff(first_byte_ms);
             return Some(UnpushedData {
                 bytes,
                 closed: bytes >= limit,

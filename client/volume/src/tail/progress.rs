@@ -1,9 +1,10 @@
 //! How far the tail has come. The replicator writes it; `fsync` waits for it, and the status shows it.
 
-use crate::store::{LocalStore, now_ms};
+use crate::store::LocalStore;
 use parking_lot::{Condvar, Mutex};
 use qsfs_fs::store_api::StoreError;
 use qsfs_proto::api::{FsyncMode, TailReport};
+use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::BackendId;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
