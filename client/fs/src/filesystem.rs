@@ -368,7 +368,7 @@ impl FileSystem {
                 // Once more in the lock, because a handover may have begun.
                 self.writable()?;
                 let together: ActionGroup = plan(found)?.into();
-                for action in std::iter::once(&together.0).chain(&together.1) {
+                for action in std::iter::once(&together.action).chain(&together.also) {
                     flags::check(found, action)?;
                     self.check_restore(action)?;
                 }

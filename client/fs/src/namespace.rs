@@ -400,7 +400,7 @@ impl Namespace {
         let mut meta = self.writer.lock();
         self.table.check().map_err(ApplyError::from)?;
         let mut draft = Draft::new(self.table.view());
-        let ActionGroup(action, also) =
+        let ActionGroup { action, also } =
             plan(&PlanContext::new(&draft, Ino(meta.next_ino), now))?.into();
         let operation = Operation {
             sequence: meta.applied_sequence + 1,

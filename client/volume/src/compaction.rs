@@ -90,14 +90,30 @@ pub enum CompactionError {
     Cancelled,
 }
 
+/// When a scan ended, and how long it took. The next scan waits for a multiple of that time.
+#[derive(Debug, Clone, Copy)]
+struct TimedWork {
+    ended: Instant,
+    took: Duration,
+}
+
+impl TimedWork {
+    fn since(begun: Instant) -> Self {
+        Self {
+            ended: Instant::now(),
+            took: begun.elapsed(),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Pace {
     /// When the last scan ended and how long it took.
-    last_scan: Option<(Instant, Duration)>,
+    last_scan: Option<TimedWork>,
     /// The same for the last audit.
-    last_audit: Option<(Instant, Duration)>,
+    last_audit: Option<TimedWork>,
     /// The same for the last look at the counters of all datafiles.
-    last_look: Option<(Instant, Duration)>,
+    last_look: Option<TimedWork>,
     /// The newest operation and the number of committed datafiles at the last complete audit.
     audited: Option<(u64, usize)>,
     /// The datafile with which the next audit begins.
@@ -192,7 +208,7 @@ impl Compaction {
         };
         let last_scan = self.pace.lock().last_scan;
         let none_dead = self.committed.unconfirmed()?.is_empty();
-        self.pace.lock().last_look = Some((Instant::now(), begun.elapsed()));
+        self.pace.lock().last_look = Some(TimedWork::since(begun));
         if (chosen.is_empty() && none_dead) || !self.may_scan(last_scan, SCAN_SHARE) {
             return Ok(false);
         }
@@ -232,7 +248,7 @@ impl Compaction {
             }
         }
         let mut pace = self.pace.lock();
-        pace.last_audit = Some((Instant::now(), begun.elapsed()));
+        pace.last_audit = Some(TimedWork::since(begun));
         pace.audit_from = found.next.unwrap_or_default();
         pace.audited = state.filter(|_| found.next.is_none());
         Ok(())
@@ -268,7 +284,8 @@ impl Compaction {
         let datafile_bytes = self.local.datafile_bytes();
         let mut chosen = choose(&uses, datafile_bytes, copy_bytes_max, pressure);
         if chosen.is_empty() {
-            let (required, mut room) = (self.required.lock(), copy_bytes_max);
+            let required = self.required.lock();
+            let mut room = copy_bytes_max;
             for datafile in uses
                 .iter()
                 .filter(|datafile| required.contains(&datafile.id))
@@ -349,7 +366,7 @@ impl Compaction {
     fn expected_scan(&self) -> Duration {
         let inodes = u32::try_from(self.filesystem.namespace().inodes()).unwrap_or(u32::MAX);
         let last = self.pace.lock().last_scan;
-        last.map_or(SCAN_PER_INODE * inodes, |(_, took)| took)
+        last.map_or(SCAN_PER_INODE * inodes, |scan| scan.took)
     }
 
     fn share(&self, usual: u32) -> u32 {
@@ -360,8 +377,8 @@ impl Compaction {
         }
     }
 
-    fn may_scan(&self, last: Option<(Instant, Duration)>, share: u32) -> bool {
-        last.is_none_or(|(ended, took)| ended.elapsed() >= took * self.share(share))
+    fn may_scan(&self, last: Option<TimedWork>, share: u32) -> bool {
+        last.is_none_or(|last| last.ended.elapsed() >= last.took * self.share(share))
     }
 
     /// Reads the extents of all files. Returns what refers to the chosen datafiles, and the bytes of datafiles that are
@@ -388,7 +405,7 @@ impl Compaction {
             references.add(owner, extent);
             ControlFlow::Continue(())
         })?;
-        self.pace.lock().last_scan = Some((Instant::now(), begun.elapsed()));
+        self.pace.lock().last_scan = Some(TimedWork::since(begun));
         let counted = counted.ok_or(CompactionError::Cancelled)?;
         let mut unused_bytes = 0;
         if settled {

@@ -2,7 +2,7 @@
 
 use crate::backends::Backends;
 use crate::cache::Cache;
-use crate::fetch::{Fetcher, ReaderPosition};
+use crate::fetch::Fetcher;
 use crate::push::committed_data::{CommittedData, DatafileSize};
 use crate::space_check::{self, SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
 use crate::store::LocalStore;
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use qsfs_fs::namespace::{FileExtent, Namespace};
+use qsfs_fs::read_ahead::ReaderPosition;
 use qsfs_fs::store_api::{Capacity, DataExtent, Quota, Store, StoreError};
 use qsfs_link::Class;
 use qsfs_zstor::id::DatafileId;
@@ -66,6 +67,15 @@ impl DeadBytes {
         self.most = before.max(now);
         self.most
     }
+}
+
+/// The space on the backends that compaction may use.
+#[derive(Default)]
+struct CopyRoom {
+    /// Bytes that copies may take.
+    left_bytes: u64,
+    /// The part of the volume that files may not fill.
+    reserve_bytes: u64,
 }
 
 const VOLUME_FULL: &str = "the backends have no space left at this volume's policy; remove files and run `qsfs sync`, or add \
@@ -134,29 +144,31 @@ impl VolumeStore {
 
     /// How much compaction may copy at once.
     pub fn copy_bytes_max(&self) -> u64 {
-        let (left_bytes, reserve) = self.room_for_copies();
-        left_bytes.min(reserve.max(left_bytes / COPIED_PART))
+        let room = self.room_for_copies();
+        room.left_bytes
+            .min(room.reserve_bytes.max(room.left_bytes / COPIED_PART))
     }
 
     /// Keeps space for copies from writes; `None` if they have taken it.
     pub(crate) fn claim_for_copies(&self, bytes: u64) -> Option<SpaceClaim<'_>> {
-        self.space_check.claim(bytes, || self.room_for_copies().0)
+        self.space_check
+            .claim(bytes, || self.room_for_copies().left_bytes)
     }
 
     /// The space that copies may take, and the reserve of the volume. Some of it is left for journals: without them,
     /// nothing can be released.
-    fn room_for_copies(&self) -> (u64, u64) {
+    fn room_for_copies(&self) -> CopyRoom {
         let unpushed_bytes = self.local.unpushed_bytes();
         let Some(known) = self.backends.plain_room(self.geometry()) else {
-            return (0, 0);
+            return CopyRoom::default();
         };
         let reserve = known.reserve_bytes(self.local.settings().datafile_bytes);
-        (
-            known
+        CopyRoom {
+            left_bytes: known
                 .left_bytes
                 .saturating_sub(unpushed_bytes + reserve / JOURNAL_PART),
-            reserve,
-        )
+            reserve_bytes: reserve,
+        }
     }
 
     /// Sets, once, what counts towards the quota and `statfs`.

@@ -207,7 +207,7 @@ fn set_access(
     }
     let chmod = chmod(file.ino, mode);
     if acl.is_extended() {
-        return Ok(ActionGroup(
+        return Ok(ActionGroup::new(
             set(file.ino, ACCESS, acl.encode()),
             vec![chmod],
         ));
@@ -215,7 +215,7 @@ fn set_access(
     let removed = plan
         .xattr(file.ino, ACCESS)?
         .map(|_| remove(file.ino, ACCESS));
-    Ok(ActionGroup(chmod, removed.into_iter().collect()))
+    Ok(ActionGroup::new(chmod, removed.into_iter().collect()))
 }
 
 fn remove(ino: Ino, name: &[u8]) -> Action {

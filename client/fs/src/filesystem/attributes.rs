@@ -62,7 +62,10 @@ impl FileSystem {
                     mtime: change.mtime.map(time),
                     clear_privileges: owner || (change.size.is_some() && caller.uid != 0),
                 };
-                Ok(ActionGroup(set, acl::follow_mode(plan, ino, change.mode)?))
+                Ok(ActionGroup::new(
+                    set,
+                    acl::follow_mode(plan, ino, change.mode)?,
+                ))
             });
             if matches!(changed, Err(FsError::Apply(ApplyError::NotFound)))
                 && let Some(removed) = self.removed.change(ino, &change, caller)

@@ -62,7 +62,7 @@ impl NewInode<'_> {
     ) -> Result<ActionGroup, FsError> {
         let (mode, acls) = acl::inherited(plan, parent, self.mode, self.umask)?;
         let created = created(plan, (parent, name), mode, self.rdev, self.target, caller)?;
-        Ok(ActionGroup(created, acls))
+        Ok(ActionGroup::new(created, acls))
     }
 }
 
@@ -389,7 +389,7 @@ impl FileSystem {
             } else {
                 Vec::new()
             };
-            Ok(ActionGroup(moved, left))
+            Ok(ActionGroup::new(moved, left))
         })?;
         self.reap_rest(rest, caller.now);
         Ok(())

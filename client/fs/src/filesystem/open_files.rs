@@ -53,7 +53,8 @@ impl OpenFiles {
     /// Marks an open file that was created without a name.
     pub(super) fn mark_unnamed(&self, ino: Ino) {
         if let Some(file) = self.files.lock().get_mut(&ino) {
-            (file.orphan, file.unnamed) = (true, true);
+            file.orphan = true;
+            file.unnamed = true;
         }
     }
 
@@ -79,7 +80,8 @@ impl OpenFiles {
     pub(super) fn orphan(&self, ino: Ino) -> bool {
         match self.files.lock().get_mut(&ino) {
             Some(file) => {
-                (file.orphan, file.unnamed) = (true, false);
+                file.orphan = true;
+                file.unnamed = false;
                 false
             }
             None => true,

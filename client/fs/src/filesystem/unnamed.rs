@@ -23,7 +23,7 @@ impl FileSystem {
         let new = NewInode::of(libc::S_IFREG, permissions.into());
         let file = self.create_open(caller, |plan| {
             let directory = plan.attributes(parent)?.ok_or(FsError::NotFound)?;
-            let ActionGroup(create, mut also) =
+            let ActionGroup { action, mut also } =
                 new.actions(plan, (parent, PASSING_NAME), caller)?;
             also.push(Action::Unlink {
                 parent,
@@ -43,7 +43,7 @@ impl FileSystem {
                     clear_privileges: false,
                 });
             }
-            Ok(ActionGroup(create, also))
+            Ok(ActionGroup { action, also })
         })?;
         self.open_files.mark_unnamed(file.ino);
         Ok(file)

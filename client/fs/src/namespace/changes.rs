@@ -36,8 +36,10 @@ struct State<'a> {
     rows: RowsAt<&'a FrozenRows>,
     /// By parent: the names of all its subdirectories.
     subdirectories: HashMap<Ino, HashMap<Ino, Vec<u8>>>,
-    /// The directory of the last place whose path was asked for, and its prefix.
-    last_directory: (Ino, Option<Vec<u8>>),
+    /// The directory of the last place whose path was asked for.
+    last_directory: Ino,
+    /// The path prefix of `last_directory`.
+    last_prefix: Option<Vec<u8>>,
 }
 
 impl<'a> State<'a> {
@@ -45,7 +47,8 @@ impl<'a> State<'a> {
         Self {
             rows: RowsAt::new(view, past),
             subdirectories: HashMap::new(),
-            last_directory: (Ino::ROOT, Some(Vec::new())),
+            last_directory: Ino::ROOT,
+            last_prefix: Some(Vec::new()),
         }
     }
 
@@ -60,10 +63,11 @@ impl<'a> State<'a> {
 
     /// The path of a place; `None` if its directory does not exist.
     fn path(&mut self, (parent, name): &Place) -> Result<Option<Vec<u8>>, TableError> {
-        if self.last_directory.0 != *parent {
-            self.last_directory = (*parent, self.directory_prefix(*parent)?);
+        if self.last_directory != *parent {
+            self.last_prefix = self.directory_prefix(*parent)?;
+            self.last_directory = *parent;
         }
-        let prefix = self.last_directory.1.as_deref();
+        let prefix = self.last_prefix.as_deref();
         Ok(prefix.map(|prefix| [prefix, name.as_slice()].concat()))
     }
 

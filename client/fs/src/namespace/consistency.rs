@@ -31,7 +31,8 @@ impl Namespace {
     pub fn contradictions(&self) -> Result<BTreeMap<Ino, &'static str>, NamespaceError> {
         let table = self.frozen_rows()?;
         let hasher = RandomState::new();
-        let (mut inodes, mut found) = (BTreeMap::<u64, Balance>::new(), BTreeMap::new());
+        let mut inodes = BTreeMap::<u64, Balance>::new();
+        let mut found = BTreeMap::new();
         let mut expect = |ino, holds: bool, otherwise| {
             if !holds {
                 found.entry(Ino(ino)).or_insert(otherwise);
@@ -67,7 +68,8 @@ impl Namespace {
         );
         let mut subdirectories = HashMap::<u64, Vec<u64>>::new();
         table.scan(b"d", b"e", &mut |key, value| {
-            let (parent, entry): (_, Dirent) = (number_in(key, 1)?, rows::decode(key, value)?);
+            let parent = number_in(key, 1)?;
+            let entry: Dirent = rows::decode(key, value)?;
             let is_dir = entry.kind == libc::S_IFDIR;
             let child = inodes.entry(entry.ino).or_default();
             expect(
@@ -75,7 +77,8 @@ impl Namespace {
                 child.kind == entry.kind && (!is_dir || child.parent == parent),
                 "its name does not match its inode",
             );
-            (child.links, child.named) = (child.links.wrapping_sub(1 + u32::from(is_dir)), true);
+            child.links = child.links.wrapping_sub(1 + u32::from(is_dir));
+            child.named = true;
             inodes.entry(parent).or_default().subtract_entry(
                 is_dir,
                 hasher.hash_one((&key[9..], entry.ino, entry.kind, entry.cookie)),
@@ -102,10 +105,8 @@ impl Namespace {
                 previous <= (ino, extent.start) && extent.end() <= file.size,
                 "its extents overlap or exceed its size",
             );
-            (file.allocated, previous) = (
-                file.allocated.wrapping_sub(extent.bytes),
-                (ino, extent.end()),
-            );
+            file.allocated = file.allocated.wrapping_sub(extent.bytes);
+            previous = (ino, extent.end());
             Ok(Continue(()))
         })?;
         for ino in unreachable(subdirectories) {
@@ -126,7 +127,8 @@ impl Namespace {
         let mut names = Vec::new();
         if !wanted.is_empty() {
             self.frozen_rows()?.scan(b"d", b"e", &mut |key, value| {
-                let (parent, entry): (_, Dirent) = (number_in(key, 1)?, rows::decode(key, value)?);
+                let parent = number_in(key, 1)?;
+                let entry: Dirent = rows::decode(key, value)?;
                 let named = || (entry.ino, (parent, key[9..].to_vec()));
                 directories.extend((entry.kind == libc::S_IFDIR).then(named));
                 names.extend(wanted.contains(&Ino(entry.ino)).then(named));

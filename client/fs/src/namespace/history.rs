@@ -89,10 +89,11 @@ impl<R: ReadRows> RowsAt<R> {
         (from, to): (&[u8], &[u8]),
         reverse: bool,
     ) -> Result<PastRows<'_>, TableError> {
-        let kept_range = ([b"h", from].concat(), [b"h", to].concat());
+        let kept_from = [b"h", from].concat();
+        let kept_to = [b"h", to].concat();
         Ok(PastRows {
             today: Merge::new(&self.rows, from, to, reverse)?,
-            kept: Merge::new(&self.rows, &kept_range.0, &kept_range.1, reverse)?,
+            kept: Merge::new(&self.rows, &kept_from, &kept_to, reverse)?,
             next_today: None,
             next_kept: None,
             pending: None,

@@ -64,11 +64,20 @@ pub struct Operation {
 
 /// Actions that are applied atomically.
 #[derive(Debug)]
-pub(crate) struct ActionGroup(pub(crate) Action, pub(crate) Vec<Action>);
+pub(crate) struct ActionGroup {
+    pub(crate) action: Action,
+    pub(crate) also: Vec<Action>,
+}
+
+impl ActionGroup {
+    pub(crate) const fn new(action: Action, also: Vec<Action>) -> Self {
+        Self { action, also }
+    }
+}
 
 impl From<Action> for ActionGroup {
     fn from(action: Action) -> Self {
-        Self(action, Vec::new())
+        Self::new(action, Vec::new())
     }
 }
 

@@ -44,17 +44,24 @@ pub(super) fn quota_in(rows: &impl ReadRows, directory: Ino) -> Result<Option<In
     quota_of(rows, directory)
 }
 
+/// By how much an operation changes the usage of a quota.
+#[derive(Default)]
+struct UsageChange {
+    bytes: i128,
+    files: i128,
+}
+
 /// What an inode adds to the usage of a quota.
 fn share(
     quota: Option<u64>,
     inode: Option<&Inode>,
     sign: i128,
-    changes: &mut BTreeMap<u64, (i128, i128)>,
+    changes: &mut BTreeMap<u64, UsageChange>,
 ) {
     if let (Some(quota), Some(inode)) = (quota, inode) {
         let change = changes.entry(quota).or_default();
-        change.0 += sign * i128::from(inode.allocated);
-        change.1 += sign;
+        change.bytes += sign * i128::from(inode.allocated);
+        change.files += sign;
     }
 }
 
@@ -83,8 +90,8 @@ pub(super) fn count_usage(draft: &mut Draft<'_>) -> Result<(), ApplyError> {
             &mut changes,
         );
     }
-    for (quota, (bytes, files)) in changes {
-        if (bytes, files) == (0, 0) {
+    for (quota, UsageChange { bytes, files }) in changes {
+        if bytes == 0 && files == 0 {
             continue;
         }
         let key = usage_key(Ino(quota));

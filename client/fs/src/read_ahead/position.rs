@@ -1,6 +1,7 @@
 //! The position of a sequential reader, which tells the fetcher how soon each byte of its read-ahead is needed.
 
 use parking_lot::Mutex;
+use qsfs_types::clock::millis;
 use std::time::Instant;
 
 /// For every millisecond of a pause, the data of a reader counts as this much further away. So a reader that has
@@ -9,24 +10,31 @@ const PAUSE_BYTES_PER_MS: u64 = 256;
 
 /// Where a program is in a file that it reads sequentially. Dropping it ends the read-ahead for that program.
 #[derive(Debug)]
-pub struct ReaderPosition(Mutex<(u64, Instant)>);
+pub struct ReaderPosition(Mutex<LastRead>);
+
+#[derive(Debug, Clone, Copy)]
+struct LastRead {
+    offset: u64,
+    time: Instant,
+}
 
 impl ReaderPosition {
     /// Starts at this offset of the file.
     pub fn new(offset: u64, now: Instant) -> Self {
-        Self(Mutex::new((offset, now)))
+        Self(Mutex::new(LastRead { offset, time: now }))
     }
 
     /// Notes that the bytes before this offset are no longer needed. The position never moves backwards.
     pub fn advance(&self, offset: u64, now: Instant) {
-        let mut position = self.0.lock();
-        *position = (position.0.max(offset), now);
+        let mut last = self.0.lock();
+        last.offset = last.offset.max(offset);
+        last.time = now;
     }
 
     /// How far away the bytes that end at this offset are; `None` if the reader has passed them.
     pub fn distance(&self, end: u64, now: Instant) -> Option<u64> {
-        let (offset, moved) = *self.0.lock();
-        let pause_ms = u64::try_from((now - moved).as_millis()).unwrap_or(u64::MAX);
+        let LastRead { offset, time } = *self.0.lock();
+        let pause_ms = millis(now - time);
         let ahead = end.checked_sub(offset).filter(|ahead| *ahead > 0)?;
         Some(ahead.saturating_add(pause_ms.saturating_mul(PAUSE_BYTES_PER_MS)))
     }

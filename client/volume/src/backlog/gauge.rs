@@ -11,9 +11,15 @@ use std::time::Duration;
 const BUSY_BYTES_MIN: u64 = 1 << 20;
 /// The rate is the average over at least so many steps and so much time. Pieces to different backends finish in
 /// bursts, so that fewer steps would give a rate that jumps.
-const LONG_WINDOW: (usize, Duration) = (128, Duration::from_secs(60));
+const LONG_WINDOW: RateWindow = RateWindow {
+    steps_min: 128,
+    time_min: Duration::from_secs(60),
+};
 /// The same for noticing that the link has become much slower.
-const SHORT_WINDOW: (usize, Duration) = (12, Duration::from_secs(3));
+const SHORT_WINDOW: RateWindow = RateWindow {
+    steps_min: 12,
+    time_min: Duration::from_secs(3),
+};
 /// The first step must have at least this size.
 const FIRST_STEP_BYTES_MIN: u64 = 16 << 10;
 /// Most steps that are kept, however often samples come.
@@ -29,6 +35,13 @@ const STALLED_AFTER_ERROR: Duration = Duration::from_secs(5);
 const RETRY_GRACE: Duration = Duration::from_secs(60);
 /// The next transfer begins this long before the end of the last one, which is enough to encode and place its datafile.
 const OVERLAP_S: u64 = 3;
+
+/// How many of the newest steps, and how much time, an average must cover.
+#[derive(Clone, Copy)]
+struct RateWindow {
+    steps_min: usize,
+    time_min: Duration,
+}
 
 /// The state of the push at one time. Bytes are plaintext unless they are said to be on the wire.
 #[derive(Debug, Clone, Copy, Default)]
@@ -49,8 +62,10 @@ pub(crate) struct PushSample {
     pub(crate) blocked: bool,
     /// The upload limit, in bytes per second on the wire.
     pub(crate) upload_limit: Option<u64>,
-    /// The numbers of data shards and of all shards.
-    pub(crate) shards: (u64, u64),
+    /// `k` of the volume's geometry.
+    pub(crate) data_shards: u64,
+    /// `k + m` of the volume's geometry.
+    pub(crate) total_shards: u64,
     /// The volume's setting.
     pub(crate) datafile_bytes: u64,
 }
@@ -85,7 +100,8 @@ impl PushGauge {
         let stored = sample.stored_bytes.saturating_sub(before.stored_bytes);
         let sends = sample.sent_bytes > before.sent_bytes && sample.sealed_bytes > 0;
         if stored > 0 || sample.sealed_bytes < before.sealed_bytes {
-            (self.stored_at, self.moved_at) = (now, now);
+            self.stored_at = now;
+            self.moved_at = now;
         } else if sends && (!sample.blocked || now < self.stored_at + RETRY_GRACE) {
             self.moved_at = now;
         }
@@ -103,7 +119,8 @@ impl PushGauge {
             now > self.busy_at + FORGET_AFTER || sample.upload_limit != before.upload_limit;
         if is_outdated || self.is_stalled() {
             self.steps.clear();
-            (self.rate, self.waited) = (None, Duration::ZERO);
+            self.rate = None;
+            self.waited = Duration::ZERO;
         }
     }
 
@@ -120,11 +137,11 @@ impl PushGauge {
     }
 
     /// The rate of the newest steps that together have at least this number and this time.
-    fn average(&self, (steps_min, time_min): (usize, Duration)) -> u64 {
+    fn average(&self, window: RateWindow) -> u64 {
         let mut bytes = 0;
         let mut time = Duration::ZERO;
         for (newer, step) in self.steps.iter().enumerate() {
-            if newer >= steps_min && time >= time_min {
+            if newer >= window.steps_min && time >= window.time_min {
                 break;
             }
             bytes += step.bytes;
@@ -141,7 +158,7 @@ impl PushGauge {
 
     /// Whether the rate rests on more than the first few pieces, which also waited for encoding and connections.
     pub(super) fn is_settled(&self) -> bool {
-        self.steps.len() >= SHORT_WINDOW.0
+        self.steps.len() >= SHORT_WINDOW.steps_min
     }
 
     pub(super) const fn moved_at(&self) -> Duration {

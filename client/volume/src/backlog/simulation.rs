@@ -96,7 +96,8 @@ impl World {
             sent_bytes: self.sent,
             blocked: false,
             upload_limit: self.upload_limit,
-            shards: (4, 6),
+            data_shards: 4,
+            total_shards: 6,
             datafile_bytes: DATAFILE_BYTES,
         };
         if self.throttle.observe(self.now, sample) {

@@ -53,7 +53,8 @@ impl WriteThrottle {
     pub(super) fn observe(&mut self, now: Duration, sample: PushSample) -> bool {
         let was_measured = self.gauge.rate().is_some();
         self.gauge.observe(now, sample);
-        (self.observed, self.written_bytes) = (true, 0);
+        self.observed = true;
+        self.written_bytes = 0;
         let delays_end = self.position().is_none() || self.gauge.rate().is_some() != was_measured;
         if delays_end {
             self.paid_until = now;
@@ -122,7 +123,7 @@ impl WriteThrottle {
     fn safe_rate(&self) -> u64 {
         let sample = &self.gauge.sample;
         // What is written next may not compress.
-        let plaintext = |wire_rate| scale(wire_rate, sample.shards.0, sample.shards.1);
+        let plaintext = |wire_rate| scale(wire_rate, sample.data_shards, sample.total_shards);
         let assumed = plaintext(SLOWEST_LINK_BYTES_PER_S);
         let rate = match self.gauge.rate() {
             Some(rate) if self.gauge.is_settled() => rate,

@@ -9,14 +9,31 @@
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeSet;
 
-/// How much dead data a volume may hold, in percent of its live bytes: compaction begins at the first number and ends
-/// at the second.
-const AT_REST: (u64, u64) = (25, 20);
+/// How much dead data a volume may hold, in percent of its live bytes.
+#[derive(Clone, Copy)]
+struct DeadLimit {
+    /// Compaction begins above this share.
+    begin_percent: u64,
+    /// Compaction ends at this share.
+    end_percent: u64,
+}
+
+/// The limit while little is written to the volume.
+const AT_REST: DeadLimit = DeadLimit {
+    begin_percent: 25,
+    end_percent: 20,
+};
 /// As [`AT_REST`], while the volume is written to. With random writes to a whole volume, this costs 0.8 copied bytes
 /// for each written one, and [`AT_REST`] would cost 1.4.
-const WHILE_WRITING: (u64, u64) = (45, 40);
+const WHILE_WRITING: DeadLimit = DeadLimit {
+    begin_percent: 45,
+    end_percent: 40,
+};
 /// As [`AT_REST`], when the volume is nearly full.
-const SHORT_OF_SPACE: (u64, u64) = (0, 0);
+const SHORT_OF_SPACE: DeadLimit = DeadLimit {
+    begin_percent: 0,
+    end_percent: 0,
+};
 /// Dead bytes that are never worth a compaction, as a fraction of a datafile.
 pub(super) const IGNORED_PART: u64 = 8;
 /// Datafiles with a larger part of live bytes are not rewritten, in percent.
@@ -95,8 +112,8 @@ pub fn choose(
     };
     let exceeded = limits
         .iter()
-        .find(|((begin, _), _)| dead > live / 100 * begin + datafile_bytes / IGNORED_PART);
-    if let Some(((_, end), live_percent)) = exceeded {
+        .find(|(limit, _)| dead > live / 100 * limit.begin_percent + datafile_bytes / IGNORED_PART);
+    if let Some((limit, live_percent)) = exceeded {
         let worthwhile =
             |datafile: &&DatafileUse| datafile.live() <= datafile.bytes / 100 * live_percent;
         let mut candidates: Vec<&DatafileUse> = datafiles.iter().filter(worthwhile).collect();
@@ -105,7 +122,7 @@ pub fn choose(
         candidates
             .sort_by_cached_key(|datafile| std::cmp::Reverse((datafile.score(&ids), datafile.id)));
         for datafile in candidates {
-            if dead <= live / 100 * end {
+            if dead <= live / 100 * limit.end_percent {
                 break;
             }
             if fits(datafile) {
@@ -214,12 +231,12 @@ mod tests {
                 .filter(|datafile| datafile.live() <= datafile.bytes / 100 * LIVE_PERCENT_MAX)
                 .map(DatafileUse::dead)
                 .sum();
-            let (begin, _) = match pressure {
+            let limit = match pressure {
                 Pressure::AtRest => AT_REST,
                 Pressure::Writing => WHILE_WRITING,
                 Pressure::ShortOfSpace => SHORT_OF_SPACE,
             };
-            prop_assert!(dead <= live / 100 * begin + SIZE / IGNORED_PART, "{} of {}", dead, live);
+            prop_assert!(dead <= live / 100 * limit.begin_percent + SIZE / IGNORED_PART, "{} of {}", dead, live);
             let mut once = chosen.clone();
             once.sort();
             once.dedup();

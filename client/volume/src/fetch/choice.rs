@@ -140,10 +140,13 @@ impl RowOffers {
     fn ranked_others(&self, wanted: usize) -> Vec<usize> {
         let mut ranked: Vec<_> = (0..self.offers.len())
             .filter(|shard| *shard != wanted && self.offers[*shard].supply == Supply::Available)
-            .map(|shard| (self.offers[shard].last_resort, self.finish_s(shard), shard))
+            .map(|shard| (shard, self.finish_s(shard)))
             .collect();
-        ranked.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
-        ranked.into_iter().map(|(.., shard)| shard).collect()
+        let last_resort = |shard: &usize| self.offers[*shard].last_resort;
+        ranked.sort_by(|(a, a_s), (b, b_s)| {
+            last_resort(a).cmp(&last_resort(b)).then(a_s.total_cmp(b_s))
+        });
+        ranked.into_iter().map(|(shard, _)| shard).collect()
     }
 
     /// Number of pieces with this supply.

@@ -107,7 +107,8 @@ impl CommittedData {
     /// Notes what a scan of all files found unused, and returns the bytes of what is new among it. The scan must have
     /// begun after every write to these datafiles was in the journal.
     pub fn found_unused(&self, datafiles: impl IntoIterator<Item = DatafileId>) -> u64 {
-        let (committed, mut unused) = (self.datafiles.lock(), self.unused.lock());
+        let committed = self.datafiles.lock();
+        let mut unused = self.unused.lock();
         let new = datafiles.into_iter().filter(|id| unused.insert(*id));
         new.filter_map(|id| Some(committed.get(&id)?.plain)).sum()
     }

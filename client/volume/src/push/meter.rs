@@ -110,7 +110,8 @@ impl PushMeter {
             sent_bytes: scheduler().sent_bytes(Class::Push),
             blocked,
             upload_limit: scheduler().upload().limit().bytes_per_s_now(),
-            shards: (geometry.data() as u64, geometry.total() as u64),
+            data_shards: geometry.data() as u64,
+            total_shards: geometry.total() as u64,
             datafile_bytes: store.settings().datafile_bytes,
             ..PushSample::default()
         };

@@ -76,7 +76,8 @@ impl Spool {
                 .filter(|rest| !rest.is_empty())
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
             let read = io::Read::read(&mut rest, buf)?;
-            (offset, buf) = (offset + read as u64, &mut buf[read..]);
+            offset += read as u64;
+            buf = &mut buf[read..];
         }
         Ok(())
     }

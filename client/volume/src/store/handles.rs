@@ -213,11 +213,16 @@ pub fn read_verified(
 #[derive(Debug)]
 pub struct DatafileHandles {
     media: Arc<dyn Media>,
-    open: Mutex<Open>,
+    open: Mutex<OpenHandles>,
 }
 
-/// A counter of uses, and every handle with its value at the last use.
-type Open = (u64, HashMap<DatafileId, (u64, Arc<Handle>)>);
+#[derive(Debug, Default)]
+struct OpenHandles {
+    /// Counts the uses of all handles.
+    uses: u64,
+    /// Each handle, with the value of `uses` at its last use.
+    handles: HashMap<DatafileId, (u64, Arc<Handle>)>,
+}
 
 impl DatafileHandles {
     /// No open datafiles yet.
@@ -237,31 +242,31 @@ impl DatafileHandles {
     ) -> Result<Arc<Handle>, LocalReadError> {
         {
             let mut open = self.open.lock();
-            open.0 += 1;
-            let now = open.0;
-            if let Some((used, handle)) = open.1.get_mut(&id) {
+            open.uses += 1;
+            let now = open.uses;
+            if let Some((used, handle)) = open.handles.get_mut(&id) {
                 *used = now;
                 return Ok(Arc::clone(handle));
             }
         }
         let handle = Arc::new(Handle::open(&self.media, path, &dir.page_sums(id))?);
         let mut open = self.open.lock();
-        let now = open.0;
-        open.1.insert(id, (now, Arc::clone(&handle)));
-        if open.1.len() > HANDLES_MAX {
+        let now = open.uses;
+        open.handles.insert(id, (now, Arc::clone(&handle)));
+        if open.handles.len() > HANDLES_MAX {
             let oldest = open
-                .1
+                .handles
                 .iter()
                 .min_by_key(|(_, (used, _))| *used)
                 .map(|(id, _)| *id);
-            oldest.and_then(|id| open.1.remove(&id));
+            oldest.and_then(|id| open.handles.remove(&id));
         }
         Ok(handle)
     }
 
     /// Closes the handle of a datafile that is removed.
     pub fn forget(&self, id: DatafileId) {
-        self.open.lock().1.remove(&id);
+        self.open.lock().handles.remove(&id);
     }
 }
 

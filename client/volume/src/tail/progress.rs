@@ -60,13 +60,15 @@ impl TailProgress {
         }
         self.wanted.notify_one();
         let begun = Instant::now();
-        let mut progress = (begun, state.durable_entries);
+        let mut progressed = begun;
+        let mut seen_entries = state.durable_entries;
         while state.durable < sequence {
             if let Some(epoch) = store.fenced() {
                 return Err(StoreError::Fenced(epoch));
             }
-            if state.durable_entries != progress.1 {
-                progress = (Instant::now(), state.durable_entries);
+            if state.durable_entries != seen_entries {
+                progressed = Instant::now();
+                seen_entries = state.durable_entries;
             }
             match state.mode {
                 FsyncMode::Local => break,
@@ -76,7 +78,7 @@ impl TailProgress {
                         break;
                     }
                 }
-                _ if progress.0.elapsed() >= STALL_MAX => {
+                _ if progressed.elapsed() >= STALL_MAX => {
                     let why = format!(
                         "no progress for {STALL_MAX:?} ({}); see `qsfs status`",
                         state.problem

@@ -65,8 +65,11 @@ impl Replicator {
             .unpushed_journals()
             .pop_last()
             .unwrap_or_default();
-        progress
-            .with(|state| (state.sent, state.durable, state.unsent_since_ms) = (0, 0, now_ms()));
+        progress.with(|state| {
+            state.sent = 0;
+            state.durable = 0;
+            state.unsent_since_ms = now_ms();
+        });
         Self {
             context: context.clone(),
             namespace: Arc::clone(namespace),
@@ -267,16 +270,19 @@ impl Replicator {
     fn end_round(&mut self, sequence: u64, begun_ms: u64, durable: bool) {
         self.round = None;
         self.progress.with(|state| {
-            (state.sent, state.unsent_since_ms) = (sequence, begun_ms);
+            state.sent = sequence;
+            state.unsent_since_ms = begun_ms;
             if durable {
-                (state.durable, state.degraded) = (sequence, false);
+                state.durable = sequence;
+                state.degraded = false;
             }
         });
     }
 
     /// Begins anew after metad was restored from a backup, which forgets the tail.
     fn follow_epoch(&mut self) {
-        let ((writer, held), epoch) = (self.owner, self.context.epoch.get());
+        let (writer, held) = self.owner;
+        let epoch = self.context.epoch.get();
         if epoch != held {
             let log = TailLog {
                 epoch,

@@ -136,7 +136,9 @@ impl TailSource {
                 .store
                 .read_unpushed_journal(next)
                 .map_err(TailError::local)?;
-            (self.journal, self.offset, self.journal_bytes) = (next, 0, 0);
+            self.journal = next;
+            self.offset = 0;
+            self.journal_bytes = 0;
         }
     }
 

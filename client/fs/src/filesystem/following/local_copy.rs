@@ -62,19 +62,25 @@ pub(super) struct LocalCopy {
 }
 
 impl LocalCopy {
-    /// The offset in the retained file up to which it is copied, and the number of copied bytes.
-    fn progress(&self) -> (u64, u64) {
-        let last = self.blocks.read().last().copied();
-        last.map_or((0, 0), |last| (last.end(), last.at + last.bytes as u64))
+    /// Returns the offset in the retained file up to which the file is copied.
+    fn copied_to(&self) -> u64 {
+        self.blocks.read().last().map_or(0, CopiedBlock::end)
+    }
+
+    fn copied_bytes(&self) -> u64 {
+        self.blocks
+            .read()
+            .last()
+            .map_or(0, |last| last.at + last.bytes as u64)
     }
 
     fn missing_bytes(&self) -> u64 {
-        self.bytes.saturating_sub(self.progress().1)
+        self.bytes.saturating_sub(self.copied_bytes())
     }
 
     /// Adds the next data of the retained file, which begins at this offset.
     fn append(&self, mut start: u64, data: &[u8]) -> io::Result<()> {
-        let (_, mut at) = self.progress();
+        let mut at = self.copied_bytes();
         self.scratch.write_all_at(data, self.region_start + at)?;
         for block in data.chunks(BLOCK_BYTES) {
             let bytes = block.len();
@@ -94,7 +100,7 @@ impl LocalCopy {
     /// Fills the buffer. Returns false if a part of it is not copied yet, or is damaged.
     pub(super) fn read(&self, offset: u64, buffer: &mut [u8]) -> bool {
         let end = offset + buffer.len() as u64;
-        if self.missing_bytes() > 0 && self.progress().0 < end {
+        if self.missing_bytes() > 0 && self.copied_to() < end {
             return false;
         }
         let index =
@@ -212,7 +218,7 @@ impl<'a> Copier<'a> {
             }
         })?;
         for _ in 0..TURN_FETCHES {
-            let (copied_to, _) = copy.progress();
+            let copied_to = copy.copied_to();
             let Some(extent) = file.extents(copied_to, u64::MAX, 1).pop() else {
                 break;
             };
@@ -250,7 +256,8 @@ impl<'a> Copier<'a> {
                 options.read(true).write(true).create(true).truncate(true);
                 let scratch = Arc::new(options.mode(0o600).open(&path)?);
                 std::fs::remove_file(&path)?;
-                (self.scratch, self.scratch_bytes) = (Arc::downgrade(&scratch), 0);
+                self.scratch = Arc::downgrade(&scratch);
+                self.scratch_bytes = 0;
                 scratch
             }
         };

@@ -205,7 +205,8 @@ impl RetainedFiles {
         }
         // Files are opened in this lock. `due` outlives the lock, so that local copies are deleted outside of it.
         namespace.while_locked(|| {
-            let (open, mut files) = (open_files.inodes(), self.0.write());
+            let open = open_files.inodes();
+            let mut files = self.0.write();
             let inodes = due.iter().map(|file| file.attributes.ino);
             for ino in inodes.filter(|ino| !open.contains(ino)) {
                 files.remove(ino);

@@ -27,22 +27,26 @@ type VisitKept<'v> = dyn FnMut(&[u8], Option<Slice>, Range<usize>) -> Result<(),
 /// twice, because a hole may have any number of kept rows that say that there was no extent.
 struct ExtentCursor<'a> {
     state: RowsAt<&'a FrozenRows>,
-    /// The file and the offset that were last asked for.
-    position: (Ino, u64),
+    /// The file that was last asked for.
+    ino: Ino,
+    /// The offset that was last asked for.
+    offset: u64,
     /// The last extent that begins before that offset.
     before: Option<FileExtent>,
 }
 
 impl ExtentCursor<'_> {
     fn overlapping(&mut self, ino: Ino, range: Range<u64>) -> Result<Vec<FileExtent>, TableError> {
-        if self.position.0 != ino {
-            (self.position, self.before) = ((ino, 0), None);
+        if self.ino != ino {
+            self.ino = ino;
+            self.offset = 0;
+            self.before = None;
         }
         let start = extent_key(ino, range.start);
-        if let Some((key, row)) = self.state.last(&extent_key(ino, self.position.1), &start)? {
+        if let Some((key, row)) = self.state.last(&extent_key(ino, self.offset), &start)? {
             self.before = Some(FileExtent::decode(&key, &row)?);
         }
-        self.position.1 = range.start;
+        self.offset = range.start;
         let reaching = self.before.filter(|extent| extent.end() > range.start);
         let mut found: Vec<FileExtent> = reaching.into_iter().collect();
         self.state
@@ -105,7 +109,8 @@ impl Measurement {
                 let end = self
                     .snapshots
                     .partition_point(|snapshot| snapshot.number <= number);
-                (last_key, last_end) = (key.to_vec(), end);
+                last_key = key.to_vec();
+                last_end = end;
                 if start < end {
                     visit(key, history::decode(kept), start..end)?;
                 }
@@ -164,7 +169,8 @@ impl Measurement {
         let mut cursors: Vec<ExtentCursor<'_>> = (0..=self.snapshots.len())
             .map(|index| ExtentCursor {
                 state: RowsAt::new(&self.rows, self.snapshots.get(index).copied()),
-                position: (Ino::ROOT, 0),
+                ino: Ino::ROOT,
+                offset: 0,
                 before: None,
             })
             .collect();
