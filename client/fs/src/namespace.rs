@@ -30,7 +30,7 @@ mod snapshots;
 mod table;
 mod time;
 
-pub use apply::FLAGS_KEPT;
+pub(crate) use apply::FLAGS_KEPT;
 pub use apply::{ApplyError, FILE_BYTES_MAX, XATTR_LIST_BYTES_MAX};
 pub use changes::{CHANGES_MAX, Change};
 pub use checkpoint::{BATCH_BYTES_MAX, Loader, RowDump};

@@ -346,7 +346,7 @@ impl Backends {
     }
 
     /// What was measured on the connections to a backend; nothing if the backend is not known.
-    pub fn traffic(&self, id: BackendId) -> Traffic {
+    pub(crate) fn traffic(&self, id: BackendId) -> Traffic {
         let known = self.known.read();
         known
             .get(&id)

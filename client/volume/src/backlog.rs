@@ -48,6 +48,7 @@ impl Default for MaxAtRisk {
 
 /// What is left to push, and how fast that goes. All bytes are counted before compression and erasure coding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct BacklogStatus {
     /// Bytes whose shards are not stored yet.
     pub left_bytes: u64,
@@ -63,6 +64,7 @@ pub struct BacklogStatus {
 
 /// How long to wait for a push.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum WaitLimit {
     /// Until this time, however well the push goes.
     Until(Instant),
@@ -117,7 +119,7 @@ impl Backlog {
     }
 
     /// Changes the owner's limit at once.
-    pub fn set_max_at_risk(&self, limit: MaxAtRisk) {
+    pub(crate) fn set_max_at_risk(&self, limit: MaxAtRisk) {
         self.throttle.lock().max_at_risk = limit;
     }
 

@@ -33,7 +33,7 @@ use bytes::Bytes;
 use flights::Flights;
 pub use object::Object;
 use parking_lot::Mutex;
-pub use qsfs_fs::read_ahead::{READ_AHEAD_BYTES_MAX, ReaderPosition};
+use qsfs_fs::read_ahead::{READ_AHEAD_BYTES_MAX, ReaderPosition};
 use qsfs_fs::store_api::StoreError;
 use qsfs_link::Class;
 use qsfs_proto::ErrorKind;
@@ -54,7 +54,7 @@ pub use crate::compat::fetch::*;
 pub const CHUNK_CACHE_BYTES: usize = 96 << 20;
 /// Most bytes of pieces in memory: those that were read ahead, and those from which the rest of their row can be
 /// reconstructed.
-pub const PIECE_MEMORY_BYTES: usize = 104 << 20;
+const PIECE_MEMORY_BYTES: usize = 104 << 20;
 /// Most object headers kept in memory.
 pub const OBJECTS_MAX: usize = 512;
 /// Longest time for which a read waits while no bytes arrive from any backend.
@@ -239,7 +239,7 @@ impl Fetcher {
     }
 
     /// Like [`Fetcher::read`], in a class of traffic.
-    pub async fn read_as(
+    pub(crate) async fn read_as(
         self: &Arc<Self>,
         class: Class,
         id: DatafileId,

@@ -11,7 +11,7 @@ mod relocate;
 mod restore;
 mod snapshots;
 
-pub use attributes::FLAGS_KEPT;
+pub(crate) use attributes::FLAGS_KEPT;
 pub use attributes::XATTR_LIST_BYTES_MAX;
 
 use super::operation::{Action, FORMAT_FIRST_LINK, Ino, Operation, RenameMode, Time};

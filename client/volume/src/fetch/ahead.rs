@@ -118,7 +118,11 @@ impl Fetcher {
 
     /// Fetches the pieces of these extents of a file, and keeps them until the reader has passed them or is dropped.
     /// Must be called within a Tokio runtime.
-    pub fn prefetch_for(self: &Arc<Self>, reader: &Arc<ReaderPosition>, extents: &[FileExtent]) {
+    pub(crate) fn prefetch_for(
+        self: &Arc<Self>,
+        reader: &Arc<ReaderPosition>,
+        extents: &[FileExtent],
+    ) {
         let mut datafiles = BTreeMap::<DatafileId, Vec<FileExtent>>::new();
         for extent in extents {
             datafiles.entry(extent.datafile).or_default().push(*extent);

@@ -64,7 +64,7 @@ where
     }
 
     /// Whether a fetch is in progress for `key`.
-    pub fn contains(&self, key: &K) -> bool {
+    pub(super) fn contains(&self, key: &K) -> bool {
         self.running.lock().contains_key(key)
     }
 

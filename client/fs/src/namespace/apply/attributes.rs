@@ -12,7 +12,7 @@ pub const XATTR_LIST_BYTES_MAX: usize = 64 << 10;
 /// This many names always fit, whatever their length. Version 1 allowed no more.
 const XATTRS_ALWAYS: u32 = 255;
 /// Flags of `chattr` that can be set: immutable, append-only, no dump.
-pub const FLAGS_KEPT: u32 = 0x10 | 0x20 | 0x40;
+pub(crate) const FLAGS_KEPT: u32 = 0x10 | 0x20 | 0x40;
 
 /// File capabilities, which are removed together with the set-user-id bit.
 const CAPABILITY_XATTR: &[u8] = b"security.capability";

@@ -13,6 +13,7 @@ use std::ops::Range;
 
 /// The sizes of a snapshot, without holes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SnapshotSize {
     /// Bytes of all its files.
     pub bytes: u64,
