@@ -26,9 +26,9 @@ use std::time::{Duration, Instant};
 #[doc(hidden)]
 pub use crate::compat::backends::*;
 
-/// More than a writer stores until a new mount asks for the free space again.
+/// This much free space is more than a new writer can fill before it next asks for the free space.
 const PLENTY_BYTES: u64 = 16 << 30;
-/// Longest wait of a new mount for measurements: some heartbeats.
+/// Longest time that a new mount waits for fresh measurements of the free space. It covers several heartbeats.
 const MEASUREMENTS_WAIT_MAX: Duration = Duration::from_secs(5);
 const MEASUREMENTS_LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Time for which a backend is avoided after its first failure.
@@ -37,7 +37,7 @@ pub const AVOID_FIRST: Duration = Duration::from_secs(2);
 pub const AVOID_MAX: Duration = Duration::from_secs(30);
 /// Time for which a full backend gets no new shards.
 pub const AVOID_FULL: Duration = Duration::from_secs(20);
-/// Timeout of connecting to a backend, besides some round trips.
+/// Timeout of connecting to a backend, in addition to a few round trips.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time for which a backend may move no byte while a request waits.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +59,7 @@ pub trait PieceStore: Send + Sync + 'static {
     async fn exists(&self, key: &[u8]) -> Result<bool, ClientError> {
         Ok(self.get(key).await?.is_some())
     }
-    /// Sends a request about a tail. Only backends that an agent hosts know them.
+    /// Sends a request about a tail. Only backends that an agent hosts store tails.
     async fn tail(&self, _key: &[u8], _request: &[u8]) -> Result<Bytes, ClientError> {
         Err(ClientError::Refused {
             endpoint: String::new(),
@@ -196,7 +196,7 @@ struct Avoidance {
 /// What waits for deletion on the backends, as metad last said.
 #[derive(Debug, Default)]
 struct PendingDeletions {
-    /// Counts the answers of metad.
+    /// Number of the answer from metad. It grows with each answer.
     answer: u64,
     bytes: BTreeMap<BackendId, u64>,
 }
@@ -242,8 +242,8 @@ impl Backends {
             return Ok(());
         }
         let listed = self.cluster.backends().await?;
-        // Placement works without these facts. A new leader has none yet; then the ones from the old leader remain in
-        // use.
+        // Placement works without these facts, so a failure is ignored. A new leader has no facts yet; then the facts
+        // from the old leader remain in use.
         let asked = Instant::now();
         let facts = self.cluster.backend_facts().await.unwrap_or_default();
         let ids: BTreeSet<BackendId> = listed.iter().map(|backend| backend.id).collect();
@@ -277,8 +277,8 @@ impl Backends {
         Ok(())
     }
 
-    /// If space is short, waits for measurements from after `since`. An older one lacks what the previous writer stored
-    /// last, and this one would acknowledge writes that never fit.
+    /// If space is short, waits for measurements from after `since`. An older measurement lacks what the previous
+    /// writer stored last, and this writer would acknowledge writes that never fit.
     pub(crate) async fn wait_for_measurements(
         &self,
         since: Instant,
@@ -293,7 +293,7 @@ impl Backends {
         Ok(())
     }
 
-    /// Whether so little space is left that old measurements could hide its end.
+    /// Returns whether so little space is left that an outdated measurement could hide that the backends are full.
     pub(crate) fn is_short_of_room(&self, geometry: Geometry) -> bool {
         let room = self.plain_room(geometry);
         room.is_some_and(|room| room.left_bytes < PLENTY_BYTES)
@@ -359,7 +359,7 @@ impl Backends {
         for id in ids.into_iter().filter(|id| !self.avoided(*id)) {
             if let Some(known) = self.known.read().get(&id) {
                 let client = Arc::clone(&known.client);
-                // A request reports the failure.
+                // A failure is ignored here, because the request that follows reports it.
                 tokio::spawn(async move { client.connect(class).await.ok() });
             }
         }
@@ -498,8 +498,8 @@ impl Backends {
         self.plain_room_after(geometry, &BTreeMap::new())
     }
 
-    /// Space for plaintext at this geometry that returns when everything that waits for deletion is deleted. Also
-    /// returns the number of the answer from metad that says so. What was released after that answer is not included.
+    /// Returns the space for plaintext at this geometry that becomes free when all pending deletions are done, and the
+    /// number of metad's answer on which that rests. Datafiles that were released after that answer are not included.
     pub fn returning_room(&self, geometry: Geometry) -> (u64, u64) {
         let deleting = self.deleting.read();
         let left = |freed: &BTreeMap<BackendId, u64>| {
@@ -577,7 +577,7 @@ mod tests {
         all.iter().map(|candidate| candidate.free_bytes).collect()
     }
 
-    /// A mount that followed a killed one relied on a measurement from before the last push, and filled the backends
+    /// A mount that followed a killed mount relied on a measurement from before the last push, and filled the backends
     /// for good.
     #[tokio::test]
     async fn a_new_writer_waits_for_a_new_measurement() {

@@ -25,16 +25,16 @@ pub use throttle::LIMIT_BYTES_MIN;
 use throttle::WriteThrottle;
 use tokio::sync::watch;
 
-/// Default of [`MaxAtRisk`]: the age of the oldest change that the loss of the client may take with it.
+/// Default of [`MaxAtRisk`]. If the client is lost, only changes younger than this may be lost with it.
 const AT_RISK_TIME: Duration = Duration::from_secs(20 * 60);
 
 /// How much may wait to be pushed while the link works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MaxAtRisk {
-    /// What the link carries in so many seconds.
+    /// As many bytes as the link carries in this many seconds.
     Seconds(u64),
-    /// So many bytes.
+    /// A fixed number of bytes.
     Bytes(u64),
     /// As much as the cache holds.
     Off,
@@ -66,9 +66,9 @@ pub struct BacklogStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WaitLimit {
-    /// Until this time, however well the push goes.
+    /// Wait until this time, whether or not the push makes progress.
     Until(Instant),
-    /// Until the push has moved nothing for so long.
+    /// Wait until the push has moved nothing for this long.
     NoProgressFor(Duration),
 }
 
@@ -82,13 +82,13 @@ impl WaitLimit {
     }
 }
 
-/// The backlog of one mount. See the module.
+/// Measures the push of one mount, and delays writes so that the unpushed data stays within its limit.
 #[derive(Debug)]
 pub struct Backlog {
     throttle: Mutex<WriteThrottle>,
     /// Changes when writers need not wait for the rest of their delays.
     delays_ended: watch::Sender<()>,
-    /// The pure parts count time from here.
+    /// The gauge and the throttle count time from this moment.
     started: Instant,
 }
 
@@ -113,12 +113,12 @@ impl Backlog {
         self.throttle.lock().gauge.sample.uncommitted_stored_bytes
     }
 
-    /// The owner's limit.
+    /// Returns the limit that the user has set.
     pub fn max_at_risk(&self) -> MaxAtRisk {
         self.throttle.lock().max_at_risk
     }
 
-    /// Changes the owner's limit at once.
+    /// Changes the limit, with immediate effect.
     pub(crate) fn set_max_at_risk(&self, limit: MaxAtRisk) {
         self.throttle.lock().max_at_risk = limit;
     }
@@ -128,19 +128,19 @@ impl Backlog {
         self.throttle.lock().room_bytes = Some(bytes);
     }
 
-    /// Takes in the state of the push.
+    /// Records a sample of the push, and wakes delayed writers if their delay is no longer needed.
     pub(crate) fn observe(&self, sample: PushSample) {
         if self.throttle.lock().observe(self.started.elapsed(), sample) {
             self.delays_ended.send_replace(());
         }
     }
 
-    /// See [`qsfs_fs::store_api::Store::write_delay`].
+    /// Implements [`qsfs_fs::store_api::Store::write_delay`].
     pub(crate) fn write_delay(&self, bytes: u64) -> Duration {
         self.throttle.lock().write(self.started.elapsed(), bytes)
     }
 
-    /// See [`qsfs_fs::store_api::Store::delay_over`].
+    /// Implements [`qsfs_fs::store_api::Store::delay_over`].
     pub(crate) fn delay_over(&self, delay: Duration) -> impl Future<Output = ()> + Send + use<> {
         let mut ended = self.delays_ended.subscribe();
         async move {
@@ -148,7 +148,7 @@ impl Backlog {
         }
     }
 
-    /// See [`qsfs_fs::store_api::Store::room_is_coming`].
+    /// Implements [`qsfs_fs::store_api::Store::room_is_coming`].
     pub(crate) fn room_is_coming(&self) -> bool {
         self.throttle.lock().gauge.frees_room()
     }
@@ -158,7 +158,7 @@ impl Backlog {
         since.max(self.started + self.throttle.lock().gauge.moved_at())
     }
 
-    /// Size of the largest datafile that fits the limit of the backlog several times.
+    /// Returns the largest datafile size at which several datafiles fit into the limit of the backlog.
     pub(crate) fn datafile_bytes_max(&self) -> u64 {
         self.throttle.lock().datafile_bytes_max()
     }

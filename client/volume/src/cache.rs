@@ -18,14 +18,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Default limit of the cache ...
+/// Default limit of the cache. A small disk lowers it to [`DISK_SHARE_PERCENT`] of the disk.
 pub const DEFAULT_LIMIT_BYTES: u64 = 10 << 30;
-/// ... but at most this share of the disk.
+/// Largest share of the disk that the default limit may take.
 pub const DISK_SHARE_PERCENT: u64 = 80;
-/// The copies of compaction count as at most this part of the limit until they are committed. They are larger only for
-/// a single large extent, and writers must not wait for that.
+/// Until they are committed, the copies that compaction writes count as at most `1 / COPIES_PART` of the limit. Only a
+/// single large extent makes them larger, and writers must not wait for that.
 const COPIES_PART: u64 = 8;
-/// Shortest time between two looks of [`Cache::make_room_at_once`], however many changes are refused.
+/// Shortest time between two evictions by [`Cache::make_room_at_once`], however many changes are refused.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// What is on the local disk.
@@ -35,7 +35,7 @@ pub struct CacheStatus {
     pub limit_bytes: u64,
     /// Bytes of all local datafiles.
     pub local_bytes: u64,
-    /// Of them, those that may be evicted.
+    /// The part of `local_bytes` that may be evicted.
     pub evictable_bytes: u64,
     /// Datafiles that may be evicted.
     pub evictable_datafiles: u64,
@@ -52,7 +52,7 @@ pub struct CacheStatus {
 pub struct Evicted {
     /// Datafiles evicted.
     pub datafiles: u64,
-    /// Their bytes.
+    /// Total size of the evicted datafiles.
     pub bytes: u64,
     /// Files whose pages the kernel dropped.
     pub kernel_files: u64,
@@ -60,11 +60,12 @@ pub struct Evicted {
     pub kept: Vec<String>,
 }
 
-/// See the module.
+/// Keeps the local datafiles within a size limit. It evicts committed datafiles, and holds writers if that is not
+/// enough.
 pub struct Cache {
     store: Arc<LocalStore>,
     cluster: Arc<dyn Cluster>,
-    /// When the cluster began anew whose records the local state was last compared with.
+    /// Time of the last restore of metad after which the local state was compared with the records.
     compared: AtomicU64,
     eviction: Eviction,
     looked: Mutex<Option<Instant>>,
@@ -79,8 +80,8 @@ impl std::fmt::Debug for Cache {
 }
 
 impl Cache {
-    /// A cache with this limit, or the default one. If the cluster ever began anew, nothing is evicted before
-    /// [`Self::compared`] was called.
+    /// Creates a cache with this limit, or with the default limit. If metad was ever restored from a backup, nothing is
+    /// evicted before [`Self::compared`] was called.
     pub fn new(
         store: Arc<LocalStore>,
         cluster: Arc<dyn Cluster>,
@@ -115,7 +116,7 @@ impl Cache {
         self.store.backlog().set_room(in_cache.min(on_disk));
     }
 
-    /// The local state was compared with the records of a cluster that began anew at `began_anew`.
+    /// Notes that the local state was compared with the records of a metad that was restored at the time `began_anew`.
     pub fn compared(&self, began_anew: u64) {
         self.compared.store(began_anew, Ordering::Release);
     }
@@ -160,7 +161,7 @@ impl Cache {
         self.look(self.store.full_disk().is_some());
     }
 
-    /// As [`Self::make_room`], for a change that cannot wait. Returns false if the last call was just now.
+    /// Like [`Self::make_room`], for a change that cannot wait. Does nothing and returns false if it has just run.
     pub fn make_room_at_once(&self) -> bool {
         {
             let mut looked = self.looked.lock();
@@ -176,11 +177,11 @@ impl Cache {
     /// Evicts datafiles for a write that found no space.
     pub fn make_room(&self) {
         let space = self.store.media().space(self.store.dir().root());
-        // Twice the reserve: writes are refused when less than the reserve is free.
+        // Evict already below twice the reserve, because writes are refused as soon as less than the reserve is free.
         self.look(space.is_ok_and(|space| space.free_bytes < 2 * reserve_bytes(space.total_bytes)));
     }
 
-    /// On a full disk, evicts everything that may be evicted.
+    /// Evicts datafiles to meet the limit. On a full disk, evicts everything that may be evicted.
     fn look(&self, disk_is_full: bool) {
         self.measure_room();
         if !self.may_evict() {
@@ -195,7 +196,7 @@ impl Cache {
         self.carry_out(self.eviction.step(request));
     }
 
-    /// Why writes fail for want of local space; `None` if they do not.
+    /// Returns why writes fail for lack of local space, or `None` if they succeed.
     pub fn full(&self) -> Option<String> {
         if self.store.backlog().room_is_coming() {
             return None;
@@ -262,7 +263,7 @@ impl Cache {
             match action {
                 EvictionAction::Drop(ids) => {
                     for id in ids {
-                        // It may be gone, or not be committed any more: then it stays.
+                        // The datafile may be gone, or back in the push queue. Then nothing is evicted.
                         if let Some(evicted) = self.store.evict(id) {
                             datafiles += 1;
                             bytes += evicted;

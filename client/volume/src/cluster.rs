@@ -19,11 +19,12 @@ pub const RECORDS_PAGE: u32 = 1024;
 /// Condition of a volume's committed datafiles according to metad.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PolicyStanding {
-    /// Datafiles that survive fewer losses than the policy demands. A minimum while `counting` is set.
+    /// Datafiles that survive fewer losses than the policy demands. The number is a lower bound while `counting` is
+    /// set.
     pub below_policy: u64,
-    /// A new leader is still scanning the records.
+    /// Whether a new leader is still scanning the records.
     pub counting: bool,
-    /// Missing shards are being rebuilt now.
+    /// Whether missing shards are being rebuilt now.
     pub resilvering: bool,
 }
 
@@ -225,7 +226,8 @@ impl Cluster for MetadClient {
     }
 }
 
-/// Whether metad was restored from a backup lately, so that a datafile without a record may well have been committed.
+/// Returns whether metad was recently restored from a backup, so that a datafile without a record may well have been
+/// committed.
 pub(crate) fn may_lack_records(cluster: &dyn Cluster) -> bool {
     let restored_ms = cluster.began_anew().saturating_mul(1_000);
     now_ms().saturating_sub(restored_ms) < RESTORED_GRACE_MS
@@ -240,7 +242,7 @@ pub async fn all_records(
     records_after(cluster, volume, stream, DatafileId(0)).await
 }
 
-/// Reads the records of all datafiles from `first` on, and of those before it only the wanted ones.
+/// Reads the records of all datafiles from `first` on, and the records of the older datafiles in `wanted`.
 pub(crate) async fn records_from(
     cluster: &dyn Cluster,
     volume: VolumeId,
@@ -254,7 +256,7 @@ pub(crate) async fn records_from(
     Ok(records)
 }
 
-/// As [`all_records`], for the datafiles after this one.
+/// Like [`all_records`], but only for the datafiles with an id above `after`.
 pub(crate) async fn records_after(
     cluster: &dyn Cluster,
     volume: VolumeId,

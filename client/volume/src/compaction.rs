@@ -11,12 +11,12 @@
 //! times, so [`mod@audit`] looks for the dead bytes that they hide.
 //!
 //! Invariants:
-//! - A copy is closed before the journal names it, so it is sealed and committed before the journal is.
+//! - A copy is closed before the journal refers to it, so it is sealed and committed before the journal is.
 //! - A datafile is released only if the namespace's own count and a scan of all files agree that nothing refers to it.
 //! - An interrupted compaction leaves unused copies, which are released like other dead datafiles.
 //!
-//! A scan reads the extents of all files. It may take a fixed part of the time, so on large volumes dead data waits a
-//! little longer.
+//! A scan reads the extents of all files. Scans may take only a fixed share of the time, so on large volumes dead data
+//! waits a little longer.
 
 pub mod audit;
 pub mod choose;
@@ -50,30 +50,30 @@ pub use crate::compat::compaction::*;
 const PAUSE_FACTOR: u32 = 8;
 /// Longest pause. A step that takes longer has waited for the network.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// Scans for a rewrite or a release may take one part in so many of the time.
+/// Scans for a rewrite or a release may take `1 / SCAN_SHARE` of the time.
 const SCAN_SHARE: u32 = 20;
-/// The same for audits, which often find nothing new.
+/// Audits may take `1 / AUDIT_SHARE` of the time. The share is small because they often find nothing new.
 const AUDIT_SHARE: u32 = 100;
-/// The same for both on a volume that is nearly full.
+/// On a volume that is nearly full, scans and audits may each take `1 / URGENT_SHARE` of the time.
 const URGENT_SHARE: u32 = 2;
 /// With more datafiles than this, reading their counters is paced like an audit.
 const MANY_DATAFILES: usize = 10_000;
-/// After this time a rewrite ends, so that what it has freed is released. It goes on for longer if scans are slow.
+/// After this time a rewrite ends, so that the datafiles that it has emptied are released. Slow scans extend the time.
 const REWRITE_TIME: Duration = Duration::from_secs(15);
-/// Time for which a datafile is left alone that could not be read or copied.
+/// Time for which compaction skips a datafile that could not be read or copied.
 const LEFT_ALONE_FOR: Duration = Duration::from_secs(600);
 /// A scan that is expected to take longer does not run while a caller waits.
 const QUICK: Duration = Duration::from_millis(100);
 /// Expected duration of the first scan, per inode.
 const SCAN_PER_INODE: Duration = Duration::from_micros(2);
-/// The volume counts as being written to if this part of its files' bytes was written within [`WRITING_TIME`].
+/// The volume counts as being written to if `1 / WRITING_PART` of its files' bytes was written within [`WRITING_TIME`].
 const WRITING_PART: u64 = 500;
-/// See [`WRITING_PART`].
+/// Time for which a volume counts as being written to after much was written.
 const WRITING_TIME: Duration = Duration::from_secs(10);
 /// Longest wait for writes whose data is stored and not yet in the journal.
 const WRITES_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Why a compaction ended early. The next one continues.
+/// Why a compaction ended early. The next compaction continues.
 #[derive(Debug, thiserror::Error)]
 pub enum CompactionError {
     /// The files cannot be read.
@@ -85,7 +85,7 @@ pub enum CompactionError {
     /// The journal does not accept the new places.
     #[error("note the new places in the journal: {0}")]
     Journal(#[from] FsError),
-    /// The mount ends.
+    /// The mount is shutting down.
     #[error("the mount ends")]
     Cancelled,
 }
@@ -108,35 +108,35 @@ impl TimedWork {
 
 #[derive(Debug, Default)]
 struct Pace {
-    /// When the last scan ended and how long it took.
+    /// The last scan for a rewrite or a release.
     last_scan: Option<TimedWork>,
-    /// The same for the last audit.
+    /// The last audit.
     last_audit: Option<TimedWork>,
-    /// The same for the last look at the counters of all datafiles.
+    /// The last time that the counters of all datafiles were read.
     last_look: Option<TimedWork>,
     /// The newest operation and the number of committed datafiles at the last complete audit.
     audited: Option<(u64, usize)>,
     /// The datafile with which the next audit begins.
     audit_from: DatafileId,
-    /// When programs were last found to have written much, and all bytes that they had written by then.
+    /// When programs were last found to have written much, and the total of written bytes at that time.
     last_writing: Option<(Instant, u64)>,
 }
 
-/// See the module.
+/// Rewrites datafiles that are mostly dead, and confirms by a scan which datafiles may be released.
 pub struct Compaction {
     filesystem: Arc<FileSystem>,
     local: Arc<LocalStore>,
     committed: Arc<CommittedData>,
     volume_store: Arc<VolumeStore>,
     runtime: Handle,
-    /// Held during a compaction: two at once would share `copying_after`.
+    /// Held during a compaction, because two compactions at once would share `copying_after`.
     running: Mutex<()>,
     pace: Mutex<Pace>,
-    /// Copies above this id may not be named by the journal yet.
+    /// Datafiles with a higher id are being written by compaction; the journal might not refer to them yet.
     copying_after: Mutex<Option<DatafileId>>,
     /// Datafiles that could not be read or copied, and when.
     left_alone: Mutex<BTreeMap<DatafileId, Instant>>,
-    /// Datafiles that are rewritten however little of them is dead.
+    /// Datafiles that must be rewritten even if they have few dead bytes.
     required: Mutex<BTreeSet<DatafileId>>,
     copied_bytes: AtomicU64,
 }
@@ -176,7 +176,7 @@ impl Compaction {
         self.copied_bytes.load(Ordering::Relaxed)
     }
 
-    /// Rewrites these datafiles whenever no others are due.
+    /// Sets the datafiles that must be rewritten. They are chosen whenever no other datafile is due.
     pub(crate) fn require(&self, datafiles: BTreeSet<DatafileId>) {
         *self.required.lock() = datafiles;
     }
@@ -189,8 +189,8 @@ impl Compaction {
         Ok(())
     }
 
-    /// Rewrites datafiles if that is due, and confirms which are unused. Returns whether enough can be released to seal
-    /// the journal for it. Blocking.
+    /// Rewrites datafiles if that is due, and confirms which datafiles are unused. Returns whether enough can be
+    /// released to make sealing the journal worthwhile. Blocking.
     pub fn run(&self, cancelled: &CancellationToken) -> Result<bool, CompactionError> {
         let _running = self.running.lock();
         // With very many datafiles, even finding out that nothing is due takes long.
@@ -234,7 +234,7 @@ impl Compaction {
             audit_from,
             ..
         } = *self.pace.lock();
-        // Before the scan: other datafiles may still get more data.
+        // List the committed datafiles before the scan, because uncommitted datafiles may still get more data.
         let committed = self.committed.all();
         let state = Some((namespace.applied_sequence(), committed.len()));
         if state == audited || !self.may_scan(last_audit, AUDIT_SHARE) {
@@ -278,7 +278,7 @@ impl Compaction {
                     .get(id)
                     .map_or(0, |counted| (size.plain - size.dead).min(*counted)),
             })
-            // What is dead as a whole needs no copying.
+            // A datafile without live bytes needs no copying.
             .filter(|datafile| datafile.live_bytes > 0)
             .collect();
         let datafile_bytes = self.local.datafile_bytes();
@@ -299,7 +299,7 @@ impl Compaction {
         Ok(chosen)
     }
 
-    /// Whether to seal a journal only to release this many bytes.
+    /// Returns whether releasing this many bytes is reason enough to seal the journal.
     pub fn is_worth_a_journal(&self, bytes: u64) -> bool {
         let ignored_bytes = self.local.settings().datafile_bytes / IGNORED_PART;
         bytes > ignored_bytes || (bytes > 0 && self.is_nearly_full())
@@ -311,12 +311,13 @@ impl Compaction {
             .is_some_and(VolumeSpace::is_nearly_full)
     }
 
-    /// Whether the volume is nearly full even when all dead data is gone that can be freed. Blocking.
+    /// Returns whether the volume would still be nearly full after all reclaimable dead data was freed. Blocking.
     pub fn stays_nearly_full(&self) -> Result<bool, CompactionError> {
         if !self.is_nearly_full() || self.local.copies_must_wait() {
             return Ok(false);
         }
-        // In the order in which datafiles move on, so that none is missed.
+        // Read the sealed datafiles before the committed ones, so that a datafile that is committed meanwhile is not
+        // missed.
         let sealed = self.local.catalog().at(Stream::Data, Stage::Sealed);
         let committed = self.committed.all();
         let counted = self.counted()?;
@@ -381,15 +382,15 @@ impl Compaction {
         last.is_none_or(|last| last.ended.elapsed() >= last.took * self.share(share))
     }
 
-    /// Reads the extents of all files. Returns what refers to the chosen datafiles, and the bytes of datafiles that are
-    /// now confirmed to be unused.
+    /// Reads the extents of all files. Returns the references to the chosen datafiles, and the bytes of datafiles that
+    /// are now confirmed to be unused.
     fn scan(
         &self,
         chosen: Vec<DatafileId>,
         cancelled: &CancellationToken,
     ) -> Result<(References, u64), CompactionError> {
-        // In this order: a datafile that is committed now, and not being copied to, gets no new references from writes
-        // that began before. See `CommittedData::found_unused`.
+        // The order of these three steps matters: a datafile that is committed now, and is not the target of a copy,
+        // gets no new references from writes that began earlier. See `CommittedData::found_unused`.
         let committed = self.committed.all();
         let copying_after = *self.copying_after.lock();
         let settled = self.filesystem.wait_for_writes(WRITES_WAIT_MAX);
@@ -419,12 +420,13 @@ impl Compaction {
     }
 }
 
-/// How long to leave processor and disk to programs after a step of copying or of pushing copies.
+/// Returns how long to pause after a step of copying or of pushing copies, so that programs get the processor and the
+/// disk.
 pub(crate) fn pause_after(step_begun: Instant) -> Duration {
     (step_begun.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)
 }
 
-/// Of these datafiles, those without a live byte by both calculations.
+/// Returns the datafiles that have no live byte according to both the counters and the scan. Logs each disagreement.
 fn unused(
     datafiles: impl Iterator<Item = DatafileId>,
     counted: &LiveBytes,

@@ -6,9 +6,9 @@
 //!                                                                          its row, by the speed of their backends
 //! ```
 //!
-//! Invariants: only authenticated bytes are returned; a read fails for its duration only if no bytes arrive; concurrent
-//! requests for the same piece or chunk share one fetch; memory is bounded by the chunk cache, the pieces of the
-//! schedule and the reads in progress.
+//! Invariants: only authenticated bytes are returned; a read times out only if no bytes arrive; concurrent requests for
+//! the same piece or chunk share one fetch; memory is bounded by the chunk cache, the pieces of the schedule and the
+//! reads in progress.
 //!
 //! Every read from the backends runs in a tracing span `fetch`, within the span of the request that started it.
 
@@ -52,17 +52,17 @@ pub use crate::compat::fetch::*;
 
 /// Size of the cache of plaintext chunks.
 pub const CHUNK_CACHE_BYTES: usize = 96 << 20;
-/// Most bytes of pieces in memory: those that were read ahead, and those from which the rest of their row can be
-/// reconstructed.
+/// Most bytes of pieces in memory. This covers pieces that were read ahead, and pieces that are kept to reconstruct the
+/// rest of their row.
 const PIECE_MEMORY_BYTES: usize = 104 << 20;
 /// Most object headers kept in memory.
 pub const OBJECTS_MAX: usize = 512;
 /// Longest time for which a read waits while no bytes arrive from any backend.
 pub const FETCH_DEADLINE: Duration = Duration::from_secs(30);
-/// Time after its first failure during which a read is repeated while too few shards can be read.
+/// A read that finds too few shards is retried for this long after its first failure.
 pub const TRY_AGAIN_FOR: Duration = Duration::from_secs(8);
 /// Time for which a backend may send nothing, beyond what the link explains, before its pieces are reconstructed from
-/// others.
+/// other shards.
 pub const HEDGE_AFTER: Duration = Duration::from_millis(1_500);
 /// Most chunks that are decrypted ahead of a sequential reader.
 pub const READ_AHEAD_CHUNKS: u32 = 6;
@@ -206,7 +206,7 @@ impl Fetcher {
         fetcher
     }
 
-    /// Replaces the key by a rotation of it.
+    /// Replaces the volume's key after a key rotation.
     pub(crate) fn set_key(&self, key: VolumeKey) {
         *self.key.lock() = key;
     }
@@ -334,7 +334,8 @@ impl Fetcher {
                 Ok(plain)
             }
         });
-        // The fetch in progress may be of a less urgent class. Wanting its pieces too moves them to the front.
+        // The fetch in progress may be of a less urgent class. Requesting its pieces in our class too moves them to the
+        // front.
         let range = object.header().object_range(chunk..chunk + 1);
         let _urged = has_joined.then(|| self.await_range(object, range, class, &[]));
         flight.await
@@ -380,7 +381,8 @@ impl Fetcher {
             let record = fetcher.record(id).await?;
             fetcher.load_object(class, record).await
         };
-        // Each class has a flight of its own, so that none waits for a less urgent one. They share the piece.
+        // Each class has a flight of its own, so that no read waits for a less urgent class. The flights still share
+        // the piece with the header.
         let lost = Err(FetchError::Lost);
         self.object_flights.join(&(id, class), lost, start).await
     }

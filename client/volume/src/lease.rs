@@ -70,15 +70,16 @@ impl HeldEpoch {
 /// An acquired lease.
 #[derive(Debug, Clone)]
 pub struct HeldLease {
-    /// Volume.
+    /// The volume that may be written.
     pub volume: VolumeId,
-    /// Epoch.
+    /// The fencing number that every change in metad must carry.
     pub epoch: HeldEpoch,
     /// Lifetime without renewal.
     pub ttl: Duration,
 }
 
-/// The name of this machine. In a container, whose own name says little, `QSFS_HOST_NAME` gives it.
+/// Returns the name of this machine. `QSFS_HOST_NAME` overrides it, because the host name of a container means little
+/// to users.
 pub(crate) fn host_name() -> String {
     let given = std::env::var("QSFS_HOST_NAME").ok();
     given
@@ -148,14 +149,14 @@ pub(crate) fn if_free(
     }
 }
 
-/// Consequence of a refused epoch.
+/// What a writer does after metad has refused its epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {
-    /// Another writer took over; this one stops.
+    /// Another writer took over; this writer stops.
     TakenOver,
     /// The cluster was restored from a backup, and this writer has acquired the lease again.
     Resumed,
-    /// Not known yet; the next renewal decides.
+    /// The reason is not known yet; the next renewal decides.
     Later,
 }
 
@@ -188,7 +189,7 @@ pub async fn keep<F>(
             silent = false;
             tracing::info!("metad can be reached again; the lease was renewed");
         }
-        // After a failure there is no time for a full pause.
+        // Retry soon after a failure, because the lease could expire during a full pause.
         let pause = if renewed.is_ok() {
             period
         } else {
@@ -242,7 +243,7 @@ pub async fn tell(cluster: &dyn Cluster, lease: &HeldLease, report: ClientReport
     }
 }
 
-/// Releases the lease. A failure is only logged: the lease expires by itself.
+/// Releases the lease. A failure is only logged: the lease expires anyway.
 pub async fn release(cluster: &dyn Cluster, lease: &HeldLease) {
     let mutation = Mutation::ReleaseLease {
         volume: lease.volume,

@@ -10,7 +10,7 @@
 //! commits are tasks of their own that report back. The invariants are those of the core.
 //!
 //! A datafile whose placement does not meet the policy is pushed all the same; `sync` reports it. After metad was
-//! restored from a backup, datafiles that it has no record of enter the queue again (`taken_back`).
+//! restored from a backup, datafiles that metad has no record of enter the queue again (`taken_back`).
 
 pub mod checkpoint;
 pub mod committed_data;
@@ -45,13 +45,13 @@ use worker::PushWorker;
 #[doc(hidden)]
 pub use crate::compat::push::*;
 
-/// Transfers at once.
+/// Most transfers that run at the same time.
 pub const TRANSFERS_MAX: usize = 2;
 /// Deadline of one commit.
 pub const COMMIT_DEADLINE: Duration = Duration::from_secs(20);
-/// Commands that wait for the task at once.
+/// Most commands that can be queued for the push task.
 const COMMANDS_MAX: usize = 16;
-/// Longest wait for the task to answer a command: it waits for the local disk itself.
+/// Longest wait for the answer to a command. It is long because the push task may be waiting for the local disk.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(120);
 /// How much longer than its deadline a seal may take before [`seal_open_datafiles`] gives up on the local disk.
 const SEAL_OVERRUN_MAX: Duration = Duration::from_secs(60);
@@ -63,11 +63,11 @@ pub struct PushStatus {
     pub waiting: Arc<BTreeSet<DatafileId>>,
     /// Why pushing does not succeed now; `None` when it does.
     pub blocked: Option<String>,
-    /// Datafiles that this mount committed below policy, or found so when it began.
+    /// Datafiles that this mount committed below policy, or that were below policy when the mount began.
     pub below_policy: Arc<BTreeSet<DatafileId>>,
-    /// What the last placement below policy lacked.
+    /// Why the most recent placement below policy did not meet the policy.
     pub missing: String,
-    /// Head as committed.
+    /// The newest head that metad has committed.
     pub head: Head,
     /// Epoch of the writer that took over, if one did.
     pub fenced: Option<Epoch>,
@@ -75,7 +75,7 @@ pub struct PushStatus {
 
 /// A command to the task, with the channel for its answer.
 enum PushCommand {
-    /// Take in what the store has sealed so far, retry now, then answer.
+    /// Queue the datafiles that the store has sealed so far, retry failed steps now, and then answer.
     RetryNow(oneshot::Sender<()>),
     /// metad was restored and has only these records.
     TakeBack(KnownRecords, oneshot::Sender<TakenBack>),
@@ -119,7 +119,7 @@ impl SettleError {
 }
 
 impl Pusher {
-    /// Starts the task, which first takes in what the store has sealed. It ends with `shutdown`.
+    /// Starts the push task, which first queues the datafiles that the store has sealed. The task ends with `shutdown`.
     pub fn start(
         context: TransferContext,
         head: Head,
@@ -136,7 +136,8 @@ impl Pusher {
         )
     }
 
-    /// As [`Self::start`], but the task first waits for the datafiles that are below policy. Commands wait as well.
+    /// Like [`Self::start`], but the task first awaits the list of datafiles that are below policy. Until then it
+    /// answers no command.
     pub(crate) fn start_after(
         context: TransferContext,
         head: Head,
@@ -167,17 +168,18 @@ impl Pusher {
         (pusher, task)
     }
 
-    /// The queue now.
+    /// Returns the current state of the queue.
     pub fn status(&self) -> PushStatus {
         self.status.borrow().clone()
     }
 
-    /// Makes the task look at the store again: datafiles were sealed, it stopped or resumed, or it was fenced.
+    /// Wakes the push task after a change of the store: datafiles were sealed, or the store stopped, resumed or was
+    /// fenced.
     pub fn notify(&self) {
         self.store_changed.notify_one();
     }
 
-    /// Takes in what is sealed and retries at once what waits for a retry.
+    /// Queues the sealed datafiles, and retries all failed steps without waiting for their backoff.
     pub async fn retry_now(&self) -> Result<(), SettleError> {
         self.ask(PushCommand::RetryNow).await
     }

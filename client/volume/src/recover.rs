@@ -7,8 +7,8 @@
 //! 4. Replay the journal. If it does not fit the namespace, rebuild that from the newest checkpoint first.
 //! ```
 //!
-//! An empty state directory and that of a killed mount are recovered in the same way. If the cluster was restored from
-//! a backup since, [`take_back`] comes first.
+//! An empty state directory and the directory of a killed mount are recovered in the same way. If the cluster was
+//! restored from a backup since, [`take_back`] comes first.
 
 pub(crate) mod history;
 pub mod replay;
@@ -45,14 +45,14 @@ const FETCH_BYTES: u32 = 4 << 20;
 /// Input of [`recover`].
 #[derive(Clone)]
 pub struct RecoverFrom {
-    /// State directory.
+    /// The state directory to recover. It may be empty.
     pub dir: StateDir,
-    /// Disk.
+    /// Access to the local disk.
     pub media: Arc<dyn Media>,
     /// The volume, read after the lease was acquired.
     pub volume: Volume,
-    /// Its records: at least those of the meta stream from `recover_from` on, of all datafiles after the head, of local
-    /// datafiles, and of those that unpushed journals name.
+    /// The volume's records. They must include the meta datafiles from `recover_from` on, all datafiles after the head,
+    /// the local datafiles, and the datafiles that unpushed journals refer to.
     pub records: Arc<Vec<EncodingRecord>>,
     /// The newest epoch under which the local state was complete.
     pub last_epoch: Epoch,
@@ -60,8 +60,8 @@ pub struct RecoverFrom {
     pub settings: StoreSettings,
     /// Reads datafiles from their shards.
     pub fetcher: Arc<Fetcher>,
-    /// Whether the cluster was ever restored from a backup: then local journals may name data that metad has no record
-    /// of.
+    /// Whether the cluster was ever restored from a backup: then local journals may refer to data that metad has no
+    /// record of.
     pub began_anew: bool,
 }
 
@@ -84,13 +84,13 @@ pub struct RecoveryReport {
 pub struct Recovered {
     /// The opened store.
     pub opened: Opened,
-    /// The namespace.
+    /// The namespace, with all known operations applied.
     pub namespace: Arc<Namespace>,
     /// What recovery did.
     pub report: RecoveryReport,
 }
 
-/// The datafiles in a state directory, and those that its unpushed journals name. Blocking.
+/// Returns the datafiles in a state directory, and the datafiles that its unpushed journals refer to. Blocking.
 pub(crate) fn local_datafiles(
     media: &Arc<dyn Media>,
     dir: &StateDir,
@@ -101,7 +101,7 @@ pub(crate) fn local_datafiles(
         if name.stream == Stream::Data || name.stage == Stage::Pushed {
             continue;
         }
-        // Opening the store reports what cannot be read.
+        // Errors are ignored here, because opening the store reports them.
         let _ = Datafile::inspect(
             media,
             &dir.datafile(name),
@@ -182,9 +182,9 @@ fn keep_superseded(
     from: &RecoverFrom,
     records: &BTreeMap<DatafileId, &EncodingRecord>,
 ) -> Result<Vec<PathBuf>, MountError> {
-    // First, so that an interruption leaves no namespace without its journals.
+    // Remove the namespace first, so that an interruption never leaves a namespace without its journals.
     Namespace::reset(&from.dir.names())?;
-    // Fetched by a recovery that was interrupted: not written by this client.
+    // These datafiles are another writer's. An interrupted recovery has fetched them, so they are not set aside.
     let theirs = |name: &DatafileName| {
         let record = records.get(&name.id);
         record.is_some_and(|record| record.epoch > from.last_epoch || record.stream != name.stream)
@@ -225,7 +225,8 @@ fn reset_foreign_namespace(
     Ok(())
 }
 
-/// Marks sealed datafiles as pushed that metad has a record of: the last mount ended before it could do so.
+/// Marks each sealed datafile as pushed if metad has its record. The last mount committed it and ended before marking
+/// it.
 fn adopt_committed(
     from: &RecoverFrom,
     records: &BTreeMap<DatafileId, &EncodingRecord>,
@@ -258,7 +259,7 @@ fn adopt_committed(
     Ok(())
 }
 
-/// Removes local copies of datafiles that were released since.
+/// Removes local copies of datafiles that metad has released in the meantime.
 fn drop_released(
     from: &RecoverFrom,
     records: &BTreeMap<DatafileId, &EncodingRecord>,
@@ -479,7 +480,8 @@ fn open_store(from: &RecoverFrom, start: DatafileId) -> Result<Opened, MountErro
         OpenContext {
             settings: from.settings,
             last_known_id: last_record.max(from.volume.head.datafile).max(start),
-            // If some are lost, that is found when the records are compared with the namespace.
+            // After a restore, records may be missing. Lost datafiles are found later, when the records are compared
+            // with the namespace.
             committed: &|id| data.contains(&id) || from.began_anew,
             extents: &|record| Namespace::record_extents(record).map_err(|error| error.to_string()),
         },

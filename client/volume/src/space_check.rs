@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 
 /// Time for which a calculated free space is used.
 const RECALCULATE_AFTER: Duration = Duration::from_millis(250);
-/// A datafile takes at most this part of a volume, so that compaction can copy several into the reserve.
+/// A datafile takes at most `1 / DATAFILE_PART` of a volume, so that compaction can copy several into the reserve.
 const DATAFILE_PART: u64 = 4 * RESERVE_PART;
-/// But it may always have this size.
+/// A datafile may have this size however small the volume is.
 const DATAFILE_BYTES_MIN: u64 = 1 << 20;
-/// Space is low if less than this part of the volume is free.
+/// Space is low if less than `1 / LOW_PART` of the volume is free.
 const LOW_PART: u64 = 8;
-/// The volume is nearly full if less than this part is free.
+/// The volume is nearly full if less than `1 / NEARLY_FULL_PART` of it is free.
 const NEARLY_FULL_PART: u64 = 32;
 
 #[derive(Debug, Clone, Copy)]
@@ -38,13 +38,13 @@ pub struct SpaceCheck {
     claimed_bytes: AtomicU64,
 }
 
-/// Space that writes leave to the copies that compaction has planned. If both took it, the backends could become so
-/// full that the journal that releases dead data is never pushed.
+/// Space that is reserved for the copies that compaction has planned. If writes could take it too, the backends could
+/// become so full that the journal which releases dead data is never pushed.
 #[derive(Debug)]
 pub(crate) struct SpaceClaim<'a>(&'a AtomicU64);
 
 impl SpaceClaim<'_> {
-    /// Gives up the space of a copy that was written, and now counts as data that is not pushed.
+    /// Reduces the claim by a copy that was written. That copy now counts as unpushed data.
     pub(crate) fn used(&mut self, bytes: u64) {
         let left = self.0.load(Ordering::Acquire).saturating_sub(bytes);
         self.0.store(left, Ordering::Release);
@@ -77,7 +77,7 @@ impl VolumeSpace {
         reserve_bytes(self.total_bytes).max(datafile_bytes.saturating_mul(2))
     }
 
-    /// Whether so little is free that compaction goes before other work.
+    /// Whether so little is free that compaction has priority over other work.
     pub(crate) const fn is_low(self) -> bool {
         self.left_bytes < self.total_bytes / LOW_PART
     }
@@ -88,7 +88,7 @@ impl VolumeSpace {
     }
 }
 
-/// `bytes * part / whole`.
+/// Returns `bytes * part / whole` without overflow. A `whole` of 0 counts as 1.
 pub(crate) fn scale(bytes: u64, part: u64, whole: u64) -> u64 {
     let scaled = u128::from(bytes) * u128::from(part) / u128::from(whole).max(1);
     u64::try_from(scaled).unwrap_or(u64::MAX)
@@ -100,7 +100,7 @@ pub fn volume_space(
     local: &LocalStore,
     geometry: Geometry,
 ) -> Option<VolumeSpace> {
-    // In this order, so that data that is pushed meanwhile is not missed.
+    // Read the unpushed bytes first, so that data that is pushed meanwhile is not missed.
     let unpushed_bytes = local.unpushed_bytes();
     let known = backends.plain_room(geometry)?;
     let taken = unpushed_bytes.saturating_add(known.reserve_bytes(local.settings().datafile_bytes));
@@ -111,7 +111,7 @@ pub fn volume_space(
 }
 
 impl SpaceCheck {
-    /// Claims space, if `room` has it. There is one claim at a time.
+    /// Claims `bytes` if `room` returns at least that much. There can be only one claim at a time.
     pub(crate) fn claim(&self, bytes: u64, room: impl FnOnce() -> u64) -> Option<SpaceClaim<'_>> {
         let mut known = self.free_space.lock();
         *known = None;

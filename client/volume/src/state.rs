@@ -23,9 +23,9 @@ const LOCK_LOOK: Duration = Duration::from_millis(50);
 pub struct ClientFile {
     /// Id of this client, which holds the lease.
     client: String,
-    /// Cluster id.
+    /// Id of the cluster that the state directory belongs to.
     cluster: String,
-    /// Volume id.
+    /// Id of the volume that the state directory belongs to.
     volume_id: String,
     /// Name of the volume when the file was written, for users.
     volume: String,
@@ -66,13 +66,13 @@ impl ClientFile {
             .map_err(|error: qsfs_zstor::id::IdError| malformed(path, &error.to_string()))
     }
 
-    /// Id of the volume that this state belongs to, if it is a different volume that had the same name as `volume`.
+    /// Returns the id of this state's volume if that is not `volume` but had the same name.
     pub fn namesake(&self, volume: &Volume) -> Option<VolumeId> {
         let known = self.volume_id.parse().ok()?;
         (self.volume == volume.name.as_str() && known != volume.id).then_some(known)
     }
 
-    /// Whether this is the state of that volume.
+    /// Returns whether the state directory belongs to this volume.
     pub fn is_of(&self, volume: VolumeId) -> bool {
         self.volume_id == volume.to_string()
     }

@@ -9,8 +9,9 @@
 //! follows.
 //!
 //! Invariants:
-//! - `sync` makes data durable before the journal that names it. One round of fdatasync serves all callers that wait.
-//! - A meta datafile becomes `.sealed` only after all data it names: the sealer closes datafiles in order.
+//! - `sync` makes data durable before the journal that refers to it. One round of fdatasync serves all callers that
+//!   wait.
+//! - A meta datafile becomes `.sealed` only after all data that it refers to: the sealer closes datafiles in order.
 //! - After a failed fsync the store stops until everything that may be lost was written and synced again
 //!   (`store/resume.rs`).
 //! - Bytes are returned only if the checksum of their page verifies.
@@ -64,7 +65,7 @@ pub use crate::compat::store::*;
 /// Longest time a write waits for local disk space that no push is about to free. Then it fails with ENOSPC.
 pub const WRITER_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Settings of the store.
+/// When the store seals and syncs its datafiles.
 #[derive(Debug, Clone, Copy)]
 pub struct StoreSettings {
     /// Size at which a data datafile is sealed.
@@ -123,7 +124,7 @@ pub struct LocalStore {
     events: EventSender,
     /// Sealed datafiles that the push queue has not taken yet.
     newly_sealed: Mutex<Vec<Arc<LocalFile>>>,
-    /// Committed data datafiles that nothing names any more, for the next journal that is closed.
+    /// Committed data datafiles that no file refers to any more. The next journal that is closed takes this list.
     dead: Mutex<Vec<DatafileId>>,
     /// If set, each journal that is closed also carries the dead datafiles that this function returns.
     pub(crate) dead_source: OnceLock<Box<dyn Fn() -> Vec<DatafileId> + Send + Sync>>,
@@ -187,7 +188,7 @@ impl LocalStore {
         &self.dir
     }
 
-    /// The disk.
+    /// Returns the access to the local disk, which tests replace by a simulation.
     pub const fn media(&self) -> &Arc<dyn Media> {
         &self.media
     }
@@ -197,7 +198,7 @@ impl LocalStore {
         &self.catalog
     }
 
-    /// Counters.
+    /// Returns the counters since the mount began.
     pub const fn counters(&self) -> &StoreCounters {
         &self.counters
     }
@@ -207,12 +208,12 @@ impl LocalStore {
         *self.settings.read()
     }
 
-    /// How the push goes, and how much may wait for it.
+    /// Returns the backlog, which measures the push and slows down writers that outrun it.
     pub const fn backlog(&self) -> &Backlog {
         &self.backlog
     }
 
-    /// Size at which a data datafile is closed now: the setting, or less if the backlog must be small.
+    /// Returns the size at which a data datafile is closed now. It is below the setting if the backlog must stay small.
     pub(crate) fn datafile_bytes(&self) -> u64 {
         let setting = self.settings().datafile_bytes;
         setting.min(self.backlog.datafile_bytes_max())
@@ -235,14 +236,14 @@ impl LocalStore {
         self.sealer.wake();
     }
 
-    /// Lists the committed data datafiles that nothing names any more. The next journal that is closed carries the
-    /// list, and they are released when it is committed: so every operation that made them dead must have been appended
-    /// before this call.
+    /// Lists the committed data datafiles that no file refers to any more. The next journal that is closed carries the
+    /// list, and the datafiles are released when that journal is committed. So every operation that made them dead must
+    /// have been appended before this call.
     pub fn list_dead(&self, datafiles: Vec<DatafileId>) {
         *self.dead.lock() = datafiles;
     }
 
-    /// The last list, if no journal has taken it yet.
+    /// Returns the list of the last [`Self::list_dead`], or nothing if a journal has taken it.
     pub fn listed_dead(&self) -> Vec<DatafileId> {
         self.dead.lock().clone()
     }
@@ -294,13 +295,15 @@ impl LocalStore {
         self.unpushed(false)
     }
 
-    /// Bytes that still need space on the backends: those at risk, and the copies that compaction has made.
+    /// Returns the bytes that still need space on the backends: all uncommitted datafiles, including the copies of
+    /// compaction.
     pub fn unpushed_bytes(&self) -> u64 {
         self.unpushed(true).bytes
     }
 
     fn unpushed(&self, with_copies: bool) -> AtRisk {
-        // In the order in which datafiles move on, so that none is missed. One that moves meanwhile may count twice.
+        // Count the stages in the order in which datafiles pass through them, so that no datafile is missed. A datafile
+        // that moves on meanwhile may count twice.
         let mut risk = AtRisk::default();
         for file in self.open_data.read().values() {
             if file.bytes() > 0 && (with_copies || !file.copies) {
@@ -412,7 +415,7 @@ impl LocalStore {
                     return Ok(false);
                 }
                 Err(error) => {
-                    // So that a file that was restored in its place is opened next time.
+                    // Close the handle, so that the next read opens the file again if a user has restored it.
                     self.handles.forget(id);
                     return Err(read_error(error, UNCOMMITTED));
                 }
@@ -468,7 +471,7 @@ impl LocalStore {
     }
 
     /// Reverses [`Self::mark_pushed`] for datafiles whose records metad lost, durably, so that they are pushed again
-    /// and not evicted. Returns those that are still local.
+    /// and not evicted. Returns the datafiles that are still local.
     pub fn mark_unpushed(&self, ids: &[DatafileId]) -> Result<Vec<Arc<LocalFile>>, StoreError> {
         let mut taken_back = Vec::new();
         for id in ids {
@@ -585,7 +588,7 @@ fn read_error(error: LocalReadError, advice: &str) -> StoreError {
     }
 }
 
-/// Tells a full disk from all other I/O errors.
+/// Wraps an I/O error. A full disk becomes [`StoreError::NoSpace`].
 pub fn io_error(step: &'static str, path: &Path, source: std::io::Error) -> StoreError {
     if is_disk_full(&source) {
         return StoreError::NoSpace(format!("{step} {}: the local disk is full", path.display()));

@@ -1,7 +1,7 @@
 //! Changes that exist only in one state directory, and their report to metad.
 //!
 //! The report is the finding `DATA_STRANDED` once the client is no longer the writer. A running mount keeps the report
-//! current by itself. The functions here also serve state directories without a mount. All but [`report`] block.
+//! current automatically. The functions here also serve state directories without a mount. All but [`report`] block.
 
 use crate::cluster::Cluster;
 use crate::error::MountError;
@@ -52,7 +52,7 @@ pub fn note_exported(dir: &StateDir, epoch: Epoch) -> Result<(), MountError> {
         .map_err(|error| io("write", &note, &error))
 }
 
-/// The oldest changes that were kept aside and not exported.
+/// Returns the oldest changes that were kept aside and not exported.
 pub(crate) fn find_kept_aside(
     media: &Arc<dyn Media>,
     dir: &StateDir,
@@ -85,7 +85,7 @@ pub fn find(dir: &StateDir) -> Result<Option<StrandedData>, MountError> {
 
 /// Moves the unpushed changes of an unmounted state directory aside, as its next mount does after a takeover.
 pub fn keep_aside(dir: &StateDir, epoch: Epoch, _lock: &StateLock) -> Result<(), MountError> {
-    // First, so that an interruption leaves no namespace without its journals.
+    // Remove the namespace first, so that an interruption never leaves a namespace without its journals.
     Namespace::reset(&dir.names())?;
     set_aside(&disk(), dir, &format!("epoch-{epoch}"), |_| false)?;
     Ok(())
@@ -106,7 +106,7 @@ pub fn is_reported(dir: &StateDir) -> bool {
     dir.stranded().exists()
 }
 
-/// Tells metad what a state directory has, or that it has nothing any more.
+/// Tells metad which changes exist only in this state directory. `None` ends the report.
 pub async fn report(
     cluster: &dyn Cluster,
     dir: &StateDir,
@@ -116,7 +116,8 @@ pub async fn report(
     let note = dir.stranded();
     let ends = data.is_none();
     if !ends && !note.exists() {
-        // The report must not wait for a disk that is full or busy. Without the note, only a restart forgets to end it.
+        // A failure is ignored, because the report matters more than the note. Without the note, the only harm is that
+        // a restarted mount does not end the report.
         let _ = tokio::fs::write(&note, "").await;
     }
     let mutation = Mutation::SetStranded {

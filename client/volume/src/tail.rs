@@ -1,4 +1,4 @@
-//! The tail on the side of a mount. [`qsfs_tail`] has the protocol.
+//! The tail as a mount sends and receives it. [`qsfs_tail`] has the protocol.
 //!
 //! ```text
 //! writer:    journal and data on the local disk --source--> items --replicator--> agents --progress--> fsync, status
@@ -20,14 +20,14 @@ use qsfs_proto::api::FsyncMode;
 /// The options of a mount for tail and failover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TailOptions {
-    /// When an `fsync` returns; as set for the volume if `None`.
+    /// What an `fsync` waits for. `None` uses the setting of the volume.
     pub fsync: Option<FsyncMode>,
     /// Most bytes per second that are sent, all copies together; 0 is unlimited.
     pub bytes_per_s: u64,
-    /// Send nothing, unless `fsync` needs it.
+    /// Whether to send no tail, unless the mode of `fsync` needs one.
     pub off: bool,
-    /// Follow the writer, and take over when its lease ends.
+    /// Whether to follow the writer and take over when its lease ends.
     pub standby: bool,
-    /// Take over even if data that a remote `fsync` has confirmed cannot be read.
+    /// Whether to take over even if data that a remote `fsync` has confirmed cannot be read.
     pub discard_unreadable: bool,
 }

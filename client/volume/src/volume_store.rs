@@ -39,7 +39,7 @@ pub struct VolumeStore {
     fetcher: Arc<Fetcher>,
     backends: Arc<Backends>,
     geometry: parking_lot::Mutex<Geometry>,
-    /// 0 if there is no quota.
+    /// The volume's quota, or 0 if it has none.
     quota_bytes: AtomicU64,
     /// What the volume stores, to tell files from dead data.
     contents: OnceLock<VolumeContents>,
@@ -49,8 +49,9 @@ pub struct VolumeStore {
     pub(crate) tail: Arc<TailProgress>,
 }
 
-/// The most dead data since metad last said what waits for deletion. Data that is released meanwhile is no longer dead,
-/// and not in that answer yet. From the next answer on it is, so it never counts twice.
+/// The largest amount of dead data since metad last reported the pending deletions. Data that is released meanwhile is
+/// no longer dead and not in that report yet, so the maximum keeps it counted. The next report includes such data and
+/// resets the maximum, so nothing counts twice.
 #[derive(Debug, Default)]
 struct DeadBytes {
     answer: u64,
@@ -83,13 +84,13 @@ const VOLUME_FULL: &str = "the backends have no space left at this volume's poli
 
 const SPACE_RETURNS: &str = "the backends are full, and the space of deleted files is still being freed; try again in a minute";
 
-/// Compaction copies at most this part of the free space at once, or as much as the reserve of the volume.
+/// Compaction copies at most `1 / COPIED_PART` of the free space at once, or the volume's reserve if that is more.
 const COPIED_PART: u64 = 3;
-/// The part of that reserve that compaction leaves to journals.
+/// Compaction leaves `1 / JOURNAL_PART` of the volume's reserve to journals.
 const JOURNAL_PART: u64 = 4;
 
-/// What is stored and not live, also of the data that waits to be pushed: space is kept free for it, which returns,
-/// too.
+/// Estimates the space on the backends that dead data takes. Unpushed data counts too, because space is set aside for
+/// it, and that space also returns.
 fn dead_bytes(committed: DatafileSize, at_risk_bytes: u64, live_bytes: u64) -> u64 {
     let stored = committed.plain.saturating_add(at_risk_bytes);
     let dead = stored.saturating_sub(live_bytes).max(committed.dead);
@@ -130,7 +131,8 @@ impl VolumeStore {
         space_check::volume_space(&self.backends, &self.local, self.geometry())
     }
 
-    /// The space when these dead bytes are released, and the backends have deleted all that is released. Blocking.
+    /// Returns the space that the volume will have once these dead bytes are released and the backends have done all
+    /// deletions. Blocking.
     pub(crate) fn space_after_deletions(&self, dead_bytes: u64) -> Option<VolumeSpace> {
         self.runtime
             .block_on(self.backends.refresh(Duration::ZERO))
@@ -149,14 +151,14 @@ impl VolumeStore {
             .min(room.reserve_bytes.max(room.left_bytes / COPIED_PART))
     }
 
-    /// Keeps space for copies from writes; `None` if they have taken it.
+    /// Reserves space for copies, so that writes cannot take it. Returns `None` if the space is not available.
     pub(crate) fn claim_for_copies(&self, bytes: u64) -> Option<SpaceClaim<'_>> {
         self.space_check
             .claim(bytes, || self.room_for_copies().left_bytes)
     }
 
-    /// The space that copies may take, and the reserve of the volume. Some of it is left for journals: without them,
-    /// nothing can be released.
+    /// Returns the space that copies may take. A part of the reserve is left for journals, because nothing can be
+    /// released without a journal.
     fn room_for_copies(&self) -> CopyRoom {
         let unpushed_bytes = self.local.unpushed_bytes();
         let Some(known) = self.backends.plain_room(self.geometry()) else {
@@ -188,7 +190,8 @@ impl VolumeStore {
         deleting.saturating_add(dead)
     }
 
-    /// Data that no file has, committed or still to be pushed. An estimate, because shared data counts several times.
+    /// Estimates the data that no file uses, whether it is committed or still to be pushed. The result is not exact,
+    /// because shared data counts several times.
     fn dead_bytes(&self) -> u64 {
         let Some(VolumeContents {
             namespace,
@@ -224,7 +227,7 @@ impl VolumeStore {
         contents.map_or(0, |contents| contents.namespace.file_bytes())
     }
 
-    /// The local store.
+    /// Returns the store on the local disk.
     pub const fn local(&self) -> &Arc<LocalStore> {
         &self.local
     }
@@ -245,7 +248,7 @@ impl Store for VolumeStore {
 
     fn append_journal(&self, record: &[u8]) -> Result<(), StoreError> {
         let outcome = self.local.append_journal(record);
-        // This must not wait: the kernel locks the directory until the change of a name is answered.
+        // Evict at once instead of waiting for space, because the kernel keeps the directory locked until we answer.
         if matches!(outcome, Err(StoreError::NoSpace(_))) && self.cache.make_room_at_once() {
             return self.local.append_journal(record);
         }

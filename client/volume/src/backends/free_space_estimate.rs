@@ -12,10 +12,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Longest time that a heartbeat travels from agent to metad under normal conditions. No reported age includes it.
+/// Longest time that a heartbeat normally takes from an agent to metad. The age that metad reports does not include it.
 const HEARTBEAT_DELAY_MAX: Duration = Duration::from_millis(500);
-/// Age of measurements that come without one, from older versions of metad: the default heartbeat interval plus the
-/// longest time an agent waits for its backends.
+/// The age that is assumed for measurements from older versions of metad, which report none. It is the default
+/// heartbeat interval plus the longest time an agent waits for its backends.
 const AGE_IF_UNKNOWN: Duration = Duration::from_secs(4);
 /// Bytes stored within this time share one entry. The step grows when there are too many entries.
 const STEP: Duration = Duration::from_millis(50);
@@ -34,9 +34,9 @@ struct StoredBytes {
 #[derive(Debug)]
 pub(super) struct FreeSpaceEstimate {
     free_bytes: Option<u64>,
-    /// The earliest time at which they may have been measured.
+    /// The earliest time at which `free_bytes` may have been measured.
     measured: Option<Instant>,
-    /// Oldest first.
+    /// The bytes that were stored since the measurement, oldest first.
     stored: VecDeque<StoredBytes>,
     step: Duration,
 }
@@ -53,7 +53,7 @@ impl Default for FreeSpaceEstimate {
 }
 
 impl FreeSpaceEstimate {
-    /// Takes a new measurement. It was `age` old when the request of time `requested` was answered.
+    /// Records a new measurement. It was `age` old when metad answered the request that was sent at `requested`.
     pub(super) fn update(&mut self, free_bytes: u64, age: Option<Duration>, requested: Instant) {
         self.free_bytes = Some(free_bytes);
         let age = age

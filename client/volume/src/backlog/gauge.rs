@@ -9,13 +9,13 @@ use std::time::Duration;
 
 /// With fewer sealed bytes to store, the push waits for round trips, which says nothing about the rate of the link.
 const BUSY_BYTES_MIN: u64 = 1 << 20;
-/// The rate is the average over at least so many steps and so much time. Pieces to different backends finish in
-/// bursts, so that fewer steps would give a rate that jumps.
+/// The window over which the rate is averaged. Pieces to different backends finish in bursts, so fewer steps would give
+/// a rate that jumps.
 const LONG_WINDOW: RateWindow = RateWindow {
     steps_min: 128,
     time_min: Duration::from_secs(60),
 };
-/// The same for noticing that the link has become much slower.
+/// A shorter window, which notices that the link has become much slower.
 const SHORT_WINDOW: RateWindow = RateWindow {
     steps_min: 12,
     time_min: Duration::from_secs(3),
@@ -26,14 +26,15 @@ const FIRST_STEP_BYTES_MIN: u64 = 16 << 10;
 const STEPS_MAX: usize = 1_024;
 /// A rate is forgotten after so much time without work: the machine may be on another network by then.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
-/// The push counts as stalled when it has moved nothing for so long ...
+/// The push counts as stalled when it has moved nothing for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
-/// ... or for so long after an error.
+/// After an error, the push counts as stalled when it has moved nothing for this long.
 const STALLED_AFTER_ERROR: Duration = Duration::from_secs(5);
 /// After an error, sent bytes count as progress only for so long after the last stored piece. Attempts that keep
 /// failing send bytes, too.
 const RETRY_GRACE: Duration = Duration::from_secs(60);
-/// The next transfer begins this long before the end of the last one, which is enough to encode and place its datafile.
+/// The next transfer begins this long before the end of the running transfer, which is enough to encode and place its
+/// datafile.
 const OVERLAP_S: u64 = 3;
 
 /// How many of the newest steps, and how much time, an average must cover.
@@ -66,7 +67,7 @@ pub(crate) struct PushSample {
     pub(crate) data_shards: u64,
     /// `k + m` of the volume's geometry.
     pub(crate) total_shards: u64,
-    /// The volume's setting.
+    /// The datafile size that is set for the volume.
     pub(crate) datafile_bytes: u64,
 }
 
@@ -77,7 +78,7 @@ struct Step {
     time: Duration,
 }
 
-/// See the module. Times are counted from any fixed moment.
+/// Derives the rate and the liveness of the push from samples. Times are counted from an arbitrary fixed moment.
 #[derive(Debug, Default)]
 pub(super) struct PushGauge {
     pub(super) sample: PushSample,
@@ -125,7 +126,7 @@ impl PushGauge {
     }
 
     fn add_step(&mut self, bytes: u64) {
-        // The first stored piece is often one of a small journal, whose time says nothing about the link.
+        // The first stored piece often belongs to a small journal, whose time says nothing about the link.
         if self.steps.is_empty() && bytes < FIRST_STEP_BYTES_MIN {
             return;
         }
@@ -136,7 +137,7 @@ impl PushGauge {
         self.rate = Some(self.average(LONG_WINDOW).min(recent.saturating_mul(2)));
     }
 
-    /// The rate of the newest steps that together have at least this number and this time.
+    /// Returns the rate of the newest steps that together fill the window.
     fn average(&self, window: RateWindow) -> u64 {
         let mut bytes = 0;
         let mut time = Duration::ZERO;
@@ -165,7 +166,7 @@ impl PushGauge {
         self.moved_at
     }
 
-    /// Whether datafiles wait and nothing moves, as when the cluster is away.
+    /// Whether datafiles wait and nothing moves, as when the cluster is unreachable.
     pub(super) fn is_stalled(&self) -> bool {
         let patience = match self.sample.blocked {
             true => STALLED_AFTER_ERROR,
@@ -187,8 +188,8 @@ impl PushGauge {
         self.sample.has_sealed_data && self.is_moving()
     }
 
-    /// Whether a transfer with so many bytes left should share the link with the next one. Two datafiles that share a
-    /// slow link both finish late, but on a fast link one alone would leave it idle.
+    /// Whether a transfer with so many bytes left should share the link with the next transfer. Two datafiles that
+    /// share a slow link both finish late, but on a fast link a single transfer would leave the link idle.
     pub(super) fn may_overlap(&self, left_bytes: u64) -> bool {
         let soon = self.rate.unwrap_or(0).saturating_mul(OVERLAP_S);
         left_bytes <= soon.max(BUSY_BYTES_MIN) || self.is_stalled()

@@ -19,21 +19,22 @@ pub const LIMIT_BYTES_MIN: u64 = 4 << 20;
 const SLOWEST_LINK_BYTES_PER_S: u64 = 250_000;
 /// The part of the allowed time that the backlog may fill, in percent. The rest is for a rate that was overestimated.
 const USED_TIME_PERCENT: u64 = 80;
-/// A datafile takes at most this part of the limit. Its bytes are at risk and take local space until all are stored.
+/// A datafile takes at most `1 / DATAFILE_PART` of the limit. Its bytes are at risk and take local space until all are
+/// stored.
 const DATAFILE_PART: u64 = 8;
-/// Writers get at least this part of the rate of the push, also above the limit.
+/// Writers get at least `1 / SLOWEST_PART` of the rate of the push, also above the limit.
 const SLOWEST_PART: u64 = 4;
-/// A write waits for other writes at most as long as for so many of its own size. Otherwise, saving a small file
-/// beside a large copy would take as long as a write of that copy.
+/// A write is delayed at most this many times as long as its own size demands. Otherwise, saving a small file beside a
+/// large copy would take as long as a write of that copy.
 const QUEUE_WRITES_MAX: u32 = 64;
 /// Shorter delays are added up, because a timer cannot keep them.
 const DELAY_MIN: Duration = Duration::from_millis(2);
 /// Longest delay. Only many large writes at once on a very slow link come near it.
 const DELAY_MAX: Duration = AT_RISK_TIME;
-/// Behind a long backlog, journals are sealed at most so often within the allowed time.
+/// Behind a long backlog, journals are sealed at most this many times within the allowed time.
 const SEALS_MAX: u32 = 20;
 
-/// See the module. Times are counted from any fixed moment.
+/// Computes the limit of the backlog and the delay of each write. Times are counted from an arbitrary fixed moment.
 #[derive(Debug, Default)]
 pub(super) struct WriteThrottle {
     pub(super) gauge: PushGauge,
@@ -44,12 +45,12 @@ pub(super) struct WriteThrottle {
     observed: bool,
     /// Bytes written since the last sample.
     written_bytes: u64,
-    /// When all writes so far have waited their time.
+    /// The time at which the delays of all writes so far are over.
     paid_until: Duration,
 }
 
 impl WriteThrottle {
-    /// Takes in a sample. Returns whether the delays given so far end now, because their reason is gone.
+    /// Records a sample. Returns whether the delays given so far end now, because their reason is gone.
     pub(super) fn observe(&mut self, now: Duration, sample: PushSample) -> bool {
         let was_measured = self.gauge.rate().is_some();
         self.gauge.observe(now, sample);
@@ -73,7 +74,7 @@ impl WriteThrottle {
         // Delays at the assumed rate end with the first stored piece, so a fast link hardly holds up a writer.
         let rate = self.gauge.rate().unwrap_or_else(|| self.safe_rate());
         let own = time_for(weighted, rate);
-        // One queue for all writers: together they get the rate, however many they are.
+        // All writers share one queue, so together they get the rate, however many they are.
         self.paid_until = (self.paid_until.max(now) + own).min(now + DELAY_MAX);
         match self.paid_until - now {
             queued if queued < DELAY_MIN => Duration::ZERO,
@@ -81,15 +82,16 @@ impl WriteThrottle {
         }
     }
 
-    /// The distances of the backlog from the start of the slowdown and from the limit; `None` at full speed.
+    /// Returns how far the backlog is above the start of the slowdown and below the limit, or `None` if writers run at
+    /// full speed.
     fn position(&self) -> Option<(u64, u64)> {
         if !self.observed || self.gauge.is_stalled() {
             return None;
         }
         let sample = &self.gauge.sample;
         let limit = self.limit_bytes();
-        // Stored bytes stay in the backlog until their datafile is committed. Counting a constant for them, the most
-        // that two transfers can have, keeps each commit from being felt.
+        // Stored bytes stay in the backlog until their datafile is committed. They count as a constant, the most that
+        // two transfers can hold, so that a commit does not make the writers' speed jump.
         let reserved = 2 * sample.datafile_bytes.min(limit / DATAFILE_PART);
         let used = self.left_bytes() + sample.uncommitted_stored_bytes.max(reserved);
         let start = limit / 2 + reserved / 2;
@@ -122,7 +124,7 @@ impl WriteThrottle {
     /// The rate that the push can be relied on to have.
     fn safe_rate(&self) -> u64 {
         let sample = &self.gauge.sample;
-        // What is written next may not compress.
+        // Assume no compression, because the data that is written next may not compress.
         let plaintext = |wire_rate| scale(wire_rate, sample.data_shards, sample.total_shards);
         let assumed = plaintext(SLOWEST_LINK_BYTES_PER_S);
         let rate = match self.gauge.rate() {
@@ -137,7 +139,7 @@ impl WriteThrottle {
     }
 
     /// Whether a journal of this age must be sealed now. It is committed only after the whole backlog, so behind a long
-    /// one it cannot stay open for the whole push interval.
+    /// backlog the journal cannot stay open for the whole push interval.
     pub(super) fn seal_is_due(&self, age: Duration, push_interval: Duration) -> bool {
         let (allowed, committed_within) = match self.max_at_risk {
             MaxAtRisk::Seconds(seconds) if seconds < AT_RISK_TIME.as_secs() => {

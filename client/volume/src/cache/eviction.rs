@@ -1,6 +1,6 @@
 //! Chooses the local datafiles to evict. Pure: no I/O.
 //!
-//! Invariant: only committed data datafiles are chosen. If the rest reaches the limit, writers must wait.
+//! Invariant: only committed data datafiles are chosen. If the other datafiles reach the limit, writers must wait.
 
 use qsfs_zstor::id::DatafileId;
 
@@ -14,26 +14,26 @@ const LOW_WATER_PERCENT: u64 = 85;
 /// What eviction needs to know of a local datafile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EvictionCandidate {
-    /// Its id.
+    /// Id of the datafile.
     pub id: DatafileId,
-    /// Its bytes on the local disk.
+    /// Size of the datafile on the local disk.
     pub bytes: u64,
-    /// Whether it may be evicted: a committed datafile of the data stream.
+    /// Whether the datafile may be evicted. That is true of committed datafiles of the data stream.
     pub evictable: bool,
-    /// Logical time of its last use.
+    /// Logical time of the last use. The datafile with the lowest value is evicted first.
     pub last_used: u64,
 }
 
-/// What to decide about.
+/// The input of [`Eviction::step`]: all local datafiles, and the goal.
 #[derive(Debug, Clone)]
 pub enum EvictionRequest {
     /// Keep these local datafiles within the limit.
     Files(Vec<EvictionCandidate>),
-    /// Evict all of these that may be evicted.
+    /// Evict every datafile of this list that may be evicted.
     EvictAll(Vec<EvictionCandidate>),
 }
 
-/// What to do about it.
+/// A decision of [`Eviction::step`], which the cache carries out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EvictionAction {
     /// Drop these local copies, in this order.
@@ -47,14 +47,14 @@ pub enum EvictionAction {
     ReleaseWriters,
 }
 
-/// See the module.
+/// The eviction policy: the least recently used datafiles go first, between a high and a low water mark.
 #[derive(Debug, Clone)]
 pub struct Eviction {
     limit_bytes: u64,
 }
 
 impl Eviction {
-    /// A cache of at most `limit_bytes`.
+    /// Creates the policy for a cache of at most `limit_bytes`.
     pub const fn new(limit_bytes: u64) -> Self {
         Self { limit_bytes }
     }
@@ -64,7 +64,7 @@ impl Eviction {
         self.limit_bytes
     }
 
-    /// Returns what to do.
+    /// Returns the datafiles to drop, if any, and then whether writers must wait.
     pub fn step(&self, request: EvictionRequest) -> Vec<EvictionAction> {
         let (files, target) = match request {
             EvictionRequest::EvictAll(files) => (files, Some(0)),

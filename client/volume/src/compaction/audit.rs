@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 pub struct Audit {
     /// The datafiles that are in use.
     pub used: BTreeMap<DatafileId, UsedBytes>,
-    /// The first datafile that `used` says nothing about, if the volume is too fragmented for one scan.
+    /// If the volume is too fragmented for one scan, this is the first datafile that `used` does not cover.
     pub next: Option<DatafileId>,
-    /// Datafiles for which the namespace has counted another number of live bytes than the scan finds.
+    /// Datafiles whose counter of live bytes disagrees with the scan.
     pub miscounted: Vec<DatafileId>,
 }
 
@@ -31,7 +31,8 @@ pub fn audit(namespace: &Namespace) -> Result<Audit, NamespaceError> {
     Ok(all)
 }
 
-/// Accounts for as many datafiles from `first` on as one scan can; for none if it is cancelled. Blocking.
+/// Accounts for as many datafiles from `first` on as one scan can hold. A cancelled scan returns an empty result.
+/// Blocking.
 pub(super) fn audit_from(
     namespace: &Namespace,
     first: DatafileId,

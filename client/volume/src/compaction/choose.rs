@@ -1,10 +1,10 @@
 //! Chooses the datafiles that compaction rewrites. Pure: no I/O.
 //!
-//! Rewriting a datafile costs its live bytes and frees its dead ones. Dead bytes become more by themselves while files
-//! are overwritten, so waiting makes compaction cheaper. While a volume is written to, it may therefore hold more dead
+//! Rewriting a datafile costs its live bytes and frees its dead ones. Dead bytes accumulate while files are
+//! overwritten, so waiting makes compaction cheaper. While a volume is written to, it may therefore hold more dead
 //! bytes than at rest. The datafiles are chosen by benefit and cost, as log-structured filesystems do (Rosenblum and
 //! Ousterhout, 1992): `dead bytes * age / bytes read and written`. An old datafile that is still half alive hardly
-//! changes any more, but a young one is worth waiting for.
+//! changes any more, but a young datafile is worth waiting for.
 
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeSet;
@@ -23,35 +23,35 @@ const AT_REST: DeadLimit = DeadLimit {
     begin_percent: 25,
     end_percent: 20,
 };
-/// As [`AT_REST`], while the volume is written to. With random writes to a whole volume, this costs 0.8 copied bytes
-/// for each written one, and [`AT_REST`] would cost 1.4.
+/// The limit while the volume is written to. With random writes to a whole volume, this costs 0.8 copied bytes for each
+/// written byte, and [`AT_REST`] would cost 1.4.
 const WHILE_WRITING: DeadLimit = DeadLimit {
     begin_percent: 45,
     end_percent: 40,
 };
-/// As [`AT_REST`], when the volume is nearly full.
+/// The limit when the volume is nearly full.
 const SHORT_OF_SPACE: DeadLimit = DeadLimit {
     begin_percent: 0,
     end_percent: 0,
 };
-/// Dead bytes that are never worth a compaction, as a fraction of a datafile.
+/// Dead bytes below `1 / IGNORED_PART` of a datafile's normal size are never worth a compaction.
 pub(super) const IGNORED_PART: u64 = 8;
-/// Datafiles with a larger part of live bytes are not rewritten, in percent.
+/// A datafile is not rewritten if more than this percentage of it is live.
 const LIVE_PERCENT_MAX: u64 = 90;
-/// With at most this part of live bytes, in percent, a rewrite copies less than it frees. Such datafiles do not wait
+/// If at most this percentage of a datafile is live, a rewrite copies less than it frees. Such datafiles do not wait
 /// for [`WHILE_WRITING`].
 const CHEAP_LIVE_PERCENT: u64 = 45;
-/// A datafile is small below this fraction of the normal size.
+/// A datafile counts as small below `1 / SMALL_PART` of the normal size.
 const SMALL_PART: u64 = 8;
-/// Number of small datafiles that are merged. Each takes a record and a piece on every backend.
+/// Small datafiles are merged once there are this many, because each costs a record and a piece on every backend.
 const SMALL_MAX: usize = 64;
 
 /// A committed data datafile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatafileUse {
-    /// Its id.
+    /// Id of the datafile.
     pub id: DatafileId,
-    /// Its size.
+    /// Size of the datafile, dead bytes included.
     pub bytes: u64,
     /// Bytes that files refer to. If files share bytes, this may exceed the size.
     pub live_bytes: u64,
@@ -66,15 +66,15 @@ impl DatafileUse {
         self.bytes - self.live()
     }
 
-    /// Benefit divided by cost. `ids` are those of all datafiles, in order. The age is a rank, because ids have wide
-    /// gaps.
+    /// Returns the benefit of a rewrite divided by its cost. `ids` lists all datafiles in order. The age of a datafile
+    /// is its rank in that list, because ids have wide gaps.
     fn score(&self, ids: &[DatafileId]) -> u128 {
         let age = (ids.len() - ids.partition_point(|id| *id < self.id)) as u128;
         u128::from(self.dead()) * age * 1024 / u128::from(self.bytes + self.live()).max(1)
     }
 }
 
-/// What compaction should care for.
+/// The state of the volume, which decides how much dead data is tolerated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pressure {
     /// Little is being written.
@@ -85,8 +85,8 @@ pub enum Pressure {
     ShortOfSpace,
 }
 
-/// Returns the datafiles to rewrite, the most worthwhile first; none if that is not due. Together they have at most
-/// `copy_bytes_max` live bytes.
+/// Returns the datafiles to rewrite, the most worthwhile first. The list is empty if no compaction is due. Together the
+/// datafiles have at most `copy_bytes_max` live bytes.
 pub fn choose(
     datafiles: &[DatafileUse],
     datafile_bytes: u64,

@@ -15,12 +15,12 @@ struct UsedRange {
     end: u64,
 }
 
-/// What the bytes of a datafile are used for.
+/// How many bytes of a datafile are in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct UsedBytes {
-    /// Bytes that files of today use.
+    /// Bytes that the current files use.
     pub files: u64,
-    /// These, and the bytes that only snapshots use.
+    /// Bytes that the current files or snapshots use.
     pub all: u64,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct UsedRanges {
 }
 
 impl UsedRanges {
-    /// Counts the datafiles from this one on.
+    /// Creates an empty set that ignores the datafiles before `first`.
     pub(super) const fn starting_at(first: DatafileId) -> Self {
         Self {
             ranges: Vec::new(),
@@ -89,7 +89,7 @@ impl UsedRanges {
         });
     }
 
-    /// The datafiles that are in use, and the first one that is left to another scan.
+    /// Returns the used bytes of each datafile, and the first datafile that is left to another scan.
     pub(super) fn finish(mut self) -> (BTreeMap<DatafileId, UsedBytes>, Option<DatafileId>) {
         let mut used = BTreeMap::<DatafileId, UsedBytes>::new();
         self.merge();

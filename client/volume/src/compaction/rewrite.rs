@@ -1,7 +1,7 @@
 //! Copies live data to new datafiles, and lets the files refer to the copies.
 //!
-//! Programs go first. While they use the mount, copying pauses after every part, unless they write faster than it
-//! copies or space is low. Copies never fill the push queue, where they would keep new data at risk.
+//! Programs have priority. While they use the mount, copying pauses after every part, unless programs write faster than
+//! compaction copies, or space is low. Copies never fill the push queue, where they would keep new data at risk.
 
 use super::{Compaction, CompactionError, pause_after};
 use crate::space_check::{SpaceClaim, VolumeSpace};
@@ -24,14 +24,15 @@ const PART_BYTES: u64 = 256 << 10;
 const OWNERS_PER_RECORD: usize = 64;
 /// Longest wait for the push of copies while it moves nothing.
 const PUSH_STALL_MAX: Duration = Duration::from_secs(20);
-/// Time between looks at the push queue.
+/// Time between two polls of the push queue.
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// The state of one rewrite.
 struct Rewrite<'a> {
     cancelled: &'a CancellationToken,
     claim: SpaceClaim<'a>,
-    /// Bytes that programs had written when it began, and those that it has copied since.
+    /// The bytes that programs had written when the rewrite began, plus the bytes copied since. Copying may pause only
+    /// while programs have written no more than this.
     keeps_up_with_bytes: u64,
     /// End of the last pause.
     working_since: Instant,
@@ -45,7 +46,7 @@ impl Rewrite<'_> {
 }
 
 impl Compaction {
-    /// Makes these copies, or as many as it can begin before the deadline.
+    /// Makes these copies, but begins no new target datafile after the deadline.
     pub(super) fn rewrite(
         &self,
         mut copies: Vec<PlannedCopy>,
@@ -73,7 +74,8 @@ impl Compaction {
             }) {
                 match self.copy(&copy, &mut target, &mut rewrite)? {
                     Some(extent) => done.push((copy, extent)),
-                    // If the backends cannot be reached, every other datafile would wait for them, too.
+                    // Give up the other copies too: if the backends cannot be reached, each of them would wait for a
+                    // timeout.
                     None => copies.by_ref().for_each(drop),
                 }
             }
@@ -82,7 +84,7 @@ impl Compaction {
             }
             let bytes = target.bytes();
             target.close()?;
-            // First, because the tail would have to carry the copies if the journal named them before their commit.
+            // Push before relocating: if the journal referred to uncommitted copies, the tail would have to carry them.
             let pushed = self.wait_for_push(cancelled)?;
             self.relocate(&done, &mut rewrite)?;
             self.copied_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -93,8 +95,8 @@ impl Compaction {
         Ok(())
     }
 
-    /// Leaves out the datafiles with an extent that is larger than a new datafile, and would leave programs too little
-    /// of the local disk.
+    /// Skips each datafile with an extent that is larger than a new datafile and whose copy would leave programs too
+    /// little of the local disk.
     fn leave_out_oversized(&self, copies: &mut Vec<PlannedCopy>, datafile_bytes: u64) {
         let room = self.local.disk_room().unwrap_or(u64::MAX);
         let bytes_max = datafile_bytes.max(room / 2);
@@ -136,7 +138,7 @@ impl Compaction {
             && !self.volume_store.space().is_some_and(VolumeSpace::is_low)
     }
 
-    /// Copies data. Returns `None` if it cannot be read.
+    /// Appends one planned copy to `target`, and returns its new place. Returns `None` if the source cannot be read.
     fn copy(
         &self,
         copy: &PlannedCopy,
@@ -216,7 +218,7 @@ impl Compaction {
     }
 }
 
-/// Ends the time in which copies may not be named by the journal yet.
+/// Clears `copying_after` when it is dropped. By then the journal refers to the copies, or never will.
 struct Journaled<'a>(&'a Mutex<Option<DatafileId>>);
 
 impl Drop for Journaled<'_> {

@@ -1,6 +1,6 @@
 //! Read-ahead. It has two sources:
 //!
-//! - The filesystem names the extents that a sequential reader of a file will get to. Their pieces are fetched far
+//! - The filesystem announces the extents that a sequential reader of a file will get to. Their pieces are fetched far
 //!   ahead, from all sites at once.
 //! - Reads that go through a datafile in order, such as `tar` over many small files, get the next few chunks.
 //!
@@ -20,7 +20,8 @@ use tracing::Instrument;
 
 /// Chunks by which reads may be out of order and still count as sequential. The kernel sends several reads at once.
 const DISORDER_CHUNKS: u32 = 4;
-/// Signs of order that the beginning of one large file gives. They must not cause chunks of other files to be fetched.
+/// The beginning of one large file already gives this many signs of order. These signs must not cause chunks of other
+/// files to be fetched.
 const SIGNS_OF_ONE_FILE: u32 = 2;
 
 /// Recognises reads that go through a datafile in order, beyond what the read-ahead of one file covers.
@@ -28,7 +29,8 @@ const SIGNS_OF_ONE_FILE: u32 = 2;
 pub(super) struct Streak {
     /// Index after the furthest chunk that was read.
     next: u32,
-    /// Counts the chunks that were reached without the read-ahead of a file, and the files that had one.
+    /// Evidence that the datafile is read in order. It counts each chunk that was reached without the read-ahead of a
+    /// file, and each file that had read-ahead.
     signs: u32,
     had_reader: bool,
 }

@@ -1,7 +1,7 @@
 //! An LRU cache of byte strings, limited by their total size.
 //!
-//! Exact LRU, because a piece that was read ahead has to stay until it is read. The caches of libraries such as `moka`
-//! and `quick_cache` prefer what was used often, and may drop a new entry at once.
+//! The cache is an exact LRU, because a piece that was read ahead has to stay until it is read. The caches of libraries
+//! such as `moka` and `quick_cache` prefer what was used often, and may drop a new entry at once.
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};

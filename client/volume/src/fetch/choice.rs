@@ -2,35 +2,35 @@
 //! reconstruct it. A pure function.
 //!
 //! Reconstruction takes `k` pieces. If the reader wants the rest of the row too, that costs no extra bytes, and the
-//! backends that finish first are used. Otherwise it is chosen only to avoid a backend that is in trouble or far slower
-//! than the others.
+//! backends that finish first are used. Otherwise reconstruction is chosen only to avoid a backend that is in trouble
+//! or far slower than the others.
 
 use super::speeds::Speed;
 
 /// How many times slower than the alternative a backend must be before it is avoided at the cost of extra bytes.
 const SLOWER_FACTOR: f64 = 2.0;
-/// How much time must be saved besides, so that jitter on a fast network changes nothing.
+/// Reconstruction must also save at least this time, so that jitter on a fast network changes nothing.
 const SLOWER_MARGIN_S: f64 = 0.3;
-/// Factor on the expected time of such a backend. It gets only pieces that are needed much later, because it adds
-/// little to the rate, and the reader would wait long for a piece that is late.
+/// The expected time of a slow backend is multiplied by this factor. Such a backend then gets only pieces that are
+/// needed much later, because it adds little to the rate, and the reader would wait long for a piece that is late.
 const SLOW_CAUTION: f64 = 3.0;
 /// Time that reconstruction must save to be worth its processor time.
 const RECONSTRUCTION_GAIN_MIN_S: f64 = 0.05;
 /// A backend with this capacity needs no relief: decrypting limits the reader as much as the network does.
 const FAST_BYTES_PER_S: f64 = 32e6;
 
-/// What the wanted piece can expect from one piece of its row.
+/// The state of one piece of a row, from the view of the wanted piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Supply {
-    /// It is in memory.
+    /// The piece is in memory.
     Here,
-    /// It is requested, or will be.
+    /// The piece is requested, or is chosen to be requested.
     Coming,
-    /// It is requested, but should not be waited for.
+    /// The piece is requested, but is not worth waiting for.
     Late,
-    /// It can be requested.
+    /// The piece can be requested.
     Available,
-    /// It is missing, damaged or out of reach.
+    /// The piece is missing, damaged or unreachable.
     Failed,
 }
 
@@ -41,12 +41,13 @@ pub(super) struct Offer {
     pub(super) speed: Speed,
     /// Bytes that the backend has to deliver before a new request.
     pub(super) backlog_bytes: f64,
-    /// To be requested only if nothing else is left.
+    /// Whether to request this piece only if no other source is left.
     pub(super) last_resort: bool,
 }
 
 impl Offer {
-    /// Whether this piece is the best source for itself, whatever the rest of its row offers.
+    /// Returns whether the backend is so fast that the piece should be requested directly, whatever the rest of its row
+    /// offers.
     pub(super) fn is_obvious(&self) -> bool {
         let is_fast =
             self.speed.capacity >= FAST_BYTES_PER_S && self.speed.round_trip_s < SLOWER_MARGIN_S;
@@ -57,7 +58,7 @@ impl Offer {
 /// A row as one wanted piece sees it.
 #[derive(Debug)]
 pub(super) struct RowOffers {
-    /// By shard.
+    /// One offer for each shard, in the order of the shards.
     pub(super) offers: Vec<Offer>,
     /// Pieces that reconstruction takes.
     pub(super) data_shards: usize,
@@ -97,7 +98,7 @@ impl RowOffers {
         Some(if reconstruct { others } else { vec![wanted] })
     }
 
-    /// Whether a new request for the piece of a shard would be outpaced.
+    /// Returns whether reconstruction would be much faster than a new request for the piece of this shard.
     fn is_slow(&self, shard: usize) -> bool {
         self.is_outpaced(
             shard,

@@ -10,12 +10,12 @@ use std::sync::Arc;
 struct OpenedHeader {
     header: ObjectHeader,
     opener: ChunkOpener,
-    /// The one secret that opens the object.
+    /// The generation of the volume's key that decrypts this object.
     key: VolumeKey,
     streak: Mutex<Streak>,
 }
 
-/// Cheap to clone: all parts are shared.
+/// The record and the header of a stored datafile. It is cheap to clone, because all parts are shared.
 #[derive(Clone)]
 pub struct Object {
     record: Arc<EncodingRecord>,
@@ -74,12 +74,12 @@ impl Object {
         })
     }
 
-    /// Its encoding record.
+    /// Returns the encoding record from which the object was opened.
     pub fn record(&self) -> &EncodingRecord {
         &self.record
     }
 
-    /// Its stripe.
+    /// Returns the layout of the object's shards and pieces.
     pub const fn stripe(&self) -> &Stripe {
         &self.stripe
     }
@@ -95,12 +95,12 @@ impl Object {
             .expect("objects are handed out with their header")
     }
 
-    /// Its header.
+    /// Returns the decoded header. Panics if the header was not read.
     pub fn header(&self) -> &ObjectHeader {
         &self.opened().header
     }
 
-    /// Whether it is encrypted with the current secret of this key.
+    /// Returns whether the object is encrypted with the current secret of this key.
     pub(crate) fn has_key(&self, key: &VolumeKey) -> bool {
         self.opened().key.expose() == key.expose()
     }
@@ -116,7 +116,7 @@ impl Object {
         )
     }
 
-    /// The last reads of it, to recognise sequential ones.
+    /// Returns the state that recognises sequential reads of the object.
     pub(super) fn streak(&self) -> &Mutex<Streak> {
         &self.opened().streak
     }

@@ -1,4 +1,4 @@
-//! Carries out the [`Schedule`]: observes the backends, fetches and verifies pieces, and reports bad ones.
+//! Carries out the [`Schedule`]: observes the backends, fetches and verifies pieces, and reports bad pieces.
 
 use super::schedule::{PieceRequest, Schedule, Want};
 use super::speeds::Observation;
@@ -19,10 +19,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tracing::Instrument;
 
-/// Time between looks at the speed of the backends while requests are in progress.
+/// Time between two samples of the backends' speed while requests are in progress.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// The schedule, and the signal for the task that takes its steps.
+/// The schedule, and the signal that wakes the task which runs the schedule's steps.
 #[derive(Debug)]
 pub(super) struct Pieces {
     pub(super) schedule: Mutex<Schedule>,
@@ -37,7 +37,7 @@ impl Pieces {
         }
     }
 
-    /// Starts the task that takes the steps; it ends when the fetcher is dropped.
+    /// Starts the task that runs the schedule's steps. The task ends when the fetcher is dropped.
     pub(super) fn start(&self, fetcher: Weak<Fetcher>) {
         let changed = Arc::clone(&self.changed);
         tokio::spawn(async move {

@@ -20,7 +20,7 @@ const PAUSE_FIRST: Duration = Duration::from_millis(200);
 /// Longest pause between attempts, and so the longest delay after the backends can be reached again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Where the delivery for a wanted piece arrives. Dropping it ends the want.
+/// Receives the delivery for a wanted piece. Dropping the receiver cancels the want.
 type Awaited = oneshot::Receiver<Result<Delivery, FetchError>>;
 
 /// The data pieces that contain a range of the object.
@@ -49,8 +49,8 @@ impl Fetcher {
         let deadline = Instant::now() + TRY_AGAIN_FOR;
         let mut pause = Duration::ZERO;
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
-        // Shards are searched for only if metad was restored from a backup, because its records may be older than their
-        // last move.
+        // Shards are searched for only if metad was restored from a backup, because only then can a record be older
+        // than the last move of its shards.
         let mut searched = self.cluster.began_anew() == 0;
         loop {
             let error = match outcome {
@@ -71,7 +71,7 @@ impl Fetcher {
             } else {
                 tokio::time::sleep(pause).await;
                 pause = backoff.next_pause();
-                // The backends may be reachable again sooner than metad, so neither waits for the other.
+                // The backends may come back before metad does, so retry the read and ask metad at the same time.
                 moved = tokio::select! {
                     Ok(bytes) = self.try_range(&object, range.clone(), class, &[]) => {
                         return Ok((Arc::clone(&object), bytes));
@@ -102,10 +102,11 @@ impl Fetcher {
         }
     }
 
-    /// Reads a range again whose bytes did not authenticate, and returns what `open` makes of the first bytes that do.
+    /// Reads a range again after its bytes did not authenticate. Returns the result of `open` for the first bytes that
+    /// it accepts.
     ///
-    /// Every piece matched its own hash, so one was written by someone without the key: a piece that contains the
-    /// range, or one from which the range was reconstructed. The range is therefore read in both ways.
+    /// Every piece matched its own hash, so someone without the key has written one of them: a piece that contains the
+    /// range, or a piece from which the range was reconstructed. The range is therefore read in both ways.
     pub(super) async fn read_around_forgery<T, F: Future<Output = Result<T, FetchError>>>(
         &self,
         object: &Arc<Object>,
@@ -125,7 +126,7 @@ impl Fetcher {
         None
     }
 
-    /// Has the pieces of a range fetched in this class, without using the shards in `without`.
+    /// Asks the schedule for the pieces of a range in this class, without using the shards in `without`.
     pub(super) fn await_range(
         &self,
         object: &Arc<Object>,

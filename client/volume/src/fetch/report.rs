@@ -70,7 +70,7 @@ impl Fetcher {
                     self.keep(id, &moved);
                 }
             }
-            // metad cannot be reached for a report either. The next read of the shard tries again.
+            // A report would not reach metad either. The next read of the shard tries again.
             Err(_) => {}
         }
     }

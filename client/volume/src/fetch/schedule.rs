@@ -1,4 +1,4 @@
-//! Decides which pieces are requested next, and which ones stay in memory. No I/O and no clock.
+//! Decides which pieces are requested next, and which pieces stay in memory. No I/O and no clock.
 //!
 //! ```text
 //! want(piece) -> step() -> requests -> complete(request) -> step() ... -> the waiter gets its pieces
@@ -33,17 +33,18 @@ use tokio::sync::oneshot;
 
 /// Round trips that the window of a backend covers. More than one, so that the measured rate can grow.
 const WINDOW_ROUND_TRIPS: f64 = 2.0;
-/// Time that the window of a backend covers besides, for its disk and for our own delays.
+/// Extra time that the window of a backend covers, for the backend's disk and for our own delays.
 const WINDOW_SLACK_S: f64 = 0.02;
-/// Time of the whole link that requests for which no program waits may occupy, besides their round trips.
+/// Requests that no program waits for may occupy the whole link for this time, in addition to their round trips.
 const LINK_WINDOW_S: f64 = 0.5;
-/// Pieces that they may occupy besides, so that several sites send at once on the slowest link too.
+/// These requests may have this many more pieces in flight, so that several sites send at once even on the slowest
+/// link.
 const LINK_WINDOW_PIECES: f64 = 3.0;
 /// Part of the fetched bytes that may be fetched again because a backend is slow.
 const HEDGED_PART: f64 = 0.04;
 /// Most bytes that hedges may use in a burst.
 const HEDGE_BURST_BYTES: f64 = 6.0 * 1024.0 * 1024.0;
-/// A piece counts as at least this large, which limits the number of small ones.
+/// A piece counts as at least this large, which limits the number of small pieces.
 const COUNTED_BYTES_MIN: usize = 64 << 10;
 /// Most wanted bytes for which pieces are requested ahead, for all readers together.
 const AHEAD_BYTES_MAX: u64 = READ_AHEAD_BYTES_MAX + (8 << 20);
@@ -54,7 +55,7 @@ type RowId = (DatafileId, Salt, u32);
 #[derive(Debug)]
 pub(super) struct Delivery {
     pub(super) pieces: Vec<(PieceRef, Bytes)>,
-    /// The wanted piece must be reconstructed because a piece has failed or was late.
+    /// Whether the wanted piece must be reconstructed because a piece has failed or was late.
     pub(super) degraded: bool,
 }
 
@@ -79,7 +80,7 @@ pub(super) struct Want {
     pub(super) need: Need,
     /// The shards that must not be used, or have failed, each with the reason.
     pub(super) failed: Vec<(usize, String)>,
-    /// The span in which its requests run.
+    /// The tracing span in which the requests for this piece run.
     pub(super) span: tracing::Span,
 }
 
@@ -110,7 +111,7 @@ struct InFlight {
     bytes: f64,
     /// Requests are numbered in the order in which they are made.
     number: u64,
-    /// Other pieces are requested in its place.
+    /// Whether other pieces were requested to replace this late piece.
     hedged: bool,
 }
 
@@ -120,26 +121,26 @@ struct Slot {
     request: Option<InFlight>,
     /// The last step in which the piece arrived or was delivered.
     used_in: u64,
-    /// The last step in which it was chosen.
+    /// The last step that chose this piece as a source.
     chosen_in: u64,
-    /// The last step in which it had to stay in memory.
+    /// The last step in which the piece had to stay in memory.
     kept_in: u64,
 }
 
 #[derive(Debug)]
 struct QueuedWant {
     want: Want,
-    /// The class with which it was added. Each step sets the class of `want` for its requests.
+    /// The class with which the want was added. Each step derives the class of the requests from it.
     urgency: Class,
     /// Order within the class: the arrival of a waiter, or the distance from a reader.
     rank: u64,
-    /// Whether it is near enough to be fetched.
+    /// Whether the piece is needed soon enough to be fetched.
     active: bool,
 }
 
 #[derive(Debug, Default)]
 struct Row {
-    /// By shard.
+    /// One slot for each shard, in the order of the shards.
     slots: Vec<Slot>,
     wants: Vec<QueuedWant>,
     degraded: bool,
@@ -188,9 +189,9 @@ pub(super) struct Schedule {
     rows: BTreeMap<RowId, Row>,
     speeds: Speeds,
     steps: u64,
-    /// Numbers waiters and requests.
+    /// The last number that was given to a waiter or a request.
     numbers: u64,
-    /// Bytes of hedges that the fetched bytes have not paid for yet.
+    /// Hedged bytes that are not paid for yet. Each fetched byte pays for [`HEDGED_PART`] of a byte.
     hedge_debt_bytes: f64,
 }
 
@@ -215,7 +216,8 @@ impl Schedule {
                 return false;
             }
             Need::Waiter(_) => {}
-            // A file with small extents has many of them in one piece.
+            // A file with small extents has many extents in one piece, so extend an existing want instead of adding
+            // another.
             Need::Reader { position, end } => {
                 for known in &mut row.wants {
                     if let Need::Reader {
@@ -241,7 +243,7 @@ impl Schedule {
         true
     }
 
-    /// Takes the verified payload of a request, or the reason why there is none.
+    /// Records the end of a request: its verified payload, or its failure.
     pub(super) fn complete(
         &mut self,
         request: &PieceRequest,
@@ -269,7 +271,7 @@ impl Schedule {
                 let reason = failure.describe(shard, request.backend);
                 row.degraded = true;
                 for QueuedWant { want, .. } in &mut row.wants {
-                    // A newer record may know the shard on another backend.
+                    // A newer record may place the shard on another backend, which has not failed.
                     let place = want.object.record().shards.get(shard);
                     if place.is_some_and(|place| place.backend == request.backend) {
                         want.failed.push((shard, reason.clone()));
@@ -385,7 +387,8 @@ impl Schedule {
         requests
     }
 
-    /// Drops pieces beyond the limit: first those of rows that nobody wants, last those that a reader will get to.
+    /// Drops pieces while the memory limit is exceeded. Pieces of rows that nobody wants go first, and pieces that a
+    /// reader will reach go last.
     fn evict(&mut self) {
         let mut bytes = 0;
         let mut evictable = Vec::new();
@@ -416,7 +419,7 @@ impl Schedule {
     }
 }
 
-/// Drops the wants that have ended, and returns the active ones as indices of row and want, the most urgent one first.
+/// Drops the wants that have ended, and returns the active wants as indices of row and want, the most urgent first.
 fn order_wants(rows: &mut [&mut Row], now: Instant) -> Vec<(usize, usize)> {
     let mut order = Vec::new();
     for (row_index, row) in rows.iter_mut().enumerate() {
@@ -481,7 +484,7 @@ struct Plan {
     forecast: Forecast,
     in_flight: Vec<InFlight>,
     loads: BTreeMap<BackendId, Load>,
-    /// Requested bytes by class, without those of silent backends.
+    /// Requested bytes by class, without the requests to silent backends.
     link_load: [f64; Class::ALL.len()],
     /// Bytes of the pieces that must stay in memory, or will have to.
     kept_bytes: usize,
@@ -588,7 +591,8 @@ impl Plan {
         }
     }
 
-    /// Stops waiting for the requests that keep a program waiting although other backends are far faster.
+    /// Marks requests as hedged if they keep a program waiting although other backends are far faster. Other pieces of
+    /// the row are then requested instead.
     fn hedge(&self, row: &mut Row, want_index: usize, debt_bytes: &mut f64) {
         let want = &row.wants[want_index].want;
         if want.class != Class::Read {
@@ -625,8 +629,9 @@ impl Plan {
         }
     }
 
-    /// The class of the requests for a want. A sequential reader that has caught up with its read-ahead only goes first
-    /// within that class: a more urgent connection would start with a small window, and all read-ahead would give way.
+    /// Returns the class of the requests for a want. A sequential reader that has caught up with its read-ahead stays
+    /// in the class of read-ahead and goes first there. A more urgent connection would start with a small window, and
+    /// all read-ahead would give way to it.
     fn class_of(&self, row: &Row, want_index: usize) -> Class {
         let QueuedWant { want, urgency, .. } = &row.wants[want_index];
         let is_reader = |other: &&QueuedWant| matches!(other.want.need, Need::Reader { .. });
@@ -696,7 +701,7 @@ impl Plan {
         })
     }
 
-    /// Keeps in memory what a want will be served from: its own piece, or else the whole row.
+    /// Keeps the pieces in memory that will serve a want: the wanted piece itself, or else the whole row.
     fn keep(&mut self, row: &mut Row, want_index: usize) {
         let want = &row.wants[want_index].want;
         let step = self.step;

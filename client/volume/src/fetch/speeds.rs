@@ -19,15 +19,15 @@ const ASSUMED_BYTES_PER_S_MAX: f64 = 100e6;
 const BYTES_PER_S_MIN: f64 = 1e3;
 /// Bytes after which an answer counts as flowing. Before that, time goes to connecting and to the round trip.
 const FLOWING_AFTER_BYTES: u64 = 32 << 10;
-/// Bytes that make a measurement, however short it was.
+/// After this many bytes a measurement counts, however short it was.
 const MEASURED_AFTER_BYTES: f64 = 256.0 * 1024.0;
-/// Time that makes a measurement, however few bytes arrived.
+/// After this time a measurement counts, however few bytes have arrived.
 const MEASURED_AFTER_S: f64 = 0.4;
 /// Time constant with which earlier samples fade.
 const FADE_S: f64 = 1.5;
 /// Age at which a measurement is dropped, so that a backend that was slow gets another chance.
 const FORGET_AFTER: Duration = Duration::from_secs(30);
-/// Part of the link that other backends must use so that a sample says nothing about the capacity of a backend.
+/// If other backends use at least this part of the link, a sample says nothing about the capacity of a backend.
 const CROWDED_PART: f64 = 0.4;
 /// Round trips without an answer that are normal: a new connection needs them for TCP, TLS and its namespace.
 const QUIET_ROUND_TRIPS: f64 = 4.0;
@@ -39,9 +39,9 @@ const TURN_BYTES: f64 = 64.0 * 1024.0;
 pub(super) struct Observation {
     /// Smallest recent round trip to the backend; `None` before the first connection.
     pub(super) round_trip: Option<Duration>,
-    /// Counts the bytes that have arrived from it, also those of incomplete answers.
+    /// Total bytes that have arrived from the backend, including the bytes of incomplete answers.
     pub(super) received_bytes: u64,
-    /// It has failed recently, or metad considers it down.
+    /// Whether the backend has failed recently, or metad considers it down.
     pub(super) avoided: bool,
 }
 
@@ -73,7 +73,7 @@ impl Meter {
         (is_enough && self.is_recent(now)).then(|| self.average())
     }
 
-    /// The rate, however little it is based on.
+    /// Returns the rate, even if there are too few samples to rely on it.
     fn average(&self) -> f64 {
         (self.bytes / self.seconds.max(1e-6)).max(BYTES_PER_S_MIN)
     }
@@ -99,13 +99,13 @@ struct History {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Speed {
     pub(super) round_trip_s: f64,
-    /// Bytes per second beside our other transfers.
+    /// Bytes per second while our other transfers run too.
     pub(super) pace: f64,
     /// Bytes per second without our other transfers; at least the pace.
     pub(super) capacity: f64,
     /// Bytes that have arrived of answers that are not complete.
     pub(super) partial_bytes: f64,
-    /// Requests wait for it, and nothing has arrived for longer than the link explains.
+    /// Whether requests wait for the backend, and nothing has arrived for longer than the link explains.
     pub(super) silent: bool,
     pub(super) avoided: bool,
 }
@@ -225,7 +225,7 @@ impl Speeds {
             let before = std::mem::replace(&mut history.received_bytes, observation.received_bytes);
             let completed = std::mem::take(&mut history.completed_bytes);
             if history.requests > 0 || completed > 0 {
-                // A store that counts no bytes shows progress only by its answers.
+                // A `PieceStore` that does not count received bytes shows progress only through completed answers.
                 let bytes = (observation.received_bytes.saturating_sub(before))
                     .max(completed.saturating_sub(history.partial_bytes));
                 history.partial_bytes = (history.partial_bytes + bytes).saturating_sub(completed);

@@ -1,10 +1,12 @@
-//! The id under which a mount holds the lease. It tells a restarted mount from one with a copy of the state directory.
+//! The id under which a mount holds the lease. It distinguishes a restarted mount from a mount that runs on a copy of
+//! the state directory.
 //!
-//! metad gives a lease to the id that holds it without waiting. That is safe only if the former holder has ended. A
-//! mount knows this if it has locked the very directory that the holder had locked, under the same running kernel. So
-//! the id consists of the first half of the client id, and of a hash of the boot id and of the directory's device and
-//! inode. A clone of a machine, a copy of a directory and a machine that was rebooted all get another id, and for metad
-//! they are other clients. Host names and machine ids prove nothing, because clones share them.
+//! If the id that holds a lease asks for it again, metad grants it without waiting. That is safe only if the former
+//! holder has ended. A mount knows this if it has locked the very directory that the holder had locked, under the same
+//! running kernel. So the id consists of the first half of the client id, and of a hash of the boot id and of the
+//! directory's device and inode. A clone of a machine, a copy of a directory and a machine that was rebooted all get
+//! another id, and for metad they are other clients. Host names and machine ids prove nothing, because clones share
+//! them.
 
 use super::{HeldLease, acquire};
 use crate::cluster::Cluster;
@@ -17,11 +19,12 @@ use std::time::{Duration, Instant};
 
 /// A random number that the kernel chooses when it starts.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// Bytes that the id shares with the client id.
+/// Length of the prefix that the holder id shares with the client id.
 const SHARED_BYTES: usize = 8;
 /// Time between two requests for a lease that may be about to end.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// Longest wait for the end of a lease, in lifetimes. metad waits a little more than two on the slowest link.
+/// Longest wait for the end of a lease, in lease lifetimes. metad waits a little more than two lifetimes on the slowest
+/// link.
 const LIFETIMES_MAX: u32 = 3;
 
 /// The id for a mount that has locked this state directory.
@@ -32,7 +35,7 @@ pub(crate) fn holder_id(client: ClientId, dir: &StateDir) -> ClientId {
             .update(&boot)
             .update(&directory.dev().to_le_bytes())
             .update(&directory.ino().to_le_bytes()),
-        // Without a proof, every start waits for the lease.
+        // Without these facts the mount cannot prove that it is a restart, so a random id makes it wait for the lease.
         _ => hasher.update(&rand::random::<[u8; 16]>()),
     };
     let mut id = *client.as_bytes();
@@ -40,7 +43,8 @@ pub(crate) fn holder_id(client: ClientId, dir: &StateDir) -> ClientId {
     ClientId::from_bytes(id)
 }
 
-/// Whether both ids belong to one state directory or to copies of it. Older versions hold the lease as the client.
+/// Whether both ids belong to one state directory or to copies of it. Older versions use the client id itself as holder
+/// id.
 fn are_related(one: ClientId, other: ClientId) -> bool {
     one.as_bytes()[..SHARED_BYTES] == other.as_bytes()[..SHARED_BYTES]
 }

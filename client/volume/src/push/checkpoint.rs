@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A checkpoint is a meta datafile with the frames begin(sequence), rows, end(number of row frames). Like any meta
-//! datafile it is committed after all data it names. The head's `recover_from` then moves to it.
+//! datafile it is committed after all data that it refers to. The head's `recover_from` then moves to it.
 
 use crate::store::LocalStore;
 use crate::store::append::{KIND_CHECKPOINT_BEGIN, KIND_CHECKPOINT_END, KIND_CHECKPOINT_ROWS};
@@ -16,12 +16,12 @@ use qsfs_fs::namespace::{Namespace, NamespaceError, RowDump};
 use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::id::DatafileId;
 
-/// A checkpoint is due when the journals since the last one hold so many bytes ...
+/// Least size of the journals since the last checkpoint at which a new checkpoint is due.
 pub const JOURNAL_BYTES_MIN: u64 = 32 << 20;
-/// ... and so many times the bytes of the last checkpoint.
+/// The journals must also be this many times as large as the last checkpoint.
 pub const CHECKPOINT_FACTOR: u64 = 4;
-/// Beyond this size, journals may grow only to that fraction of the checkpoint: a takeover replays them, which is
-/// slower than loading it.
+/// Beyond this size, a checkpoint is due as soon as the journals reach `1 / CHECKPOINT_FACTOR` of the last checkpoint.
+/// A takeover replays the journals, which is slower than loading a checkpoint.
 const LONG_JOURNAL_BYTES: u64 = 256 << 20;
 
 /// Why no checkpoint was taken. The next seal tries again.
@@ -47,8 +47,8 @@ pub const fn due(journal_bytes: u64, last_checkpoint_bytes: u64) -> bool {
         && journal_bytes >= last_checkpoint_bytes.saturating_mul(CHECKPOINT_FACTOR)
 }
 
-/// Opens the checkpoint gate again if no checkpoint was handed over, also after a panic: while it is closed, no journal
-/// is sealed.
+/// Opens the checkpoint gate again if no checkpoint was handed over, also after a panic. No journal is sealed while the
+/// gate is closed.
 struct Abandon<'a>(Option<&'a LocalStore>);
 
 impl Drop for Abandon<'_> {

@@ -1,8 +1,8 @@
-//! Which data datafiles are committed, and which of them no file uses any more.
+//! Tracks which data datafiles are committed, and which committed datafiles no file uses any more.
 //!
 //! A datafile is released only if two calculations agree that nothing refers to it: the live bytes that the namespace
-//! counts with every operation, and a scan of all files ([`crate::compaction`]). What both found dead stays dead,
-//! because new references are only made to bytes that were just written or that a file still uses.
+//! counts with every operation, and a scan of all files ([`crate::compaction`]). A datafile that both call dead stays
+//! dead, because new references are only made to bytes that were just written or that a file still uses.
 
 use parking_lot::Mutex;
 use qsfs_fs::namespace::{Namespace, NamespaceError, RECORD_BYTES_MAX};
@@ -11,7 +11,7 @@ use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Released datafiles in one journal record. An id takes up to 10 bytes.
+/// Most released datafiles in one journal record. An id takes up to 10 bytes.
 const RELEASED_PER_RECORD: usize = RECORD_BYTES_MAX / 16;
 
 /// What the push task tells about commits and releases, and asks before a release.
@@ -32,28 +32,29 @@ pub(crate) trait CommitListener: Send + Sync + 'static {
 /// Size of a committed datafile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DatafileSize {
-    /// Its bytes.
+    /// Size of the plaintext.
     pub plain: u64,
-    /// Bytes of its object, which is compressed and encrypted.
+    /// Size of the stored object, which is compressed and encrypted.
     pub object: u64,
-    /// At least so many of its bytes are dead, as a scan has found. The counters of the namespace miss them if other
-    /// bytes are shared.
+    /// A lower bound of the dead bytes, from the last audit. The counters of the namespace miss dead bytes if other
+    /// bytes of the datafile are shared.
     pub dead: u64,
 }
 
-/// See the module. Shared by the push queue, which commits and releases, the session, which seals, and compaction.
+/// The committed data datafiles of a volume, with their sizes. It is shared by the push task, which commits and
+/// releases, by the session, which seals, and by compaction.
 #[derive(Debug)]
 pub struct CommittedData {
     namespace: Arc<Namespace>,
     datafiles: Mutex<BTreeMap<DatafileId, DatafileSize>>,
-    /// Those that a scan of all files found unused.
+    /// Datafiles that a scan of all files found unused.
     unused: Mutex<BTreeSet<DatafileId>>,
-    /// Released, and not yet noted in the journal.
+    /// Datafiles that were released, but whose release is not in the journal yet.
     released: Mutex<Vec<DatafileId>>,
 }
 
 impl CommittedData {
-    /// The data datafiles among these records.
+    /// Starts with the data datafiles among these records.
     pub fn new<'a>(
         namespace: Arc<Namespace>,
         records: impl IntoIterator<Item = &'a EncodingRecord>,
@@ -66,27 +67,27 @@ impl CommittedData {
         }
     }
 
-    /// Replaces all by the data datafiles among these records.
+    /// Replaces the known datafiles by the data datafiles among these records.
     pub fn replace<'a>(&self, records: impl IntoIterator<Item = &'a EncodingRecord>) {
         *self.datafiles.lock() = data_of(records).collect();
     }
 
-    /// Adds what was committed.
+    /// Adds the data datafiles among these committed records.
     pub(crate) fn add<'a>(&self, records: impl IntoIterator<Item = &'a EncodingRecord>) {
         self.datafiles.lock().extend(data_of(records));
     }
 
-    /// All with their sizes.
+    /// Returns all committed data datafiles with their sizes.
     pub fn all(&self) -> BTreeMap<DatafileId, DatafileSize> {
         self.datafiles.lock().clone()
     }
 
-    /// Their number.
+    /// Returns the number of committed data datafiles.
     pub(crate) fn count(&self) -> usize {
         self.datafiles.lock().len()
     }
 
-    /// All sizes together.
+    /// Returns the sum of the sizes of all committed data datafiles.
     pub fn total(&self) -> DatafileSize {
         let datafiles = self.datafiles.lock();
         let add = |sum: DatafileSize, size: &DatafileSize| DatafileSize {
@@ -104,8 +105,8 @@ impl CommittedData {
         }
     }
 
-    /// Notes what a scan of all files found unused, and returns the bytes of what is new among it. The scan must have
-    /// begun after every write to these datafiles was in the journal.
+    /// Notes the datafiles that a scan of all files found unused, and returns the total size of the newly found
+    /// datafiles. The scan must have begun after every write to these datafiles was in the journal.
     pub fn found_unused(&self, datafiles: impl IntoIterator<Item = DatafileId>) -> u64 {
         let committed = self.datafiles.lock();
         let mut unused = self.unused.lock();
@@ -113,7 +114,7 @@ impl CommittedData {
         new.filter_map(|id| Some(committed.get(&id)?.plain)).sum()
     }
 
-    /// Those without a live byte of which no scan has confirmed it yet, with their sizes.
+    /// Returns the datafiles that the counters call dead but no scan has confirmed, with their sizes.
     pub fn unconfirmed(&self) -> Result<BTreeMap<DatafileId, DatafileSize>, NamespaceError> {
         let mut dead = self.datafiles.lock().clone();
         let unused = self.unused.lock().clone();
@@ -126,13 +127,13 @@ impl CommittedData {
         Ok(dead)
     }
 
-    /// Those that may be released.
+    /// Returns the datafiles that may be released: both the counters and a scan call them dead.
     pub fn dead(&self) -> Vec<DatafileId> {
         let unused: Vec<DatafileId> = self.unused.lock().iter().copied().collect();
         self.still_dead(&unused)
     }
 
-    /// Size of these datafiles, as far as they are committed and have no live byte now.
+    /// Returns the total size of the datafiles in this list that are committed and have no live byte now.
     pub fn dead_bytes(&self, datafiles: &[DatafileId]) -> u64 {
         let dead = self.still_dead(datafiles);
         let committed = self.datafiles.lock();
@@ -141,7 +142,7 @@ impl CommittedData {
             .sum()
     }
 
-    /// What was released and not taken yet, as much as one journal record holds.
+    /// Removes and returns released datafiles, at most as many as one journal record holds.
     pub fn take_released(&self) -> Vec<DatafileId> {
         let mut released = self.released.lock();
         let left = released.len().saturating_sub(RELEASED_PER_RECORD);

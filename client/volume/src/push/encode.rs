@@ -77,7 +77,7 @@ pub(crate) fn encode_paced(
 ) -> Result<(ObjectHeader, Spool), EncodeError> {
     match file.name.stream {
         Stream::Meta => verify_meta(store, file)?,
-        // Also if it seems empty: without its checksums its size is unknown.
+        // Open the datafile even if it seems empty: if its checksums are missing, its size is unknown.
         Stream::Data => PlainReader { store, file }.read(0, &mut [])?,
     }
     let chunks = ObjectHeader::chunks_of(file.bytes, CHUNK_BYTES)?;

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 
-/// Each upload holds its encrypted object, so only those of the oldest datafiles are kept.
+/// Each upload holds its encrypted object, so only the uploads of the oldest datafiles are kept.
 #[derive(Default)]
 pub(super) struct InterruptedUploads(Mutex<BTreeMap<DatafileId, Upload>>);
 

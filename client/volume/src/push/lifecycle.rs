@@ -41,19 +41,19 @@ const RETRY_BACKOFF: Backoff = Backoff::new(
 /// A sealed datafile that is to be committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sealed {
-    /// Its id.
+    /// Id of the datafile.
     pub id: DatafileId,
-    /// Its stream.
+    /// Whether the datafile holds file contents or the journal.
     pub stream: Stream,
-    /// Meta only: whether it is a complete checkpoint, from which recovery can begin.
+    /// Whether this meta datafile is a complete checkpoint, from which recovery can begin.
     pub checkpoint: bool,
-    /// Meta only: data datafiles up to this id must be committed first.
+    /// For a meta datafile: all data datafiles up to this id must be committed before it.
     pub barrier: DatafileId,
-    /// Meta only: committed data datafiles that no file uses any more once this is the head.
+    /// For a meta datafile: the committed data datafiles that no file uses any more once this datafile is the head.
     pub dead: Vec<DatafileId>,
 }
 
-/// What happened.
+/// An input of [`Lifecycle::step`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PushEvent {
     /// A datafile was sealed, or found sealed when the mount began.
@@ -62,7 +62,7 @@ pub enum PushEvent {
     Encoded(DatafileId),
     /// All `k + m` shards are durable.
     Stored(DatafileId),
-    /// The transfer failed. Another one follows.
+    /// The transfer failed. It is retried after a backoff.
     TransferFailed(DatafileId),
     /// The commit was accepted.
     Committed(Vec<DatafileId>),
@@ -77,7 +77,7 @@ pub enum PushEvent {
     Answered {
         /// The batch that was asked about.
         batch: Vec<DatafileId>,
-        /// Those that metad has a record of that this writer stored.
+        /// The datafiles of the batch for which metad has a record that this writer stored.
         present: BTreeSet<DatafileId>,
     },
     /// metad did not answer [`PushAction::Ask`].
@@ -90,26 +90,26 @@ pub enum PushEvent {
     Fenced,
     /// metad was restored from a backup.
     Restored {
-        /// The head that it has now.
+        /// The head that metad has after the restore.
         head: Head,
         /// Datafiles that were committed and have no record any more.
         again: Vec<Sealed>,
     },
 }
 
-/// What to do.
+/// An output of [`Lifecycle::step`], which the push task carries out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PushAction {
     /// Encode, place and store this datafile under a fresh salt.
     Transfer(DatafileId),
     /// Commit these records, and the head with them.
     Commit {
-        /// In order of ids.
+        /// The datafiles to commit, in the order of their ids.
         batch: Vec<DatafileId>,
         /// The new head if a meta datafile is among them.
         head: Option<Head>,
     },
-    /// Ask metad which of these are committed.
+    /// Ask metad which of these datafiles are committed.
     Ask(Vec<DatafileId>),
     /// Mark these datafiles as committed locally.
     Committed(Vec<DatafileId>),
@@ -117,7 +117,7 @@ pub enum PushAction {
     Release {
         /// Data datafiles that no file uses any more.
         dead: Vec<DatafileId>,
-        /// Meta datafiles before this one are not needed for recovery.
+        /// Meta datafiles before this id are not needed for recovery.
         meta_before: DatafileId,
     },
     /// Send [`PushEvent::Tick`] at this time, unless another event comes first.
@@ -139,7 +139,7 @@ struct QueueEntry {
     file: Sealed,
     phase: Phase,
     backoff: Backoff,
-    /// Whether its transfer lets that of a younger datafile begin.
+    /// Whether the transfer is so far along that the transfer of a younger datafile may begin.
     nearly_stored: bool,
 }
 
@@ -154,7 +154,7 @@ pub struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// An empty queue; `head` is the committed one.
+    /// Creates an empty queue. `head` is the head that metad has committed.
     pub const fn new(head: Head, transfers_max: usize) -> Self {
         Self {
             entries: BTreeMap::new(),
@@ -165,15 +165,16 @@ impl Lifecycle {
         }
     }
 
-    /// Makes each transfer wait until those of older datafiles are [`Self::nearly_stored`]. On a slow link the oldest
-    /// datafile then has the link to itself, and commits come at even intervals.
+    /// Makes each transfer wait until the transfers of older datafiles are [`Self::nearly_stored`]. On a slow link the
+    /// oldest datafile then has the link to itself, and commits come at even intervals.
     #[must_use]
     pub(crate) const fn oldest_first(mut self) -> Self {
         self.oldest_first = true;
         self
     }
 
-    /// Lets the next transfer begin beside that of this datafile. If true, a [`PushEvent::Tick`] must follow.
+    /// Lets the next transfer begin while this datafile is still being stored. If the result is true, the caller must
+    /// send a [`PushEvent::Tick`].
     pub(crate) fn nearly_stored(&mut self, id: DatafileId) -> bool {
         let entry = self.entries.get_mut(&id);
         entry.is_some_and(|entry| !std::mem::replace(&mut entry.nearly_stored, true))
@@ -379,7 +380,8 @@ impl Lifecycle {
         }
     }
 
-    /// Commits all stored data datafiles first, else the oldest meta datafile if all data it names is committed.
+    /// Chooses the next commit. Stored data datafiles go first. The oldest meta datafile follows when all data that it
+    /// refers to is committed.
     fn next_commit(&mut self, now_ms: u64) -> Option<PushAction> {
         let ready = |entry: &QueueEntry| match entry.phase {
             Phase::Stored { not_before_ms } => not_before_ms <= now_ms,

@@ -10,20 +10,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Time between two samples while datafiles wait ...
+/// Time between two samples while datafiles wait to be pushed.
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
-/// ... while none does ...
+/// Time between two samples while no datafile waits.
 const IDLE_SAMPLE_EVERY: Duration = Duration::from_secs(1);
-/// ... and while writers may be waiting for the first measurement of the rate.
+/// Time between two samples until the rate is first measured, because writers may be waiting for that measurement.
 const FIRST_SAMPLE_EVERY: Duration = Duration::from_millis(10);
-/// A datafile counts as progress until it was stored so many times. It may have to be stored again after a refused
-/// commit, but attempts that fail for ever must not look like progress.
+/// The bytes of a datafile count as progress at most this many times. A datafile may have to be stored again after a
+/// refused commit, but attempts that fail for ever must not look like progress.
 const STORED_TIMES_MAX: u64 = 2;
 
 /// The progress of one datafile, over all attempts.
 struct DatafileProgress {
     bytes: u64,
-    /// The transfer adds to it.
+    /// Plaintext bytes that the transfers of this datafile have stored.
     stored: Arc<AtomicU64>,
     /// The part of `stored` that is in the total of the mount.
     counted: u64,
@@ -35,7 +35,7 @@ impl DatafileProgress {
     }
 }
 
-/// See the module.
+/// Sums up the progress of all transfers, and gives the backlog a sample of it at intervals.
 pub(super) struct PushMeter {
     context: Arc<TransferContext>,
     /// Datafiles whose transfer has begun and that are not committed.
@@ -50,7 +50,7 @@ impl PushMeter {
         }
     }
 
-    /// The context for a transfer of this datafile, which has a counter of its own.
+    /// Returns a context for transferring this datafile. Its `stored_bytes` counts only this datafile.
     pub(super) fn context_for(&mut self, id: DatafileId) -> TransferContext {
         let file = self.context.store.catalog().get(id);
         let progress = self.datafiles.entry(id).or_insert(DatafileProgress {
@@ -63,14 +63,14 @@ impl PushMeter {
         context
     }
 
-    /// All shards of this datafile are stored.
+    /// Notes that all shards of this datafile are stored.
     pub(super) fn stored(&self, id: DatafileId) {
         if let Some(progress) = self.datafiles.get(&id) {
             progress.stored.fetch_max(progress.bytes, Ordering::Relaxed);
         }
     }
 
-    /// This datafile is committed.
+    /// Stops tracking a datafile that was committed.
     pub(super) fn forget(&mut self, id: DatafileId) {
         self.datafiles.remove(&id);
     }
@@ -91,7 +91,7 @@ impl PushMeter {
         oldest
     }
 
-    /// Datafiles whose transfer should share the link with the next one.
+    /// Returns the datafiles whose transfer is so close to its end that the next transfer should begin.
     pub(super) fn nearly_stored(&self) -> Vec<DatafileId> {
         let backlog = self.context.store.backlog();
         self.datafiles
@@ -124,7 +124,7 @@ impl PushMeter {
                 sample.has_sealed_data |= stream == Stream::Data;
             }
         }
-        // Last, because writes until `observe` are missed until the next sample.
+        // Read this last, because writes between here and `observe` are missed until the next sample.
         sample.unpushed_bytes = store.unpushed_bytes();
         store.backlog().observe(sample);
         store.seal_if_late();

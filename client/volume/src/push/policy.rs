@@ -1,4 +1,4 @@
-//! Whether committed datafiles meet the volume's policy, and whether new ones could.
+//! Checks whether committed datafiles meet the volume's policy, and whether new datafiles could meet it.
 
 use super::transfer::TransferContext;
 use qsfs_proto::api::MetadError;
@@ -11,8 +11,8 @@ use std::time::Duration;
 /// Records requested from metad at once.
 const POLICY_PAGE: usize = 512;
 
-/// Of these datafiles, those whose committed placement does not meet the policy. Shards on backends that are down count
-/// as stored: they return with the backend or are rebuilt.
+/// Returns the suspects whose committed placement does not meet the policy. Shards on backends that are down count as
+/// stored: they return with the backend or are rebuilt.
 pub async fn below_policy(
     context: &TransferContext,
     suspects: &BTreeSet<DatafileId>,

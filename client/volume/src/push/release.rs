@@ -28,10 +28,11 @@ pub(super) async fn release(
     match &released {
         Ok(()) => {
             listener.released(&dead);
-            // So that this space is known to return. A failure does no harm: the event loop refreshes it as well.
+            // Refresh, so that writers learn that this space will return. A failure does no harm, because the event
+            // loop refreshes too.
             let _ = context.backends.refresh(Duration::ZERO).await;
         }
-        // They only take space until then: the next seal lists them again.
+        // The datafiles only waste space until the next seal lists them again.
         Err(error) => {
             tracing::warn!(datafiles = ?dead, %error, "dead datafiles cannot be released now; this is retried after the next seal")
         }
@@ -39,8 +40,9 @@ pub(super) async fn release(
     released.is_ok()
 }
 
-/// Releases those that metad lists, not those that are local: after it was restored from a backup it may list others.
-/// To list them, metad passes over the records of all data datafiles from the start of the range.
+/// Releases the meta datafiles that metad lists in the range. After a restore from a backup, that list may differ from
+/// the local datafiles. Listing is not free: metad skips over the records of all data datafiles from the start of the
+/// range.
 async fn release_metas(
     context: &TransferContext,
     metas: Range<DatafileId>,

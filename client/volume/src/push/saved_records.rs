@@ -1,9 +1,9 @@
 //! The records of committed data datafiles, saved in the state directory.
 //!
 //! After metad was restored from a backup it may lack the records of newer commits. Datafiles with a local copy are
-//! then pushed again. Of evicted ones only the shards are left, and metad gets the records saved here, which say where
-//! they are. A record is saved before its datafile can be evicted. Every mount writes the file anew from the records of
-//! metad, and adds those of re-encoded datafiles.
+//! then pushed again. An evicted datafile exists only as shards, so metad gets the record that is saved here, which
+//! says where the shards are. A record is saved before its datafile can be evicted. Every mount writes the file anew
+//! from the records of metad, and adds the records of re-encoded datafiles.
 
 use crate::store::layout::StateDir;
 use parking_lot::Mutex;
@@ -35,14 +35,16 @@ fn path(dir: &StateDir) -> PathBuf {
     dir.root().join(FILE)
 }
 
-/// Keeps the saved records of a state directory in `target` too, for an export of what is set aside there. Blocking.
+/// Links or copies the saved records into `target`, so that the datafiles that are set aside there can be exported
+/// later. Blocking.
 pub(crate) fn keep_in(dir: &StateDir, target: &Path) {
     let from = path(dir);
     let to = target.join(FILE);
     if !from.exists() || to.exists() {
         return;
     }
-    // A link needs no space. It keeps its contents, because the next writer replaces the file.
+    // A hard link needs no space. The linked file never changes, because the next writer replaces the original by a new
+    // file.
     let kept = std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(drop));
     if let Err(error) = kept {
         tracing::warn!(path = %to.display(), %error, "cannot keep the saved records; an export may lack evicted files");
@@ -63,7 +65,7 @@ pub(crate) struct RecordsDraft(RecordsFile);
 impl RecordsDraft {
     pub(crate) fn create(media: &Arc<dyn Media>, dir: &StateDir) -> Result<Self, DatafileError> {
         let path = path(dir).with_extension("new");
-        // If one that was left behind cannot be removed, creating fails.
+        // A draft may be left from an earlier mount. If it cannot be removed, creating the new draft reports the error.
         let _ = media.remove(&path);
         Ok(Self(RecordsFile {
             file: Datafile::create(media, &path, HEADER)?,
@@ -80,12 +82,13 @@ impl RecordsDraft {
     }
 }
 
-/// See the module. Saves nothing until [`Self::replace`] was called, which a follower does not do.
+/// The file of saved records. Nothing is saved until [`Self::replace`] was called, which a follower never does.
 #[derive(Debug, Default)]
 pub struct SavedRecords(Mutex<Option<RecordsFile>>);
 
 impl SavedRecords {
-    /// Whether a state directory has saved records. If not, no writer used it, or only one of an older version.
+    /// Whether a state directory has saved records. If not, no writer has used the directory, or only a writer of an
+    /// older version.
     pub fn exist(media: &Arc<dyn Media>, dir: &StateDir) -> bool {
         media.exists(&path(dir))
     }
@@ -128,7 +131,7 @@ impl SavedRecords {
         self.install(media, dir, RecordsDraft::create(media, dir)?.with(records)?)
     }
 
-    /// As [`Self::replace`], with records that were written before.
+    /// Like [`Self::replace`], for records that were already written to a draft.
     pub(crate) fn install(
         &self,
         media: &Arc<dyn Media>,
@@ -151,7 +154,7 @@ impl SavedRecords {
         }
     }
 
-    /// The oldest datafiles whose saved record has another geometry, at most `max`. Blocking.
+    /// Returns at most `max` of the oldest datafiles whose saved record does not have this geometry. Blocking.
     pub(crate) fn with_other_geometry(&self, geometry: Geometry, max: usize) -> Vec<DatafileId> {
         let saved = self.0.lock();
         let groups = saved.iter().flat_map(|saved| &saved.by_geometry);
@@ -160,7 +163,7 @@ impl SavedRecords {
         oldest.into_iter().take(max).copied().collect()
     }
 
-    /// Takes the records that metad has of the datafiles `asked`, and saves those that have a new geometry. Returns how
+    /// `records` is metad's answer for the datafiles `asked`. Saves each record that has a new geometry. Returns how
     /// many of the datafiles were re-encoded or released. Blocking.
     pub(crate) fn update(
         &self,

@@ -17,13 +17,13 @@ pub const MEMORY_BYTES_MAX: u64 = 66 << 20;
 
 static SERIAL: AtomicU64 = AtomicU64::new(0);
 
-/// See the module.
+/// Temporary storage for one encrypted object, which is written and read at offsets.
 #[derive(Debug)]
 pub enum Spool {
     /// An object of up to [`MEMORY_BYTES_MAX`], in parts by offset. The allocator reuses such parts, while one large
     /// buffer would cost a page fault for every 4 KiB.
     Memory(RwLock<BTreeMap<u64, Vec<u8>>>),
-    /// A larger one.
+    /// A larger object, in a file that is already unlinked.
     File(Box<dyn MediaFile>),
 }
 

@@ -12,16 +12,16 @@ use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// What metad has of the volume now.
+/// The head and the datafiles that metad has of the volume now.
 #[derive(Debug, Clone)]
 pub struct KnownRecords {
-    /// The head.
+    /// The head that metad has after the restore.
     pub head: Head,
     /// Datafiles that have a record.
     pub datafiles: Arc<BTreeSet<DatafileId>>,
 }
 
-/// The datafiles that are pushed again, or why they cannot be marked so on the local disk.
+/// The datafiles that are pushed again, or the error that kept them from being marked as unpushed on the local disk.
 pub type TakenBack = Result<Vec<DatafileId>, MountError>;
 
 impl Pusher {
@@ -70,7 +70,8 @@ fn unmark(store: &LocalStore, known: &BTreeSet<DatafileId>) -> Result<Vec<Sealed
             id,
             path: store.path_of(&file),
         };
-        // The store does not know this of datafiles that were pushed before this mount.
+        // The flag `checkpoint` is not set on datafiles that were pushed before this mount, so read the file to find
+        // out.
         let checkpoint = stream == Stream::Meta
             && (file.checkpoint || checkpoint_in(store.media(), &meta)?.is_some());
         again.push(Sealed {

@@ -66,26 +66,26 @@ pub struct StoredStripe {
     pub record: EncodingRecord,
     /// Whether the placement meets the policy.
     pub full_policy: bool,
-    /// What the placement lacks if it does not.
+    /// Why the placement does not meet the policy; empty if it does.
     pub missing: String,
 }
 
 /// What all transfers of a mount share.
 #[derive(Clone)]
 pub struct TransferContext {
-    /// The local store.
+    /// The store that holds the sealed datafiles.
     pub store: Arc<LocalStore>,
-    /// metad.
+    /// The connection to metad, which places and commits stripes.
     pub cluster: Arc<dyn Cluster>,
-    /// Backends.
+    /// The backends that get the shards.
     pub backends: Arc<Backends>,
-    /// Volume.
+    /// The volume whose datafiles are pushed.
     pub volume: VolumeId,
-    /// Its present policy.
+    /// The volume's policy, which may change during the mount.
     pub policy: Arc<Mutex<Policy>>,
-    /// Its present key.
+    /// The volume's key, which may be rotated during the mount.
     pub key: Arc<Mutex<VolumeKey>>,
-    /// Epoch held.
+    /// The epoch of this writer's lease.
     pub epoch: HeldEpoch,
     /// Saved records of committed datafiles.
     pub saved_records: Arc<SavedRecords>,
@@ -99,7 +99,8 @@ impl TransferContext {
         *self.policy.lock()
     }
 
-    /// Whether the push of this datafile may take its time now.
+    /// Returns whether the push of this datafile should pause for programs. That is so for copies of compaction while
+    /// the mount is in use, unless other datafiles wait or space is low.
     pub(super) fn may_pause(&self, file: &LocalFile) -> bool {
         let space = || volume_space(&self.backends, &self.store, self.policy().geometry);
         file.copies
@@ -118,7 +119,8 @@ pub async fn transfer(
     transfer_or_continue(context, file, &InterruptedUploads::default(), encoded).await
 }
 
-/// Like [`transfer`], but continues an interrupted upload of the datafile, and leaves one behind if it fails.
+/// Like [`transfer`], but continues an interrupted upload of the datafile, and keeps the upload in `interrupted` if it
+/// fails.
 pub(super) async fn transfer_or_continue(
     context: &TransferContext,
     file: &Arc<LocalFile>,
@@ -140,7 +142,8 @@ pub(super) async fn transfer_or_continue(
     loop {
         let stored = upload.run(context, file).await;
         if !upload.has_stored_pieces() {
-            // There is nothing to delete. During an outage, every try would leave tombstones.
+            // Clear the note, because no shard needs deleting. Otherwise every attempt during an outage would leave
+            // tombstones.
             unfinished::note(&context.store, id, &[]).await;
         }
         if stored.is_ok() {
@@ -153,19 +156,19 @@ pub(super) async fn transfer_or_continue(
             }
             return stored;
         }
-        // Its spool makes room for the next one.
+        // Free the spool of this upload before the next upload needs one.
         drop(upload);
         upload = begin(context, file, geometry).await?;
     }
 }
 
-/// The geometry of the policy, or a narrower one if too few backends are up without the `silent` ones. metad re-encodes
-/// such a datafile when the backends are back.
+/// Returns the geometry of the policy, or a narrower geometry if too few backends are up and not `silent`. metad
+/// re-encodes such a datafile when the backends are back.
 async fn fitting_geometry(context: &TransferContext, silent: &BTreeSet<BackendId>) -> Geometry {
     let wanted = context.policy().geometry;
     let backends = &context.backends;
     let fitting = || match backends.candidates(silent).len() {
-        // One backend takes a whole stripe only if metad too has lost all others.
+        // A single backend gets a whole stripe only if metad, too, counts all other backends as down or lost.
         1 if backends.only_one_left().is_none() => wanted,
         up => narrowed_geometry(wanted, up),
     };
@@ -176,7 +179,7 @@ async fn fitting_geometry(context: &TransferContext, silent: &BTreeSet<BackendId
     fitting()
 }
 
-/// Encodes a datafile, after giving up what an earlier upload of it has stored.
+/// Abandons the shards of an earlier upload of the datafile, and encodes the datafile for a new upload.
 async fn begin(
     context: &TransferContext,
     file: &Arc<LocalFile>,

@@ -7,8 +7,8 @@
 //!                        the next try asks metad to delete the noted shards
 //! ```
 //!
-//! metad never deletes a stripe that it has committed, so a wrong note does no harm. Neither does a missing one: agents
-//! delete shards without a record after a day. That is why notes are not synced.
+//! metad never deletes a stripe that it has committed, so a wrong note does no harm. Neither does a missing note:
+//! agents delete shards without a record after a day. That is why notes are not synced.
 
 use super::COMMIT_DEADLINE;
 use super::transfer::TransferContext;
@@ -72,7 +72,7 @@ pub(super) fn forget(store: &LocalStore, datafiles: &[DatafileId]) {
     }
 }
 
-/// Removes the notes about datafiles that are not pushed again. Blocking.
+/// Removes the notes about datafiles that are committed or no longer local. Blocking.
 pub(crate) fn forget_others(store: &LocalStore) {
     let notes = std::fs::read_dir(store.dir().pushing());
     for note in notes.into_iter().flatten().flatten() {

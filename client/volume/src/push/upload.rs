@@ -1,8 +1,8 @@
 //! Stores the pieces of one encoded datafile on the backends, and remembers which of them have arrived.
 //!
 //! Rows of pieces are encoded in parallel and sent to all backends at once, with a limit on the bytes in memory. A
-//! backend that was only away gets the pieces that it lacks. If it fails again, another backend is chosen for its
-//! shard; the other shards are kept.
+//! backend that was briefly unreachable gets the pieces that it lacks. If it fails again, another backend is chosen for
+//! its shard; the other shards are kept.
 //!
 //! Copies that compaction has made are not at risk. While programs use the mount, they are pushed piece by piece with
 //! pauses and as background traffic, unless something waits for them.
@@ -32,14 +32,15 @@ use tracing::{Instrument, Span};
 
 /// Attempts to store a piece on one backend.
 const PIECE_TRIES: usize = 2;
-/// A paced step that takes longer waits for a distant or dead backend, and the next one begins.
+/// If a paced step takes longer than this, it is waiting for a distant or dead backend, and the next step may begin.
 const TURN_MAX: Duration = Duration::from_millis(20);
-/// Agents delete pieces without a record after two days at the earliest. An older upload may have lost some.
+/// Agents delete pieces without a record after two days at the earliest. An older upload may have lost some pieces.
 const AGE_MAX: Duration = Duration::from_secs(36 * 3600);
-/// An upload that has tried so many placements begins anew, which deletes what they have left on the backends.
+/// An upload that has tried so many placements begins anew, which deletes the pieces that these placements have left on
+/// the backends.
 const TRIED_MAX: usize = 4 * PLACEMENTS_MAX;
 
-/// What an upload was made for. It is not continued after one of these has changed.
+/// The settings under which an upload began. The upload is not continued after any of them has changed.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct Conditions {
     pub(super) policy: Policy,
@@ -60,7 +61,7 @@ impl Conditions {
 /// An encoded datafile on its way to the backends.
 pub(super) struct Upload {
     conditions: Conditions,
-    /// By the wall clock, which also advances while the machine sleeps.
+    /// The wall clock is used because it also advances while the machine sleeps.
     begun: SystemTime,
     stripe: Stripe,
     encoder: Arc<StripeEncoder>,
@@ -110,7 +111,7 @@ impl Upload {
         !self.progress.lock().stored.is_empty()
     }
 
-    /// False if the stored pieces should rather give their space back.
+    /// Returns false if the upload should begin anew, so that the pieces stored so far give their space back.
     pub(super) fn is_worth_continuing(&self) -> bool {
         let progress = self.progress.lock();
         !progress.refused && progress.tried.len() < TRIED_MAX
@@ -151,8 +152,8 @@ impl Upload {
         rows.filter(|row| self.has(shard, *row, backend)).count()
     }
 
-    /// Takes the tried placement whose usable backends have the most pieces, and returns its backend for each shard
-    /// that was begun there.
+    /// Finds the tried placement whose usable backends hold the most pieces. Returns, for each shard, its backend in
+    /// that placement if the backend already holds a piece of the shard.
     fn begun_shards(&self, is_usable: impl Fn(BackendId) -> bool) -> Vec<Option<BackendId>> {
         let tried = self.progress.lock().tried.clone();
         let rows_of = |record: &EncodingRecord| -> Vec<(usize, BackendId)> {
@@ -168,7 +169,7 @@ impl Upload {
                 .map(|(shard, backend)| (rows(shard, backend), backend))
                 .collect()
         };
-        // Of equal placements the first wins, because later ones were made around a failure.
+        // Among equal placements the earliest wins, because the later placements were chosen to avoid a failure.
         let placements = tried.iter().rev().map(rows_of);
         match placements.max_by_key(|shards| shards.iter().map(|(rows, _)| rows).sum::<usize>()) {
             Some(best) => best
@@ -180,12 +181,12 @@ impl Upload {
     }
 }
 
-/// One try of an upload.
+/// One attempt to store the missing pieces of an upload.
 struct Attempt<'a> {
     upload: &'a Upload,
     context: &'a TransferContext,
     file: &'a LocalFile,
-    /// Held by the step that runs while the push takes its time.
+    /// Makes paced steps run one at a time.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -210,7 +211,7 @@ impl Attempt<'_> {
             let was_away = |(shard, error): (&usize, &ClientError)| {
                 is_silence(error) && self.upload.rows_on(*shard, placement.backends[*shard]) > 0
             };
-            // The other shards may have taken minutes, in which the backend has come back.
+            // Storing the other shards may have taken minutes, so the silent backend may be back.
             if failed.iter().any(was_away) {
                 failed = self.store_missing(&placement.backends).await?;
             }
@@ -265,7 +266,7 @@ impl Attempt<'_> {
         let hashes = hashes.expect("every row was encoded at least once");
         let record = self.upload.stripe.record(&hashes, &placement.backends)?;
         let full_policy = placement.full_policy;
-        // With the last error, which names the address that could not be reached.
+        // Add the last error, because it names the address that could not be reached.
         let missing = match last_error {
             _ if full_policy => String::new(),
             "" => placement.missing.clone(),
@@ -278,7 +279,8 @@ impl Attempt<'_> {
         })
     }
 
-    /// The placement that metad chose, unless one of its backends failed for this client: then the client chooses.
+    /// Asks metad for a placement. The client chooses one itself if it continues an upload, uses a narrower geometry,
+    /// or has seen one of metad's backends fail.
     async fn place(
         &self,
         kept: &[Option<BackendId>],
@@ -341,7 +343,7 @@ impl Attempt<'_> {
             choose(policy, geometry, shard_bytes, &candidates, kept)
         };
         choose_without(&without)
-            // Rather than nothing, backends that failed earlier, but not those that failed in this transfer.
+            // As a last resort, use backends that failed earlier, but never a backend that failed in this attempt.
             .or_else(|_| choose_without(unfit))
             .map_err(|unplaceable| TransferError::Placement(unplaceable.missing))
     }
@@ -363,7 +365,7 @@ impl Attempt<'_> {
         Ok(failed.into_inner())
     }
 
-    /// Runs a step, alone and with a pause after it if the push may take its time.
+    /// Runs one step. If the push is not urgent, steps run one at a time, with a pause after each.
     async fn paced<T>(&self, step: impl Future<Output = T>) -> T {
         let turn = self.turn.lock().await;
         if !self.context.may_pause(self.file) {

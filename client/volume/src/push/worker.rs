@@ -17,18 +17,19 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, watch};
 use tracing::{Instrument, Span};
 
-/// Results that wait for the task at once: each transfer reports twice, and one commit or question is under way.
+/// Capacity of the channel for results: each transfer reports twice, and one commit or question is under way.
 const RESULTS_MAX: usize = 2 * TRANSFERS_MAX + 1;
-/// Earlier stripes of a datafile that are remembered. The commit of an older one has long passed its deadline.
+/// Most earlier stripes of a datafile that are remembered. The commit of an older stripe has long passed its deadline.
 const FORMER_SALTS_MAX: usize = 16;
 
-/// What a task that the worker started reports.
+/// The result of a task that the worker started.
 enum Done {
     Encoded(DatafileId),
     Transferred(DatafileId, Result<StoredDatafile, PushFailure>),
     /// The number is that of [`PushWorker::restores`] when the commit was sent.
     Committed(u64, Vec<DatafileId>, Result<(), MetadError>),
-    /// The same number, and the records that metad has of these datafiles.
+    /// metad has answered which of these datafiles it has records of. The number has the same meaning as in
+    /// `Committed`.
     Answered(
         u64,
         Vec<DatafileId>,
@@ -48,23 +49,23 @@ enum PushFailure {
 /// A stored stripe that is to be committed.
 struct StoredDatafile {
     stripe: StoredStripe,
-    /// The span `push` of its datafile: it ends with the commit.
+    /// The tracing span `push` of the datafile, which ends with the commit.
     span: Span,
 }
 
 /// How a record that metad has relates to a datafile that this writer wants to commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RecordOrigin {
-    /// It describes the same bytes.
+    /// The record describes the bytes that this writer stored.
     Ours,
     /// A copy of this process has committed other bytes: the machine was put back to an image with its memory, or
     /// cloned.
     Twin,
-    /// It is of another epoch.
+    /// The record is of another epoch.
     Other,
 }
 
-/// See the module.
+/// The state of the push task. It owns the queue, starts transfers, commits and releases, and publishes the status.
 pub(super) struct PushWorker {
     pub(super) context: Arc<TransferContext>,
     listener: Arc<dyn CommitListener>,
@@ -81,7 +82,8 @@ pub(super) struct PushWorker {
     results: mpsc::Receiver<Done>,
     started: Instant,
     wake_at: Option<Instant>,
-    /// How often metad was found restored from a backup. Answers from before that do not count.
+    /// How often metad was found restored from a backup. Answers to requests from before the last restore are not
+    /// trusted.
     pub(super) restores: u64,
     /// metad lists no meta datafile below this id.
     pub(super) metas_from: Arc<AtomicU64>,
@@ -115,7 +117,7 @@ impl PushWorker {
         }
     }
 
-    /// Waits for what must be known before the push begins. Programs already write, so the backlog needs samples.
+    /// Awaits `future` before the push begins. Programs already write, so the backlog gets its samples in the meantime.
     pub(super) async fn measure_during<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = std::pin::pin!(future);
         loop {
@@ -172,8 +174,8 @@ impl PushWorker {
         self.meter.sample(!self.errors.is_empty())
     }
 
-    /// A retry on a slow link takes minutes. While it stores pieces the push is not blocked, whatever failed before in
-    /// this datafile, or in the younger ones that wait for it.
+    /// Counts stored bytes, and clears the errors of a datafile that advances and of the younger datafiles that wait
+    /// for it. A retry on a slow link takes minutes, and the push is not blocked while it stores pieces.
     fn count_progress(&mut self) {
         if let Some(id) = self.meter.count()
             && !self.errors.split_off(&id).is_empty()
@@ -182,7 +184,7 @@ impl PushWorker {
         }
     }
 
-    /// Begins the next transfer when the running one is nearly done.
+    /// Begins the next transfer when the running transfer is nearly done.
     async fn overlap_transfers(&mut self) {
         loop {
             let mut changed = false;
@@ -196,7 +198,7 @@ impl PushWorker {
         }
     }
 
-    /// Takes in what changed in the store: it was fenced, stopped or resumed, or datafiles were sealed.
+    /// Reacts to changes of the store: it was fenced, stopped or resumed, or it has sealed datafiles.
     async fn look_at_store(&mut self) {
         let known = self.status.borrow().fenced;
         if let (None, Some(epoch)) = (known, self.context.store.fenced()) {
@@ -235,10 +237,10 @@ impl PushWorker {
                 self.step(PushEvent::Stored(id)).await;
             }
             Done::Transferred(id, Err(why)) => {
-                // First, so that what this attempt has stored does not cancel its error.
+                // Count first, or the bytes that this attempt has stored would later clear its error.
                 self.count_progress();
                 if self.errors.insert(id, why.to_string()).is_none() {
-                    // So that `qsfs status` shows it at once.
+                    // The renewal carries a report, so `qsfs status` shows the error at once.
                     self.context.epoch.renew_now();
                 }
                 self.step(PushEvent::TransferFailed(id)).await;
@@ -365,14 +367,14 @@ impl PushWorker {
         let done = self.done.clone();
         let volume = context.volume;
         let epoch = context.epoch.get();
-        // Of the level of its warnings, which have no ids of their own.
+        // The span has the level `warn` because the warnings within it rely on its ids.
         let span = tracing::warn_span!("push", %volume, datafile = %id, %epoch);
         let interrupted = Arc::clone(&self.interrupted);
         let push = async move {
             let result = match context.store.catalog().get(id) {
                 Some(file) => {
                     let encoded = done.clone();
-                    // For progress only, so it may be missed.
+                    // This report only shows progress, so it may be dropped if the channel is full.
                     let report = move || drop(encoded.try_send(Done::Encoded(id)));
                     transfer_or_continue(&context, &file, &interrupted, report)
                         .await
@@ -452,14 +454,14 @@ impl PushWorker {
         let ids = batch.to_vec();
         let marked = tokio::task::spawn_blocking(move || {
             unfinished::forget(&context.store, &ids);
-            // Before the local copies may be evicted.
+            // Save the records before `mark_pushed` allows evicting the local copies.
             if let Err(error) = context.saved_records.add(&saved) {
                 tracing::warn!(%error, "cannot save the records of committed datafiles");
             }
             context.store.mark_pushed(&ids)
         });
         if let Ok(Err(error)) = marked.await {
-            // The shards are committed: the next mount marks them.
+            // Nothing is lost: the shards are committed, and the next mount marks the datafiles.
             tracing::warn!(datafiles = ?batch, %error, "cannot mark datafiles as committed");
         }
         self.listener.evictable(&records);

@@ -1,9 +1,9 @@
 //! Decides whether the history in a state directory continues that of the volume, or has forked from it.
 //!
-//! Epochs cannot tell: a machine that is put back to an earlier image has the epoch of the work that it lost, and
-//! epochs can repeat after a restore of metad. The id of a journal can, because no other writer uses it. Only the
-//! process that created a datafile appends to it, so two datafiles with the same id and size are the same. All calls
-//! block.
+//! Epochs cannot decide this: a machine that is put back to an earlier image has the epoch of the work that it lost,
+//! and epochs can repeat after a restore of metad. The id of a journal can decide it, because no other writer uses it.
+//! Only the process that created a datafile appends to it, so two datafiles with the same id and size are the same. All
+//! calls block.
 
 use super::replay::{MetaDatafile, checkpoint_in, visit};
 use super::state_file;
@@ -50,13 +50,13 @@ impl<'a> LocalHistory<'a> {
             // Without a restore, only the local copy of the head can be missing, and it is fetched again.
             return older.all(|name| name.stage == Stage::Pushed);
         }
-        // The head is that of the backup, and a later checkpoint has taken its place here.
+        // The head is from the backup, and a later checkpoint has replaced it in this state directory.
         head.epoch.0 < began_anew
             && older.next().is_none()
             && self.metas().any(|name| self.is_checkpoint(name))
     }
 
-    /// Whether the volume has a datafile with the id of an unpushed local one, but with other contents.
+    /// Whether the volume has a datafile with the id of an unpushed local datafile, but with other contents.
     pub(crate) fn conflicts_with(&self, records: &[EncodingRecord]) -> bool {
         let by_id: BTreeMap<DatafileId, _> = records
             .iter()
@@ -87,7 +87,7 @@ impl<'a> LocalHistory<'a> {
         file.and_then(|file| file.length()).ok()
     }
 
-    /// Whether this is the copy of a committed meta datafile whose size says nothing, because the copy is damaged.
+    /// Returns whether this is a damaged copy of a committed meta datafile. The size of such a copy proves nothing.
     fn is_damaged_copy(&self, name: DatafileName) -> bool {
         name.stage == Stage::Pushed
             && !visit(self.media, &self.meta(name), |_| Ok(()))
@@ -108,7 +108,8 @@ impl<'a> LocalHistory<'a> {
 }
 
 /// Notes durably whether the newest journals in the state directory were fetched from another writer. Such a directory
-/// lacks the data and the records that they name, so it must not push them again after a restore of metad.
+/// lacks the data and the records that these journals refer to, so it must not push the journals again after a restore
+/// of metad.
 pub(crate) fn set_followed(
     media: &Arc<dyn Media>,
     dir: &StateDir,

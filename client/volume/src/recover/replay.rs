@@ -30,7 +30,7 @@ pub struct Gap {
     /// Sequence number of the first operation after it.
     pub before: u64,
     /// Whether the local namespace has the missing operations: a checkpoint then closes the gap. If not, the namespace
-    /// ends before it.
+    /// ends before the gap.
     pub known_here: bool,
 }
 
@@ -136,7 +136,7 @@ pub fn visit(
         reason,
     };
     let (_, report) = inspected.map_err(|error| meta(error.to_string()))?;
-    // Reported rather than the error of `each`, which may be a consequence.
+    // Report damage rather than the error of `each`, which may be a consequence of the damage.
     if let Some(damage) = report.damaged.first() {
         return Err(meta(format!(
             "{} is damaged at byte {}; if it is a `.pushed` file, remove it: it is fetched again",
@@ -147,8 +147,8 @@ pub fn visit(
     failed.map_or(Ok(report), |error| Err(error.into()))
 }
 
-/// Replays all records. Returns the newest sequence number in the meta stream, and a gap in it if the namespace has
-/// those operations.
+/// Replays all records. Returns the newest sequence number in the meta stream, and any gap in the stream whose
+/// operations the namespace already has.
 fn replay(
     store: &LocalStore,
     namespace: &Namespace,
@@ -238,8 +238,8 @@ fn number(payload: &[u8]) -> Result<u64, NamespaceError> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// Replays meta datafiles that a follower fetched. The journals before a checkpoint are released at once, so it takes
-/// their place.
+/// Replays meta datafiles that a follower fetched. The journals before a checkpoint are released at once, so a follower
+/// that is behind loads the checkpoint instead.
 pub fn follow(
     media: &Arc<dyn Media>,
     dir: &StateDir,

@@ -50,8 +50,8 @@ pub fn take_back(
     Ok(count)
 }
 
-/// The newest complete checkpoint that is not pushed, else 0. Older journals are not needed, and their shards may be
-/// deleted: metad may list journals that were released after the backup.
+/// Returns the newest complete checkpoint that is not pushed, or 0 if there is none. Older journals are not needed, and
+/// their shards may be deleted: metad may list journals that were released after the backup.
 pub(super) fn start(from: &RecoverFrom) -> Result<DatafileId, MountError> {
     let names = local_names(&from.media, &from.dir)?;
     let sealed = |name: &&DatafileName| (name.stream, name.stage) == (Stream::Meta, Stage::Sealed);
@@ -60,7 +60,7 @@ pub(super) fn start(from: &RecoverFrom) -> Result<DatafileId, MountError> {
             id: name.id,
             path: from.dir.datafile(*name),
         };
-        // A damaged one is an error when the store is opened.
+        // A damaged checkpoint is skipped here; opening the store reports it.
         if let Ok(Some(_)) = checkpoint_in(&from.media, &meta) {
             return Ok(name.id);
         }

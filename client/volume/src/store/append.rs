@@ -21,7 +21,7 @@ use std::time::Instant;
 pub const META_PURPOSE: [u8; 4] = *b"QSMJ";
 /// Frame kind of a journal record.
 pub const KIND_RECORD: u8 = 1;
-/// Frame kind of the begin of a checkpoint; the payload is the sequence it was taken at.
+/// Frame kind of the start of a checkpoint; the payload is the sequence it was taken at.
 pub const KIND_CHECKPOINT_BEGIN: u8 = 2;
 /// Frame kind of rows of a checkpoint.
 pub const KIND_CHECKPOINT_ROWS: u8 = 3;
@@ -31,9 +31,9 @@ pub const KIND_CHECKPOINT_END: u8 = 4;
 /// Bytes read and written at once after a failed sync.
 const STORE_AGAIN_BYTES: usize = 1 << 20;
 
-/// Zeros are written after the end of an active datafile when fewer than these are left ...
+/// More zeros are written after the end of an active datafile when fewer than this many are left.
 const ZEROS_MIN: usize = 32 << 10;
-/// ... and then so many.
+/// Number of zeros that are written ahead at once.
 const ZEROS_BYTES: usize = 256 << 10;
 
 /// Header of the meta datafile with this id.
@@ -53,12 +53,13 @@ pub struct OpenData {
     pub(super) sums: Mutex<PageSums>,
     first_byte_ms: u64,
     synced: AtomicU64,
-    /// Whether a sync failed. Locked while syncing: of two syncs at once the kernel reports a failed write to one only.
+    /// Whether a sync failed. The lock is held while syncing, because the kernel reports a failed write to only one of
+    /// two concurrent syncs.
     sync_failed: Mutex<bool>,
     pub(super) name_durable: AtomicBool,
-    /// Whether it has only copies of committed data.
+    /// Whether the datafile holds only copies of committed data, which compaction has made.
     pub(super) copies: bool,
-    /// Whether compaction still writes it. No journal names it until then, so syncs of programs leave it out.
+    /// Whether compaction is still writing the datafile. No journal refers to it yet, so the syncs of programs skip it.
     pub(super) unfinished_copy: AtomicBool,
 }
 
@@ -135,14 +136,15 @@ impl OpenData {
         if self.file.length()? > bytes {
             let _no_sync_runs = self.sync_failed.lock();
             self.file.truncate(bytes)?;
-            // So that the next sync makes the new length durable.
+            // Count a byte as unsynced, so that the next sync makes the new length durable.
             self.synced
                 .fetch_min(bytes.saturating_sub(1), Ordering::AcqRel);
         }
         Ok(())
     }
 
-    /// After a failed sync: reads and verifies what may be missing on the disk, writes it again and syncs it.
+    /// Repairs the datafile after a failed sync: reads and verifies the bytes that may be missing on the disk, writes
+    /// them again and syncs them.
     pub(super) fn store_again(&self) -> Result<(), StoreError> {
         let mut failed = self.sync_failed.lock();
         if !*failed {
@@ -150,7 +152,7 @@ impl OpenData {
         }
         let bytes = self.bytes();
         let synced = self.synced.load(Ordering::Acquire);
-        // From the start of a page: the kernel loses whole pages.
+        // Begin at the start of a page, because the kernel loses whole pages.
         let from = synced - synced % PAGE_BYTES as u64;
         let mut buf = vec![0; STORE_AGAIN_BYTES];
         for at in (from..bytes).step_by(STORE_AGAIN_BYTES) {
@@ -168,9 +170,9 @@ impl OpenData {
         Ok(())
     }
 
-    /// Reads and verifies.
+    /// Fills `buf` from this offset, and verifies the checksums of all pages that the range touches.
     pub fn read(&self, offset: u64, buf: &mut [u8]) -> Result<(), LocalReadError> {
-        // Checksums and length from one moment: the last page may grow while it is read.
+        // Take the checksums and the length under one lock, because the last page may grow during the read.
         let snapshot = {
             let sums = self.sums.lock();
             let first = usize::try_from(offset / PAGE_BYTES as u64).unwrap_or(usize::MAX);
@@ -243,7 +245,7 @@ pub(super) struct Active {
     journal: Mutex<Option<ActiveJournal>>,
     /// Size of the journal and time of its first byte, readable without waiting for an append.
     journal_at_risk: Mutex<Option<(u64, u64)>>,
-    /// A reader of the journal, likewise.
+    /// A reader of the journal, which is also available without waiting for an append.
     journal_reader: Mutex<Option<DatafileReader>>,
     data: Mutex<Option<ActiveData>>,
 }
@@ -257,8 +259,8 @@ impl Active {
         *self.journal_at_risk.lock()
     }
 
-    /// Sync handles of all journals that are not sealed, and how far the newest is written. Holds the lock of the
-    /// active journal, so that none is missed on its way to the sealer.
+    /// Returns the sync handles of all journals that are not sealed, and how far the newest journal is written. Holds
+    /// the lock of the active journal, so that no journal is missed on its way to the sealer.
     pub(super) fn journals_to_sync(
         &self,
         sealer: &Sealer,
@@ -278,7 +280,7 @@ impl Active {
     }
 
     /// Writes zeros after the ends of both datafiles. Appending then changes neither length nor blocks, which halves
-    /// the time of a small sync. It only saves time, so errors are left to the next append.
+    /// the time of a small sync. This is only an optimisation, so errors are ignored; the next append reports them.
     pub(super) fn fill_ahead(&self) {
         if let Some(journal) = self.journal.lock().as_mut()
             && journal.file.ahead_bytes() < ZEROS_MIN as u64
@@ -294,7 +296,7 @@ impl Active {
         }
     }
 
-    /// After a failed sync, see [`Datafile::resume`].
+    /// Writes the active journal again after a failed sync. See [`Datafile::resume`].
     pub(super) fn resume_journal(&self) -> Result<(), DatafileError> {
         match self.journal.lock().as_mut() {
             Some(journal) => journal.file.resume(),
@@ -311,12 +313,13 @@ impl Active {
 }
 
 impl LocalStore {
-    /// See [`qsfs_fs::store_api::Store::append_data`].
+    /// Appends file contents without waiting for the disk. Implements [`qsfs_fs::store_api::Store::append_data`].
     pub fn append_data(&self, data: &[u8]) -> Result<Vec<DataExtent>, StoreError> {
         self.asking_for_room(self.append_whole(data))
     }
 
-    /// After a failure, no journal record names what was appended before it; its space is freed with the datafile.
+    /// Appends all of `data`. If that fails halfway, no journal record refers to the appended part, and its space is
+    /// freed with the datafile.
     fn append_whole(&self, data: &[u8]) -> Result<Vec<DataExtent>, StoreError> {
         self.check_writable()?;
         self.check_room(data.len() as u64)?;
@@ -385,7 +388,7 @@ impl LocalStore {
         Ok(open)
     }
 
-    /// See [`qsfs_fs::store_api::Store::append_journal`].
+    /// Appends one record to the active journal. Implements [`qsfs_fs::store_api::Store::append_journal`].
     pub fn append_journal(&self, record: &[u8]) -> Result<(), StoreError> {
         self.check_writable()?;
         let mut active = self.active.journal.lock();
@@ -442,7 +445,7 @@ impl LocalStore {
     }
 
     /// Closes both active datafiles, which the sealer then seals: the journal first, then data, so that no sealed
-    /// journal names data that is not sealed.
+    /// journal refers to data that is not sealed.
     ///
     /// Waits while a checkpoint is taken: no later journal may be committed before it.
     pub fn rotate(&self) {
@@ -475,7 +478,7 @@ impl LocalStore {
                 checkpoint: false,
                 dead,
             });
-            // Only now, so that its bytes always count as at risk.
+            // Clear this only after the sealer has the journal, so that its bytes count as unpushed all the time.
             *self.active.journal_at_risk.lock() = None;
             *self.active.journal_reader.lock() = None;
         }
@@ -491,7 +494,7 @@ impl LocalStore {
         self.last_id()
     }
 
-    /// Closes a complete checkpoint. `barrier` is the result of [`Self::rotate_data`] after the snapshot was taken.
+    /// Closes a complete checkpoint. `barrier` is the result of [`Self::rotate_data`] after the rows were dumped.
     pub fn close_checkpoint(&self, id: DatafileId, file: Datafile, barrier: DatafileId) {
         let first_byte_ms = now_ms();
         self.sealer.close(Close::Meta {

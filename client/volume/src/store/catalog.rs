@@ -13,20 +13,20 @@ use unverified::UnverifiedCopies;
 /// One sealed or pushed local datafile.
 #[derive(Debug)]
 pub struct LocalFile {
-    /// Name, with the stage.
+    /// The id, stream and stage, which together form the file name.
     pub name: DatafileName,
     /// Bytes of contents.
     pub bytes: u64,
     /// When its first byte was written, ms since the Unix epoch.
     pub first_byte_ms: u64,
-    /// Meta only: data datafiles up to this id must be committed first.
+    /// For a meta datafile: all data datafiles up to this id must be committed before it.
     pub barrier: DatafileId,
-    /// Meta only: whether it is a complete checkpoint.
+    /// Whether this meta datafile is a complete checkpoint, from which recovery can begin.
     pub checkpoint: bool,
-    /// Meta only: data datafiles that no file uses any more once this is the head.
+    /// For a meta datafile: the committed data datafiles that no file uses any more once this datafile is the head.
     pub dead: Vec<DatafileId>,
-    /// Data only: whether it was written by compaction, so that nothing in it is at risk. Forgotten when the mount
-    /// ends.
+    /// Whether compaction wrote this data datafile, so that all its bytes are also committed elsewhere. The flag is not
+    /// kept across mounts.
     pub copies: bool,
     pub(super) last_used: AtomicU64,
 }
@@ -56,12 +56,12 @@ impl LocalFile {
 pub struct AtRisk {
     /// Bytes of both streams.
     pub bytes: u64,
-    /// When the oldest of them was written, ms since the Unix epoch; `None` if nothing is at risk.
+    /// When the oldest of these bytes was written, in ms since the Unix epoch; `None` if there are no such bytes.
     pub oldest_ms: Option<u64>,
 }
 
 impl AtRisk {
-    /// Adds a datafile.
+    /// Adds an uncommitted datafile with its size and the time of its first byte.
     pub fn add(&mut self, bytes: u64, first_byte_ms: u64) {
         self.bytes += bytes;
         self.oldest_ms = Some(
@@ -125,7 +125,7 @@ impl Catalog {
     }
 
     /// Marks a datafile as not committed, because metad lost its record. `rename` runs while the file cannot be
-    /// evicted. `None` if it is not local.
+    /// evicted. Returns `None` if the datafile is not local.
     pub(super) fn set_sealed(
         &self,
         id: DatafileId,
@@ -142,8 +142,8 @@ impl Catalog {
         Ok(Some(Arc::clone(file)))
     }
 
-    /// Removes a datafile if it is committed, for eviction. One that entered the push queue again meanwhile stays, and
-    /// so does one whose record is not verified.
+    /// Removes a committed datafile for eviction. A datafile stays if it has entered the push queue again, or if its
+    /// record is not verified yet.
     pub(super) fn remove_pushed(&self, id: DatafileId) -> Option<Arc<LocalFile>> {
         if self.unverified.get().datafiles.contains(&id) {
             return None;
@@ -173,7 +173,8 @@ impl Catalog {
         self.files.read().values().filter(wanted).cloned().collect()
     }
 
-    /// The datafiles that are not committed, with or without copies of committed data.
+    /// Sums up the sealed datafiles that are not committed. The copies of compaction count only if `with_copies` is
+    /// set.
     pub(crate) fn unpushed(&self, with_copies: bool) -> AtRisk {
         let mut risk = AtRisk::default();
         for file in self

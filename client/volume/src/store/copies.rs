@@ -1,4 +1,4 @@
-//! Datafiles for the data that compaction copies. They are separate from those that files are written to, because
+//! Datafiles for the data that compaction copies. They are separate from the datafiles that programs write to, because
 //! copied data changes less often.
 
 use super::append::OpenData;
@@ -19,7 +19,7 @@ const IN_USE_MS: u64 = 200;
 #[derive(Debug)]
 pub struct CopyWriter {
     store: Arc<LocalStore>,
-    /// `None` once it is closed.
+    /// This is `None` once the datafile is closed.
     open: Option<Arc<OpenData>>,
 }
 
@@ -28,7 +28,7 @@ impl LocalStore {
         self.last_request_ms.store(now_ms(), Ordering::Relaxed);
     }
 
-    /// Whether programs use the mount now, which copies at full speed would slow down.
+    /// Returns whether programs are using the mount. Copying at full speed would then slow them down.
     pub(crate) fn is_in_use(&self) -> bool {
         now_ms().abs_diff(self.last_request_ms.load(Ordering::Relaxed)) < IN_USE_MS
     }
@@ -38,7 +38,8 @@ impl LocalStore {
         self.catalog.unpushed(false).bytes
     }
 
-    /// Whether more copies than other datafiles wait to be pushed. Compaction gets at most half of the connection.
+    /// Returns whether compaction must wait: a copy is still open, or copies are more than half of the bytes that wait
+    /// to be pushed. So compaction gets at most half of the link.
     pub(crate) fn copies_must_wait(&self) -> bool {
         if self.open_data.read().values().any(|open| open.copies) {
             return true;
@@ -105,7 +106,8 @@ impl CopyWriter {
         written.map_err(|source| io_error("write", &open.path, source))
     }
 
-    /// Closes the datafile, which is then sealed and pushed. Journal records that name it must be appended after this.
+    /// Closes the datafile, which is then sealed and pushed. Journal records that refer to it must be appended after
+    /// this.
     pub fn close(mut self) -> Result<(), StoreError> {
         let open = Arc::clone(self.open());
         open.sync()

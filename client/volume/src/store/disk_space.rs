@@ -16,7 +16,7 @@ const WRITE_BYTES_MAX: u64 = 1 << 20;
 /// Shortest time between requests for space, however many writes are refused.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// The state with which the store refuses writes, asks for space and wakes the callers that wait for space.
 #[derive(Debug, Default)]
 pub(super) struct DiskSpace {
     /// Why data is refused although the disk has space: the cache limit.
@@ -79,14 +79,14 @@ impl LocalStore {
         )))
     }
 
-    /// The free bytes of the disk if a write could be refused for want of space.
+    /// Returns the free bytes of the disk if they are so few that a write could be refused.
     pub fn full_disk(&self) -> Option<u64> {
         let space = self.media.space(self.dir.root()).ok()?;
         let wanted = reserve_bytes(space.total_bytes) + WRITE_BYTES_MAX;
         (space.free_bytes < wanted).then_some(space.free_bytes)
     }
 
-    /// Returns the outcome, after requesting space if that is what was missing.
+    /// Returns `outcome` unchanged. If it failed for lack of space, first asks the event loop to free some.
     pub(super) fn asking_for_room<T>(
         &self,
         outcome: Result<T, StoreError>,
@@ -106,11 +106,11 @@ impl LocalStore {
         }
     }
 
-    /// See [`qsfs_fs::store_api::Store::room_made`].
+    /// Completes when space may have been freed. Implements [`qsfs_fs::store_api::Store::room_made`].
     pub fn room_made(&self) -> impl Future<Output = ()> + Send + use<> {
         let made = Arc::clone(&self.space.made);
         async move {
-            // Other programs free space without notice.
+            // Wake after a timeout too, because other programs free space without telling us.
             let _ = tokio::time::timeout(ROOM_LOOK_EVERY, made.notified()).await;
         }
     }

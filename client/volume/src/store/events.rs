@@ -1,7 +1,7 @@
 //! What the store reports to the event loop of its mount.
 //!
-//! Events have no contents: the receiver looks at the state that they are about. An event that is pending already is
-//! therefore not queued again, so the queue never holds more than one of each kind, and none is lost.
+//! Events have no contents: the receiver reads the current state from the store. An event that is pending already is
+//! therefore not queued again, so the queue never holds more than one of each kind, and no change is lost.
 
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -13,13 +13,13 @@ use tokio::sync::Notify;
 pub enum StoreEvent {
     /// The store stopped; [`super::LocalStore::failure`] says why.
     Failed,
-    /// It takes writes again.
+    /// The store accepts writes again after a failure.
     Resumed,
     /// A write was refused because the disk or the cache is full.
     SpaceWanted,
     /// Datafiles were sealed and can be pushed: see [`super::LocalStore::take_sealed`].
     Sealed,
-    /// What is open is old or large enough to be sealed: see [`super::LocalStore::rotate`].
+    /// The open datafiles are old or large enough to be sealed: see [`super::LocalStore::rotate`].
     SealDue,
     /// Datafiles were marked as committed and may be evicted.
     Committed,
@@ -41,14 +41,14 @@ pub(super) struct EventSender(Arc<EventQueue>);
 #[derive(Debug)]
 pub struct StoreEvents(Arc<EventQueue>);
 
-/// A new queue.
+/// Creates an empty queue and returns both of its ends.
 pub(super) fn channel() -> (EventSender, StoreEvents) {
     let queue = Arc::new(EventQueue::default());
     (EventSender(Arc::clone(&queue)), StoreEvents(queue))
 }
 
 impl EventSender {
-    /// Never blocks.
+    /// Queues the event unless it is pending already. Never blocks.
     pub(super) fn send(&self, event: StoreEvent) {
         if self.0.pending.lock().insert(event) {
             self.0.added.notify_one();
@@ -57,7 +57,7 @@ impl EventSender {
 }
 
 impl StoreEvents {
-    /// Waits for the next event. Cancelling it loses none.
+    /// Waits for the next event. No event is lost if the wait is cancelled.
     pub async fn recv(&mut self) -> StoreEvent {
         loop {
             if let Some(event) = self.try_recv() {

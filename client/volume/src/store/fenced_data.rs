@@ -14,8 +14,8 @@ use std::sync::Arc;
 /// Moves the datafiles that were not pushed to `aside/LABEL/` with their checksums, and returns their paths. Does
 /// nothing if all are pushed.
 ///
-/// Also moves what is needed to read them: the journals before them, which hold the names of the files, and committed
-/// data that metad will drop because no committed journal names it, or has dropped (`released`).
+/// Also moves what is needed to read these datafiles. That is the older journals, which hold the file names, and the
+/// committed data that metad has dropped (`released`) or will drop because no committed journal refers to it.
 pub fn set_aside(
     media: &Arc<dyn Media>,
     dir: &StateDir,
@@ -26,7 +26,7 @@ pub fn set_aside(
     synced_point::forget(media, dir)
         .map_err(|source| io_error("remove", &dir.synced_point(), source))?;
     let names = local_names(media, dir)?;
-    // Not empty if an earlier call was interrupted, or if the mount moved them when it ended.
+    // The target has files already if an earlier call was interrupted, or if the mount moved them when it ended.
     let before = names_in(media, &target)?;
     let has_unpushed = names.iter().any(|name| name.stage != Stage::Pushed);
     if before.is_empty() && !has_unpushed {
@@ -35,7 +35,8 @@ pub fn set_aside(
     let pushed = |name: &&DatafileName| (name.stream, name.stage) == (Stream::Meta, Stage::Pushed);
     let head = names.iter().chain(&before).filter(pushed).max().copied();
     let goes = |name: &&DatafileName| match name.stream {
-        // Journals that were fetched after an earlier call are of the history that went on without the unpushed ones.
+        // If nothing is unpushed, the journals were fetched after an earlier call. They belong to the volume's current
+        // history and stay.
         Stream::Meta => has_unpushed,
         Stream::Data => {
             name.stage != Stage::Pushed

@@ -15,7 +15,7 @@ pub use crate::compat::handles::*;
 
 /// Most files kept open. Each holds a table of checksums: 64 KiB for 64 MiB.
 pub const HANDLES_MAX: usize = 128;
-/// Reads up to this size go through one aligned buffer, longer ones directly into the caller's.
+/// Reads up to this size go through one aligned buffer, longer reads directly into the caller's.
 const SCRATCH_BYTES_MAX: usize = 128 << 10;
 
 /// Why local bytes cannot be read.
@@ -24,9 +24,9 @@ pub enum LocalReadError {
     /// A checksum does not match.
     #[error("{path} is damaged at byte {offset}: {what}", path = path.display())]
     Damaged {
-        /// Which file.
+        /// Path of the damaged file.
         path: PathBuf,
-        /// Where.
+        /// Offset of the damage in the file.
         offset: u64,
         /// What does not verify.
         what: String,
@@ -34,9 +34,9 @@ pub enum LocalReadError {
     /// The disk returned an error.
     #[error("read {path}: {source}", path = path.display())]
     Io {
-        /// Which file.
+        /// Path of the file that was read.
         path: PathBuf,
-        /// Why.
+        /// The error of the operating system.
         #[source]
         source: io::Error,
     },
@@ -183,7 +183,8 @@ pub fn read_verified(
         buf.copy_from_slice(&scratch[skip..skip + buf.len()]);
         return Ok(());
     }
-    // First page, whole pages, last page.
+    // Read the partial first page, the whole pages and the partial last page separately, so that the whole pages need
+    // no copy.
     let mut edge = [0; PAGE_BYTES];
     let head = if skip == 0 { 0 } else { PAGE_BYTES - skip };
     if head > 0 {
@@ -209,7 +210,7 @@ pub fn read_verified(
     Ok(())
 }
 
-/// The open datafiles; the least recently used is closed first.
+/// A cache of open datafiles. The least recently used datafile is closed first.
 #[derive(Debug)]
 pub struct DatafileHandles {
     media: Arc<dyn Media>,
@@ -225,7 +226,7 @@ struct OpenHandles {
 }
 
 impl DatafileHandles {
-    /// No open datafiles yet.
+    /// Creates an empty cache that opens files through `media`.
     pub fn new(media: Arc<dyn Media>) -> Self {
         Self {
             media,

@@ -1,4 +1,4 @@
-//! Where the datafile ids of a new writer begin.
+//! Chooses the first datafile id of a new writer.
 //!
 //! History forks when metad is restored from a backup or a machine is put back to an earlier image. No counter survives
 //! that, and a clock may go back with the machine. So every writer skips a random number of ids. Two writers that

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 /// Stage of a local datafile on its way to the backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Stage {
-    /// Being appended to, or closing.
+    /// The datafile is being appended to, or is closed and waits for the sealer.
     Open,
     /// Immutable and durable, but not committed.
     Sealed,
@@ -49,9 +49,9 @@ impl Stage {
 pub struct DatafileName {
     /// Id of the datafile.
     pub id: DatafileId,
-    /// Stream.
+    /// Whether the datafile holds file contents or the journal.
     pub stream: Stream,
-    /// Stage.
+    /// How far the datafile is on its way to the backends.
     pub stage: Stage,
 }
 
@@ -83,7 +83,7 @@ impl DatafileName {
     }
 }
 
-/// `data` or `meta`.
+/// Returns the word for a stream in file names: `data` or `meta`.
 pub const fn stream_word(stream: Stream) -> &'static str {
     match stream {
         Stream::Data => "data",
@@ -133,7 +133,7 @@ impl StateDir {
         self.root.join("synced")
     }
 
-    /// Exists if the newest journals were fetched from another writer.
+    /// Path of a marker that exists if the newest journals were fetched from another writer.
     pub(crate) fn followed(&self) -> PathBuf {
         self.root.join("followed")
     }
@@ -168,12 +168,12 @@ impl StateDir {
         self.root.join("aside")
     }
 
-    /// Has a file for each epoch whose unpushed changes were exported.
+    /// Path of a directory that has a file for each epoch whose unpushed changes were exported.
     pub(crate) fn exported(&self) -> PathBuf {
         self.root.join("exported")
     }
 
-    /// Exists if metad may have a report of changes that are only here.
+    /// Path of a marker that exists if metad may have a report of changes that only this state directory holds.
     pub(crate) fn stranded(&self) -> PathBuf {
         self.root.join("stranded")
     }

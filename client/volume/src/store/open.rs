@@ -1,8 +1,8 @@
 //! Opening the store, after a clean end or a crash.
 //!
 //! Datafiles that were open when the process or machine stopped are scanned: every journal record must parse, and all
-//! data that it names in an unsealed datafile must match the record's checksum. The journal is cut at the first record
-//! that fails, so that a prefix of the operations remains. Then all open datafiles are sealed.
+//! data that it refers to in an unsealed datafile must match the record's checksum. The journal is cut at the first
+//! record that fails, so that a prefix of the operations remains. Then all open datafiles are sealed.
 //!
 //! Journals are cut durably before data is sealed, so that a crash in between changes nothing.
 //!
@@ -29,7 +29,7 @@ use std::sync::atomic::AtomicU64;
 /// Bytes read at once while checksums are computed.
 const SUM_BYTES: usize = 256 * PAGE_BYTES;
 
-/// Why the store cannot be opened. The file named is unchanged.
+/// Why the store cannot be opened. The file that the error names was not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The disk returned an error.
@@ -42,23 +42,23 @@ pub enum OpenError {
          recovers everything up to the last push"
     )]
     DamagedJournal {
-        /// Which file.
+        /// Path of the journal.
         path: String,
-        /// Where.
+        /// Offset of the damage in the file.
         offset: u64,
         /// What does not verify.
         what: &'static str,
     },
-    /// Durable data that a journal names does not verify.
+    /// Durable data that a journal refers to does not verify.
     #[error(
         "datafile {path} is damaged at byte {offset} ({what}). Its contents were synced but not pushed. Restore the file if you \
          can; else move the state directory away and mount again with the recovery kit, which recovers everything up to the \
          last push"
     )]
     DamagedData {
-        /// Which file.
+        /// Path of the datafile.
         path: String,
-        /// Where.
+        /// Offset of the damage in the file.
         offset: u64,
         /// What does not verify.
         what: &'static str,
@@ -68,9 +68,9 @@ pub enum OpenError {
         "journal {path} has a record that this version cannot read ({reason}): use the version that wrote it"
     )]
     Record {
-        /// Which file.
+        /// Path of the journal.
         path: String,
-        /// Why.
+        /// The error of the decoder.
         reason: String,
     },
 }
@@ -78,7 +78,7 @@ pub enum OpenError {
 /// Returns the data extents of an encoded journal record.
 pub type RecordExtents<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<DataExtent>, String>;
 
-/// What the caller knows besides the state directory.
+/// The facts that opening a store needs besides the contents of the state directory.
 #[derive(Clone, Copy)]
 pub struct OpenContext<'a> {
     /// Settings of the store.
@@ -98,7 +98,7 @@ pub struct OpenReport {
     pub records_cut: u64,
     /// Bytes of torn journal tails that were cut.
     pub journal_bytes_cut: u64,
-    /// Bytes of data that were cut because no record names them.
+    /// Bytes of data that were cut because no record refers to them.
     pub data_bytes_cut: u64,
     /// Where the journal was cut and why, if it was.
     pub cut_at: Option<String>,
@@ -109,9 +109,9 @@ pub struct OpenReport {
 /// An opened store.
 #[derive(Debug)]
 pub struct Opened {
-    /// The store.
+    /// The store, which is ready for reads and writes.
     pub store: Arc<LocalStore>,
-    /// Its events.
+    /// The receiving end of the store's events.
     pub events: StoreEvents,
     /// What was repaired.
     pub report: OpenReport,
@@ -131,7 +131,7 @@ struct Scan<'a> {
     context: OpenContext<'a>,
     catalog: Catalog,
     open_data: BTreeMap<DatafileId, OpenDatafile>,
-    /// Data that sealed journals name: it was sealed before they were.
+    /// The data datafiles that sealed journals refer to. They were sealed before these journals, so they must exist.
     named: BTreeSet<DatafileId>,
     report: OpenReport,
 }
@@ -167,7 +167,7 @@ pub fn open(
     let journals = scan.cut_journals(&names)?;
     scan.seal_data()?;
     scan.seal_journals(journals, last)?;
-    // Nothing is open any more, and the end of a sealed datafile is marked in it.
+    // The synced point is no longer needed: nothing is open, and each sealed datafile records its own end.
     synced_point::forget(&media, &dir)
         .map_err(|source| io_error("remove", &dir.synced_point(), source))?;
     let Scan {
@@ -179,7 +179,7 @@ pub fn open(
         .filter(|file| file.name.stage == Stage::Sealed)
         .collect();
     let (store, events) = LocalStore::assemble(media, dir, context.settings, last.next(), catalog);
-    // Data first: a meta datafile enters the push queue after all data it names.
+    // Announce data first, because a meta datafile must enter the push queue after all data that it refers to.
     let (data, meta): (Vec<_>, Vec<_>) = sealed
         .into_iter()
         .partition(|file| file.name.stream == Stream::Data);
@@ -365,7 +365,7 @@ impl Scan<'_> {
 }
 
 /// Writes all bytes again and returns their checksums. After a failed sync the kernel may have marked pages as clean
-/// that it could not write: they read well, but no later sync would store them.
+/// that it could not write: such pages can still be read, but no later sync would store them.
 fn renew(file: &dyn MediaFile, bytes: u64) -> std::io::Result<Vec<u32>> {
     let mut sums = PageSums::new();
     let mut buf = vec![0; SUM_BYTES];
@@ -420,7 +420,7 @@ fn journal_error(path: &Path, error: DatafileError) -> OpenError {
     }
 }
 
-/// When the file was last written: after a restart, the best estimate for its first byte.
+/// Returns when the file was last written. After a restart, this is the best estimate for the time of its first byte.
 fn modified_ms(path: &Path) -> u64 {
     std::fs::metadata(path)
         .and_then(|meta| meta.modified())

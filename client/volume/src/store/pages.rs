@@ -22,13 +22,13 @@ const HEAD_BYTES: usize = 24;
 /// Why a side file cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PageSumsError {
-    /// It is shorter than its header says.
+    /// The file is shorter than its header says.
     #[error("page checksum file is truncated")]
     Truncated,
-    /// It is another kind of file, or of a newer version.
+    /// The file is of another kind, or of a newer version.
     #[error("not a page checksum file of version 1")]
     Magic,
-    /// Its own checksum does not match.
+    /// The file does not match its own checksum.
     #[error("page checksum file is damaged")]
     Damaged,
 }
@@ -84,7 +84,7 @@ impl PageSums {
     }
 
     fn tail_bytes(&self) -> usize {
-        // Less than one page by construction.
+        // The remainder is less than one page, so it always fits.
         usize::try_from(self.bytes % PAGE_BYTES as u64).unwrap_or(0)
     }
 }
@@ -134,8 +134,8 @@ pub fn decode(raw: &[u8]) -> Result<(u64, Vec<u32>), PageSumsError> {
     ))
 }
 
-/// Offset in `data` of the first page that does not verify. `data` starts at page `first` and ends at
-/// a page boundary or at the end of what `sums` cover.
+/// Returns the offset in `data` of the first page that does not match its checksum in `sums`. `data` must start at a
+/// page boundary, and end at a page boundary or at the end of the file.
 pub fn first_bad_page(data: &[u8], sums: &[u32]) -> Option<usize> {
     data.chunks(PAGE_BYTES)
         .zip(sums)

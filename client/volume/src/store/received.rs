@@ -1,7 +1,7 @@
 //! Data that a follower has received from the tail of the writer, in `STATE/received/`.
 //!
-//! The directory also says that the namespace has operations which no local journal has. The next mount then rebuilds
-//! it.
+//! The existence of the directory also means that the namespace has operations which are in no local journal. The next
+//! mount then rebuilds the namespace.
 
 use super::append::OpenData;
 use super::ids::first_id_after;
@@ -47,8 +47,8 @@ impl LocalStore {
         remove_all(self.media.as_ref(), &self.dir)
     }
 
-    /// Appends what is new of these bytes. If those before them are missing, the datafile is committed, and they are
-    /// not needed.
+    /// Appends the part of these bytes that was not received before. If the start of the datafile was never received,
+    /// the datafile is committed, and the bytes are ignored.
     pub(crate) fn receive(
         &self,
         id: DatafileId,
@@ -78,7 +78,7 @@ impl LocalStore {
         open.append(data.get(known..).unwrap_or_default())
     }
 
-    /// The received copy of a datafile, if it is so long. What is not in it is committed.
+    /// Returns the received copy of a datafile if the copy reaches the offset `end`. Bytes that it lacks are committed.
     pub(super) fn received_up_to(&self, id: DatafileId, end: u64) -> Option<Arc<OpenData>> {
         self.received
             .read()
@@ -103,7 +103,7 @@ impl LocalStore {
     }
 
     /// Makes the store writable, and seals the received datafiles and a journal with these records. Every writer begins
-    /// here. Its datafiles get higher ids than `last_known`, which no other writer uses.
+    /// here. New datafiles get ids above `last_known` that no other writer uses.
     pub(crate) fn adopt_received<'a>(
         &self,
         last_known: DatafileId,
@@ -118,7 +118,8 @@ impl LocalStore {
             self.sealer.close(Close::Data(open));
         }
         self.received.write().clear();
-        // Only then are they in the directory where the next mount looks for what the journal names.
+        // Wait before writing the journal: sealing moves the datafiles to the directory in which the next mount expects
+        // them.
         if !self.wait_sealed(Instant::now() + SEAL_WAIT_MAX)? {
             return Err(io_error(
                 "seal the files in",

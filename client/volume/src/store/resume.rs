@@ -19,7 +19,7 @@ impl LocalStore {
         for open in data {
             open.store_again()?;
         }
-        // The active journal first: one that is closed meanwhile moves to the sealer.
+        // Resume the active journal first, because a journal that is closed meanwhile moves to the sealer.
         let journals = self.active.resume_journal();
         let journals = journals.and_then(|()| self.sealer.resume_journals());
         journals.map_err(|error| datafile_error("write again to", &self.dir.datafiles(), error))?;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 /// Wait after a datafile could not be sealed because the disk is full.
 const RETRY: Duration = Duration::from_millis(500);
-/// Longest sleep.
+/// Longest time for which the sealer sleeps without being woken.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
 /// A closed datafile that is to be sealed.
@@ -54,7 +54,7 @@ struct SealerState {
     /// The meta datafiles in the queue.
     journals: VecDeque<ClosingMeta>,
     stop: bool,
-    /// Incremented by every wake, so that none is missed.
+    /// Counts the wake-ups, so that the thread notices one that comes just before it sleeps.
     wakes: u64,
     sealed: u64,
     queued: u64,
@@ -133,7 +133,7 @@ impl Sealer {
         state.journals.iter().any(|meta| meta.checkpoint)
     }
 
-    /// After a failed sync, see [`Datafile::resume`].
+    /// Writes the queued journals again after a failed sync. See [`Datafile::resume`].
     pub(super) fn resume_journals(&self) -> Result<(), DatafileError> {
         let queue = self.state.lock().queue.clone();
         for slot in queue {
@@ -144,7 +144,7 @@ impl Sealer {
         Ok(())
     }
 
-    /// Wakes the callers that wait for a seal: there is none until the store resumes.
+    /// Wakes the callers that wait for a seal, because nothing is sealed until the store resumes.
     pub(super) fn tell_failed(&self) {
         // Taking the lock ensures that no caller is between its check and its wait.
         drop(self.state.lock());
@@ -259,7 +259,7 @@ impl LocalStore {
         };
         match outcome {
             Ok(sealed) => {
-                // First, so that a caller that waits for the seal finds the file with `take_sealed`.
+                // Announce the file first, so that a caller that waits for the seal finds it with `take_sealed`.
                 if let Some(file) = &sealed {
                     self.announce_sealed(Arc::clone(file));
                 }
@@ -279,7 +279,8 @@ impl LocalStore {
                 self.sealer.changed.wait_for(&mut state, RETRY);
             }
             Err(error) => {
-                // It stays in the queue until the store resumes. If it does not, the next mount seals the datafile.
+                // The datafile stays in the queue until the store resumes. If that never happens, the next mount seals
+                // the datafile.
                 self.fail(&error);
             }
         }
@@ -356,7 +357,7 @@ impl LocalStore {
     fn rename_sealed(&self, from: &std::path::Path, name: DatafileName) -> Result<(), StoreError> {
         let to = self.dir.datafile(name);
         let dir = self.dir.datafiles();
-        // It is renamed already if an earlier attempt could not sync the directory.
+        // The file is already renamed if an earlier attempt could not sync the directory.
         if self.media.exists(from) || !self.media.exists(&to) {
             self.media
                 .rename(from, &to)
@@ -371,7 +372,7 @@ impl LocalStore {
         super::open::write_page_sums(&self.media, &self.dir, id, bytes, sums)
     }
 
-    /// Whether a complete checkpoint is not sealed yet. Once it is, it is in the catalog.
+    /// Returns whether a complete checkpoint still waits to be sealed. A sealed checkpoint is in the catalog instead.
     pub fn is_sealing_checkpoint(&self) -> bool {
         self.sealer.has_checkpoint()
     }
@@ -408,7 +409,7 @@ struct SealedMeta<'a> {
     dead: &'a [DatafileId],
 }
 
-/// Writes the file of page checksums, replacing one of an earlier attempt.
+/// Writes the file of page checksums, replacing the file of an earlier attempt.
 pub(super) fn write_side_file(
     media: &Arc<dyn qsfs_disk::media::Media>,
     path: &std::path::Path,

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A round is small if it syncs at most so much data.
 const SMALL_BYTES: u64 = 64 << 10;
-/// After so many small rounds in a row, more are expected.
+/// After this many small rounds in a row, more are expected, and zeros are written ahead.
 const SMALL_ROUNDS_MIN: u64 = 16;
 
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ pub(super) struct Rounds {
 }
 
 impl LocalStore {
-    /// See [`qsfs_fs::store_api::Store::sync`].
+    /// Blocks until everything appended before the call is durable. Implements [`qsfs_fs::store_api::Store::sync`].
     pub fn sync(&self) -> Result<(), StoreError> {
         let mut state = self.rounds.state.lock();
         let wanted = state.started + 1;
@@ -52,11 +52,12 @@ impl LocalStore {
         }
     }
 
-    /// Syncs data, then journals. A journal record may be synced although the data it names came too late for the
-    /// round. If power fails then, the next open cuts the record: it was not acknowledged.
+    /// Syncs data, then journals. A journal record may be synced although the data that it refers to came too late for
+    /// the round. If power fails then, the next open cuts the record: it was not acknowledged.
     fn sync_round(&self) -> Result<(), StoreError> {
         self.counters.sync_rounds.fetch_add(1, Ordering::Relaxed);
-        // Before the data is synced: all data that the journals name up to here is appended.
+        // Take the journals' position before syncing data. All data that they refer to up to this position is then
+        // included.
         let (journals, reached) = self.active.journals_to_sync(&self.sealer);
         let mut data: Vec<_> = self.open_data.read().values().cloned().collect();
         data.retain(|open| !open.unfinished_copy.load(Ordering::Acquire));
@@ -88,13 +89,13 @@ impl LocalStore {
         if let Some(reached) = reached
             && let Err(error) = self.synced.note(&self.media, &self.dir, reached)
         {
-            // The data is durable all the same. But later damage to it would be mistaken for a torn tail.
+            // The data is durable all the same. But later damage to it would be mistaken for an incomplete last write.
             tracing::warn!(%error, "the synced point cannot be written");
         }
         Ok(())
     }
 
-    /// Counts a round that syncs so much data.
+    /// Counts a round that syncs this many bytes, and writes zeros ahead after many small rounds in a row.
     fn prepare_for_small_rounds(&self, bytes: u64) {
         let small = &self.rounds.small_in_a_row;
         if bytes > SMALL_BYTES {

@@ -1,9 +1,9 @@
-//! The synced point: how far the journal, and all data it names, is known to be durable.
+//! The synced point: how far the journal, and all data that it refers to, is known to be durable.
 //!
 //! After every round of syncs the point it reached is written to a file of its own, which is not synced. After a killed
-//! process it is exact, after a power cut it may be older, and it is never too new. At the next open, bytes before the
-//! point that do not verify are damage and an error; bytes after it that do not verify were never acknowledged and are
-//! cut.
+//! process the saved point is exact. After a power cut it may be older, but it is never too new. At the next open,
+//! bytes before the point that do not verify are damage and an error; bytes after it that do not verify were never
+//! acknowledged and are cut.
 //!
 //! ```text
 //! 0       8         16       24      28
@@ -28,7 +28,7 @@ const BYTES: usize = 28;
 pub struct SyncedPoint {
     /// The newest journal that was synced.
     pub journal: DatafileId,
-    /// Its length in bytes then.
+    /// The length of that journal at the time of the sync.
     pub offset: u64,
 }
 
@@ -59,7 +59,7 @@ impl SyncedPoint {
         (point.encode() == *raw).then_some(point)
     }
 
-    /// How many bytes of a journal must verify: all of one that is older than the point.
+    /// Returns how many bytes of a journal must verify. For a journal that is older than the point, that is all bytes.
     pub fn durable_bytes(self, journal: DatafileId) -> u64 {
         match journal.cmp(&self.journal) {
             std::cmp::Ordering::Less => u64::MAX,
@@ -97,14 +97,14 @@ pub fn forget(media: &Arc<dyn Media>, dir: &StateDir) -> io::Result<()> {
     Ok(())
 }
 
-/// The file during a mount.
+/// The open file to which a running mount writes its synced point.
 #[derive(Debug, Default)]
 pub(super) struct SyncedPointFile {
     state: Mutex<Option<(Box<dyn MediaFile>, SyncedPoint)>>,
 }
 
 impl SyncedPointFile {
-    /// Writes a point that a round of syncs reached, unless a later one is written.
+    /// Writes a point that a round of syncs reached, unless a later point was already written.
     pub(super) fn note(
         &self,
         media: &Arc<dyn Media>,

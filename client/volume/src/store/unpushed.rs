@@ -1,5 +1,5 @@
-//! Finds the datafiles that are not committed, for the tail. It looks in the order in which they move on, so that none
-//! is missed.
+//! Finds the datafiles that are not committed, for the tail. The stages are searched in the order in which datafiles
+//! pass through them, so that no datafile is missed.
 
 use super::append::meta_header;
 use super::layout::Stage;
@@ -13,9 +13,9 @@ use std::collections::BTreeSet;
 /// A data datafile that is not committed.
 pub(crate) struct UnpushedData {
     pub(crate) bytes: u64,
-    /// Whether it is on its way to the backends.
+    /// Whether the datafile is closed, and so on its way to the backends.
     pub(crate) closed: bool,
-    /// At its rate so far, it is full a second after its first byte.
+    /// Whether the datafile, at its rate so far, will be full within a second of its first byte.
     pub(crate) fills_quickly: bool,
 }
 
@@ -44,7 +44,7 @@ impl LocalStore {
         .collect()
     }
 
-    /// A reader that also sees later records; `None` if the journal is committed. Blocking.
+    /// Returns a reader of the journal that also sees later records, or `None` if the journal is committed. Blocking.
     pub(crate) fn read_unpushed_journal(
         &self,
         id: DatafileId,
@@ -72,7 +72,7 @@ impl LocalStore {
         ))
     }
 
-    /// `None` if the datafile is committed.
+    /// Returns the state of a data datafile, or `None` if the datafile is committed.
     pub(crate) fn unpushed_data(&self, id: DatafileId) -> Option<UnpushedData> {
         let open = self
             .open_data

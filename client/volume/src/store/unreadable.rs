@@ -46,13 +46,13 @@ impl LocalStore {
         }
     }
 
-    /// The first remembered error, for people.
+    /// Returns the message of the first remembered read error, for the status.
     pub fn unreadable(&self) -> Option<String> {
         let known = self.unreadable.0.lock();
         known.values().next().map(|failed| failed.why.clone())
     }
 
-    /// Retries the failed reads, and forgets datafiles that can be read again, are committed or gone. Blocking.
+    /// Retries the failed reads, and forgets datafiles that are readable again, committed or gone. Blocking.
     pub fn retry_unreadable(&self) {
         let known = self.unreadable.0.lock().clone();
         for (id, failed) in known {

@@ -16,8 +16,8 @@ use rand::seq::SliceRandom;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Enough for an election. It must be much shorter than the time after which agents remove a segment that is not
-/// listed.
+/// This deadline leaves time for an election of metad. It must be much shorter than the time after which agents remove
+/// a segment that is not listed.
 const SET_LOG_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(crate) struct TailLink {
@@ -53,7 +53,7 @@ impl TailCluster for TailLink {
         let mut sites: Vec<_> = hosted
             .filter_map(|id| self.backends.living_site(id))
             .collect();
-        // So that the tails of many volumes spread over all disks.
+        // Shuffle, so that the tails of many volumes spread over all disks.
         sites.shuffle(&mut rand::rng());
         sites
     }
@@ -72,7 +72,7 @@ impl TailCluster for TailLink {
         backend: BackendId,
         request: ReplicaRequest,
     ) -> Result<ReplicaAnswer, ReplicaError> {
-        // An unknown backend is looked up at metad, which may be away.
+        // An unknown backend is looked up at metad, which may be unreachable.
         let client = tokio::time::timeout(silence, self.backends.client(backend)).await;
         let client = client
             .map_err(ReplicaError::failed)?

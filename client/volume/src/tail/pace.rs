@@ -12,7 +12,7 @@ const BACKLOG_TIME_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct TailPace {
     entry_bytes: usize,
-    /// The rate of the last entry of full size, if that entry showed the limit of the link.
+    /// The rate of the last entry of full size, if that entry used the link fully.
     bytes_per_s: Option<f64>,
 }
 
@@ -38,7 +38,8 @@ impl TailPace {
         self.bytes_per_s.map_or(u64::MAX, bytes)
     }
 
-    /// Learns from an entry that the members stored in `time`. The owner's limit for the tail allows it in `allowed`.
+    /// Adjusts the entry size after the members stored an entry in `time`. `allowed` is the time that the entry may
+    /// take at the user's rate limit for the tail.
     pub(super) fn note(
         &mut self,
         bytes: usize,

@@ -1,4 +1,4 @@
-//! How far the tail has come. The replicator writes it; `fsync` waits for it, and the status shows it.
+//! The progress of the tail. The replicator updates it, `fsync` waits for it, and the status shows it.
 
 use crate::store::LocalStore;
 use parking_lot::{Condvar, Mutex};
@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 /// Longest wait of a remote `fsync` while the tail makes no progress.
 const STALL_MAX: Duration = Duration::from_secs(60);
-/// Time between two looks whether another writer took over.
+/// Time between two checks whether another writer has taken over.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
@@ -19,17 +19,17 @@ pub(crate) struct TailState {
     pub(crate) mode: FsyncMode,
     /// Whether this mount sends a tail.
     pub(crate) on: bool,
-    /// The operations up to this one are in the tail or committed.
+    /// The operations up to this sequence number are in the tail or committed.
     pub(crate) sent: u64,
-    /// The operations up to this one survive the loss of the client and of a location.
+    /// The operations up to this sequence number survive the loss of the client and of a location.
     pub(crate) durable: u64,
     /// Counts the steps towards a remote `fsync`: entries that were stored, and progress of a push that the tail
     /// waits for.
     pub(crate) durable_entries: u64,
-    /// No operation after `sent` is older, in ms since the Unix epoch.
+    /// No operation after `sent` is older than this time, in ms since the Unix epoch.
     pub(crate) unsent_since_ms: u64,
     pub(crate) degraded: bool,
-    /// An agent or metad knows a newer writer.
+    /// Whether an agent or metad knows of a newer writer.
     pub(crate) fenced: bool,
     pub(crate) members: Vec<BackendId>,
     pub(crate) stored_bytes: u64,
@@ -40,7 +40,7 @@ pub(crate) struct TailState {
 pub(crate) struct TailProgress {
     state: Mutex<TailState>,
     changed: Condvar,
-    /// An `fsync` waits.
+    /// Wakes the replicator when an `fsync` begins to wait.
     pub(super) wanted: Notify,
 }
 
@@ -96,7 +96,8 @@ impl TailProgress {
         Ok(())
     }
 
-    /// The report if the newest operation is `sequence`; `None` if there is no tail.
+    /// Returns the report for `qsfs status`, given that `sequence` is the newest operation. Returns `None` if the mount
+    /// sends no tail.
     pub(crate) fn report(&self, sequence: u64) -> Option<TailReport> {
         let state = self.state.lock();
         state.on.then(|| TailReport {

@@ -2,10 +2,11 @@
 //! own.
 //!
 //! If a tail is discarded, the volume continues from an earlier state than its followers show. They notice because
-//! every writer sends and pushes everything after the head, and what they get twice must be the same.
+//! every writer sends and pushes everything after the head, so a follower gets some operations twice, and both versions
+//! must be the same.
 //!
 //! A tail may also be of another history than the head, if its writer was put back to an earlier image. Such a tail
-//! begins before the head, so it has the last operation of the head in another version, and nothing after that is
+//! begins before the head, so it contains a different version of the head's last operation, and nothing after that is
 //! applied. All calls block.
 
 use crate::error::MountError;
@@ -27,22 +28,23 @@ pub(crate) struct TailReceiver {
     namespace: Arc<Namespace>,
     /// The last operation of the head.
     committed: u64,
-    /// The applied records after it. The limit of the tail is their limit.
+    /// The records after the head that were applied. The size limit of the tail also limits this map.
     records: BTreeMap<u64, Bytes>,
-    /// The received datafiles, each with an operation whose commit includes it.
+    /// The received datafiles. Each is committed at the latest with the operation that is noted for it.
     datafiles: BTreeMap<DatafileId, u64>,
-    /// The namespace has operations that the volume has not.
+    /// Whether the namespace has operations that are not part of the volume.
     diverged: bool,
     /// Whether programs may have seen the received operations.
     is_shown: bool,
-    /// The tail that is being read is of another history than the namespace.
+    /// Whether the tail that is being read is of another history than the namespace.
     is_foreign: bool,
-    /// The last operation that was received before a restore of metad, until a journal or the tail has it again.
+    /// The last operation that was received before a restore of metad. It is cleared when a journal or the tail
+    /// confirms that operation.
     doubted: Option<u64>,
 }
 
 impl TailReceiver {
-    /// The namespace must be at the head.
+    /// Creates a receiver. The namespace must be at the head.
     pub(crate) fn new(store: &Arc<LocalStore>, namespace: &Arc<Namespace>) -> Self {
         Self {
             store: Arc::clone(store),
@@ -82,13 +84,13 @@ impl TailReceiver {
         self.doubted = self.records.last_key_value().map(|(last, _)| *last);
     }
 
-    /// Whether it has operations from before a restore of metad that the volume does not have again.
+    /// Returns whether the namespace has operations from before a restore of metad that no writer has confirmed since.
     pub(crate) const fn is_ahead_of_restore(&self) -> bool {
         self.doubted.is_some()
     }
 
-    /// Applies the items of an entry. Those that it has already are skipped. The operations before an item of another
-    /// history count as missing.
+    /// Applies the items of an entry, and skips items that were applied before. An item of another history is reported
+    /// as a gap.
     pub(crate) fn apply(&mut self, items: Vec<TailItem>) -> Result<(), TailError> {
         for item in items {
             let sequence = item.sequence;
@@ -113,7 +115,7 @@ impl TailReceiver {
     /// Whether this record can be the last operation of the head.
     fn ends_head(&self, record: &[u8]) -> Result<bool, MountError> {
         let operation = Operation::decode(record).map_err(TailError::local)?;
-        // This is all that can be told if a checkpoint has replaced the journal with that operation.
+        // If a checkpoint has replaced the journal with that operation, only the time can be compared.
         let mut fits = operation.time <= self.namespace.clock();
         if let Some(head) = self.store.catalog().at(Stream::Meta, Stage::Pushed).last() {
             let file = MetaDatafile {
@@ -173,7 +175,8 @@ impl TailReceiver {
         self.records.is_empty() && self.datafiles.is_empty()
     }
 
-    /// Compares the next committed meta datafile with what was received, and forgets what it includes.
+    /// Compares the next committed meta datafile with what was received, and drops the received items that the datafile
+    /// includes.
     pub(crate) fn note_committed(&mut self, file: &MetaDatafile) -> Result<(), MountError> {
         let media = self.store.media();
         let checkpoint = checkpoint_in(media, file)?;
@@ -203,7 +206,7 @@ impl TailReceiver {
         Ok(())
     }
 
-    /// Lets the next mount use the namespace if all that it has is committed.
+    /// Lets the next mount reuse the namespace if all received operations are committed.
     pub(crate) fn end_if_empty(&self) -> Result<(), MountError> {
         if self.is_empty() {
             self.store.end_receiving()?;
@@ -211,7 +214,7 @@ impl TailReceiver {
         Ok(())
     }
 
-    /// The datafiles that were received, and those that the records name.
+    /// Returns the datafiles that were received, and the datafiles that the received records refer to.
     pub(crate) fn datafiles(&self) -> Result<BTreeSet<DatafileId>, TailError> {
         let mut all: BTreeSet<_> = self.datafiles.keys().copied().collect();
         for record in self.records.values() {
@@ -232,7 +235,8 @@ impl TailReceiver {
         self.check()
     }
 
-    /// Writes everything to the local store as if this mount had done it, and seals it. The store then accepts writes.
+    /// Writes everything to the local store as if this mount had made the changes, and seals it. The store then accepts
+    /// writes.
     pub(crate) fn adopt(&mut self, committed: &BTreeSet<DatafileId>) -> Result<(), MountError> {
         for id in self.datafiles.keys().filter(|id| committed.contains(id)) {
             self.store.drop_received(*id);

@@ -22,12 +22,12 @@ use tokio_util::sync::CancellationToken;
 
 /// Pause between two rounds, unless an `fsync` waits. Also the pause after an error.
 const ROUND_EVERY: Duration = Duration::from_millis(200);
-/// Pause after metad has refused a segment. Each attempt leaves an empty one on the agents for a while.
+/// Pause after metad has refused a segment. Each attempt leaves an empty segment on the agents for a while.
 const METAD_RETRY: Duration = Duration::from_secs(2);
-/// Time between two looks at a push that the tail waits for.
+/// Time between two polls of a push that the tail waits for.
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(20);
-/// A journal with so many bytes in the tail is sealed, because only its commit frees them. It is a little less than a
-/// datafile of the default size, which is sealed with it.
+/// A journal with so many bytes in the tail is sealed, because only its commit frees these bytes. The size is a little
+/// less than a datafile of the default size, which is sealed with the journal.
 const SEAL_BYTES: u64 = 60 << 20;
 /// Time after which a segment is dropped if all of it is committed.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -218,7 +218,7 @@ impl Replicator {
         Ok(())
     }
 
-    /// Returns the pause before the next look at a push that the tail waits for.
+    /// Asks for a seal if one is needed, counts the progress of the push, and returns the pause before the next poll.
     fn wait_for_push(&mut self, wants_seal: bool) -> Duration {
         let store = &self.context.store;
         if wants_seal && let Some(newest) = store.unpushed_journals().pop_last() {
@@ -255,7 +255,8 @@ impl Replicator {
                 round_trips.max().unwrap_or_default(),
             );
         }
-        // What a failed member had has one copy less until it is pushed.
+        // After a failure, the entries that the failed member held have one copy less until they are pushed, so seal
+        // early.
         if sent.is_err()
             || (self.source.journal == journal && self.source.journal_bytes >= SEAL_BYTES)
         {
@@ -279,7 +280,7 @@ impl Replicator {
         });
     }
 
-    /// Begins anew after metad was restored from a backup, which forgets the tail.
+    /// Starts a new log after metad was restored from a backup, which forgets the tail.
     fn follow_epoch(&mut self) {
         let (writer, held) = self.owner;
         let epoch = self.context.epoch.get();
@@ -301,7 +302,8 @@ impl Replicator {
         }
     }
 
-    /// Frees what is committed, and leaves members that are down or being drained, also while nothing is written.
+    /// Frees the committed entries, and closes a segment whose members are down or being drained. This also runs while
+    /// nothing is written.
     async fn tidy(&mut self) {
         let head = self.pusher.status().head.datafile;
         let emptied = self.writer.trim(head);
@@ -316,7 +318,7 @@ impl Replicator {
         if is_idle {
             self.writer.close();
         }
-        // Not at every step: the tail must go on while metad cannot be reached.
+        // Do not ask metad at every step, because the tail must go on while metad is unreachable.
         if (emptied || is_idle)
             && let Err(error) = self.writer.drop_empty_segments().await
         {

@@ -1,5 +1,5 @@
 //! Reads the items of the tail from the local store: each journal record that is not committed, after the data that it
-//! names.
+//! refers to.
 //!
 //! A datafile is sent from its beginning and without holes, until it is committed.
 
@@ -13,8 +13,8 @@ use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// If most of a closed datafile is not sent yet, and at least so many bytes, the tail waits for its push. Sending it
-/// twice would only slow down both.
+/// If most of a closed datafile is not sent yet, and at least so many bytes, the tail waits for its push. Sending the
+/// datafile twice would only slow down both the tail and the push.
 const LEFT_TO_PUSH_BYTES: u64 = 4 << 20;
 /// Most bytes that an item takes besides its contents.
 const ITEM_OVERHEAD_BYTES: usize = 40;
@@ -22,15 +22,16 @@ const ITEM_OVERHEAD_BYTES: usize = 40;
 /// What the next entry may contain.
 #[derive(Clone, Copy)]
 pub(super) struct BatchLimits {
-    /// The last operation.
+    /// The newest operation that the entry may contain.
     pub(super) sequence: u64,
-    /// Its size. One record may exceed it.
+    /// The most bytes of the entry. A single record may exceed this.
     pub(super) bytes: usize,
-    /// Whether it is of use to wait for a push.
+    /// Whether the push is making progress, so that waiting for it makes sense.
     pub(super) push_works: bool,
     /// Whether an `fsync` may be waiting. Otherwise a datafile that is about to be closed counts as closed.
     pub(super) remote_fsync: bool,
-    /// An open datafile of which the tail lacks more than this is closed and left to the push, which is quicker.
+    /// If the tail lacks more than this many bytes of an open datafile, the datafile is closed and left to the push,
+    /// which is quicker.
     pub(super) backlog_bytes_max: u64,
 }
 
@@ -39,10 +40,10 @@ pub(super) struct BatchLimits {
 pub(super) struct TailBatch {
     pub(super) items: Vec<TailItem>,
     pub(super) bytes: usize,
-    /// Time of an operation that is not younger than any that is left, in ms since the Unix epoch; `None` if none is
-    /// left.
+    /// No unsent operation is older than this time, in ms since the Unix epoch. `None` means that all operations were
+    /// sent.
     pub(super) rest_since_ms: Option<u64>,
-    /// Whether the open datafile must be sealed, because the rest waits for its push.
+    /// Whether the open datafile must be sealed, because the remaining operations wait for its push.
     pub(super) wants_seal: bool,
 }
 
@@ -66,7 +67,7 @@ pub(super) struct TailSource {
 }
 
 impl TailSource {
-    /// Begins at the head.
+    /// Creates a source that begins with the first journal after the head.
     pub(super) fn new(store: &Arc<LocalStore>) -> Self {
         Self {
             store: Arc::clone(store),
@@ -78,13 +79,15 @@ impl TailSource {
         }
     }
 
-    /// Reads the next items. If there are none although operations are left, they wait for a push. Blocking.
+    /// Reads the next items. If the batch is empty although operations are left, these operations wait for a push.
+    /// Blocking.
     pub(super) fn next(&mut self, limits: BatchLimits) -> Result<TailBatch, TailError> {
         self.sent
             .retain(|id, _| self.store.unpushed_data(*id).is_some());
         let mut batch = TailBatch::default();
         loop {
-            // First, because a journal is complete only if it had a successor before it was read.
+            // List the journals before reading: a journal is known to be complete only if its successor existed before
+            // the read.
             let journals = self.store.unpushed_journals();
             if !journals.contains(&self.journal) {
                 self.reader = None;

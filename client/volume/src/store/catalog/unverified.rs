@@ -1,5 +1,5 @@
-//! The local copies that must stay after metad was restored from a backup, because their records may name shards that
-//! were deleted after that backup. The writer verifies the records and then lets the copies go.
+//! The local copies that must stay after metad was restored from a backup, because their records may refer to shards
+//! that were deleted after that backup. The writer verifies the records and then lets the copies go.
 //!
 //! The file `verified` in the state directory names the last restore after which all records were verified.
 
@@ -17,18 +17,18 @@ fn path(store: &LocalStore) -> PathBuf {
     store.dir().root().join("verified")
 }
 
-/// What is left to verify.
+/// The progress of verifying the records after a restore of metad.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Unverified {
-    /// When the cluster began anew whose records are not all verified; `None` if there is nothing to do.
+    /// Time of the restore whose records are not all verified yet; `None` if there is nothing to verify.
     pub(crate) began_anew: Option<u64>,
     /// The datafiles that may not be evicted.
     pub(crate) datafiles: BTreeSet<DatafileId>,
-    /// Why one of them cannot be verified or stored again now.
+    /// Why one of these datafiles cannot be verified or stored again now.
     pub(crate) problem: Option<String>,
 }
 
-/// See the module.
+/// Protects local copies from eviction until their records are verified, and lets tasks wait for that.
 #[derive(Debug, Default)]
 pub(crate) struct UnverifiedCopies {
     state: watch::Sender<Unverified>,
@@ -54,7 +54,7 @@ impl UnverifiedCopies {
         });
     }
 
-    /// The present state. It must not be held for long.
+    /// Returns the current state. The result holds a lock, so drop it soon.
     pub(crate) fn get(&self) -> watch::Ref<'_, Unverified> {
         self.state.borrow()
     }

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 impl Scan<'_> {
-    /// Cuts the journals to the longest prefix whose data verifies. Returns those that are left, in order.
+    /// Cuts the journals to the longest prefix whose data verifies. Returns the remaining journals, in order.
     pub(super) fn cut_journals(
         &mut self,
         names: &[DatafileName],
@@ -22,7 +22,7 @@ impl Scan<'_> {
         {
             let path = self.dir.datafile(*name);
             if self.report.cut_at.is_some() {
-                // Everything after a cut goes, so that a prefix remains.
+                // Drop every journal after a cut, so that a prefix of the operations remains.
                 self.drop_journal(name.id, &path)?;
                 continue;
             }

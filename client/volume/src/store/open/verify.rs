@@ -1,5 +1,5 @@
-//! Checks that all durable bytes are there: sealed datafiles up to their marked end, open ones up to the synced point.
-//! Changes nothing.
+//! Checks that all durable bytes are there: sealed datafiles up to their marked end, open datafiles up to the synced
+//! point. Changes nothing.
 
 use super::{CUT_OFF, NOT_VERIFIED, OpenError, Scan, damaged_journal, journal_error};
 use crate::store::append::{KIND_RECORD, meta_header};
@@ -55,7 +55,7 @@ impl Scan<'_> {
         }
     }
 
-    /// Checks the data that sealed journals name, and everything before the synced point.
+    /// Checks the data that sealed journals refer to, and everything before the synced point.
     pub(super) fn check_synced(&self, names: &[DatafileName]) -> Result<(), OpenError> {
         let known =
             |id: &&DatafileId| self.catalog.get(**id).is_some() || (self.context.committed)(**id);
@@ -108,7 +108,7 @@ impl Scan<'_> {
         }
     }
 
-    /// Checks the first `durable` bytes of an open journal and all data that they name.
+    /// Checks the first `durable` bytes of an open journal and all data that these bytes refer to.
     fn check_synced_journal(
         &self,
         id: DatafileId,
@@ -133,7 +133,7 @@ impl Scan<'_> {
         let inspected = Datafile::inspect(&self.media, path, meta_header(id), &mut visit);
         let report = match inspected {
             Ok((_, report)) => report,
-            // An older one may be a checkpoint that had just begun.
+            // A meta datafile before the synced point may be a checkpoint that had just been created.
             Err(DatafileError::NoHeader {
                 never_born: true, ..
             }) if durable == u64::MAX => return Ok(()),
@@ -161,8 +161,8 @@ impl Scan<'_> {
         self.complaint(extent).is_none()
     }
 
-    /// What is wrong with the data of an extent, if anything. Of a sealed datafile only the length is checked: reads
-    /// and the push verify its contents.
+    /// Returns what is wrong with the data of an extent, if anything. For a sealed datafile only the length is checked,
+    /// because reads and the push verify its contents.
     fn complaint(&self, extent: &DataExtent) -> Option<&'static str> {
         let end = extent.offset.saturating_add(u64::from(extent.bytes));
         let Some(open) = self.open_data.get(&extent.datafile) else {
