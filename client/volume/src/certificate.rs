@@ -15,7 +15,7 @@ pub(crate) const ADVICE: &str = "create a token (`qsfs token create --role clien
     the volume key in a recovery kit remains valid";
 
 /// Refuses an expired identity, which metad and the agents would refuse anyway.
-pub(crate) fn check(identity: &Identity) -> Result<(), MountError> {
+pub fn check(identity: &Identity) -> Result<(), MountError> {
     let checked = identity.check_not_ended(qsfs_proto::clock::now_ms(), ADVICE);
     checked.map_err(|error| MountError::Identity(error.to_string()))
 }

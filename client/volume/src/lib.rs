@@ -6,7 +6,7 @@
 pub mod backends;
 pub mod backlog;
 pub mod cache;
-mod certificate;
+pub mod certificate;
 pub mod cluster;
 pub mod compaction;
 mod compat;
