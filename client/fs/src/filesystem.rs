@@ -60,7 +60,7 @@ pub const TARGET_BYTES_MAX: usize = 4095;
 /// Extended attribute of the root directory that contains the path of the control socket. It is never listed.
 pub const CONTROL_XATTR: &[u8] = b"user.qsfs.control";
 
-/// Why an operation failed. [`crate::errno`] maps it to an errno.
+/// Why an operation failed. [`Self::kind`] classifies the error, and [`crate::errno`] gives its errno.
 #[derive(Debug, thiserror::Error)]
 pub enum FsError {
     /// The inode or name does not exist.
@@ -93,13 +93,13 @@ pub enum FsError {
     /// The extended attribute does not exist.
     #[error("no such extended attribute")]
     NoXattr,
-    /// Not implemented; see `docs/semantics.md`.
+    /// The operation is not implemented; see `docs/semantics.md`.
     #[error("not supported: {0}")]
     NotSupported(&'static str),
-    /// Not allowed for anybody.
+    /// The operation is forbidden for every user, including root.
     #[error("not permitted: {0}")]
     NotPermitted(&'static str),
-    /// Not possible for this type of file.
+    /// The operation is not possible for this type of file.
     #[error("no access: {0}")]
     NoAccess(&'static str),
     /// The mount is a follower, or another writer took over.
@@ -165,29 +165,30 @@ impl Caller {
 /// Options of [`FileSystem::new`].
 #[derive(Debug, Clone, Default)]
 pub struct FileSystemOptions {
-    /// Every change fails with EROFS, as on a follower.
+    /// Whether every change fails with EROFS, as on a follower.
     pub read_only: bool,
     /// Value of [`CONTROL_XATTR`].
     pub control_socket: Option<PathBuf>,
-    /// Directories have no hidden entry `.snapshots`.
+    /// Whether directories lack the hidden entry `.snapshots`.
     pub hide_snapshots: bool,
 }
 
 /// Data that compaction has copied, with the fields of [`Action::Relocate`].
 #[derive(Debug, Clone, Default)]
 pub struct Relocation {
-    /// The copies.
+    /// The new places of the copied bytes.
     pub copies: Vec<DataExtent>,
     /// Where the bytes of each copy were before.
     pub sources: Vec<(DatafileId, u64)>,
     /// The parts of files that used these bytes.
     pub files: Vec<FileRange>,
-    /// The extents of snapshots that used them.
+    /// The extents of snapshots that used these bytes.
     pub former: Vec<FormerExtent>,
 }
 
 impl Relocation {
-    /// Adds a copy with its former place, datafile and offset, and those who used it there.
+    /// Adds a copy. `source` is the datafile and offset from which it was copied, and `owners` are the files and
+    /// snapshots that used the bytes there.
     pub fn add(&mut self, source: (DatafileId, u64), copy: DataExtent, owners: &[Owner]) {
         self.sources.push(source);
         self.copies.push(copy);
@@ -199,7 +200,7 @@ impl Relocation {
         }
     }
 
-    /// Number of extents that it may change.
+    /// Returns the number of extents that the relocation may change.
     pub fn owners(&self) -> usize {
         self.files.len() + self.former.len()
     }
@@ -218,7 +219,7 @@ pub struct FileSystem {
     fenced: AtomicBool,
     role: role::WriteRole,
     snapshot_state: snapshots::SnapshotState,
-    /// Locked for reading from storing data until the journal names it.
+    /// Each write holds this for reading, from storing its data until the journal refers to that data.
     writes: RwLock<()>,
 }
 
@@ -274,12 +275,12 @@ impl FileSystem {
         })
     }
 
-    /// The namespace.
+    /// Returns the namespace, which holds names, attributes and extents.
     pub fn namespace(&self) -> &Arc<Namespace> {
         &self.namespace
     }
 
-    /// The store.
+    /// Returns the store, which holds file contents and the journal.
     pub fn store(&self) -> &Arc<dyn Store> {
         &self.store
     }
@@ -318,12 +319,12 @@ impl FileSystem {
         Ok(self.retained(ino).map(|file| file.attributes()).or(found))
     }
 
-    /// The kernel has forgotten this inode.
+    /// Notes that the kernel no longer uses this inode, so that the attributes of a removed inode can be dropped.
     pub fn forget(&self, ino: Ino) {
         self.removed.forget(ino);
     }
 
-    /// Removes datafiles that the store has deleted from the list of dead ones.
+    /// Removes datafiles that the store has deleted from the list of dead datafiles.
     pub fn datafiles_released(&self, datafiles: Vec<DatafileId>, now: Time) -> Result<(), FsError> {
         self.execute(now, |_| Ok(Action::Released { datafiles }))
     }
@@ -340,7 +341,8 @@ impl FileSystem {
         })
     }
 
-    /// Waits until the journal names all data that was stored before the call. Returns false after this time.
+    /// Waits until the journal refers to all data that was stored before the call. Returns false if that takes longer
+    /// than `at_most`.
     pub fn wait_for_writes(&self, at_most: Duration) -> bool {
         self.writes.try_write_for(at_most).is_some()
     }
@@ -365,7 +367,7 @@ impl FileSystem {
         self.namespace.execute(
             now,
             |found| {
-                // Once more in the lock, because a handover may have begun.
+                // Check again under the lock, because a handover may have begun.
                 self.writable()?;
                 let together: ActionGroup = plan(found)?.into();
                 for action in std::iter::once(&together.action).chain(&together.also) {

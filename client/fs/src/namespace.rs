@@ -96,7 +96,7 @@ pub enum NamespaceError {
     Replay {
         /// Number of the record.
         sequence: u64,
-        /// Why it does not fit.
+        /// Why the record does not fit.
         #[source]
         source: ApplyError,
     },
@@ -105,7 +105,7 @@ pub enum NamespaceError {
         "checkpoint batch has version {version}, this program reads versions up to {RECORD_VERSION}: use the version of qsfs that wrote it, or newer"
     )]
     Batch {
-        /// Version found.
+        /// The version byte of the batch, or 0 if the batch is empty.
         version: u8,
     },
     /// A checkpoint is incomplete or damaged.
@@ -140,9 +140,9 @@ pub struct Attributes {
     pub mode: u32,
     /// Number of names (directories: 2 + subdirectories).
     pub nlink: u32,
-    /// Owner.
+    /// User id of the owner.
     pub uid: u32,
-    /// Group.
+    /// Id of the owning group.
     pub gid: u32,
     /// Device number of special files.
     pub rdev: u32,
@@ -181,7 +181,7 @@ impl Attributes {
         }
     }
 
-    /// `S_IFMT` bits.
+    /// Returns the file type: the `S_IFMT` bits of the mode.
     pub const fn kind(&self) -> u32 {
         self.mode & libc::S_IFMT
     }
@@ -190,11 +190,11 @@ impl Attributes {
 /// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamespaceEntry {
-    /// Name.
+    /// Name of the entry within its directory.
     pub name: Vec<u8>,
-    /// Inode number.
+    /// The inode that the name refers to.
     pub ino: Ino,
-    /// `S_IFMT` bits.
+    /// The file type, as `S_IFMT` bits.
     pub kind: u32,
     /// Position in the directory; the next page starts after it. It never changes while the entry exists.
     pub cookie: u64,
@@ -212,7 +212,7 @@ pub enum Replayed {
 /// The files of a volume, stored as rows in a table.
 pub struct Namespace {
     table: NamespaceTable,
-    /// This lock also orders the operations.
+    /// The current meta row. Its lock also makes operations run one after the other.
     writer: Mutex<MetaRow>,
     /// Copies of fields of the meta row that can be read without the lock.
     applied: AtomicU64,
@@ -290,7 +290,7 @@ impl Namespace {
         self.set_meta(EMPTY_META)
     }
 
-    /// Continues with this meta row, which must be that of the table.
+    /// Adopts this meta row as the current state. It must match the meta row in the table.
     fn set_meta(&self, meta: MetaRow) -> Result<(), NamespaceError> {
         let (latest, quotas) = {
             let view = self.table.view();
@@ -410,7 +410,8 @@ impl Namespace {
         };
         let mut next = *meta;
         apply::apply(&mut draft, &mut next, &operation)?;
-        // Not when the journal is replayed: what it has was accepted. And what a snapshot had may always come back.
+        // Limits are checked only here, not during replay, because the journal holds only accepted operations. A
+        // restore may always bring back what a snapshot had.
         if next.quotas && !matches!(operation.action, Action::ContinueRestore) {
             quotas::check_limits(&draft)?;
         }

@@ -32,7 +32,7 @@ pub struct SequentialReads {
 }
 
 impl SequentialReads {
-    /// Records a read. Returns the next range to read ahead, and for whom.
+    /// Records a read. Returns the position of the reader and the next range to read ahead, if any.
     pub fn note(
         &mut self,
         read: Range<u64>,
@@ -45,7 +45,7 @@ impl SequentialReads {
         }
         self.read_end = self.read_end.max(read.end);
         self.read_bytes += read.end - read.start;
-        // One read proves nothing, however large it is.
+        // A single read does not show that the file is read sequentially, however large it is.
         let Some(position) = &self.position else {
             self.position = Some(Arc::new(ReaderPosition::new(read.start, now)));
             return None;

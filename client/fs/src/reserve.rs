@@ -1,8 +1,8 @@
 //! The part of a disk or a volume that file contents may not fill.
 
-/// Fraction of the volume, and of the local disk, that data may not fill. It is kept free for the journal, because
-/// removing files must remain possible on a full volume, and for what other clients have stored since the last
-/// calculation.
+/// File contents may not fill `1 / RESERVE_PART` of the volume or of the local disk. That part is kept free for the
+/// journal, because removing files must remain possible on a full volume, and for what other clients have stored since
+/// the last calculation.
 pub const RESERVE_PART: u64 = 16;
 /// Limits of this reserve.
 const RESERVE_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=256 << 20;

@@ -18,7 +18,7 @@ use std::time::Duration;
 pub struct DataExtent {
     /// Datafile of the `data` stream.
     pub datafile: DatafileId,
-    /// First byte within it.
+    /// Offset of the first byte in the datafile.
     pub offset: u64,
     /// Length in bytes, never 0.
     pub bytes: u32,
@@ -48,7 +48,7 @@ pub struct Quota {
 /// Longest time until a write that was refused for lack of local disk space is tried again.
 pub const ROOM_LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Error of the store. Each variant names the errno it becomes.
+/// Why the store cannot do what was asked. Each variant says which errno it becomes.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The local disk, or the part of it that the cache may use, is full of data that is not committed yet. ENOSPC.
@@ -99,7 +99,7 @@ pub enum StoreError {
     Io {
         /// What was attempted, as a verb phrase.
         step: &'static str,
-        /// File concerned.
+        /// Path of the file on which the step failed.
         path: String,
         /// Error of the operating system.
         #[source]

@@ -11,8 +11,8 @@ use tokio::runtime::Handle;
 
 const PART_BYTES: u64 = 1 << 20;
 
-/// Keeps owners, modes, times, flags, extended attributes, holes and hard links. `from` must not change. Blocking,
-/// within a Tokio runtime.
+/// Copies all files of `from` into `to`. It keeps owners, modes, times, flags, extended attributes, holes and hard
+/// links. `from` must not change meanwhile. Blocking; must be called within a Tokio runtime.
 pub fn copy_tree(from: &Arc<FileSystem>, to: &FileSystem) -> Result<(), FsError> {
     let mut directories = vec![(from.getattr(Ino::ROOT)?, Ino::ROOT)];
     let mut linked = HashMap::new();

@@ -9,9 +9,9 @@
 use super::{Caller, FileSystem, FsError};
 use crate::namespace::{Action, ActionGroup, Attributes, Ino, PlanContext, XattrMode};
 
-/// ACL of the file itself.
+/// The extended attribute with the ACL of the file itself.
 pub(super) const ACCESS: &[u8] = b"system.posix_acl_access";
-/// ACL for new files in a directory.
+/// The extended attribute with the ACL that new files in a directory inherit.
 pub(super) const DEFAULT: &[u8] = b"system.posix_acl_default";
 
 const VERSION: [u8; 4] = 2u32.to_le_bytes();
@@ -179,7 +179,7 @@ pub(super) fn inherited(
     Ok(((mode & !0o777) | access.permissions(), acls))
 }
 
-/// Further changes that a `chmod` requires.
+/// Returns the actions that keep the access ACL consistent with a new mode.
 pub(super) fn follow_mode(
     plan: &PlanContext<'_, '_>,
     ino: Ino,

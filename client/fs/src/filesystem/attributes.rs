@@ -22,17 +22,17 @@ pub enum TimeChange {
 /// Changes by `chmod`, `chown`, `truncate` and `utimensat`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AttributeChange {
-    /// Permission bits.
+    /// New permission bits.
     pub mode: Option<u32>,
-    /// Owner.
+    /// User id of the new owner.
     pub uid: Option<u32>,
-    /// Group.
+    /// Id of the new group.
     pub gid: Option<u32>,
-    /// Size.
+    /// New size, which truncates the file or extends it with a hole.
     pub size: Option<u64>,
-    /// Access time.
+    /// New time of the last access.
     pub atime: Option<TimeChange>,
-    /// Modification time.
+    /// New time of the last modification.
     pub mtime: Option<TimeChange>,
 }
 

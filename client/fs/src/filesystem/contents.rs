@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 const READ_AHEAD_EXTENTS_MAX: usize = 4096;
 /// Longest single fetch. Longer ranges are fetched in parallel parts.
 const FETCH_BYTES_MAX: u32 = 1 << 20;
-/// Longest wait for the new place of data that was moved.
+/// Longest time that a read waits to learn the new place of data that compaction has moved.
 const MOVE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Time between looks for it.
+/// Time between two attempts to read moved data.
 const MOVE_LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Extents read in one step of `lseek`.
 const SEEK_EXTENTS: usize = 1024;
@@ -29,7 +29,7 @@ pub struct Missing {
     pub datafile: DatafileId,
     /// Offset in the datafile.
     pub offset: u64,
-    /// Length.
+    /// Length in bytes.
     pub bytes: u32,
 }
 
@@ -45,9 +45,9 @@ pub struct ContentsRead {
 /// Target of `lseek`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seek {
-    /// `SEEK_DATA`.
+    /// The next offset with data (`SEEK_DATA`).
     Data,
-    /// `SEEK_HOLE`.
+    /// The next offset in a hole (`SEEK_HOLE`).
     Hole,
 }
 
@@ -102,8 +102,8 @@ impl FileSystem {
     }
 
     /// Refuses a change that would exceed the quota of the volume or of a directory. The change adds `bytes` from
-    /// `offset` on, or, with `source`, as many as that range has outside of holes. Overwriting is always possible.
-    /// Concurrent changes are checked separately and can together exceed the quota once.
+    /// `offset` on, or, with `source`, as many bytes as that range has outside of holes. Overwriting is always
+    /// possible. Concurrent changes are checked separately and can together exceed the quota once.
     pub(super) fn check_quota(
         &self,
         (ino, offset): (Ino, u64),

@@ -7,8 +7,8 @@ use crate::namespace::{Action, Ino};
 const SHARE_EXTENTS_MAX: usize = 8192;
 
 impl FileSystem {
-    /// Copies a range from one file to another and returns the number of copied bytes. It is lower than requested at
-    /// the end of `from` or if the range has very many extents.
+    /// Copies a range from one file to another and returns the number of copied bytes. The number is lower than
+    /// requested at the end of `from` or if the range has very many extents.
     pub fn copy_range(
         &self,
         (from, from_offset): (Ino, u64),

@@ -1,7 +1,7 @@
 //! The flags of `chattr`: immutable and append-only files and directories.
 //!
-//! The kernel checks who may set them (CAP_LINUX_IMMUTABLE) but does not enforce them. This module does, for root as
-//! well, with the same errnos as other filesystems.
+//! The kernel checks who may set the flags (CAP_LINUX_IMMUTABLE) but does not enforce them. This module enforces them,
+//! for root as well, with the same errnos as other filesystems.
 
 use super::{Caller, FileSystem, FsError};
 use crate::namespace::{Action, ApplyError, Attributes, FLAGS_KEPT, Ino, PlanContext, Time};

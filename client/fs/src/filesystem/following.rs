@@ -1,4 +1,4 @@
-//! What a mounted follower does so that the writer's changes break none of its programs.
+//! Keeps the programs on a follower working while the writer changes and removes their files.
 //!
 //! The writer knows neither what is open here nor what this machine's kernel has cached. So the follower watches the
 //! replay of each change:
@@ -28,12 +28,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-/// Time between looks for retained files that must be copied or can be dropped.
+/// Time between two checks for retained files that must be copied or can be dropped.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The range of a whole file.
 const EVERYTHING: Range<u64> = 0..u64::MAX;
 
-/// See the module.
+/// The state that a follower keeps for its programs and its kernel: retained files, removed names and outdated pages.
 #[derive(Debug)]
 pub struct Following {
     open_files: Arc<OpenFiles>,
@@ -160,7 +160,8 @@ impl Following {
         self.outdate(namespace, *ino, changed)
     }
 
-    /// Only open files matter, because the kernel drops the pages of a file whenever it is opened.
+    /// Notes that the kernel's pages of a range are outdated. Only open files matter, because the kernel drops the
+    /// pages of a file whenever it is opened.
     fn outdate(
         &self,
         namespace: &Namespace,
@@ -175,7 +176,8 @@ impl Following {
         Ok(())
     }
 
-    /// Prepares for a checkpoint or a return to a snapshot, which may remove any file without naming it.
+    /// Prepares for a checkpoint or a return to a snapshot, which may remove any file without an operation that refers
+    /// to it.
     fn retain_open_files(&self, namespace: &Namespace) -> Result<(), NamespaceError> {
         for ino in self.open_files.inodes() {
             if ino.snapshot() == 0
@@ -187,7 +189,8 @@ impl Following {
         Ok(())
     }
 
-    /// Ends what [`Self::retain_open_files`] has begun, unless a return to a snapshot goes on.
+    /// Finds out which of the files that [`Self::retain_open_files`] retained were really removed, and marks the pages
+    /// of the other open files as outdated. Does nothing while a return to a snapshot goes on.
     fn settle(&self, namespace: &Namespace) -> Result<(), NamespaceError> {
         if namespace.is_restoring()? {
             return Ok(());
@@ -221,7 +224,8 @@ impl FileSystem {
         Some(Arc::clone(following))
     }
 
-    /// Copies the retained files that are open, and drops those that nobody needs. Runs until it is dropped.
+    /// Copies the retained files that are open, and drops the files that nobody needs. Runs until the future is
+    /// dropped.
     pub async fn keep_retained_files(&self, following: &Following) {
         let dropping = async {
             loop {
@@ -246,7 +250,8 @@ impl FileSystem {
         tokio::join!(dropping, copying);
     }
 
-    /// For a standby that has taken over, and has perhaps finished a return to a snapshot.
+    /// Settles the retained files after a standby has taken over, because the standby may have finished a return to a
+    /// snapshot.
     pub(super) fn settle_retained_files(&self) -> Result<(), FsError> {
         match self.following.get() {
             Some(following) if following.retained.is_unsettled() => {
@@ -256,8 +261,8 @@ impl FileSystem {
         }
     }
 
-    /// The retained file with this number. Ask after reading the namespace, and prefer this answer: the namespace
-    /// removes a large file in several steps, and the file is retained before the first.
+    /// Returns the retained file with this number. Call this after reading the namespace, and prefer its answer: the
+    /// namespace removes a large file in several steps, and the file is retained before the first step.
     pub(super) fn retained(&self, ino: Ino) -> Option<Arc<RetainedFile>> {
         self.following.get()?.retained.get(ino)
     }
@@ -276,7 +281,7 @@ impl FileSystem {
         }
     }
 
-    /// The error for something that the inode does not have: `error`, unless the inode is stale.
+    /// Returns [`FsError::Stale`] if the inode is stale, and otherwise `error`.
     pub(super) fn stale_or(&self, ino: Ino, error: FsError) -> FsError {
         self.check_not_stale(ino).err().unwrap_or(error)
     }

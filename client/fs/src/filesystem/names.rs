@@ -53,7 +53,7 @@ impl NewInode<'_> {
         }
     }
 
-    /// The actions that create it under this name, with the ACLs that it inherits.
+    /// Returns the actions that create the inode under this name, with the ACLs that it inherits.
     pub(super) fn actions(
         &self,
         plan: &PlanContext<'_, '_>,
@@ -79,8 +79,8 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), FsError> {
     Ok(())
 }
 
-/// The action that creates an inode. In a set-group-id directory the inode gets the directory's group, and a new
-/// directory also the bit.
+/// Returns the action that creates an inode. In a set-group-id directory the inode gets the directory's group, and a
+/// new directory also gets the set-group-id bit.
 fn created(
     plan: &PlanContext<'_, '_>,
     (parent, name): (Ino, &[u8]),
@@ -115,7 +115,7 @@ impl FileSystem {
             return Err(FsError::NameTooLong);
         }
         match name {
-            // Also used to open file handles, which must fail for inodes without a name.
+            // The lookup of `.` is also used to open file handles, which must fail for inodes without a name.
             b"." if parent.is_snapshot_list() => self.snapshot_list(parent),
             b"." => Ok(self.namespace.attributes(parent)?),
             b".." => match self.parent_of(parent)? {
@@ -244,7 +244,7 @@ impl FileSystem {
             .ok_or_else(|| self.stale_or(ino, FsError::Invalid("not a symlink")))
     }
 
-    /// Adds a name to a file. A file that has lost its last name gets no new one.
+    /// Adds a name to a file. A file that has lost its last name cannot get a new name.
     pub fn link(
         &self,
         ino: Ino,
@@ -267,8 +267,8 @@ impl FileSystem {
         self.getattr(ino)
     }
 
-    /// Prepares the removal of a name. Returns whether the inode can be removed with it, and the inode if that takes
-    /// further steps.
+    /// Prepares the removal of a name. Returns whether the inode can be removed together with the name, and the inode
+    /// number if that removal takes further steps.
     fn prepare_removal(
         &self,
         plan: &PlanContext<'_, '_>,
@@ -382,7 +382,8 @@ impl FileSystem {
                 mode,
                 reap,
             };
-            // Two names of the same file remain unchanged. A missing name is refused by the rename.
+            // A rename between two names of the same file changes nothing, so it leaves no whiteout. The rename itself
+            // refuses a missing name.
             let left = if whiteout && from.is_some() && !same {
                 let place = (parent, name);
                 vec![created(plan, place, libc::S_IFCHR, 0, b"", caller)?]

@@ -1,8 +1,8 @@
 //! State of open files and directories.
 //!
-//! Contains the number of handles per inode, because an unlinked file exists until its last close, the position of
-//! sequential readers, and how far an open directory is listed. Like the kernel's handles, it is lost when the process
-//! ends.
+//! This is the number of handles of each inode, the position of sequential readers, and how far each open directory is
+//! listed. Handles are counted because an unlinked file exists until its last close. Like the kernel's handles, the
+//! state is lost when the process ends.
 
 use crate::namespace::Ino;
 use crate::read_ahead::ReaderPosition;
@@ -16,10 +16,10 @@ use std::time::Instant;
 
 #[derive(Debug, Default)]
 struct OpenFile {
-    /// The file began without a name, and may get one.
+    /// Whether the file was created without a name, and so may be linked.
     unnamed: bool,
     count: u64,
-    /// The file lost its last name while it was open.
+    /// Whether the file lost its last name while it was open.
     orphan: bool,
     reads: SequentialReads,
 }
@@ -58,12 +58,12 @@ impl OpenFiles {
         }
     }
 
-    /// Whether the file is open, was created without a name, and has not lost one since.
+    /// Whether the file is open, was created without a name, and has not been unlinked since.
     pub(super) fn is_unnamed(&self, ino: Ino) -> bool {
         self.files.lock().get(&ino).is_some_and(|file| file.unnamed)
     }
 
-    /// Closes a handle. Returns true if it was the last one of a file without names.
+    /// Closes a handle. Returns true if it was the last handle of a file without names.
     pub(super) fn close(&self, ino: Ino) -> bool {
         let mut files = self.files.lock();
         let Some(file) = files.get_mut(&ino) else {

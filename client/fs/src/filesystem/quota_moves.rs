@@ -1,4 +1,4 @@
-//! Renames that concern quotas of directories.
+//! Checks renames that cross the border of a directory quota.
 //!
 //! A directory with entries cannot be renamed into or out of a quota: the call fails with EXDEV, and `mv` copies the
 //! directory instead. Two things must not follow from that:
@@ -26,7 +26,7 @@ struct RefusedMove {
     copies_from: Ino,
 }
 
-/// See the module.
+/// Remembers the directories whose rename was refused with EXDEV, so that their entries are refused too.
 #[derive(Debug, Default)]
 pub(super) struct QuotaMoves(Mutex<VecDeque<RefusedMove>>);
 
@@ -73,7 +73,7 @@ impl QuotaMoves {
             }
             ancestor = plan.parent(directory)?;
         }
-        // The namespace refuses such a directory.
+        // The namespace will refuse to move a directory with entries, so remember it now.
         if plan.has_entries(moved)? && !refused.iter().any(|known| known.directory == moved) {
             if refused.len() == REFUSED_MAX {
                 refused.pop_front();
@@ -105,7 +105,7 @@ fn check_nesting(plan: &PlanContext<'_, '_>, moved: Ino, parent: Ino) -> Result<
 }
 
 fn refuse(why: &'static str) -> Result<(), FsError> {
-    // The errno cannot say this.
+    // Log the reason, because the errno cannot express it.
     tracing::warn!("{why}, so it is refused; remove the quota first with `qsfs quota rm`");
     Err(FsError::NotPermitted(why))
 }

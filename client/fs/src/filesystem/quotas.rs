@@ -29,8 +29,8 @@ impl FileSystem {
         self.finish_quotas(now, &|| false)
     }
 
-    /// Finishes what was begun for new and removed quotas, also by an earlier mount. Ends early if `cancelled` returns
-    /// true.
+    /// Finishes counting the members of new quotas and releasing the members of removed quotas, also if an earlier
+    /// mount began that. Ends early if `cancelled` returns true.
     pub fn finish_quotas(&self, now: Time, cancelled: &dyn Fn() -> bool) -> Result<(), FsError> {
         if !self.namespace.has_quotas() {
             return Ok(());
@@ -45,8 +45,8 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Adds everything below the directory, from the top down. New entries of a directory that was added are added with
-    /// their creation, so none is missed.
+    /// Adds everything below the directory to its quota, from the top down. Once a directory is added, its new entries
+    /// are added when they are created, so no entry is missed.
     fn count_members(
         &self,
         quota: &DirectoryQuota,
@@ -137,7 +137,8 @@ impl FileSystem {
         Err(StoreError::OverDirectoryQuota(limit).into())
     }
 
-    /// Capacity and number of inodes for `statfs` of a file: those of its quota if it has one.
+    /// Returns the capacity, the used inodes and the free inodes for `statfs` of a file. If the file is under a quota,
+    /// these are the numbers of that quota.
     pub fn statfs_of(&self, ino: Ino) -> (Capacity, u64, u64) {
         let (whole, inodes) = self.statfs();
         let free_files = whole.free_bytes / 4096;

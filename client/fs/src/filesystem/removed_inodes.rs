@@ -9,13 +9,13 @@ use crate::namespace::{Attributes, Ino};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 
-/// Has at most as many entries as the kernel has inodes in memory.
+/// The attributes of removed inodes. There are at most as many entries as the kernel has inodes in memory.
 #[derive(Debug, Default)]
 pub(super) struct RemovedInodes(Mutex<HashMap<Ino, Attributes>>);
 
 impl RemovedInodes {
-    /// Records the attributes of an inode that is about to lose its last name. If the removal fails they do no harm,
-    /// because the namespace is searched first.
+    /// Records the attributes of an inode that is about to lose its last name. If the removal fails, the entry does no
+    /// harm, because the namespace is searched first.
     pub(super) fn note(&self, last: &Attributes, caller: Caller) {
         let gone = Attributes {
             nlink: 0,

@@ -1,4 +1,4 @@
-//! Whether the filesystem may be changed. A standby is writable for some periods, and follows another writer in
+//! Decides whether the filesystem may be changed. A standby is writable for some periods, and follows another writer in
 //! between.
 
 use super::{Caller, FileSystem, FsError};
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub(super) struct WriteRole {
     standby: AtomicBool,
     writes: AtomicBool,
-    /// How often it has become the writer.
+    /// How often this filesystem has become the writer.
     periods: AtomicU64,
 }
 
@@ -18,7 +18,7 @@ impl FileSystem {
         !self.is_standby() && self.role.periods.load(Ordering::Acquire) == 0
     }
 
-    /// Announces that its role will change. Must be called before it is mounted.
+    /// Marks the filesystem as a standby, whose role can change. Must be called before it is mounted.
     pub fn set_standby(&self) {
         self.role.standby.store(true, Ordering::Release);
     }
@@ -32,7 +32,7 @@ impl FileSystem {
         !self.is_standby() && !self.is_read_only()
     }
 
-    /// The number of the period in which it is writable now.
+    /// Returns the number of the current period of writing, or `None` if the filesystem is not writable now.
     pub fn write_period(&self) -> Option<u64> {
         self.role
             .writes
@@ -40,7 +40,7 @@ impl FileSystem {
             .then(|| self.role.periods.load(Ordering::Acquire))
     }
 
-    /// Refuses a file that was opened before another client wrote the volume: its program, and the kernel, have
+    /// Refuses a file that was opened before another client wrote the volume, because the program and the kernel have
     /// outdated sizes and contents.
     pub fn check_period(&self, opened_in: u64) -> Result<(), FsError> {
         match self.write_period() == Some(opened_in) {
@@ -49,7 +49,8 @@ impl FileSystem {
         }
     }
 
-    /// Makes it writable, and finishes what the last writer had begun. `founder` gets the root of a new volume.
+    /// Makes the filesystem writable, and finishes what the last writer had begun. `founder` becomes the owner of a new
+    /// volume's root.
     pub fn start_writing(&self, founder: Caller) -> Result<(), FsError> {
         self.note_restore()?;
         self.role.periods.fetch_add(1, Ordering::AcqRel);
@@ -61,7 +62,7 @@ impl FileSystem {
         self.settle_retained_files()
     }
 
-    /// Refuses further changes, and blocks until those that have begun are done.
+    /// Refuses further changes, and blocks until the changes in progress are done.
     pub fn stop_writing(&self) {
         let _no_writes = self.writes.write();
         self.namespace

@@ -1,4 +1,4 @@
-//! Snapshots: making, holding, removing and restoring them. `directory` shows them.
+//! Snapshots: making, holding, removing and restoring them. The module `directory` shows them to programs.
 
 mod directory;
 mod reads;
@@ -21,7 +21,7 @@ pub const RESTORING: &str =
 #[derive(Debug, Default)]
 pub(super) struct SnapshotState {
     reads: SnapshotReads,
-    /// Whether a restore is not finished. It changes only in the lock of the namespace.
+    /// Whether a restore is in progress. It changes only under the lock of the namespace.
     restoring: AtomicBool,
     /// The highest inode number of a directory whose hidden entry was looked up.
     listed_up_to: AtomicU64,
@@ -64,7 +64,8 @@ impl FileSystem {
         self.execute(now, |_| Ok(Action::RemoveSnapshot { number }))
     }
 
-    /// Removes a snapshot, unless it has a hold or a program of this machine is reading it. Returns whether it did.
+    /// Removes a snapshot, unless it has a hold or a program of this machine is reading it. Returns whether the
+    /// snapshot was removed.
     pub fn remove_unused_snapshot(&self, number: u64, now: Time) -> Result<bool, FsError> {
         let removed = self.execute(now, |_| {
             match self.snapshots_being_read().contains(&number) {
@@ -80,7 +81,7 @@ impl FileSystem {
         }
     }
 
-    /// Puts a hold on a snapshot, or releases the hold. Nothing removes a snapshot that has one.
+    /// Puts a hold on a snapshot, or releases the hold. Nothing removes a snapshot that has a hold.
     pub fn hold_snapshot(&self, name: &[u8], held: bool, now: Time) -> Result<(), FsError> {
         let number = self.snapshot(name)?.number;
         // A needless record would raise the version of the volume.
@@ -97,14 +98,15 @@ impl FileSystem {
         numbers
     }
 
-    /// Notes a new handle of an inode, which may be in a snapshot. A directory gives its handle.
+    /// Notes that an inode was opened, so that its snapshot, if any, counts as being read. `directory` is the handle if
+    /// the inode is a directory.
     pub(super) fn snapshot_opened(&self, ino: Ino, directory: Option<u64>) {
         let number = ino.snapshot();
         let reads = &self.snapshot_state.reads;
         if number == 0 || ino.is_snapshot_list() {
             return;
         }
-        // The name is missing only if the snapshot was removed this moment. The reader then fails with this handle.
+        // The name is missing only if the snapshot has just been removed. The reader then fails with this handle.
         let name = self.namespace.snapshot_name(number).ok().flatten();
         reads.open(number, name.unwrap_or_default(), Instant::now());
         if let Some(handle) = directory {
@@ -159,17 +161,18 @@ impl FileSystem {
 
     pub(super) fn begin_restore(&self, number: u64, now: Time) -> Result<(), FsError> {
         let begun = self.execute(now, |_| Ok(Action::BeginRestore { number }));
-        // `check_restore` has shut out other changes, also if the restore could not begin after all.
+        // `check_restore` has set the flag that blocks other changes. Read it from the rows again, in case the restore
+        // could not begin.
         self.note_restore()?;
         begun
     }
 
-    /// Whether a restore is not finished, so that other changes are refused.
+    /// Returns whether a restore is in progress, so that other changes are refused.
     pub fn is_restoring(&self) -> bool {
         self.snapshot_state.restoring.load(Ordering::Acquire)
     }
 
-    /// Reads from the rows whether a restore is not finished.
+    /// Sets the flag `restoring` from the rows.
     pub(super) fn note_restore(&self) -> Result<(), FsError> {
         self.namespace.while_locked(|| {
             let restoring = self.namespace.is_restoring()?;
@@ -180,8 +183,8 @@ impl FileSystem {
         })
     }
 
-    /// Refuses an action that would disturb a restore or keep its half-restored tree. Must be called in the lock of the
-    /// namespace.
+    /// Refuses an action that would disturb a restore or keep its half-restored tree. Must be called under the lock of
+    /// the namespace.
     pub(super) fn check_restore(&self, action: &Action) -> Result<(), FsError> {
         match action {
             Action::ContinueRestore
@@ -229,7 +232,7 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Sets which snapshots are made and kept by themselves.
+    /// Sets which snapshots the schedule makes and keeps.
     pub fn set_keep_rule(&self, rule: KeepRule, now: Time) -> Result<(), FsError> {
         self.execute(now, |_| Ok(Action::SetKeepRule { rule }))
     }

@@ -30,7 +30,8 @@ impl FileSystem {
                 name: PASSING_NAME.to_vec(),
                 reap: false,
             });
-            // The entries of the directory stay the same, and so does its mtime, if its flags allow setting it.
+            // Restore the directory's mtime, because its entries stay the same. An append-only directory does not allow
+            // that.
             if directory.flags & APPEND == 0 {
                 also.push(Action::SetAttr {
                     ino: parent,

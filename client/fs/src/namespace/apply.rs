@@ -92,7 +92,7 @@ pub enum ApplyError {
         "the quota of the directory is used up: remove files or raise it with `qsfs quota set`"
     )]
     OverQuota,
-    /// The new name is below a directory with another quota. EXDEV, upon which programs copy.
+    /// The new name is below a directory with another quota. EXDEV, which makes programs copy instead.
     #[error("the directories have different quotas")]
     OtherQuota,
     /// A directory above or below has a quota. EINVAL.
@@ -174,7 +174,7 @@ pub(super) fn apply(draft: &mut Draft<'_>, meta: &mut MetaRow, operation: &Opera
     if meta.quotas {
         count_usage(draft)?;
     }
-    // A relocation changes no contents, so that snapshots can go on using the rows of today.
+    // A relocation changes no contents, so snapshots can keep using the current rows.
     if !matches!(operation.action, Action::Relocate { .. }) {
         history::keep_former_rows(draft, &before)?;
     }
@@ -346,7 +346,7 @@ impl Application<'_, '_> {
         if ino.0 < self.meta.next_ino {
             return Err(ApplyError::Inconsistent("inode number used before"));
         }
-        // Higher numbers are those of files in snapshots.
+        // Higher numbers are reserved for files in snapshots.
         if ino != ino.today() {
             return Err(ApplyError::TooManyFiles);
         }

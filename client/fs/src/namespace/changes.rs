@@ -1,7 +1,8 @@
 //! Compares two states of the volume.
 //!
-//! The rows that were kept for the older state and those after it tell which names and inodes have changed since, so
-//! only these are compared. Files that have changed are then looked up by name in one pass over all names.
+//! The rows that were kept for the older state and for later states tell which names and inodes have changed since, so
+//! only these names and inodes are compared. Files that have changed are then looked up by name in one pass over all
+//! names.
 
 use super::history::RowsAt;
 use super::operation::Ino;
@@ -12,7 +13,7 @@ use super::{Namespace, NamespaceError};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
-/// The most changes that older programs list. There is no such limit now.
+/// The most changes that older versions listed. The list is no longer limited.
 pub const CHANGES_MAX: usize = 200_000;
 
 /// A difference between two states.
@@ -24,7 +25,7 @@ pub enum Change {
     Removed(Vec<u8>),
     /// Contents or attributes have changed.
     Modified(Vec<u8>),
-    /// The file has another path: the old one and the new one.
+    /// The file was renamed from the first path to the second.
     Renamed(Vec<u8>, Vec<u8>),
 }
 
@@ -108,7 +109,7 @@ impl<'a> State<'a> {
     }
 }
 
-/// What has changed at some time between the two states. It may have changed back since.
+/// The names and inodes that changed at some time between the two states. They may have changed back since.
 #[derive(Default)]
 struct Candidates {
     places: BTreeSet<Place>,
@@ -167,7 +168,7 @@ impl Candidates {
             let (Some(before), Some(after)) = (old.inode(ino)?, new.inode(ino)?) else {
                 continue;
             };
-            // The time of a directory changes with every name in it, which is listed itself.
+            // Ignore the mtime of a directory whose entries changed, because these changes are listed on their own.
             let next_place = self.places.range((ino, Vec::<u8>::new())..).next();
             let has_changed_names = next_place.is_some_and(|(parent, _)| *parent == ino);
             let visible = |inode: &Inode| {
@@ -187,8 +188,8 @@ fn place_of(dirent_key: &[u8]) -> Result<Place, TableError> {
 }
 
 impl Namespace {
-    /// The changes that lead from one snapshot to another one, or to the present state, sorted. `None` if a snapshot
-    /// does not exist.
+    /// Returns the changes that lead from one snapshot to another, or to the present state, sorted. Returns `None` if a
+    /// snapshot does not exist.
     pub fn changes(
         &self,
         from: u64,
@@ -216,7 +217,7 @@ impl Namespace {
         let mut changes = changed_names(&candidates.places, &mut old, &mut new)?;
         changes.sort();
         let mut modified = paths_of(&candidates.modified(&old, &new)?, &mut new)?;
-        // A further name of a modified file is listed once.
+        // A new name of a modified file is listed only as added.
         modified.retain(|path| changes.binary_search(&Change::Added(path.clone())).is_err());
         changes.extend(modified.into_iter().map(Change::Modified));
         changes.sort();
@@ -225,7 +226,7 @@ impl Namespace {
     }
 }
 
-/// All paths of these inodes. That of the root is a dot.
+/// Returns all paths of these inodes. The path of the root is a dot.
 fn paths_of(inodes: &BTreeSet<Ino>, state: &mut State<'_>) -> Result<Vec<Vec<u8>>, TableError> {
     let mut places = Vec::new();
     if inodes.contains(&Ino::ROOT) {
@@ -246,7 +247,7 @@ fn paths_of(inodes: &BTreeSet<Ino>, state: &mut State<'_>) -> Result<Vec<Vec<u8>
         .collect()
 }
 
-/// The paths that an inode has lost and got.
+/// The paths that an inode has lost and gained.
 #[derive(Default)]
 struct PathChanges {
     gone: Vec<Vec<u8>>,
@@ -284,7 +285,7 @@ fn changed_names(
     let mut added = Vec::new();
     let mut removed = BTreeSet::new();
     for PathChanges { mut gone, come } in by_inode.into_values() {
-        // A file keeps its path if it moves to a directory that replaces its former one.
+        // A file keeps its path if it moves to a directory that replaces its former directory.
         let mut come = BTreeSet::from_iter(come);
         gone.retain(|path| !come.remove(path));
         for path in gone {
@@ -296,7 +297,7 @@ fn changed_names(
         added.extend(come);
     }
     for path in added {
-        // A file that was replaced by another one, as editors do when they save, was modified.
+        // A file that was replaced by another file, as editors do when they save, counts as modified.
         changes.push(if removed.remove(&path) {
             Change::Modified(path)
         } else {

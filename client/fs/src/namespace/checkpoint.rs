@@ -136,7 +136,7 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
-    /// Completes the load and returns the applied sequence, which must match that of the checkpoint.
+    /// Completes the load and returns the applied sequence, which must match the sequence of the checkpoint.
     pub fn finish(self) -> Result<u64, NamespaceError> {
         let meta = self
             .meta

@@ -12,7 +12,7 @@ use std::ops::ControlFlow::Continue;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-/// What the row of an inode says. The other rows are subtracted from it, which must leave zeroes.
+/// The counts that the row of an inode claims. What the other rows hold is subtracted, and the result must be zero.
 #[derive(Default)]
 struct Balance {
     kind: u32,
@@ -21,7 +21,7 @@ struct Balance {
     links: u32,
     entries: u64,
     allocated: u64,
-    /// The hashes of its entries by name and by cookie.
+    /// The XOR of the hashes of the directory's entries, taken both by name and by cookie. Matching entries cancel out.
     listing: u64,
     named: bool,
 }
@@ -136,7 +136,7 @@ impl Namespace {
             })?;
         }
         let path = |name| {
-            // The limit ends a loop of directories.
+            // The limit stops the walk if damaged rows form a loop of directories.
             let upwards = std::iter::successors(Some(name), |(parent, _): &&(u64, Vec<u8>)| {
                 directories.get(parent)
             })
@@ -186,7 +186,7 @@ impl Balance {
     }
 }
 
-/// Of the directories that have entries, those that the root does not lead to.
+/// Returns the non-empty directories that cannot be reached from the root.
 fn unreachable(mut subdirectories: HashMap<u64, Vec<u64>>) -> impl Iterator<Item = u64> {
     let mut next = vec![Ino::ROOT.0];
     while let Some(directory) = next.pop() {

@@ -1,7 +1,7 @@
 //! Plans which bytes of the chosen datafiles are copied, and in which order. Pure: no I/O.
 //!
-//! Several files may share bytes. Every byte is copied once, and all that refer to it move together. The copies are in
-//! the order in which they are stored, so that every chunk of an evicted datafile is fetched once.
+//! Several files may share bytes. Every byte is copied once, and all extents that refer to it move together. The copies
+//! are in the order in which they are stored, so that every chunk of an evicted datafile is fetched once.
 
 use crate::namespace::{FileExtent, Owner};
 use qsfs_zstor::id::DatafileId;
@@ -21,20 +21,20 @@ struct Reference {
 /// Bytes that are copied together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedCopy {
-    /// Datafile that has them now.
+    /// The datafile that holds the bytes now.
     pub datafile: DatafileId,
-    /// Where they begin in it.
+    /// Offset of the bytes in that datafile.
     pub offset: u64,
-    /// How many.
+    /// Number of bytes to copy.
     pub bytes: u64,
-    /// Who uses them, in order.
+    /// The files and snapshots that use the bytes, sorted.
     pub owners: Vec<Owner>,
 }
 
 /// The references to the datafiles that are to be rewritten.
 #[derive(Debug)]
 pub struct References {
-    /// In the order of the choice.
+    /// The datafiles to rewrite, the most worthwhile first.
     chosen: Vec<DatafileId>,
     found: BTreeMap<DatafileId, Vec<Reference>>,
     count: usize,
@@ -52,8 +52,8 @@ impl References {
         }
     }
 
-    /// Adds an extent if it lies in one of the datafiles. If there are too many, the least worthwhile datafile is left
-    /// for another time.
+    /// Adds an extent if it lies in one of the datafiles. If there are too many references, the least worthwhile
+    /// datafile is left for another time.
     pub fn add(&mut self, owner: Owner, extent: &FileExtent) {
         let Some(references) = self.found.get_mut(&extent.datafile) else {
             return;
@@ -70,7 +70,7 @@ impl References {
         }
     }
 
-    /// The copies that leave no reference to these datafiles.
+    /// Returns the copies that are needed so that nothing refers to the chosen datafiles any more.
     pub fn into_copies(mut self) -> Vec<PlannedCopy> {
         let mut copies: Vec<PlannedCopy> = Vec::new();
         for datafile in self.chosen {

@@ -1,4 +1,4 @@
-//! Where extents of files begin, as far as that was seen lately.
+//! Remembers where recently used extents begin, to speed up searches.
 //!
 //! Small extents that are merged or overwritten leave deleted rows in the store until it is compacted. A search
 //! backwards for an extent passes over them, which may take milliseconds. A hint leads directly to the extent. Hints
@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 /// Most hints, about 32 bytes each. Beyond that, all are dropped.
 const HINTS_MAX: usize = 1 << 16;
 
-/// See the module.
+/// A bounded set of the offsets at which extents begin, by file.
 #[derive(Default)]
 pub(super) struct ExtentHints(Mutex<BTreeSet<(Ino, u64)>>);
 
 impl ExtentHints {
-    /// Where the last known extent that begins before this offset of the file begins.
+    /// Returns the start of the last known extent that begins before this offset of the file.
     pub(super) fn before(&self, ino: Ino, offset: u64) -> Option<u64> {
         let hints = self.0.lock();
         let (_, start) = hints.range((ino, 0)..(ino, offset)).next_back()?;

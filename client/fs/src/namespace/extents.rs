@@ -27,7 +27,7 @@ pub struct FileExtent {
     pub datafile: DatafileId,
     /// Offset in the datafile.
     pub offset: u64,
-    /// Length.
+    /// Length in bytes.
     pub bytes: u64,
 }
 
@@ -264,8 +264,8 @@ fn release(
     Ok(())
 }
 
-/// Inserts an extent into a hole at `start`. The inode must still have the size from before the write, and does not get
-/// a new one here.
+/// Inserts an extent into a hole at `start`. The inode must still have the size from before the write, and this
+/// function does not update the size.
 pub(super) fn insert(
     draft: &mut Draft<'_>,
     ino: Ino,

@@ -1,4 +1,4 @@
-//! Former rows: what a snapshot needs and the files of today have no more.
+//! The history of rows: former values that a snapshot needs and that the current state no longer has.
 //!
 //! ```text
 //! key at snapshot 5:   h key 0 3   |   h key 0 7   |   key
@@ -6,8 +6,9 @@
 //! ```
 //!
 //! Before an operation changes a row for the first time since the newest snapshot, the row is kept under the number of
-//! that snapshot. So making a snapshot costs nothing, and a kept row serves all snapshots from the one before it on.
-//! Rows of inodes that are newer than a snapshot need not be kept for it, see [`SnapshotLimit`].
+//! that snapshot. So making a snapshot costs nothing, and a kept row also serves the earlier snapshots back to the
+//! previous kept version of that row. Rows of inodes that are newer than a snapshot need not be kept for it, see
+//! [`SnapshotLimit`].
 
 use super::ApplyError;
 use super::extent_hints::ExtentHints;
@@ -35,7 +36,7 @@ pub(super) fn decode(kept: &Slice) -> Option<Slice> {
     }
 }
 
-/// Splits a key of an `h` row into that of the former row and the number of the snapshot.
+/// Splits a key of an `h` row into the key of the former row and the number of the snapshot.
 pub(super) fn split(key: &[u8]) -> Option<(&[u8], u64)> {
     let (key, number) = key.get(1..)?.split_last_chunk::<8>()?;
     Some((key.strip_suffix(&[0])?, u64::from_be_bytes(*number)))
@@ -74,7 +75,7 @@ pub(super) fn keep_former_rows(
 /// Rows as they are now, or as they were when a snapshot was made.
 pub(super) struct RowsAt<R> {
     rows: R,
-    /// `None` for now.
+    /// The snapshot to show, or `None` for the current rows.
     past: Option<SnapshotLimit>,
 }
 
@@ -165,7 +166,7 @@ type Row = (Vec<u8>, Slice);
 /// A key and its former value.
 type KeptRow = (Vec<u8>, Option<Slice>);
 
-/// Merges the rows of today with kept ones, in the order of their keys.
+/// Merges the current rows with kept rows, in the order of their keys.
 struct PastRows<'a> {
     today: Merge<'a>,
     kept: Merge<'a>,
@@ -214,7 +215,7 @@ impl PastRows<'_> {
         Ok(None)
     }
 
-    /// The next key that was kept for this snapshot or a later one, with its oldest value of those.
+    /// Returns the next key that was kept for this snapshot or a later snapshot, with the oldest of these kept values.
     fn read_kept(&mut self) -> Result<Option<KeptRow>, TableError> {
         let mut found: Option<KeptRow> = None;
         loop {

@@ -13,7 +13,7 @@ pub(crate) enum ReplayStep<'a> {
     Checkpoint,
 }
 
-/// Both methods run while no operation can run. They may read the namespace.
+/// Is told before and after each replayed step. No operation runs during its methods, and they may read the namespace.
 pub(crate) trait ReplayObserver: Send + Sync {
     /// Runs while the rows still have their former state. An error prevents the step.
     fn before(&self, namespace: &Namespace, step: ReplayStep<'_>) -> Result<(), NamespaceError>;
@@ -44,7 +44,7 @@ impl Namespace {
         };
         observer.before(self, step)?;
         let committed = commit();
-        // The step cannot be taken back any more.
+        // Only log a failure, because the step cannot be undone any more.
         if let Err(error) = observer.after(self, step) {
             tracing::warn!(%error, "open files may show outdated contents until they are opened again");
         }

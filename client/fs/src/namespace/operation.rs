@@ -5,8 +5,9 @@
 //! the same `apply` and produce the same rows. Records are numbered from 1 without gaps. The datafile that contains
 //! them adds framing and checksums.
 //!
-//! A new volume has version [`FORMAT_FIRST`]. An operation that programs of that version would misunderstand raises it.
-//! From then on the volume's records, row batches and meta row have the higher version, which older programs refuse.
+//! A new volume has version [`FORMAT_FIRST`]. An operation that programs of that version would misunderstand raises the
+//! version. From then on the volume's records, row batches and meta row have the higher version, which older programs
+//! refuse.
 
 use crate::store_api::DataExtent;
 use qsfs_zstor::id::DatafileId;
@@ -112,13 +113,13 @@ pub enum Action {
         parent: Ino,
         /// New name.
         name: Vec<u8>,
-        /// New inode number, greater than all before.
+        /// New inode number, greater than all earlier numbers.
         ino: Ino,
         /// Type and permission bits (`st_mode`).
         mode: u32,
-        /// Owner.
+        /// User id of the owner.
         uid: u32,
-        /// Group.
+        /// Id of the owning group.
         gid: u32,
         /// Device number of special files.
         rdev: u32,
@@ -127,7 +128,7 @@ pub enum Action {
     },
     /// Adds a name to an inode that is not a directory. Version 4 if the inode has no name.
     Link {
-        /// Inode number.
+        /// The inode that gets the name.
         ino: Ino,
         /// Directory of the new name.
         parent: Ino,
@@ -138,16 +139,16 @@ pub enum Action {
     Unlink {
         /// Directory of the name.
         parent: Ino,
-        /// Name.
+        /// The name to remove.
         name: Vec<u8>,
-        /// Also removes the inode if this was its last name. False while it is open.
+        /// Whether to remove the inode too if this was its last name. This is false while the file is open.
         reap: bool,
     },
     /// Removes an empty directory.
     Rmdir {
         /// Parent directory.
         parent: Ino,
-        /// Name.
+        /// Name of the directory to remove.
         name: Vec<u8>,
     },
     /// Renames a file or directory.
@@ -167,7 +168,7 @@ pub enum Action {
     },
     /// Changes attributes and size.
     SetAttr {
-        /// Inode number.
+        /// The inode whose attributes change.
         ino: Ino,
         /// New permission bits.
         mode: Option<u32>,
@@ -186,7 +187,7 @@ pub enum Action {
     },
     /// Writes data.
     Write {
-        /// Inode number.
+        /// The file that is written.
         ino: Ino,
         /// Offset in the file.
         offset: u64,
@@ -197,7 +198,7 @@ pub enum Action {
     },
     /// Turns a range into a hole, and can extend the file.
     Punch {
-        /// Inode number.
+        /// The file that gets the hole.
         ino: Ino,
         /// Start of the range.
         offset: u64,
@@ -210,35 +211,35 @@ pub enum Action {
     },
     /// Sets an extended attribute.
     SetXattr {
-        /// Inode number.
+        /// The inode that gets the attribute.
         ino: Ino,
         /// Full name with its prefix, such as `user.x`.
         name: Vec<u8>,
-        /// Value.
+        /// The new value, as raw bytes.
         value: Vec<u8>,
         /// What to do depending on whether the attribute exists.
         mode: XattrMode,
     },
     /// Removes an extended attribute.
     RemoveXattr {
-        /// Inode number.
+        /// The inode that loses the attribute.
         ino: Ino,
         /// Full name with its prefix.
         name: Vec<u8>,
     },
     /// Removes an inode that has no name and is not open. A large file takes several such operations.
     Reap {
-        /// Inode number.
+        /// The inode to remove.
         ino: Ino,
     },
     /// The store has deleted these datafiles, which had no live bytes. They are no longer listed as dead.
     Released {
-        /// Datafile ids.
+        /// The released datafiles.
         datafiles: Vec<DatafileId>,
     },
     /// Sets the flags of `chattr`. Version 2.
     SetFlags {
-        /// Inode number.
+        /// The file or directory whose flags change.
         ino: Ino,
         /// All flags in the numbering of `FS_IOC_SETFLAGS`.
         flags: u32,
@@ -262,108 +263,108 @@ pub enum Action {
     },
     /// Points files to the new place of data that compaction has copied. Version 3.
     Relocate {
-        /// The copies.
+        /// The new places of the copied bytes.
         copies: Vec<DataExtent>,
         /// Where the bytes of each copy were before: datafile and offset.
         sources: Vec<(DatafileId, u64)>,
         /// The parts of files that used these bytes. Parts that have changed since are left as they are.
         files: Vec<FileRange>,
-        /// The extents that only snapshots have, with the same condition.
+        /// The extents of snapshots that used these bytes. Extents that have changed since are left as they are.
         former: Vec<FormerExtent>,
     },
     /// Makes a snapshot. Version 3.
     CreateSnapshot {
-        /// Its name, which no other snapshot may have.
+        /// Name of the snapshot, which no other snapshot may have.
         name: Vec<u8>,
-        /// Whether the schedule made it.
+        /// Whether the schedule made the snapshot, and so may remove it.
         scheduled: bool,
     },
     /// Removes a snapshot. Version 3.
     RemoveSnapshot {
-        /// Its number.
+        /// Number of the snapshot to remove.
         number: u64,
     },
     /// Removes a part of the rows that only a removed snapshot needed. Version 3.
     PruneSnapshot {
-        /// Its number.
+        /// Number of the removed snapshot.
         number: u64,
     },
-    /// Sets which snapshots are made and kept by themselves. Version 3.
+    /// Sets which snapshots the schedule makes and keeps. Version 3.
     SetKeepRule {
-        /// The rule.
+        /// The rule that applies from now on.
         rule: KeepRule,
     },
     /// Begins to return the volume to a snapshot. Version 3.
     BeginRestore {
-        /// Its number.
+        /// Number of the snapshot to return to.
         number: u64,
     },
     /// Restores a part of the rows. Version 3.
     ContinueRestore,
     /// Sets or removes the quota of a directory. Version 3.
     SetQuota {
-        /// The directory.
+        /// The directory whose contents the quota limits.
         directory: Ino,
         /// The limits; `None` removes the quota.
         limits: Option<QuotaLimits>,
-        /// Whether what is in the directory is not counted completely yet.
+        /// Whether the existing contents of the directory are still being counted.
         counting: bool,
     },
-    /// Lets inodes without a quota count towards that of a directory. Version 3.
+    /// Adds inodes that have no quota to the quota of a directory. Version 3.
     JoinQuota {
-        /// The directory.
+        /// The directory that has the quota.
         directory: Ino,
-        /// The inodes.
+        /// The inodes that count towards the quota from now on.
         members: Vec<Ino>,
     },
-    /// Releases inodes from a removed quota; an empty list removes what is left of it. Version 3.
+    /// Releases inodes from a removed quota; an empty list deletes the quota itself. Version 3.
     LeaveQuota {
-        /// The directory.
+        /// The directory whose quota was removed.
         directory: Ino,
-        /// The inodes.
+        /// The inodes that no longer count towards the quota.
         members: Vec<Ino>,
     },
-    /// Begins a restore anew during which an older program has made or removed snapshots. Version 4.
+    /// Restarts a restore during which an older program has made or removed snapshots. Version 4.
     RestartRestore,
     /// Puts a hold on a snapshot, or releases the hold. Version 4.
     HoldSnapshot {
-        /// Its number.
+        /// Number of the snapshot.
         number: u64,
-        /// Whether it has a hold from now on.
+        /// Whether the snapshot has a hold from now on.
         held: bool,
     },
     /// Sets the name of the hidden directory that shows the snapshots. Version 4.
     SetSnapshotDirectory {
-        /// The name.
+        /// The new name of the hidden directory.
         name: Vec<u8>,
     },
 }
 
-/// Limits of the quota of a directory. 0 is no limit.
+/// Limits of the quota of a directory. A limit of 0 means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QuotaLimits {
-    /// Most bytes of all files below it, without holes.
+    /// Most bytes of all files below the directory, without holes.
     pub bytes: u64,
-    /// Most files and directories below it.
+    /// Most files and directories below the directory.
     pub files: u64,
 }
 
-/// How many scheduled snapshots are kept: the newest of each of the last so many hours, days, weeks and months. All 0
-/// switches them off.
+/// How many scheduled snapshots are kept: the newest of each of the last so many hours, days, weeks and months. If all
+/// numbers are 0, no snapshots are scheduled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct KeepRule {
-    /// Hours.
+    /// Number of hourly snapshots.
     pub hours: u16,
-    /// Days.
+    /// Number of daily snapshots.
     pub days: u16,
-    /// Weeks.
+    /// Number of weekly snapshots.
     pub weeks: u16,
-    /// Months.
+    /// Number of monthly snapshots.
     pub months: u16,
 }
 
 impl KeepRule {
-    /// The rule of a volume that has no other.
+    /// The rule of a volume for which no rule was set.
     pub const DEFAULT: Self = Self {
         hours: 24,
         days: 7,
@@ -377,7 +378,7 @@ impl KeepRule {
 pub struct FormerExtent {
     /// Number of the snapshot.
     pub snapshot: u64,
-    /// Inode number.
+    /// The file that had the extent.
     pub ino: Ino,
     /// Offset in the file.
     pub offset: u64,
@@ -386,11 +387,11 @@ pub struct FormerExtent {
 /// A part of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileRange {
-    /// Inode number.
+    /// The file that contains the range.
     pub ino: Ino,
     /// Offset in the file.
     pub offset: u64,
-    /// Length.
+    /// Length in bytes.
     pub bytes: u64,
 }
 
@@ -422,7 +423,7 @@ impl Action {
 /// Why a journal record cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The version is unknown: a newer program wrote the record, or it is not one.
+    /// The version is unknown: a newer program wrote the record, or the bytes are not a record.
     #[error(
         "journal record has version {0}, this program reads versions up to {RECORD_VERSION}: use the version of qsfs that wrote it, or newer"
     )]

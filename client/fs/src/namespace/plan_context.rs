@@ -89,7 +89,7 @@ impl<'a, 'd> PlanContext<'a, 'd> {
         Ok(value.map(|value| value.to_vec()))
     }
 
-    /// End of the first `limit` extents after `start`, or `end` if there are no more before it.
+    /// Returns where the first `limit` extents after `start` end, or `end` if the range has fewer extents.
     pub(crate) fn extents_end(
         &self,
         ino: Ino,

@@ -1,8 +1,8 @@
 //! Quotas of directories.
 //!
-//! Every inode below a directory with a quota has a row that names this directory. From these rows, the usage of each
-//! quota is counted with every operation: the difference between the changed inodes before and after it. So the usage
-//! is exact after crashes, moves and returns to a snapshot.
+//! Every inode below a directory with a quota has a row that refers to this directory. From these rows, the usage of
+//! each quota is counted with every operation: the difference between the changed inodes before and after it. So the
+//! usage is exact after crashes, moves and returns to a snapshot.
 
 use super::ApplyError;
 use super::operation::{Ino, QuotaLimits};
@@ -17,15 +17,15 @@ use std::ops::ControlFlow;
 /// The quota of a directory and what is used of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DirectoryQuota {
-    /// The directory.
+    /// The directory that has the quota.
     pub directory: Ino,
-    /// The limits.
+    /// The most bytes and files that the directory may hold.
     pub limits: QuotaLimits,
     /// Bytes of all files below the directory, without holes.
     pub used_bytes: u64,
     /// Number of files and directories below the directory.
     pub used_files: u64,
-    /// Whether what was in the directory before is still being counted.
+    /// Whether the contents that the directory had before it got the quota are still being counted.
     pub counting: bool,
     /// Whether the quota was removed, and its members are still being released.
     pub removed: bool,
@@ -51,7 +51,7 @@ struct UsageChange {
     files: i128,
 }
 
-/// What an inode adds to the usage of a quota.
+/// Adds the bytes and the file count of an inode to the change of its quota, or subtracts them if `sign` is -1.
 fn share(
     quota: Option<u64>,
     inode: Option<&Inode>,
@@ -113,7 +113,7 @@ pub(super) fn count_usage(draft: &mut Draft<'_>) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Fails if the draft adds to a quota beyond its limits. These apply as soon as everything below the directory is
+/// Fails if the draft adds to a quota beyond its limits. The limits apply as soon as everything below the directory is
 /// counted.
 pub(super) fn check_limits(draft: &Draft<'_>) -> Result<(), ApplyError> {
     for key in draft.changed_keys().filter(|key| key[0] == b'u') {

@@ -20,7 +20,8 @@ impl Namespace {
         Ok(bytes(&live_key(datafile))?.saturating_add(bytes(&held_key(datafile))?))
     }
 
-    /// Data datafiles with their live bytes. Includes those without live bytes that were not released yet.
+    /// Returns the data datafiles with their live bytes. This includes datafiles without live bytes that were not
+    /// released yet.
     pub fn live_datafiles(&self) -> Result<Vec<(DatafileId, u64)>, NamespaceError> {
         Ok(live_datafiles(|| self.table.view())?.into_iter().collect())
     }
@@ -175,7 +176,8 @@ impl Namespace {
         Ok(names)
     }
 
-    /// Inodes without a name that still exist because they are open, or were when the last mount ended.
+    /// Returns the inodes without a name that still exist because they are open, or were open when the last mount
+    /// ended.
     pub fn orphans(&self) -> Result<Vec<Ino>, NamespaceError> {
         let mut found = Vec::new();
         self.table.view().scan(b"o", b"p", &mut |key, _| {

@@ -14,22 +14,24 @@ use std::ops::ControlFlow;
 /// Live bytes by datafile.
 pub type LiveBytes = BTreeMap<DatafileId, u64>;
 
-/// Who uses an extent.
+/// The user of an extent: a current file, or a file of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Owner {
-    /// A file of today.
+    /// A part of a current file.
     File(FileRange),
-    /// A file of a snapshot, which has changed since.
+    /// An extent that only snapshots have, because its file has changed since.
     Snapshot(FormerExtent),
 }
 
-/// Rows with live bytes that are read from one view. Operations wait while a view of the table exists.
+/// Most rows of live bytes that are read from one view, because operations wait while a view of the table exists.
 const LIVE_ROWS_AT_ONCE: usize = 4_096;
 
-/// The live bytes that were counted with every operation: those of files and those that only snapshots need.
+/// Returns the counters of live bytes by datafile. They include the bytes of files and the bytes that only snapshots
+/// need.
 pub(super) fn live_datafiles<R: ReadRows>(view: impl Fn() -> R) -> Result<LiveBytes, TableError> {
     let mut counted = LiveBytes::new();
-    // In this order, bytes that move from a file to a snapshot in the meantime are not missed.
+    // Read the counters of files first, so that bytes that move from a file to a snapshot in the meantime are not
+    // missed.
     for (first, to) in [(b"l", b"m"), (b"s", b"t")] {
         let mut next = Some(first.to_vec());
         while let Some(from) = next.take() {
@@ -65,7 +67,7 @@ fn former_extent(key: &[u8], kept: &Slice) -> Result<Option<(Owner, FileExtent)>
 }
 
 impl Namespace {
-    /// Whether files use at least so many datafiles. It reads no more rows than that.
+    /// Returns whether files use at least this many datafiles. It reads at most that many rows.
     pub fn uses_datafiles(&self, at_least: usize) -> Result<bool, NamespaceError> {
         let mut count = 0;
         self.table.view().scan(b"l", b"m", &mut |_, _| {
@@ -86,8 +88,8 @@ impl Namespace {
     }
 
     /// Passes every extent of every file and snapshot to `visit`. Then returns the live bytes that the namespace has
-    /// counted for each datafile; `None` if `visit` has broken off. Both are of the same moment, and operations
-    /// continue in the meantime.
+    /// counted for each datafile; `None` if `visit` has broken off. The extents and the counters are from the same
+    /// moment, and operations continue in the meantime.
     pub fn references(
         &self,
         visit: &mut dyn FnMut(Owner, &FileExtent) -> ControlFlow<()>,

@@ -113,7 +113,7 @@ impl Inode {
         }
     }
 
-    /// `st_mode`.
+    /// Returns `st_mode`, without the flags.
     pub(super) fn mode(&self) -> u32 {
         self.mode & u32::from(u16::MAX)
     }
@@ -122,7 +122,7 @@ impl Inode {
         self.mode = (self.mode & !0o7777) | (permissions & 0o7777);
     }
 
-    /// In the numbering of `FS_IOC_GETFLAGS`.
+    /// Returns the flags of `chattr`, in the numbering of `FS_IOC_GETFLAGS`.
     pub(super) fn flags(&self) -> u32 {
         self.mode >> FLAGS_SHIFT
     }
@@ -148,7 +148,7 @@ impl Inode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Dirent {
     pub(super) ino: u64,
-    /// `S_IFMT` bits.
+    /// The file type, as `S_IFMT` bits.
     pub(super) kind: u32,
     pub(super) cookie: u64,
 }
@@ -177,9 +177,9 @@ pub(super) struct SnapshotRow {
     pub(super) sequence: u64,
     pub(super) next_ino: u64,
     pub(super) inodes: u64,
-    /// Made by the schedule, which may also remove it.
+    /// Whether the schedule made the snapshot, and so may remove it.
     pub(super) scheduled: bool,
-    /// Removed, but some of its rows are left.
+    /// Whether the snapshot was removed and only waits for its rows to be pruned.
     pub(super) removed: bool,
 }
 
@@ -187,9 +187,9 @@ pub(super) struct SnapshotRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct QuotaRow {
     pub(super) limits: QuotaLimits,
-    /// What was in the directory before is still being counted.
+    /// Whether the contents that the directory had before it got the quota are still being counted.
     pub(super) counting: bool,
-    /// It was removed, and some inodes still name it.
+    /// Whether the quota was removed, although some inodes still refer to it.
     pub(super) removed: bool,
 }
 
@@ -204,30 +204,30 @@ pub(super) struct QuotaUsage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RestoreRow {
     pub(super) snapshot: u64,
-    /// The snapshot that keeps the state from before.
+    /// The snapshot that keeps the state from before the restore.
     pub(super) until: u64,
-    /// The next `j` row.
+    /// Key of the `j` row with which the restore continues.
     pub(super) next: Vec<u8>,
 }
 
 /// Tells which rows can have existed when a snapshot was made. Inode numbers and cookies only grow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct SnapshotLimit {
-    /// 0 if there is no snapshot.
+    /// Number of the snapshot, or 0 if there is none.
     pub(super) number: u64,
     pub(super) next_ino: u64,
     pub(super) sequence: u64,
 }
 
 impl SnapshotLimit {
-    /// Whether a row about files can have existed.
+    /// Returns whether a row about files with this key can have existed when the snapshot was made.
     pub(super) fn may_have(&self, key: &[u8]) -> Result<bool, RowError> {
         Ok(number_in(key, 1)? < self.next_ino
             && (key[0] != b'c' || number_in(key, 9)? <= newest_cookie(self.sequence)))
     }
 }
 
-/// Greatest cookie that an operation up to this one has assigned.
+/// Returns the greatest cookie that the operations up to this sequence number can have assigned.
 pub(super) const fn newest_cookie(sequence: u64) -> u64 {
     sequence * 4 + 3
 }
@@ -242,7 +242,7 @@ pub(super) struct MetaRow {
     /// Version of the volume: the highest that an operation has needed.
     #[serde(skip)]
     pub(super) format: u8,
-    /// The newest snapshot, from its own row.
+    /// The newest snapshot. It is not stored in this row, but read from the snapshot's row.
     #[serde(skip)]
     pub(super) latest: SnapshotLimit,
     /// Whether there may be quotas of directories.
@@ -358,7 +358,8 @@ pub(super) fn snapshot_name_key(name: &[u8]) -> Vec<u8> {
     [b"t", name].concat()
 }
 
-/// Names contain no NUL, so the rows of one key are together, and keys keep their order.
+/// Returns the key under which a former row is kept for a snapshot. Names contain no NUL, so all kept versions of one
+/// key are adjacent, and keys keep their order.
 pub(super) fn history_key(key: &[u8], snapshot: u64) -> Vec<u8> {
     let mut whole = Vec::with_capacity(key.len() + 10);
     whole.push(b'h');

@@ -1,7 +1,7 @@
 //! Snapshots: named earlier states of the volume.
 //!
-//! Every state is read with the same methods as today's. An inode number of a snapshot contains the snapshot's number,
-//! and so do the inode numbers that are found from there.
+//! Every snapshot is read with the same methods as the current state. An inode number of a snapshot contains the
+//! snapshot's number, and so do the inode numbers that are found from there.
 
 mod inode_numbers;
 pub(super) mod sizes;
@@ -19,22 +19,22 @@ use super::{Namespace, NamespaceError};
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
-/// A snapshot.
+/// The description of a snapshot, without its files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotInfo {
-    /// Its number. Numbers only grow.
+    /// Number of the snapshot. A later snapshot always has a higher number.
     pub number: u64,
-    /// Its name.
+    /// Name of the snapshot, which is also its entry in the hidden directory.
     pub name: Vec<u8>,
-    /// When it was made.
+    /// When the snapshot was made.
     pub created: Time,
-    /// Number of the operation that made it.
+    /// Sequence number of the operation that made the snapshot.
     pub sequence: u64,
-    /// Number of inodes in it.
+    /// Number of inodes in the snapshot.
     pub inodes: u64,
-    /// Whether the schedule made it, and may remove it.
+    /// Whether the schedule made the snapshot, and so may remove it.
     pub scheduled: bool,
-    /// Whether it was removed, and some of its rows are left.
+    /// Whether the snapshot was removed and only waits for its rows to be pruned.
     pub removed: bool,
 }
 
@@ -60,7 +60,7 @@ impl SnapshotRow {
     }
 }
 
-/// Visits all snapshots from the oldest to the newest, also removed ones.
+/// Visits all snapshots from the oldest to the newest, including removed snapshots.
 pub(super) fn scan_snapshots(
     rows: &impl ReadRows,
     visit: &mut dyn FnMut(u64, SnapshotRow) -> ControlFlow<()>,
@@ -70,7 +70,7 @@ pub(super) fn scan_snapshots(
     })
 }
 
-/// The newest snapshot with a number below this one, also if it was removed and some of its rows are left.
+/// Returns the newest snapshot with a number below `below`. A removed snapshot counts while some of its rows are left.
 pub(super) fn newest_snapshot(
     rows: &impl ReadRows,
     below: u64,
@@ -91,7 +91,7 @@ pub(super) fn existing_snapshot(
     Ok(row.filter(|row| !row.removed))
 }
 
-/// The rows of the state that an inode number belongs to. The list of snapshots has none.
+/// The rows of the state that an inode number belongs to. The list of snapshots has no rows.
 pub(super) fn rows_at<R: ReadRows>(rows: R, ino: Ino) -> Result<RowsAt<R>, TableError> {
     let past = match ino.snapshot() {
         0 => None,
@@ -105,7 +105,7 @@ pub(super) fn rows_at<R: ReadRows>(rows: R, ino: Ino) -> Result<RowsAt<R>, Table
 }
 
 impl Namespace {
-    /// All snapshots from the oldest to the newest, also removed ones of which some rows are left.
+    /// Returns all snapshots from the oldest to the newest, including removed snapshots that still have rows.
     pub fn snapshots(&self) -> Result<Vec<SnapshotInfo>, NamespaceError> {
         let mut found = Vec::new();
         scan_snapshots(&self.table.view(), &mut |number, row| {
@@ -146,7 +146,7 @@ impl Namespace {
         Ok(newest.is_some_and(|newest| ino.0 < newest.next_ino))
     }
 
-    /// Which snapshots are made and kept by themselves.
+    /// Returns the rule by which the schedule makes and keeps snapshots.
     pub fn keep_rule(&self) -> Result<KeepRule, NamespaceError> {
         let rule = self.table.view().get_as(rows::KEEP_RULE_KEY)?;
         Ok(rule.unwrap_or(KeepRule::DEFAULT))
@@ -166,7 +166,7 @@ impl Namespace {
         Ok(self.table.view().last(&from, &to)?.is_some())
     }
 
-    /// Whether a user has made or holds a snapshot. The others may be removed when their space is needed.
+    /// Returns whether a user has made or holds a snapshot. Other snapshots may be removed when their space is needed.
     pub fn has_user_snapshots(&self) -> bool {
         let holds = self.table.view().last(&hold_key(0), &hold_key(u64::MAX));
         if !matches!(holds, Ok(None)) {
@@ -181,7 +181,7 @@ impl Namespace {
                 ControlFlow::Continue(())
             }
         });
-        // Unreadable rows are no reason to promise more space.
+        // If the rows cannot be read, assume a user's snapshot, so that no space is promised that may not return.
         found || scanned.is_err()
     }
 
@@ -190,7 +190,7 @@ impl Namespace {
         Ok(self.table.view().get(&snapshot_key(number))?.is_some())
     }
 
-    /// Whether a return to a snapshot is not finished.
+    /// Returns whether a return to a snapshot is in progress.
     pub(crate) fn is_restoring(&self) -> Result<bool, NamespaceError> {
         Ok(self.restore_source()?.is_some())
     }

@@ -37,7 +37,7 @@ use std::time::Duration;
 /// Size at which the active layer is frozen and written, counting keys and values. The map itself takes about as much
 /// again.
 const LAYER_BYTES: usize = 4 << 20;
-/// Size of the active layer at which writers wait for the frozen one to be written.
+/// Size of the active layer at which writers wait for the frozen layer to be written.
 const LAYER_BYTES_MAX: usize = 16 << 20;
 /// Keys of the rows with the live bytes of datafiles.
 const LIVE_KEYS: KeyRange = (Bound::Included(b"l"), Bound::Excluded(b"m"));
@@ -45,7 +45,7 @@ const LIVE_KEYS: KeyRange = (Bound::Included(b"l"), Bound::Excluded(b"m"));
 const HELD_KEYS: KeyRange = (Bound::Included(b"s"), Bound::Excluded(b"t"));
 /// First pause before fjall is opened again after a failed write. It doubles with every failure.
 const REOPEN_PAUSE: Duration = Duration::from_millis(500);
-/// Longest such pause.
+/// Longest pause before fjall is opened again.
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 type KeyRange = (Bound<&'static [u8]>, Bound<&'static [u8]>);
@@ -67,7 +67,7 @@ pub enum TableError {
         "the namespace store cannot be written: {0}; check the disk of the state directory (writing is retried)"
     )]
     Failed(String),
-    /// As [`TableError::Failed`], because the disk is full.
+    /// Like [`TableError::Failed`], but the cause is a full disk.
     #[error("the disk of the state directory is full: free some space; {0}")]
     Full(String),
     /// The rows belong to a snapshot that does not exist any more.
@@ -96,9 +96,9 @@ pub(super) struct TableLayers {
     active: Layer,
     active_bytes: usize,
     frozen: Option<Arc<Layer>>,
-    /// `None` if fjall could not be opened again.
+    /// The fjall database, or `None` if it could not be opened again.
     base: Option<Base>,
-    /// The meta row in fjall when it was closed to be opened again.
+    /// The meta row as it was before fjall was reopened; used to detect lost writes.
     closed_at: Option<Slice>,
 }
 
@@ -285,7 +285,7 @@ impl NamespaceTable {
         base.db.snapshot().iter(&base.rows)
     }
 
-    /// As [`Self::snapshot`], for scans of a part of the rows.
+    /// Like [`Self::snapshot`], but the view can scan any range of rows.
     pub(super) fn frozen_rows(&self) -> Result<FrozenRows, TableError> {
         let base = self.base()?;
         Ok(FrozenRows {
@@ -380,7 +380,7 @@ impl TableInner {
     }
 
     /// Closes fjall and opens it again, because it can be open only once. Readers wait in the meantime. `layer` is the
-    /// one that could not be written.
+    /// layer that could not be written.
     fn reopen(&self, layer: &Layer) -> Result<(), TableError> {
         let mut guard = self.layers.write();
         let layers = &mut *guard;

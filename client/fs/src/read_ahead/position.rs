@@ -5,7 +5,7 @@ use qsfs_types::clock::millis;
 use std::time::Instant;
 
 /// For every millisecond of a pause, the data of a reader counts as this much further away. So a reader that has
-/// stopped leaves its memory to the others.
+/// stopped leaves its memory to other readers.
 const PAUSE_BYTES_PER_MS: u64 = 256;
 
 /// Where a program is in a file that it reads sequentially. Dropping it ends the read-ahead for that program.

@@ -21,7 +21,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-/// Name of the file with the copies, for the moment between its creation and its removal.
+/// Name of the file that holds the copies. It is unlinked right after its creation.
 const SCRATCH_NAME: &str = "retained.tmp";
 /// Regions are not used again. Beyond this offset a new file is begun, because filesystems limit the size of files.
 const SCRATCH_BYTES_MAX: u64 = 1 << 40;
@@ -37,7 +37,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// A part of a retained file that was copied.
 #[derive(Debug, Clone, Copy)]
 struct CopiedBlock {
-    /// Offset in the retained file.
+    /// Offset of the block in the retained file.
     start: u64,
     /// Offset in the region.
     at: u64,
@@ -135,7 +135,7 @@ impl Drop for LocalCopy {
         let punch = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         let start = self.region_start;
         let bytes = region_bytes(self.bytes);
-        // If this fails, the space returns with that of the last copy.
+        // If this fails, the space is freed when the last copy in the file is dropped.
         let _ = fallocate(
             &*self.scratch,
             punch,
@@ -149,14 +149,14 @@ const fn region_bytes(copy_bytes: u64) -> u64 {
     copy_bytes.next_multiple_of(BLOCK_BYTES as u64)
 }
 
-/// Makes the copies.
+/// Copies the contents of retained files to the local disk, a part of each file in turn.
 pub(super) struct Copier<'a> {
     store: &'a dyn Store,
-    /// The file for new copies, while a copy uses it.
+    /// The file for new copies. It is closed when no copy uses it any more.
     scratch: Weak<File>,
     /// End of the last region in that file.
     scratch_bytes: u64,
-    /// When copies have failed.
+    /// When the last attempt to copy each file failed.
     failed: HashMap<Ino, Instant>,
 }
 

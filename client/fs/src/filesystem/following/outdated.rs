@@ -1,4 +1,5 @@
-//! What the kernel of a follower must forget, because the writer has changed it.
+//! Collects the cached pages and attributes that the kernel of a follower must drop, because the writer has changed
+//! them.
 
 use crate::namespace::Ino;
 use parking_lot::Mutex;
@@ -6,12 +7,12 @@ use std::collections::HashMap;
 use std::ops::Range;
 use tokio::sync::Notify;
 
-/// Most ranges of one file. More are replaced by one that covers them all.
+/// Most ranges that are kept for one file. Further ranges are merged into a single range that covers them all.
 const RANGES_MAX: usize = 64;
 /// Beyond this number of files, only open files are added.
 const FILES_MAX: usize = 1 << 16;
 
-/// What has changed of one file, besides its attributes.
+/// The changes of one file's contents. The attributes of the file are always outdated too.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct OutdatedFile {
     /// The changed bytes. No range is empty.
@@ -46,7 +47,7 @@ impl OutdatedFile {
         }
     }
 
-    /// Removes the bytes of `range`, and returns those of them that were outdated.
+    /// Removes `range` from the outdated ranges, and returns the parts of `range` that were outdated.
     pub fn split_off(&mut self, range: &Range<u64>) -> Vec<Range<u64>> {
         let mut inside = Vec::new();
         for known in std::mem::take(&mut self.ranges) {
@@ -87,7 +88,7 @@ impl OutdatedFiles {
         }
     }
 
-    /// Returns a part of what was taken, because the kernel cannot be told now.
+    /// Queues changes from [`Self::take`] again, because the kernel cannot be told about them now.
     pub fn put_back(&self, ino: Ino, rest: OutdatedFile) {
         let mut files = self.files.lock();
         let file = files.entry(ino).or_default();

@@ -19,13 +19,13 @@ const ENTRIES_MAX: usize = 1 << 17;
 struct Names {
     /// Directories and symlinks, with the time until which the kernel may pass through them without asking.
     shown: HashMap<Ino, Instant>,
-    /// Until when the kernel may take a path that leads elsewhere by now.
+    /// Until this time, the kernel may follow a cached path that now leads elsewhere.
     redirected_until: Option<Instant>,
     /// The files of removed names, and until when lookups find them.
     removed: HashMap<(Ino, Vec<u8>), (Ino, Instant)>,
 }
 
-/// See the module.
+/// Remembers removed names for as long as the kernel may reach them through an outdated path.
 #[derive(Debug)]
 pub(super) struct RemovedNames {
     name_ttl: Duration,
@@ -48,7 +48,8 @@ impl RemovedNames {
         }
     }
 
-    /// Notes that this inode loses its name.
+    /// Notes that this inode loses its name. If the kernel may have cached that name, removed names are remembered for
+    /// a while.
     pub(super) fn redirect(&self, ino: Ino, now: Instant) {
         let mut names = self.names.lock();
         if names.shown.get(&ino).is_some_and(|until| *until > now) {

@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 
 /// Time for which a removed file is retained although it is not open.
 const RETAIN_FOR: Duration = Duration::from_secs(5);
-/// Memory of retained files above which only those are added that must be.
+/// Above this much memory, a file is retained only if it is open or is removed in several steps.
 const MEMORY_BYTES_MAX: usize = 64 << 20;
 
-/// Everything that the namespace had of a file, directory or symlink.
+/// Everything that the namespace knew about a file, directory or symlink before its removal.
 #[derive(Debug)]
 pub(in crate::filesystem) struct RetainedFile {
     attributes: Attributes,
@@ -78,7 +78,7 @@ impl RetainedFile {
         overlapping.take(limit).collect()
     }
 
-    /// Fills the buffer from the local copy, and returns false if that does not have these bytes.
+    /// Fills the buffer from the local copy, and returns false if the copy does not have these bytes.
     pub(in crate::filesystem) fn read_copy(&self, offset: u64, buffer: &mut [u8]) -> bool {
         let copy = self.copy.get();
         copy.is_some_and(|copy| copy.read(offset, buffer))
@@ -122,7 +122,7 @@ impl Files {
     }
 }
 
-/// See the module.
+/// The retained files of a follower, by inode, with a limit on their memory.
 #[derive(Debug, Default)]
 pub(super) struct RetainedFiles(RwLock<Files>);
 
@@ -180,7 +180,8 @@ impl RetainedFiles {
         self.all().iter().any(|file| !file.is_removed())
     }
 
-    /// Drops the files that have a name in the namespace. A return to a snapshot may also have brought one back.
+    /// Drops the files that have a name in the namespace. A return to a snapshot may also have brought a removed file
+    /// back.
     pub(super) fn settle(&self, namespace: &Namespace) -> Result<(), NamespaceError> {
         for file in self.all() {
             match namespace.attributes(file.attributes.ino)? {
@@ -203,7 +204,8 @@ impl RetainedFiles {
         if due.is_empty() {
             return;
         }
-        // Files are opened in this lock. `due` outlives the lock, so that local copies are deleted outside of it.
+        // Files are opened under this lock, so none can be opened while we drop it. `due` outlives the lock, so that
+        // local copies are deleted outside of it.
         namespace.while_locked(|| {
             let open = open_files.inodes();
             let mut files = self.0.write();

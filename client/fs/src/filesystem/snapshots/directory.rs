@@ -1,7 +1,8 @@
 //! The hidden directory that shows the snapshots.
 //!
-//! It has one directory per snapshot, which shows its parent directory as it was. These inodes have numbers of their
-//! own, see [`Ino::in_snapshot`], and otherwise work like all others, except that they give no privileges.
+//! The hidden directory has one subdirectory per snapshot, which shows the parent of the hidden directory as it was
+//! then. These inodes have numbers of their own, see [`Ino::in_snapshot`], and otherwise work like all other inodes,
+//! except that they give no privileges.
 
 use crate::filesystem::names::{DirectoryEntry, check_name};
 use crate::filesystem::{FileSystem, FsError};
@@ -10,7 +11,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// Name of the hidden directory, unless the volume has chosen another one.
+/// Name of the hidden directory, unless the volume has chosen another name.
 pub const SNAPSHOTS_NAME: &[u8] = b".snapshots";
 
 /// The kernel adds this bit to the flags of `open` when it opens a program to run it (`__FMODE_EXEC`).
@@ -44,18 +45,19 @@ impl FileSystem {
         })
     }
 
-    /// Whether the hidden entry of this directory has this name, or will have. Directories of snapshots have none.
+    /// Returns whether this is the name of the directory's hidden entry, even if that entry does not exist yet.
+    /// Directories in snapshots have no hidden entry.
     pub fn is_hidden_entry(&self, directory: Ino, name: &[u8]) -> Result<bool, FsError> {
-        // The dot spares most lookups the read of a row.
+        // Checking for the dot first saves most lookups from reading a row.
         let may_be =
             name.starts_with(b".") && directory.snapshot() == 0 && !self.options.hide_snapshots;
         Ok(may_be && self.snapshot_directory()? == name)
     }
 
-    /// Looks up a name that no file has, which may be that of the hidden entry.
+    /// Looks up a name that no file has. It may be the name of the hidden entry.
     ///
-    /// The kernel creates no name that it can look up. So a new directory, which has no snapshots to show, has no
-    /// hidden entry yet, and a tree with this name in it can be copied there.
+    /// The kernel refuses to create a name that it can look up. So a new directory, which has no snapshots to show, has
+    /// no hidden entry yet, and a tree with this name in it can be copied there.
     pub(in crate::filesystem) fn lookup_hidden(
         &self,
         directory: Ino,
@@ -75,7 +77,7 @@ impl FileSystem {
         self.snapshot_list(directory)
     }
 
-    /// Parent of a directory. That of a list of snapshots is the directory itself.
+    /// Returns the parent of a directory. The parent of a list of snapshots is the directory whose snapshots it lists.
     pub(in crate::filesystem) fn parent_of(&self, directory: Ino) -> Result<Option<Ino>, FsError> {
         if directory.is_snapshot_list() {
             return Ok(Some(directory.today()));
@@ -109,7 +111,8 @@ impl FileSystem {
             Some(snapshot) => Ok(self
                 .namespace
                 .attributes(list.in_snapshot(snapshot.number))?),
-            // Backup programs take ENOENT for a file that was deleted meanwhile, and report success.
+            // Report ESTALE, because backup programs take ENOENT for a file that was deleted meanwhile, and report
+            // success.
             None if self.snapshot_state.reads.remembers(name, Instant::now()) => {
                 Err(NamespaceError::from(TableError::SnapshotRemoved).into())
             }
@@ -125,7 +128,7 @@ impl FileSystem {
         visit: &mut dyn FnMut(DirectoryEntry) -> ControlFlow<()>,
     ) -> Result<(), FsError> {
         for snapshot in self.snapshots()? {
-            // The first cookies are those of `.` and `..`.
+            // The first two cookies belong to `.` and `..`.
             let cookie = snapshot.number + 2;
             if cookie <= after {
                 continue;

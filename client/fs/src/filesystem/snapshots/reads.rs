@@ -1,4 +1,4 @@
-//! Which snapshots the programs of this machine are reading.
+//! Tracks which snapshots the programs of this machine are reading.
 //!
 //! A snapshot is being read while a file or directory in it is open, and for a while afterwards, because a backup has
 //! nothing open between two files. Looking at the list of snapshots does not count.
@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 /// How long a snapshot counts as being read after its last file was closed.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How long its name is remembered then, so that a slow reader learns that the snapshot was removed.
+/// How long the name of a snapshot is remembered after its last use, so that a slow reader learns that the snapshot was
+/// removed.
 const NAME_LIFE: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
@@ -25,12 +26,12 @@ impl SnapshotRead {
     }
 }
 
-/// Like the kernel's handles, this is lost when the process ends.
+/// The open handles of each snapshot. Like the kernel's handles, they are lost when the process ends.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotReads {
-    /// By the number of the snapshot.
+    /// The use of each snapshot, by its number.
     reads: Mutex<BTreeMap<u64, SnapshotRead>>,
-    /// The snapshot of each open directory that is in one, by handle.
+    /// For each open directory in a snapshot: its handle, and the number of the snapshot.
     directories: Mutex<HashMap<u64, u64>>,
 }
 

@@ -61,7 +61,7 @@ impl Application<'_, '_> {
         Ok(())
     }
 
-    /// Lets inodes that have no quota yet count towards that of a directory.
+    /// Adds inodes to the quota of a directory. Inodes that already count towards a quota are skipped.
     pub(super) fn join_quota(&mut self, directory: Ino, members: &[Ino]) -> Outcome {
         for &ino in members {
             if self.draft.get(&inode_key(ino))?.is_some() && quota_of(self.draft, ino)?.is_none() {
@@ -71,7 +71,7 @@ impl Application<'_, '_> {
         Ok(())
     }
 
-    /// Releases inodes from a removed quota. Without members, the quota itself goes.
+    /// Releases inodes from a removed quota. If `members` is empty, deletes the quota itself.
     pub(super) fn leave_quota(&mut self, directory: Ino, members: &[Ino]) -> Outcome {
         for &ino in members {
             if quota_of(self.draft, ino)? == Some(directory) {
@@ -119,7 +119,7 @@ impl Application<'_, '_> {
         } else {
             inode.nlink <= 1
         };
-        // A directory with a quota of its own counts towards no other.
+        // A directory with a quota of its own counts towards no other quota.
         if has_quota && to.is_none() {
             return Ok(());
         }

@@ -1,8 +1,8 @@
 //! Applies the relocation of data that compaction has copied.
 //!
 //! Files may change while their data is copied. So a relocation only changes extents that still refer to the copied
-//! bytes. What else refers to the old datafile keeps it alive. Only the place of an extent changes, not its start or
-//! length, so that snapshots can go on using the rows of today.
+//! bytes. Any other reference to the old datafile keeps it alive. Only the place of an extent changes, not its start or
+//! length, so snapshots can keep using the current rows.
 
 use super::{Application, ApplyError, Outcome};
 use crate::namespace::extents::{self, FileExtent};

@@ -1,8 +1,9 @@
 //! Applies the return of a volume to an earlier state.
 //!
-//! The rows that have changed since the snapshot are those that were kept for it or for later ones. They get their
-//! former values again, and inodes that are newer than the snapshot are removed. This takes many operations, so the
-//! volume must not be used in the meantime; row `r` says how far it is, and the next writer finishes it.
+//! The rows that have changed since the snapshot are the rows that were kept for it or for later snapshots. They get
+//! their former values again, and inodes that are newer than the snapshot are removed. This takes many operations, so
+//! the volume must not be used in the meantime; row `r` records the progress, and the next writer finishes an
+//! interrupted restore.
 
 use super::{Application, ApplyError, Outcome};
 use crate::namespace::extents::{self, FileExtent};
@@ -20,7 +21,7 @@ use std::ops::ControlFlow;
 const RESTORED_ROWS: usize = 2048;
 
 impl Application<'_, '_> {
-    /// Begins the return to a snapshot. The newest snapshot keeps the state of today, so it must have just been made.
+    /// Begins the return to a snapshot. The newest snapshot keeps the current state, so it must have just been made.
     pub(super) fn begin_restore(&mut self, number: u64) -> Outcome {
         if self.draft.get(RESTORE_KEY)?.is_some() {
             return Err(ApplyError::Exists);
@@ -37,8 +38,8 @@ impl Application<'_, '_> {
         Ok(())
     }
 
-    /// Begins a restore anew that the schedule of an older program has disturbed. If its source was removed, the volume
-    /// returns to the state from before the restore instead. Snapshots of the half-restored tree are removed.
+    /// Restarts a restore that the snapshot schedule of an older program has disturbed. If its source was removed, the
+    /// volume returns to the state from before the restore instead. Snapshots of the half-restored tree are removed.
     pub(super) fn restart_restore(&mut self) -> Outcome {
         let restore: Option<RestoreRow> = self.draft.get_as(RESTORE_KEY)?;
         let restore = restore.ok_or(ApplyError::NotFound)?;
@@ -124,7 +125,8 @@ impl Application<'_, '_> {
                         .checked_add_signed(i64::from(sign == 1) * 2 - 1);
                     self.meta.inodes = inodes.unwrap_or_default();
                 }
-                // Entries in the order of their cookies are not kept if they are newer than the snapshot.
+                // A `c` row that is newer than the snapshot is not in the history, so delete it together with its `d`
+                // row.
                 b'd' if sign < 0 => {
                     let entry: Dirent = rows::decode(key, row)?;
                     let parent = Ino(rows::number_in(key, 1)?);

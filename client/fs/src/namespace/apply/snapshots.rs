@@ -67,8 +67,8 @@ impl Application<'_, '_> {
         Ok(())
     }
 
-    /// Removes a part of the rows that were kept for a removed snapshot. Those that the snapshot before it needs are
-    /// kept for that one.
+    /// Removes a part of the rows that were kept for a removed snapshot. A row that the previous snapshot needs is
+    /// handed over to that snapshot.
     pub(super) fn prune_snapshot(&mut self, number: u64) -> Outcome {
         let key = snapshot_key(number);
         let snapshot: Option<SnapshotRow> = self.draft.get_as(&key)?;

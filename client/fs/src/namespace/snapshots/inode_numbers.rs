@@ -1,8 +1,8 @@
 //! The inode numbers of files in snapshots.
 //!
-//! JavaScript and many JSON parsers round numbers from 2^53 on, and then take different files for links of one. So the
-//! bits that stay zero for longest are the highest ones. Numbers are below 2^53 for the first 259,000 snapshots (29
-//! years of hourly ones) and the first 34 billion files.
+//! JavaScript and many JSON parsers round numbers from 2^53 on, and then take different files for hard links of the
+//! same file. So the bits that stay zero for longest are the highest ones. Numbers are below 2^53 for the first 259,000
+//! snapshots (29 years of hourly ones) and the first 34 billion files.
 //!
 //! ```text
 //!                 63           57 56        35 34            0
@@ -10,8 +10,9 @@
 //! in a snapshot  | rest of inode |    slot    | low of inode  |
 //! ```
 //!
-//! The slot stands for the snapshot. Slots below 128 would give the numbers of today. Multiples of 128 are left out as
-//! well, so that a file handle from a program that had the snapshot in the upper 22 bits names no other file.
+//! The slot stands for the snapshot. Slots below 128 would give the numbers of current files. Multiples of 128 are left
+//! out as well, so that a file handle from a program that had the snapshot in the upper 22 bits cannot refer to another
+//! file.
 
 use crate::namespace::Ino;
 
@@ -20,7 +21,7 @@ const INO_BITS: u32 = 42;
 /// How many of these bits stay in their place in a snapshot.
 const LOW_BITS: u32 = 35;
 const SLOT_BITS: u32 = u64::BITS - INO_BITS;
-/// The number of slots that would give numbers of today, and the distance between the slots that are left out.
+/// The number of slots that would give numbers of current files, and the distance between the slots that are left out.
 const SLOT_GROUP: u64 = 1 << (INO_BITS - LOW_BITS);
 
 /// Highest number of a snapshot.
@@ -35,7 +36,7 @@ const fn low(value: u64, bits: u32) -> u64 {
 }
 
 impl Ino {
-    /// This inode as it was in a snapshot.
+    /// Returns the number of this inode within the snapshot `number`.
     pub const fn in_snapshot(self, number: u64) -> Self {
         let own = self.today().0;
         let index = match number {
@@ -58,7 +59,7 @@ impl Ino {
         self.snapshot() == LIST
     }
 
-    /// The snapshot that the inode number belongs to; 0 for the files of today.
+    /// Returns the snapshot that the inode number belongs to, or 0 for a current file.
     pub const fn snapshot(self) -> u64 {
         if self.0 >> INO_BITS == 0 {
             return 0;
@@ -73,7 +74,7 @@ impl Ino {
         }
     }
 
-    /// The same inode today.
+    /// Returns the number that this inode has outside of snapshots.
     pub const fn today(self) -> Self {
         if self.0 >> INO_BITS == 0 {
             return self;

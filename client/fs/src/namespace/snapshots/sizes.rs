@@ -15,9 +15,10 @@ use std::ops::Range;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotSize {
-    /// Bytes of all its files.
+    /// Bytes of all files in the snapshot.
     pub bytes: u64,
-    /// Bytes that these files have in no other snapshot, nor today. Copies in other files are not looked for.
+    /// Bytes that these files have neither in another snapshot nor in the current state. Bytes that other files share
+    /// are not detected.
     pub unique_bytes: u64,
 }
 
@@ -61,7 +62,7 @@ impl ExtentCursor<'_> {
 
 struct Measurement {
     rows: FrozenRows,
-    /// From the oldest to the newest, without removed ones.
+    /// The snapshots from the oldest to the newest, without removed snapshots.
     snapshots: Vec<SnapshotLimit>,
 }
 
@@ -119,7 +120,8 @@ impl Measurement {
             })
     }
 
-    /// Begins with the bytes of today, takes away the newer files, and takes back the changes of the others.
+    /// Computes the size of each snapshot. It starts with the current size, subtracts the files that are newer than the
+    /// snapshot, and undoes the changes of the other files.
     fn bytes(&self) -> Result<Vec<u64>, TableError> {
         let Some(oldest) = self.snapshots.first() else {
             return Ok(Vec::new());
@@ -166,7 +168,7 @@ impl Measurement {
 
     fn unique_bytes(&self) -> Result<Vec<u64>, TableError> {
         let mut unique = vec![0_u64; self.snapshots.len()];
-        // One for each snapshot, and one for today.
+        // There is one cursor for each snapshot, and one for the current state.
         let mut cursors: Vec<ExtentCursor<'_>> = (0..=self.snapshots.len())
             .map(|index| ExtentCursor {
                 state: RowsAt::new(&self.rows, self.snapshots.get(index).copied()),
@@ -193,8 +195,8 @@ impl Measurement {
     }
 }
 
-/// The bytes of an extent that these extents of the same file, from the states before and after it, do not have too. A
-/// write into an extent replaces its row, although the file keeps the rest of the bytes.
+/// Returns the bytes of an extent that `others` do not share. `others` are the extents of the same file in the states
+/// before and after. A write into an extent replaces its row, although the file keeps the rest of the bytes.
 fn unshared_bytes(extent: &FileExtent, mut others: Vec<FileExtent>) -> u64 {
     let place = |extent: &FileExtent| (extent.datafile, extent.offset.wrapping_sub(extent.start));
     others.retain(|other| place(other) == place(extent));

@@ -3,7 +3,8 @@
 //! After a failed write, for which a full disk is enough, fjall accepts no more writes until it is opened again. This
 //! also applies to writes of its background threads. Reads continue to work.
 //!
-//! The rows are in one keyspace. A checkpoint is loaded into another one, which replaces it when it has its meta row.
+//! The rows are in one keyspace. A checkpoint is loaded into a second keyspace, which replaces the first as soon as its
+//! meta row is written.
 
 use super::{KeyRange, Layer, TableError, storage};
 use crate::namespace::rows::{self, META_KEY};
@@ -12,7 +13,7 @@ use fjall::{Database, Keyspace, KeyspaceCreateOptions, Slice};
 use nix::sys::statvfs::statvfs;
 use std::path::Path;
 
-/// Name of the first keyspace. Those that replace it have a growing number after this.
+/// Name of the first keyspace. Each keyspace that replaces it has this name followed by a growing number.
 const FIRST_NAME: &str = "rows";
 /// Size of fjall's block cache.
 const CACHE_BYTES: u64 = 32 << 20;
@@ -20,7 +21,7 @@ const CACHE_BYTES: u64 = 32 << 20;
 const MEMTABLE_BYTES: u64 = 8 << 20;
 /// Most files that fjall keeps open.
 const OPEN_FILES_MAX: usize = 128;
-/// The disk counts as full below this free space, in which a layer and a memtable must fit.
+/// The disk counts as full below this free space, which is enough for a layer and a memtable.
 const ROOM_BYTES: u64 = 16 << 20;
 
 /// An open database. It is closed when the last clone is dropped.
@@ -34,7 +35,7 @@ impl Base {
     pub(super) fn open(dir: &Path) -> Result<Self, TableError> {
         let db = Database::builder(dir)
             .cache_size(CACHE_BYTES)
-            // With two, the first one spins for as long as a compaction waits for the second.
+            // With two threads, the first spins for as long as a compaction waits for the second.
             .worker_threads(1)
             .max_cached_files(Some(OPEN_FILES_MAX))
             .max_journaling_size(64 << 20)
@@ -43,7 +44,7 @@ impl Base {
         let mut names = db.list_keyspace_names();
         names.sort_unstable();
         let mut base = Self::named(&db, names.first().map_or(FIRST_NAME, |name| name))?;
-        // There are several if a replacement was interrupted.
+        // There are several keyspaces if a replacement was interrupted.
         for name in names.iter().skip(1) {
             let mut other = Self::named(&db, name)?;
             if other
@@ -61,8 +62,8 @@ impl Base {
     fn named(db: &Database, name: &str) -> Result<Self, TableError> {
         let rows = db
             .keyspace(name, || {
-                // In one piece, the filter of a large table does not fit into the cache, and every lookup reads all of
-                // it.
+                // Partition the filters: the whole filter of a large table does not fit into the cache, and every
+                // lookup would read all of it.
                 let after_first_level = PartitioningPolicy::new([false, true]);
                 KeyspaceCreateOptions::default()
                     .max_memtable_size(MEMTABLE_BYTES)
@@ -76,7 +77,7 @@ impl Base {
         })
     }
 
-    /// An empty keyspace that may replace this one.
+    /// Creates an empty keyspace that may replace this keyspace.
     pub(super) fn successor(&self) -> Result<Self, TableError> {
         let number = self
             .rows

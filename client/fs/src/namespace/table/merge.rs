@@ -79,8 +79,8 @@ impl<'a> Merge<'a> {
         }
     }
 
-    /// Index of the source with the next key; the newest of several with the same key. A source that failed comes
-    /// first.
+    /// Returns the index of the source with the next key. Of several sources with the same key the newest wins, and a
+    /// source that failed comes first.
     fn first(&self) -> Option<usize> {
         let mut best: Option<(usize, &[u8])> = None;
         for (index, source) in self.sources.iter().enumerate() {

@@ -9,7 +9,7 @@ const PENDING_BYTES_MAX: usize = 32 << 20;
 /// Memory of a row besides its key and value.
 const ROW_OVERHEAD_BYTES: usize = 64;
 
-/// Rows that nobody sees yet.
+/// New rows that are being loaded and are not visible yet.
 pub(in crate::namespace) struct Replacement {
     base: Base,
     pending: Vec<(Slice, Slice)>,
@@ -28,7 +28,7 @@ impl Replacement {
         key > self.pending.last().map_or(&[][..], |(last, _)| last)
     }
 
-    /// Adds a row that it [accepts](Self::accepts).
+    /// Adds a row. Its key must be one that [`Self::accepts`].
     pub(in crate::namespace) fn push(
         &mut self,
         key: &[u8],
@@ -49,7 +49,7 @@ impl Replacement {
 }
 
 impl NamespaceTable {
-    /// Begins without rows. Nothing may be committed until [`Self::replace`].
+    /// Begins an empty replacement. Nothing may be committed until [`Self::replace`].
     pub(in crate::namespace) fn replacement(&self) -> Result<Replacement, TableError> {
         self.flush()?;
         Ok(Replacement {
@@ -59,7 +59,7 @@ impl NamespaceTable {
         })
     }
 
-    /// Makes the new rows visible instead of all others.
+    /// Replaces all rows by the new rows, in one step for readers.
     pub(in crate::namespace) fn replace(
         &self,
         mut rows: Replacement,
@@ -67,7 +67,7 @@ impl NamespaceTable {
     ) -> Result<(), TableError> {
         rows.write_pending()?;
         let new = rows.base;
-        // Last, because it marks the keyspace as complete.
+        // Write the meta row last, because it marks the keyspace as complete.
         new.write(&Layer::from([(META_KEY.to_vec(), Some(meta))]))?;
         self.persist()?;
         let live_bytes = new.sum(LIVE_KEYS)?;
