@@ -178,7 +178,8 @@ fn main() {
     );
     let micros = |time: Duration| time.as_secs_f64() * 1e6;
     println!(
-        "listing a directory of {DIRECTORY_FILES} files: {:.0} µs without snapshots, {:.0} µs with them, {:.0} µs in the oldest",
+        "listing a directory of {DIRECTORY_FILES} files: {:.0} µs without snapshots, {:.0} µs with them, {:.0} µs in \
+         the oldest",
         micros(before),
         micros(volume.listing(0)),
         micros(volume.listing(1))

@@ -93,7 +93,7 @@ pub enum FsError {
     /// The extended attribute does not exist.
     #[error("no such extended attribute")]
     NoXattr,
-    /// The operation is not implemented; see `docs/semantics.md`.
+    /// The operation is not implemented; see `docs/reference/semantics.md`.
     #[error("not supported: {0}")]
     NotSupported(&'static str),
     /// The operation is forbidden for every user, including root.

@@ -102,7 +102,8 @@ pub enum NamespaceError {
     },
     /// A checkpoint batch is empty or has an unknown version.
     #[error(
-        "checkpoint batch has version {version}, this program reads versions up to {RECORD_VERSION}: use the version of qsfs that wrote it, or newer"
+        "checkpoint batch has version {version}, this program reads versions up to {RECORD_VERSION}: use the version \
+         of qsfs that wrote it, or newer"
     )]
     Batch {
         /// The version byte of the batch, or 0 if the batch is empty.

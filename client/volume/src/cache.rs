@@ -219,7 +219,8 @@ impl Cache {
     /// Evicts everything that may be evicted.
     pub fn evict_all(&self) -> Evicted {
         if !self.may_evict() {
-            let kept = "everything: metad was restored, and its records are being compared with the local state; try again soon";
+            let kept = "everything: metad was restored, and its records are being compared with the local \
+                 state; try again soon";
             return Evicted {
                 kept: vec![kept.to_owned()],
                 ..Evicted::default()

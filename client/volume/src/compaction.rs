@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A datafile never changes once it is sealed, so dead bytes stay in it until all of it is released. [`mod@choose`]
-//! decides what is rewritten, and [`qsfs_fs::namespace::copies`] in which order. The counters of the namespace count shared bytes several
-//! times, so [`mod@audit`] looks for the dead bytes that they hide.
+//! decides what is rewritten, and [`qsfs_fs::namespace::copies`] in which order. The counters of the namespace count
+//! shared bytes several times, so [`mod@audit`] looks for the dead bytes that they hide.
 //!
 //! Invariants:
 //! - A copy is closed before the journal refers to it, so it is sealed and committed before the journal is.

@@ -352,7 +352,10 @@ impl Fetcher {
         match open_chunk(&object, chunk, cipher).await {
             Err(FetchError::Chunk(error)) => {
                 let id = object.record().datafile;
-                tracing::error!(datafile = %id, chunk, %error, "a chunk does not authenticate; reading it from other shards");
+                tracing::error!(
+                    datafile = %id, chunk, %error,
+                    "a chunk does not authenticate; reading it from other shards"
+                );
                 let open = |cipher| open_chunk(&object, chunk, cipher);
                 let opened = self.read_around_forgery(&object, range, class, open).await;
                 opened.ok_or(FetchError::Chunk(error))

@@ -1,7 +1,7 @@
 //! A volume on a client: session, local store, push, fetch, compaction and tail. It has no FUSE.
 //!
 //! [`Volume::open`] is the entry point, and `examples/files.rs` shows how to use it.
-//! `docs/architecture.md` shows how a write and a read pass through the modules.
+//! `docs/internals/architecture.md` shows how a write and a read pass through the modules.
 
 pub mod backends;
 pub mod backlog;

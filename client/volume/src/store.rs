@@ -273,8 +273,9 @@ impl LocalStore {
     pub(crate) fn stop_as_twin(&self, epoch: Epoch) {
         if self.fenced().is_none() {
             tracing::error!(
-                "the volume has changes that this mount has not made: its machine was put back to an earlier image, or cloned. Writing \
-                 stops. Mount the volume again; what was not pushed is then kept aside for `qsfs cache export`"
+                "the volume has changes that this mount has not made: its machine was put back to an earlier image, \
+                 or cloned. Writing stops. Mount the volume again; what was not pushed is then kept aside for \
+                 `qsfs cache export`"
             );
             self.fence(epoch);
         }
@@ -407,7 +408,10 @@ impl LocalStore {
                 Err(LocalReadError::Io { source, .. })
                     if source.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) if self.committed(id) => {
-                    tracing::error!(datafile = %id, %error, "the local copy of a datafile is damaged; it is dropped and read from its shards");
+                    tracing::error!(
+                        datafile = %id, %error,
+                        "the local copy of a datafile is damaged; it is dropped and read from its shards"
+                    );
                     self.counters
                         .damaged_dropped
                         .fetch_add(1, Ordering::Relaxed);

@@ -79,10 +79,11 @@ struct CopyRoom {
     reserve_bytes: u64,
 }
 
-const VOLUME_FULL: &str = "the backends have no space left at this volume's policy; remove files and run `qsfs sync`, or add \
-     backends";
+const VOLUME_FULL: &str = "the backends have no space left at this volume's policy; remove files and run \
+     `qsfs sync`, or add backends";
 
-const SPACE_RETURNS: &str = "the backends are full, and the space of deleted files is still being freed; try again in a minute";
+const SPACE_RETURNS: &str = "the backends are full, and the space of deleted files is still being freed; \
+     try again in a minute";
 
 /// Compaction copies at most `1 / COPIED_PART` of the free space at once, or the volume's reserve if that is more.
 const COPIED_PART: u64 = 3;

@@ -1,8 +1,8 @@
 //! Tests that old state directories remain readable and that the written format does not change.
 //!
-//! The files are in `tests/golden`; `docs/format.md` describes them. A changed format gets a new version and additional
-//! files. Existing files are never regenerated; `QSFS_WRITE_GOLDEN=1` writes missing ones. The keys in the kit are not
-//! used anywhere.
+//! The files are in `tests/golden`; `docs/internals/format.md` describes them. A changed format gets a new version and
+//! additional files. Existing files are never regenerated; `QSFS_WRITE_GOLDEN=1` writes missing ones. The keys in the
+//! kit are not used anywhere.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 #[path = "golden/version_2.rs"]
@@ -352,8 +352,8 @@ fn the_journal_of_version_1_stays_as_it_is() {
     }
 }
 
-/// Decodes the keys of a batch independently, as described in `docs/format.md`. Values end with the row version, except
-/// those of extended attributes.
+/// Decodes the keys of a batch independently, as described in `docs/internals/format.md`. Values end with the row
+/// version, except those of extended attributes.
 fn keys_of(batch: &[u8]) -> Vec<Vec<u8>> {
     assert_eq!(batch[0], 1);
     let mut keys = Vec::new();

@@ -226,7 +226,8 @@ impl FileSystem {
             let name = self.namespace.snapshot_name(number)?.unwrap_or_default();
             tracing::warn!(
                 snapshot = %String::from_utf8_lossy(&name),
-                "a restore cannot be finished because its snapshot was removed; the volume returns to its state from before the restore"
+                "a restore cannot be finished because its snapshot was removed; the volume returns to its state from \
+                 before the restore"
             );
         }
         Ok(())

@@ -50,9 +50,9 @@ enum Step {
     Close(usize),
     Flush,
     Checkpoint,
-    /// Looks for what refers to every n-th datafile, to copy it later.
+    /// Plans a compaction of every n-th datafile.
     PlanCompaction(u64),
-    /// Copies what was planned, though files may have changed since.
+    /// Carries out the planned compaction, although files may have changed since.
     Compact,
     Snapshot(u8),
     RemoveSnapshot(u8),
@@ -721,7 +721,7 @@ proptest! {
         check_snapshots(&run.filesystem, &run.snapshots);
         let journal = run.store.journal();
 
-        // After a crash at any record, the state must be that of the model, without files that were open and unlinked.
+        // After a crash at any record, the state must match the model, without files that were open and unlinked.
         let cut = cut % (journal.len() + 1);
         let namespace = replayed(&dir.path().join("cut"), &journal[..cut]);
         // An interrupted return to a snapshot is finished first.

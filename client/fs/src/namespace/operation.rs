@@ -425,7 +425,8 @@ impl Action {
 pub enum RecordError {
     /// The version is unknown: a newer program wrote the record, or the bytes are not a record.
     #[error(
-        "journal record has version {0}, this program reads versions up to {RECORD_VERSION}: use the version of qsfs that wrote it, or newer"
+        "journal record has version {0}, this program reads versions up to {RECORD_VERSION}: use the version of qsfs \
+         that wrote it, or newer"
     )]
     Version(u8),
     /// The record is empty or too long.

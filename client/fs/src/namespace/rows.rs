@@ -13,7 +13,7 @@
 //! u <directory:8>           usage of the quota
 //! x <ino:8> <name>          extended attribute (raw value)
 //! o <ino:8>                 orphan: an inode without a name, which may be open
-//! k                         which snapshots are made and kept by themselves
+//! k                         which snapshots are made and kept by the schedule
 //! l <datafile:8>            live bytes of a data datafile
 //! m                         applied sequence, next inode number, number of inodes, clock
 //! n                         number of the newest snapshot

@@ -323,7 +323,10 @@ fn closed() -> TableError {
 impl Drop for NamespaceTable {
     fn drop(&mut self) {
         if let Err(error) = self.flush() {
-            tracing::warn!(%error, "cannot write all changes to the namespace store; the next mount replays the journal");
+            tracing::warn!(
+                %error,
+                "cannot write all changes to the namespace store; the next mount replays the journal"
+            );
         }
         self.shared.flushing.lock().closing = true;
         self.shared.flushed.notify_all();

@@ -152,7 +152,7 @@ mod tests {
             for id in &dropped {
                 let file = find(*id).expect("a file that exists");
                 prop_assert!(file.evictable);
-                // Everything longer unused went before it.
+                // Every datafile that was unused for longer was dropped too.
                 for other in &files {
                     if other.evictable && other.last_used < file.last_used {
                         prop_assert!(dropped.contains(&other.id));
@@ -161,8 +161,9 @@ mod tests {
                 left -= file.bytes;
             }
             if used > percent(limit, HIGH_WATER_PERCENT) {
-                prop_assert!(left <= percent(limit, LOW_WATER_PERCENT) || left == kept
-                    || files.iter().filter(|file| file.evictable && !dropped.contains(&file.id)).all(|file| file.bytes == 0));
+                let mut spared = files.iter().filter(|file| file.evictable && !dropped.contains(&file.id));
+                let only_empty_spared = spared.all(|file| file.bytes == 0);
+                prop_assert!(left <= percent(limit, LOW_WATER_PERCENT) || left == kept || only_empty_spared);
             } else {
                 prop_assert!(dropped.is_empty());
             }

@@ -157,7 +157,10 @@ impl Compaction {
             let data = match self.read(copy.datafile, at, bytes) {
                 Ok(data) => data,
                 Err(error) => {
-                    tracing::warn!(datafile = %copy.datafile, %error, "a datafile cannot be compacted now, because it cannot be read");
+                    tracing::warn!(
+                        datafile = %copy.datafile, %error,
+                        "a datafile cannot be compacted now, because it cannot be read"
+                    );
                     self.left_alone.lock().insert(copy.datafile, Instant::now());
                     return Ok(None);
                 }

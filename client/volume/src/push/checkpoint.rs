@@ -2,7 +2,8 @@
 //! beginning.
 //!
 //! ```text
-//! rotate (journal J closes, id C is reserved) -> dump of the rows at sequence s >= end of J -> write C -> rotate data -> close C
+//! rotate (journal J closes, id C is reserved) -> dump of the rows at sequence s >= end of J
+//!     -> write C -> rotate data -> close C
 //! recovery:  load C, then replay every journal with a higher id; records up to s are skipped
 //! ```
 //!

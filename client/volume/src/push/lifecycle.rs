@@ -11,7 +11,7 @@
 //! - A meta datafile is committed only after every data datafile up to its barrier, and in the order of ids.
 //! - The head moves with the commit of a meta datafile. It never goes back, unless metad was restored from a backup.
 //! - At most `transfers_max` transfers and one commit run at a time.
-//! - With `Lifecycle::oldest_first`, a transfer begins only when those of older datafiles are nearly done.
+//! - With `Lifecycle::oldest_first`, a transfer begins only when transfers of older datafiles are nearly done.
 //! - A datafile leaves the queue only when it is committed. A fenced writer starts nothing more.
 //!
 //! At a restart the queue is filled again with the `.sealed` datafiles of the state directory.

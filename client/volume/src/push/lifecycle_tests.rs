@@ -1,4 +1,4 @@
-//! The queue against a world that fails at random: what was committed, in which order, and that all of it ends.
+//! Runs the push queue against random failures, and checks that every datafile is committed, in the right order.
 
 use super::*;
 use proptest::prelude::*;
@@ -154,7 +154,7 @@ fn the_oldest_datafile_has_the_link_until_it_is_nearly_stored() {
     assert_eq!(core.step(0, PushEvent::Sealed(data(3))), []);
     assert!(core.nearly_stored(DatafileId(1)) && !core.nearly_stored(DatafileId(1)));
     assert_eq!(core.step(0, PushEvent::Tick), [transfer(2)]);
-    // The third does not take the place of the first, whose retry does not wait for the second.
+    // The third datafile does not take the place of the first, whose retry does not wait for the second.
     assert_eq!(
         core.step(0, PushEvent::TransferFailed(DatafileId(1))),
         [PushAction::WakeAt(BACKOFF_FIRST_MS)]

@@ -34,7 +34,10 @@ pub(super) async fn release(
         }
         // The datafiles only waste space until the next seal lists them again.
         Err(error) => {
-            tracing::warn!(datafiles = ?dead, %error, "dead datafiles cannot be released now; this is retried after the next seal")
+            tracing::warn!(
+                datafiles = ?dead, %error,
+                "dead datafiles cannot be released now; this is retried after the next seal"
+            )
         }
     }
     released.is_ok()

@@ -33,7 +33,10 @@ pub(super) async fn note(store: &LocalStore, datafile: DatafileId, tried: &[Enco
         tokio::fs::write(&path, serde_json::to_vec(tried)?).await
     };
     if let Err(error) = write.await {
-        tracing::warn!(path = %path.display(), %error, "cannot note where shards are stored; if this push does not finish, they keep their space for a day");
+        tracing::warn!(
+            path = %path.display(), %error,
+            "cannot note where shards are stored; if this push does not finish, they keep their space for a day"
+        );
     }
 }
 

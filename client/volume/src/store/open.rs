@@ -37,9 +37,9 @@ pub enum OpenError {
     Store(#[from] StoreError),
     /// A journal that is not committed does not verify in its durable part.
     #[error(
-        "journal {path} is damaged at byte {offset} ({what}). The operations from there on were not pushed and cannot be replayed. \
-         Restore the file if you can; else move the state directory away and mount again with the recovery kit, which \
-         recovers everything up to the last push"
+        "journal {path} is damaged at byte {offset} ({what}). The operations from there on were not pushed and cannot \
+         be replayed. Restore the file if you can; else move the state directory away and mount again with the \
+         recovery kit, which recovers everything up to the last push"
     )]
     DamagedJournal {
         /// Path of the journal.
@@ -51,9 +51,9 @@ pub enum OpenError {
     },
     /// Durable data that a journal refers to does not verify.
     #[error(
-        "datafile {path} is damaged at byte {offset} ({what}). Its contents were synced but not pushed. Restore the file if you \
-         can; else move the state directory away and mount again with the recovery kit, which recovers everything up to the \
-         last push"
+        "datafile {path} is damaged at byte {offset} ({what}). Its contents were synced but not pushed. Restore the \
+         file if you can; else move the state directory away and mount again with the recovery kit, which recovers \
+         everything up to the last push"
     )]
     DamagedData {
         /// Path of the datafile.

@@ -9,7 +9,7 @@ use qsfs_disk::media::{DiskFault, OpenMode, SimMedia};
 use qsfs_fs::store_api::DataExtent;
 use std::time::Instant;
 
-/// A journal record of the tests: its sequence and the data it names.
+/// A journal record of the tests: its sequence and the data that it refers to.
 fn record(sequence: u64, extents: &[DataExtent]) -> Vec<u8> {
     serde_json::to_vec(&(sequence, extents)).unwrap()
 }
@@ -144,7 +144,7 @@ proptest! {
                     prop_assert_eq!(read(&opened.store, extents), contents(*sequence, *bytes));
                 }
             }
-            // Opening it a second time finds the same.
+            // Opening the store a second time finds the same records.
             opened.store.stop();
         }
     }
@@ -222,14 +222,17 @@ proptest! {
         // A sealed journal that is gone leaves a gap, which replay refuses.
         let gap = found.iter().enumerate().any(|(at, (sequence, _))| at as u64 != *sequence);
         let removed_sealed = matches!(harm, Harm::Remove) && path.to_string_lossy().ends_with("meta.sealed");
-        prop_assert!(found.len() >= synced || removed_sealed, "{} records, {synced} were synced: {:?}", found.len(), opened.report);
+        prop_assert!(
+            found.len() >= synced || removed_sealed,
+            "{} records, {synced} were synced: {:?}", found.len(), opened.report
+        );
         prop_assert!(!gap || removed_sealed, "a prefix");
         for (sequence, extents) in &found {
             let wanted = contents(*sequence, sizes[usize::try_from(*sequence).unwrap()]);
             let mut from = 0;
             for extent in extents {
                 let mut buf = vec![0; extent.bytes as usize];
-                // An error is allowed, wrong bytes are not.
+                // An error is allowed, but wrong bytes are not.
                 if let Ok(local) = opened.store.read_data(extent.datafile, extent.offset, &mut buf) {
                     prop_assert!(local && buf == wanted[from..from + buf.len()], "operation {sequence}");
                 }
@@ -264,7 +267,7 @@ fn a_store_goes_on_after_a_clean_end() {
     assert!(ids.is_sorted());
 }
 
-/// The sync of the data fails, then that of the journal.
+/// The sync of the data fails, then the sync of the journal.
 #[test]
 fn a_failed_fsync_stops_the_store_until_the_disk_is_well() {
     for failing in 0..2 {
@@ -354,7 +357,7 @@ fn rot_in_what_is_not_committed_is_an_error_that_says_what_to_do() {
         matches!(&error, StoreError::Damaged { offset: 4096, advice, .. } if advice.contains("recovery kit")),
         "{error}"
     );
-    // Committed, the shards replace it.
+    // Once the datafile is committed, its shards replace the damaged copy.
     store.mark_pushed(&[file.name.id]).unwrap();
     assert!(!store.read_data(file.name.id, 0, &mut buf).unwrap());
     assert_eq!(store.counters().damaged_dropped.load(Ordering::Relaxed), 1);

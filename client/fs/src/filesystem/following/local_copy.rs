@@ -194,7 +194,8 @@ impl<'a> Copier<'a> {
                 Ok(()) => has_copied = true,
                 Err(error) if self.failed.insert(ino, Instant::now()).is_none() => tracing::warn!(
                     ino = ino.0, %error,
-                    "cannot copy a file that is open here and that the writer has removed; unless a later attempt succeeds, it is readable only for the tombstone grace"
+                    "cannot copy a file that is open here and that the writer has removed; unless a later attempt \
+                     succeeds, it is readable only for the tombstone grace"
                 ),
                 Err(_) => {}
             }

@@ -81,7 +81,10 @@ impl UnverifiedCopies {
     pub(crate) fn finish(&self, store: &LocalStore, began_anew: u64) {
         let text = format!("{began_anew}\n");
         if let Err(error) = atomic_file::replace(&path(store), text.as_bytes(), FileMode::Umask) {
-            tracing::warn!(%error, "cannot note that the restored records are verified; the next mount verifies them again");
+            tracing::warn!(
+                %error,
+                "cannot note that the restored records are verified; the next mount verifies them again"
+            );
         }
         self.update(began_anew, |state| *state = Unverified::default());
     }
