@@ -88,7 +88,7 @@ pub enum FsError {
     #[error("file too big")]
     TooBig,
     /// `lseek` found neither data nor a hole.
-    #[error("no data there")]
+    #[error("no data or hole at or after this offset")]
     NoDataThere,
     /// The extended attribute does not exist.
     #[error("no such extended attribute")]

@@ -250,6 +250,6 @@ pub async fn release(cluster: &dyn Cluster, lease: &HeldLease) {
         epoch: lease.epoch.get(),
     };
     if let Err(error) = cluster.mutate(mutation, RELEASE_DEADLINE).await {
-        tracing::warn!(%error, ttl = ?lease.ttl, "cannot release the lease; it expires by itself");
+        tracing::warn!(%error, ttl = ?lease.ttl, "cannot release the lease; it will expire after its lifetime");
     }
 }

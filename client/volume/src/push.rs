@@ -104,7 +104,7 @@ pub enum SettleError {
         why: String,
     },
     /// The push task has ended.
-    #[error("push has ended")]
+    #[error("the push task has ended")]
     Ended,
 }
 
@@ -219,7 +219,9 @@ impl Pusher {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(SettleError::Ended),
                 Err(_) => {
-                    let why = now.blocked.unwrap_or_else(|| "pushing goes on".to_owned());
+                    let why = now
+                        .blocked
+                        .unwrap_or_else(|| "the push is still running".to_owned());
                     return Err(SettleError::Deadline { waiting, why });
                 }
             }

@@ -454,7 +454,7 @@ pub async fn fetch_meta(
     file.sync_data().map_err(io("sync"))?;
     verify_pushed(media, &part, id, plain_bytes).map_err(|reason| MountError::Meta {
         datafile: id.0,
-        reason: format!("it was pushed damaged: {reason}"),
+        reason: format!("it was already damaged when it was pushed: {reason}"),
     })?;
     media.rename(&part, &path).map_err(io("rename"))
 }

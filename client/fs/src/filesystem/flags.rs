@@ -13,7 +13,7 @@ pub(super) const APPEND: u32 = 0x20;
 
 fn refused<T>() -> Result<T, FsError> {
     Err(FsError::NotPermitted(
-        "it is immutable or append-only (see lsattr)",
+        "the file or directory is immutable or append-only (see lsattr)",
     ))
 }
 

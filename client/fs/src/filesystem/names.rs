@@ -74,7 +74,7 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), FsError> {
         return Err(FsError::Invalid("name"));
     }
     if name.iter().any(|byte| matches!(byte, b'/' | 0)) {
-        return Err(FsError::Invalid("name holds / or NUL"));
+        return Err(FsError::Invalid("the name contains / or NUL"));
     }
     Ok(())
 }

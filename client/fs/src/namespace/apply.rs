@@ -78,7 +78,7 @@ pub enum ApplyError {
     TooManyXattrs,
     /// The volume has had the greatest possible number of files. ENOSPC.
     #[error(
-        "no more files: the volume has had as many as it can number. Copy its files to a new volume"
+        "no more files: the volume has used up its inode numbers. Copy its files to a new volume"
     )]
     TooManyFiles,
     /// The volume has had the greatest possible number of snapshots. ENOSPC.

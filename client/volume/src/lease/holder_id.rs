@@ -75,7 +75,8 @@ pub(crate) async fn acquire_at_start(
             Some(lease) if first_seen.is_none() => {
                 tracing::info!(
                     holder = lease.holder,
-                    "the lease is of this state directory before a reboot, or of a copy of it; waiting for its end"
+                    "the lease was acquired before a reboot or by a copy of this state directory; waiting until it \
+                     expires"
                 );
                 first_seen = Some(lease);
                 None

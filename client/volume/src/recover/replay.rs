@@ -71,7 +71,7 @@ pub(super) fn load_namespace(
         Ok((end, _)) if end != namespace.applied_sequence() => {
             let last = files.last().map_or(0, |file| file.id.0);
             let reason = format!(
-                "operation {} is its last, {end} was expected",
+                "the journal ends with operation {}, but {end} was expected",
                 namespace.applied_sequence()
             );
             return Err(MountError::Meta {

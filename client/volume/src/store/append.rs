@@ -120,7 +120,9 @@ impl OpenData {
     pub fn sync(&self) -> std::io::Result<()> {
         let mut failed = self.sync_failed.lock();
         if *failed {
-            return Err(std::io::Error::other("an earlier sync of it failed"));
+            return Err(std::io::Error::other(
+                "an earlier sync of this datafile failed",
+            ));
         }
         let bytes = self.bytes();
         if self.synced.load(Ordering::Acquire) < bytes {
