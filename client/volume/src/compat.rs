@@ -93,9 +93,22 @@ pub(crate) mod handles {
 }
 
 pub(crate) mod lease {
+    use crate::lease::HeldLease;
+
     /// An acquired lease.
     #[deprecated = "use `HeldLease`"]
-    pub type Lease = crate::lease::HeldLease;
+    pub type Lease = HeldLease;
+
+    /// The first release could compare leases. Two leases are equal if they have the same values now.
+    impl PartialEq for HeldLease {
+        fn eq(&self, other: &Self) -> bool {
+            self.volume == other.volume
+                && self.epoch.get() == other.epoch.get()
+                && self.ttl == other.ttl
+        }
+    }
+
+    impl Eq for HeldLease {}
 }
 
 pub(crate) mod lifecycle {

@@ -17,7 +17,7 @@ use crate::testing::FakeCluster;
 use parking_lot::Mutex;
 use qsfs_disk::media::DiskMedia;
 use qsfs_proto::api::Head;
-use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Stream};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use std::any::type_name;
 use std::collections::BTreeSet;
@@ -55,6 +55,17 @@ fn former_names_keep_their_paths() {
     let _: fn(&Fetcher) -> usize = Fetcher::cached_bytes;
     let _ = push::encode::encode_object;
     let _ = |media, dir| store::aside::set_aside(media, dir, "", |_| false);
+}
+
+#[test]
+fn leases_are_compared_by_their_values() {
+    let lease = |epoch| Lease {
+        volume: VolumeId::from_bytes([1; 16]),
+        epoch: lease::HeldEpoch::new(Epoch(epoch)),
+        ttl: Duration::from_secs(30),
+    };
+    assert_eq!(lease(1), lease(1));
+    assert_ne!(lease(1), lease(2));
 }
 
 #[test]
