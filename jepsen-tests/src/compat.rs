@@ -5,6 +5,11 @@
     reason = "each deprecation note refers to the documented item"
 )]
 
+use crate::sim::plan::SimFault;
+use crate::sim::world::{NetworkFaults, SimWorld};
+use qsfs_metad::environment::Environment;
+use std::sync::Arc;
+
 pub(crate) mod root {
     #[deprecated = "use `CommandOutput`"]
     pub type Outcome = crate::CommandOutput;
@@ -51,6 +56,10 @@ pub(crate) mod metad_history {
 }
 
 pub(crate) mod metad_plan {
+    #[deprecated = "use `metad::plan::FaultStep`"]
+    pub type Step = crate::metad::plan::FaultStep;
+    #[deprecated = "use `metad::plan::Target`"]
+    pub type Whom = crate::metad::plan::Target;
     #[deprecated = "use `metad::plan::FaultKind`"]
     pub type Kind = crate::metad::plan::FaultKind;
 }
@@ -66,11 +75,18 @@ pub(crate) mod metad_run {
 }
 
 pub(crate) mod metad_testbed {
+    #[deprecated = "use `metad::testbed::TestbedNode`"]
+    pub type Node = crate::metad::testbed::TestbedNode;
     #[deprecated = "use `metad::testbed::Testbed`"]
     pub type Arena = crate::metad::testbed::Testbed;
 }
 
 pub(crate) mod sim {
+    pub mod watch {
+        #[deprecated = "use `sim::apply_observer::ApplyObserver`"]
+        pub type Watch = crate::sim::apply_observer::ApplyObserver;
+    }
+
     #[deprecated = "use `sim::SimOptions`"]
     pub type Options = crate::sim::SimOptions;
     #[deprecated = "use `sim::SimReport`"]
@@ -78,6 +94,52 @@ pub(crate) mod sim {
 }
 
 pub(crate) mod sim_plan {
+    #[deprecated = "use `sim::plan::FaultPlan`"]
+    pub type Plan = crate::sim::plan::FaultPlan;
     #[deprecated = "use `sim::plan::SimFault`"]
     pub type Fault = crate::sim::plan::SimFault;
+}
+
+pub(crate) mod sim_net {
+    #[deprecated = "use `sim::net::UnreliableRaft`"]
+    pub type Unreliable = crate::sim::net::UnreliableRaft;
+}
+
+pub(crate) mod sim_world {
+    #[deprecated = "use `sim::world::NodeHandles`"]
+    pub type Doors = crate::sim::world::NodeHandles;
+    #[deprecated = "use `sim::world::MessageFate`"]
+    pub type Fate = crate::sim::world::MessageFate;
+    #[deprecated = "use `sim::world::NetworkFaults`"]
+    pub type Weather = crate::sim::world::NetworkFaults;
+    #[deprecated = "use `sim::world::SimWorld`"]
+    pub type World = crate::sim::world::SimWorld;
+}
+
+pub(crate) mod tree {
+    #[deprecated = "use `tree::TreeSummary`"]
+    pub type Summary = crate::tree::TreeSummary;
+}
+
+impl SimFault {
+    #[doc(hidden)]
+    #[deprecated = "use `SimFault::MessageLoss`"]
+    #[expect(non_snake_case, reason = "it stands in for a variant")]
+    pub fn Weather(percent: u8) -> Self {
+        Self::MessageLoss(percent)
+    }
+}
+
+impl SimWorld {
+    #[doc(hidden)]
+    #[deprecated = "use `set_network_faults`"]
+    pub fn set_weather(&self, weather: NetworkFaults) {
+        self.set_network_faults(weather);
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `environment`"]
+    pub fn ground(self: &Arc<Self>, node: usize) -> Environment {
+        self.environment(node)
+    }
 }

@@ -5,3 +5,6 @@ mod compare;
 
 pub use build::{TreeOptions, build};
 pub use compare::{TreeSummary, compare, files_below};
+
+#[doc(hidden)]
+pub use crate::compat::tree::*;

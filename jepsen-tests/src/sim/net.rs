@@ -16,6 +16,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use turmoil::net::{TcpListener, TcpStream};
 
+#[doc(hidden)]
+pub use crate::compat::sim_net::*;
+
 /// Port on which every node listens.
 pub const PORT: u16 = 7400;
 /// Maximum size of the first message.

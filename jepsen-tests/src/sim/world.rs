@@ -24,6 +24,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use crate::compat::sim_world::*;
+
 /// Id of the simulated cluster.
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([0xc5; 16]);
 /// Start of virtual time, in milliseconds since the Unix epoch.
