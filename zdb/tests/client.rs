@@ -583,7 +583,9 @@ async fn an_endless_answer_is_not_buffered() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn works_with_the_original_zdb() {
     let Ok(endpoint) = std::env::var("QSFS_TEST_ZDB") else {
-        eprintln!("skipped: QSFS_TEST_ZDB=host:port of a foreign 0-db is not set");
+        // `cargo test` would hide what `eprintln` writes.
+        let line = b"skipped: works_with_the_original_zdb: QSFS_TEST_ZDB=host:port is not set\n";
+        std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
         return;
     };
     let admin = ZdbClient::new(ClientConfig::new(endpoint.clone(), "default"));

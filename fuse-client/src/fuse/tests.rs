@@ -38,8 +38,7 @@ impl Mounted {
     }
 
     fn on(store: Arc<MemoryStore>, read_only: bool) -> Option<Self> {
-        if !std::path::Path::new("/dev/fuse").exists() {
-            eprintln!("skipped: /dev/fuse is missing on this machine");
+        if !can_mount() {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -144,10 +143,29 @@ fn a_sync_that_hangs_holds_up_only_syncs_and_answers_no_later_one() {
     assert!(syncs() > 1);
 }
 
+/// Says why the current test does not run. `cargo test` would hide what the `print` macros write.
+fn skip(reason: &str) {
+    let line = format!(
+        "skipped: {}: {reason}\n",
+        std::thread::current().name().unwrap_or("a test")
+    );
+    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
+}
+
+fn can_mount() -> bool {
+    let has_device = fs::File::options().write(true).open("/dev/fuse").is_ok();
+    let may_mount =
+        nix::unistd::geteuid().is_root() || Command::new("fusermount3").arg("-V").output().is_ok();
+    if !(has_device && may_mount) {
+        skip("a mount needs /dev/fuse, and root or fusermount3");
+    }
+    has_device && may_mount
+}
+
 /// Runs a Python script in the mount, if Python is installed.
 fn python(script: &str, mounted: &Mounted) {
     if Command::new("python3").arg("-V").output().is_err() {
-        eprintln!("skipped: python3 is missing on this machine");
+        skip("this machine lacks python3");
         return;
     }
     run(Command::new("python3")
@@ -540,8 +558,7 @@ fn a_mount_that_waits_to_be_killed() {
 #[test]
 fn a_dead_mount_of_a_killed_process_is_detached() {
     use std::io::BufRead;
-    if !std::path::Path::new("/dev/fuse").exists() {
-        eprintln!("skipped: /dev/fuse is missing on this machine");
+    if !can_mount() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -349,7 +349,9 @@ ctypes.CDLL(None).pthread_exit(None)
             .output()
             .is_err()
         {
-            eprintln!("skipped: python3 is missing on this machine");
+            // `cargo test` would hide what `eprintln` writes.
+            let line = b"skipped: a test of `qsfs dev` needs python3\n";
+            std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
             return;
         }
         let base = tempfile::tempdir().unwrap();

@@ -26,7 +26,7 @@ fn with_follower(script: &str) {
         return;
     };
     if Command::new("python3").arg("-V").output().is_err() {
-        return eprintln!("skipped: python3 is missing on this machine");
+        return super::skip("this machine lacks python3");
     }
     let follower = Mounted::on(Arc::clone(&writer.store), true).unwrap();
     std::thread::scope(|scope| {
