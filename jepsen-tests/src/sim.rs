@@ -10,7 +10,7 @@
 //!
 //! The same seed results in the same trace, line by line, if the run has its own process: the program
 //! `qsfs-sim` replaces the random numbers and clocks that Rust and tokio get from the operating system.
-//! `docs/testing.md` lists what is not simulated.
+//! `docs/internals/testing.md` lists what is not simulated.
 
 pub mod apply_observer;
 pub mod broken;

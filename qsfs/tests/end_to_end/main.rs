@@ -1,8 +1,8 @@
 //! End-to-end tests: clusters of real processes, used like people and scripts use them, through the binary, its
 //! exit codes, `status --json` and mounts.
 //!
-//! One module per subject. The harness is `qsfs_jepsen_tests`; `docs/testing.md` lists what a machine needs. To
-//! run some of them: `cargo test -p qsfs --test end_to_end quota`.
+//! One module per subject. The harness is `qsfs_jepsen_tests`; `docs/internals/testing.md` lists what a machine needs.
+//! To run some of them: `cargo test -p qsfs --test end_to_end quota`.
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 

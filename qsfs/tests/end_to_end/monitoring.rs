@@ -16,7 +16,7 @@ use std::path::Path;
 
 const ALERTS: &str = include_str!("../../../packaging/monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../packaging/monitoring/dashboard.json");
-const MANUAL: &str = include_str!("../../../docs/monitoring.md");
+const MANUAL: &str = include_str!("../../../docs/reference/metrics.md");
 
 /// Starts a cluster if these programs are installed. In CI they must be.
 fn start_with(programs: &[&str]) -> Option<FilledCluster> {
