@@ -11,6 +11,8 @@ pub enum ErrorKind {
     Other,
     /// The arguments of a command contradict each other.
     Usage,
+    /// The command has done its work, and has found problems that remain.
+    FindingsRemain,
     /// The volume does not exist.
     NoSuchVolume,
     /// Another client writes the volume, or has taken it over.
@@ -70,6 +72,7 @@ impl ErrorKind {
     pub const fn exit_code(self) -> u8 {
         match self {
             Self::Usage => 2,
+            Self::FindingsRemain => 3,
             Self::NoSuchVolume => 10,
             Self::Held => 11,
             Self::WrongKey => 12,
@@ -104,6 +107,7 @@ impl ErrorKind {
     pub const fn from_exit_code(code: u8) -> Self {
         match code {
             2 => Self::Usage,
+            3 => Self::FindingsRemain,
             10 => Self::NoSuchVolume,
             11 => Self::Held,
             12 => Self::WrongKey,
@@ -118,6 +122,7 @@ impl ErrorKind {
     pub const fn errno(self) -> i32 {
         match self {
             Self::Other
+            | Self::FindingsRemain
             | Self::NoSuchVolume
             | Self::WrongKey
             | Self::NoQuorum
@@ -155,6 +160,6 @@ mod tests {
         let specific: Vec<u8> = (0..=u8::MAX)
             .filter(|code| ErrorKind::from_exit_code(*code).exit_code() == *code)
             .collect();
-        assert_eq!(specific, [1, 2, 10, 11, 12, 13, 14, 15]);
+        assert_eq!(specific, [1, 2, 3, 10, 11, 12, 13, 14, 15]);
     }
 }
