@@ -1,5 +1,6 @@
 //! Addresses that users give, and those that a daemon listens on and advertises if they give none.
 
+use crate::parse_error::ParseError;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
@@ -11,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSo
 const PASSING_FLAGS: u32 = 0x29;
 
 /// Checks the form of an address to which others connect.
-pub(crate) fn parse_endpoint(text: &str) -> Result<String, String> {
+pub(crate) fn parse_endpoint(text: &str) -> Result<String, ParseError> {
     let text = text.trim();
     let parsed = text.parse::<hyper::http::uri::Authority>().ok();
     let is_valid = parsed.is_some_and(|address| {
@@ -20,7 +21,7 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<String, String> {
     });
     is_valid
         .then(|| text.to_owned())
-        .ok_or_else(|| "write HOST:PORT as others reach it, such as 10.0.0.1:7400".to_owned())
+        .ok_or_else(|| ParseError::new("write HOST:PORT as others reach it, such as 10.0.0.1:7400"))
 }
 
 /// Where a daemon listens, and where others reach it.

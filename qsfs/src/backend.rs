@@ -2,7 +2,7 @@
 
 use crate::agent::RunningAgent;
 use crate::connection::ClusterConnection;
-use crate::exit::{self, CommandError};
+use crate::exit::CommandError;
 use crate::table::{TextTable, print, print_json, print_plan};
 use crate::units;
 use clap::Subcommand;
@@ -10,6 +10,7 @@ use qsfs_agent::BackendSpec;
 use qsfs_agent::control::AgentChange;
 use qsfs_agent::options::parse_capacity;
 use qsfs_metad::placement::check_can_leave;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Intent, MetadError, Mutation};
 use qsfs_proto::status::{BackendStatus, Status, holds_tails};
 use qsfs_zstor::id::BackendId;
@@ -258,7 +259,7 @@ async fn wait_empty(
                 0 => holds_tails(id, tails),
                 _ => format!("backend {id} still holds {left} shards; draining continues"),
             };
-            return Err(CommandError::new(exit::FINDINGS, text).into());
+            return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }

@@ -6,7 +6,6 @@ pub(crate) mod stranded;
 
 use crate::status::tail;
 use crate::table::{print, print_json};
-use crate::umount::control_error;
 use crate::units;
 use anyhow::bail;
 use clap::Subcommand;
@@ -63,9 +62,9 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
             status(None, state_dir, *json)
         }
         CacheCommand::Status { dir, json, .. } => {
-            let client = Client::find(dir).map_err(control_error)?;
+            let client = Client::find(dir)?;
             let answer = client.ask(&Request::Report, |_| {}).await;
-            match answer.map_err(control_error)? {
+            match answer? {
                 Answer::Report(report) => status(Some(&report), &report.state_dir, *json),
                 _ => bail!("unexpected answer from the mount"),
             }
@@ -74,9 +73,9 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
             bail!("--all is required: everything that is committed is evicted")
         }
         CacheCommand::Evict { dir, json, .. } => {
-            let client = Client::find(dir).map_err(control_error)?;
+            let client = Client::find(dir)?;
             let answer = client.ask(&Request::Evict, |_| {}).await;
-            match answer.map_err(control_error)? {
+            match answer? {
                 Answer::Evicted(evicted) if *json => print_json("evicted", &evicted),
                 Answer::Evicted(evicted) => print(&describe_eviction(&evicted)),
                 _ => bail!("unexpected answer from the mount"),

@@ -5,6 +5,7 @@ pub(crate) mod log_file;
 
 use crate::cli::Cli;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use qsfs_proto::ErrorKind;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
@@ -87,7 +88,7 @@ impl StartReport {
         match read.map(|_| serde_json::from_str(&line)) {
             Ok(Ok(report)) => report,
             _ => Self::Failed {
-                code: crate::exit::ERROR,
+                code: ErrorKind::Other.exit_code(),
                 error: Self::NO_REPORT.to_owned(),
             },
         }

@@ -1,11 +1,12 @@
 //! `qsfs gc`: account for the data of a volume.
 
-use crate::exit::{self, CommandError};
+use crate::exit::CommandError;
 use crate::snapshot::VolumeAccess;
 use crate::table::{TextTable, print, print_json};
 use crate::units;
 use clap::Args;
 use qsfs_fuse_client::control::{BackendSpace, SpaceReport};
+use qsfs_proto::ErrorKind;
 use std::path::Path;
 
 /// Arguments of `qsfs gc`.
@@ -36,7 +37,7 @@ pub(crate) async fn run(arguments: &GcArguments, cluster: Option<&Path>) -> anyh
         "the live bytes of {} datafiles are counted wrongly; they are kept. Please report this",
         report.miscounted.len()
     );
-    Err(CommandError::new(exit::FINDINGS, text).into())
+    Err(CommandError::new(ErrorKind::FindingsRemain, text).into())
 }
 
 fn table(report: &SpaceReport) -> TextTable {

@@ -36,8 +36,14 @@ pub(crate) enum HttpAddress {
     At(SocketAddr),
 }
 
+/// The error for a text that is not an [`HttpAddress`].
+#[derive(Debug, thiserror::Error)]
+#[error("write ADDRESS:PORT, :PORT for all interfaces, auto or off")]
+#[non_exhaustive]
+pub(crate) struct InvalidHttpAddress;
+
 impl FromStr for HttpAddress {
-    type Err = &'static str;
+    type Err = InvalidHttpAddress;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.trim().to_lowercase().as_str() {
@@ -48,9 +54,7 @@ impl FromStr for HttpAddress {
                 let on_all =
                     port.map(|port| SocketAddr::new(crate::address::all_interfaces(), port));
                 let address = on_all.or_else(|| address.parse().ok());
-                address
-                    .map(Self::At)
-                    .ok_or("write ADDRESS:PORT, :PORT for all interfaces, auto or off")
+                address.map(Self::At).ok_or(InvalidHttpAddress)
             }
         }
     }

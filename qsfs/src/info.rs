@@ -2,7 +2,6 @@
 
 use crate::limit;
 use crate::table::{TextTable, print, print_json};
-use crate::umount::control_error;
 use crate::units;
 use anyhow::bail;
 use clap::Args;
@@ -22,15 +21,15 @@ pub(crate) struct InfoArguments {
 
 /// Runs `qsfs info`.
 pub(crate) async fn run(arguments: &InfoArguments) -> anyhow::Result<()> {
-    let found = find(&arguments.path).map_err(control_error)?;
+    let found = find(&arguments.path)?;
     let request = Request::Info { path: found.below };
     let client = Client::new(found.socket);
     let answer = client.ask(&request, |_| {}).await;
-    let Answer::Info(info) = answer.map_err(control_error)? else {
+    let Answer::Info(info) = answer? else {
         bail!("unexpected answer from the mount");
     };
     let report = client.ask(&Request::Report, |_| {}).await;
-    let Answer::Report(report) = report.map_err(control_error)? else {
+    let Answer::Report(report) = report? else {
         bail!("unexpected answer from the mount");
     };
     if arguments.json {

@@ -1,7 +1,7 @@
 //! `qsfs limit`, and the same options of `qsfs mount`: how much of its link a mount uses, and how much may wait for it.
 
+use crate::parse_error::ParseError;
 use crate::table::{print, print_json};
-use crate::umount::control_error;
 use crate::units::{self, parse_duration, parse_size};
 use anyhow::bail;
 use clap::Args;
@@ -10,6 +10,7 @@ use qsfs_fuse_client::control::{
     Answer, BacklogStatus, Client, ControlError, Limits, LimitsChange, MaxAtRisk, Report, Request,
 };
 use qsfs_link::{Limit, LimitError};
+use std::fmt::Display;
 use std::path::PathBuf;
 
 /// Arguments of `qsfs limit`.
@@ -43,7 +44,10 @@ pub(crate) struct LimitOptions {
 
 impl LimitOptions {
     /// Takes the limits from mount options, such as `upload_limit=1MB`, unless they are set already.
-    pub(crate) fn with_mount_options(&self, options: &[String]) -> Result<LimitsChange, String> {
+    pub(crate) fn with_mount_options(
+        &self,
+        options: &[String],
+    ) -> Result<LimitsChange, ParseError> {
         let mut found = Self::default();
         let mut options = options.iter().peekable();
         while let Some(option) = options.next() {
@@ -55,19 +59,18 @@ impl LimitOptions {
             while let Some(entry) = options.next_if(|next| is_timetable_entry(next)) {
                 value = format!("{value},{entry}");
             }
-            let wrong = |why: String| format!("mount option {name}: {why}");
+            let wrong = |why: &dyn Display| ParseError::new(format!("mount option {name}: {why}"));
             let value = value.trim_matches('"');
-            let rate = || {
-                value
-                    .parse()
-                    .map_err(|error: LimitError| wrong(error.to_string()))
-            };
+            let rate = || value.parse().map_err(|error: LimitError| wrong(&error));
             match name.replace('-', "_").as_str() {
                 "upload_limit" => found.upload_limit = Some(rate()?),
                 "download_limit" => found.download_limit = Some(rate()?),
-                "max_at_risk" => found.max_at_risk = Some(parse_max_at_risk(value).map_err(wrong)?),
+                "max_at_risk" => {
+                    found.max_at_risk =
+                        Some(parse_max_at_risk(value).map_err(|error| wrong(&error))?)
+                }
                 _ if is_timetable_entry(option) || value.contains(',') => {
-                    return Err(wrong(TIMETABLE_ALONE.to_owned()));
+                    return Err(wrong(&TIMETABLE_ALONE));
                 }
                 _ => {}
             }
@@ -113,12 +116,16 @@ fn is_timetable_entry(option: &str) -> bool {
     time.starts_with(|first: char| first.is_ascii_digit()) && time.contains(':')
 }
 
-fn parse_max_at_risk(text: &str) -> Result<MaxAtRisk, String> {
+fn parse_max_at_risk(text: &str) -> Result<MaxAtRisk, ParseError> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("off") {
         return Ok(MaxAtRisk::Off);
     }
-    let wrong = || format!("{text:?} is neither a duration nor a size: write 2h, 5GB or off");
+    let wrong = || {
+        ParseError::new(format!(
+            "{text:?} is neither a duration nor a size: write 2h, 5GB or off"
+        ))
+    };
     // A number alone could be seconds or bytes.
     if !text.ends_with(char::is_alphabetic) {
         return Err(wrong());
@@ -126,22 +133,22 @@ fn parse_max_at_risk(text: &str) -> Result<MaxAtRisk, String> {
     match (parse_duration(text), parse_size(text)) {
         // `20m` is a duration, and `20M` a size.
         (Ok(time), size) if size.is_err() || text.ends_with('m') => match time.as_secs() {
-            0 => Err("the shortest time is 1s".to_owned()),
+            0 => Err(ParseError::new("the shortest time is 1s")),
             seconds => Ok(MaxAtRisk::Seconds(seconds)),
         },
-        (_, Ok(..LIMIT_BYTES_MIN)) => Err(format!(
+        (_, Ok(..LIMIT_BYTES_MIN)) => Err(ParseError::new(format!(
             "the smallest size is {}",
             units::bytes(LIMIT_BYTES_MIN)
-        )),
+        ))),
         (_, size) => size.map(MaxAtRisk::Bytes).map_err(|_| wrong()),
     }
 }
 
 /// Runs `qsfs limit`.
 pub(crate) async fn run(arguments: &LimitArguments) -> anyhow::Result<()> {
-    let client = Client::find(&arguments.dir).map_err(control_error)?;
+    let client = Client::find(&arguments.dir)?;
     let wanted = arguments.limits.with_mount_options(&[]);
-    let report = change(&client, wanted.map_err(anyhow::Error::msg)?).await?;
+    let report = change(&client, wanted?).await?;
     match arguments.json {
         true => print_json("limits", &report.limits),
         false => print(&describe(&report)),
@@ -157,7 +164,7 @@ pub(crate) async fn change(client: &Client, change: LimitsChange) -> anyhow::Res
     match client.ask(&request, |_| {}).await {
         Ok(Answer::Report(report)) if report.limits.is_some() => Ok(report),
         Err(error) if !matches!(&error, ControlError::Refused { code, .. } if code == "INVALID") => {
-            Err(control_error(error))
+            Err(error.into())
         }
         _ => bail!(
             "the mount was started by an older version of qsfs, which has no limits: unmount it and mount it again"

@@ -15,6 +15,7 @@ mod daemon;
 mod dev;
 mod doctor;
 mod drill;
+mod error;
 mod exit;
 mod explain;
 mod fsck;
@@ -30,6 +31,7 @@ mod location;
 mod metad;
 mod metrics;
 mod mount;
+mod parse_error;
 mod progress;
 mod quota;
 mod recover;
@@ -52,7 +54,6 @@ mod volume;
 mod web;
 mod zdb;
 
-use std::io::Write;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
@@ -76,7 +77,6 @@ fn main() -> ExitCode {
 }
 
 fn fail(error: &anyhow::Error) -> ExitCode {
-    // Standard error may be closed; the exit code still reports the failure.
-    let _ = writeln!(std::io::stderr(), "qsfs: {}", exit::message(error));
+    exit::print_error(error);
     ExitCode::from(exit::code_of(error))
 }

@@ -26,6 +26,7 @@ use qsfs_fuse_client::fuse::check_mount_point;
 use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_fuse_client::run::{MountOptions, RunOptions, SHUTDOWN_TIMEOUT, run_with as serve};
 use qsfs_fuse_client::store::layout::StateDir;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::context::{CONTEXT_VARIABLE, Context, ContextError};
 use qsfs_zstor::id::ClientId;
@@ -95,7 +96,8 @@ pub(crate) async fn run(
     if parsed_options(&arguments).remount {
         return remount::run(&arguments, limits).await;
     }
-    options::check_owner(&arguments.options).map_err(|why| CommandError::new(exit::USAGE, why))?;
+    options::check_owner(&arguments.options)
+        .map_err(|why| CommandError::new(ErrorKind::Usage, why.to_string()))?;
     if arguments.as_helper {
         return helper::run(&arguments, cluster, log_level).await;
     }
@@ -137,7 +139,7 @@ fn parsed_options(arguments: &MountArguments) -> ParsedOptions {
 
 fn limits(arguments: &MountArguments) -> Result<LimitsChange, CommandError> {
     let limits = arguments.limits.with_mount_options(&arguments.options);
-    limits.map_err(|why| CommandError::new(exit::USAGE, why))
+    limits.map_err(|why| CommandError::new(ErrorKind::Usage, why.to_string()))
 }
 
 /// Options for the client library: key, cluster file and state directory.
@@ -161,7 +163,7 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
     let read_only = parsed.read_only == Some(true) || arguments.source.snapshot.is_some();
     if read_only && arguments.tail.standby {
         return Err(CommandError::new(
-            exit::USAGE,
+            ErrorKind::Usage,
             "a standby becomes writable, so it cannot be combined with -o ro or a snapshot",
         )
         .into());
@@ -192,7 +194,7 @@ pub(crate) fn unmounted_options(
     cluster: Option<&Path>,
     read_only: bool,
 ) -> anyhow::Result<MountOptions> {
-    let source: MountSource = volume.parse().map_err(anyhow::Error::msg)?;
+    let source: MountSource = volume.parse()?;
     let arguments = MountArguments {
         source,
         dir: PathBuf::new(),
@@ -362,15 +364,15 @@ pub(crate) async fn check_volume(options: &MountOptions) -> anyhow::Result<()> {
     }
 }
 
-/// Adds the exit code chosen by the client library, and advice if the cluster did not answer.
+/// Adds advice to the error if the cluster did not answer.
 fn failure(error: MountError, advice: &str) -> anyhow::Error {
-    let code = error.exit_code();
-    let unanswered = code == exit::NO_QUORUM;
-    let mut text = format!("{:#}", anyhow::Error::new(error));
-    if unanswered {
+    let error = anyhow::Error::new(error);
+    let kind = exit::kind_of(&error);
+    let mut text = format!("{error:#}");
+    if kind == ErrorKind::NoQuorum {
         text.push_str(advice);
     }
-    CommandError::new(code, text).into()
+    CommandError::new(kind, text).into()
 }
 
 async fn background(
@@ -417,7 +419,8 @@ async fn background(
         }
         StartReport::Failed { code, error } => {
             let status = child.wait()?;
-            if code == crate::exit::ERROR && !status.success() && error == StartReport::NO_REPORT {
+            let kind = ErrorKind::from_exit_code(code);
+            if kind == ErrorKind::Other && !status.success() && error == StartReport::NO_REPORT {
                 let mut text = String::new();
                 log.seek(SeekFrom::Start(log_start))?;
                 log.read_to_string(&mut text)?;
@@ -426,7 +429,7 @@ async fn background(
                     log_path.display()
                 );
             }
-            Err(CommandError::new(code, error).into())
+            Err(CommandError::new(kind, error).into())
         }
     }
 }

@@ -1,7 +1,6 @@
 //! `qsfs quota`: limit what a directory may hold.
 
 use crate::table::{TextTable, print, print_json};
-use crate::umount::control_error;
 use crate::units;
 use crate::units::parse_size;
 use anyhow::bail;
@@ -55,11 +54,11 @@ pub(crate) async fn run(command: &QuotaCommand) -> anyhow::Result<()> {
 }
 
 async fn ask(dir: &Path, change: QuotaChange) -> anyhow::Result<Option<QuotaStatus>> {
-    let found = find(dir).map_err(control_error)?;
+    let found = find(dir)?;
     let path = found.below;
     let request = Request::Quota { path, change };
     let answer = Client::new(found.socket).ask(&request, |_| {}).await;
-    match answer.map_err(control_error)? {
+    match answer? {
         Answer::Quota { quota } => Ok(quota),
         _ => bail!("unexpected answer from the mount"),
     }

@@ -1,9 +1,8 @@
 //! `qsfs snapshot`: make, list, compare, hold, restore and remove snapshots.
 
-use crate::exit::CommandError;
 use crate::mount::unmounted_options;
+use crate::parse_error::ParseError;
 use crate::table::{TextTable, print, print_json};
-use crate::umount::control_error;
 use crate::units;
 use crate::volume::rename;
 use anyhow::bail;
@@ -122,7 +121,7 @@ pub(crate) struct VolumeAccess {
 }
 
 /// Parses a rule such as `24h,7d,4w,12m`.
-pub(crate) fn parse_keep(text: &str) -> Result<KeepRule, String> {
+pub(crate) fn parse_keep(text: &str) -> Result<KeepRule, ParseError> {
     let text = text.trim().to_ascii_lowercase();
     let mut rule = KeepRule::default();
     if text == "none" {
@@ -130,9 +129,9 @@ pub(crate) fn parse_keep(text: &str) -> Result<KeepRule, String> {
     }
     for part in text.split(',').map(str::trim) {
         let bad = || {
-            format!(
+            ParseError::new(format!(
                 "{part:?} is not a number of hours, days, weeks or months: write 24h,7d,4w,12m or none"
-            )
+            ))
         };
         let (number, unit) = part
             .split_at_checked(part.len().saturating_sub(1))
@@ -177,7 +176,7 @@ pub(crate) async fn mount_of(
 ) -> anyhow::Result<Option<Client>> {
     let name = volume.to_string_lossy();
     if name.contains('/') || name == "." || name == ".." {
-        let found = find(volume).map_err(control_error)?;
+        let found = find(volume)?;
         return Ok(Some(Client::new(found.socket)));
     }
     // Another cluster may have a volume of the same name.
@@ -256,8 +255,7 @@ impl VolumeAccess {
             let state_dir = rename::follow_source(context, &found.volume, snapshot).await?;
             found = options(Some(&state_dir))?;
         }
-        let done = run_unmounted(found, command).await;
-        Ok(done.map_err(|error| CommandError::new(error.exit_code(), error.to_string()))?)
+        Ok(run_unmounted(found, command).await?)
     }
 
     /// [`Self::session`] for a command on snapshots.
@@ -282,7 +280,7 @@ impl VolumeAccess {
             return self.open(cluster, read_only, command).await;
         };
         let answer = client.ask(&Request::Snapshots { action }, |_| {}).await;
-        match answer.map_err(control_error)? {
+        match answer? {
             Answer::Snapshots(snapshots) => Ok(snapshots),
             _ => bail!("unexpected answer from the mount"),
         }
@@ -299,7 +297,7 @@ impl VolumeAccess {
             return self.open(cluster, true, command).await;
         };
         let answer = client.ask(&Request::Changes { from, to }, |_| {}).await;
-        match answer.map_err(control_error)? {
+        match answer? {
             Answer::Changes { changes } => Ok(changes),
             _ => bail!("unexpected answer from the mount"),
         }
@@ -311,11 +309,7 @@ impl VolumeAccess {
             let command = async |session: &Session| Ok(session.space_report().await);
             return Ok(self.open(cluster, true, command).await??);
         };
-        match client
-            .ask(&Request::Space, |_| {})
-            .await
-            .map_err(control_error)?
-        {
+        match client.ask(&Request::Space, |_| {}).await? {
             Answer::Space(report) => Ok(report),
             _ => bail!("unexpected answer from the mount"),
         }

@@ -5,10 +5,11 @@ pub(crate) mod tail;
 
 use crate::backend::backends_table;
 use crate::connection::ClusterConnection;
-use crate::exit::{CommandError, NO_QUORUM, code_of, message};
+use crate::exit::{CommandError, kind_of, message};
 use crate::table::{print, print_value, printable};
 use crate::units;
 use clap::Args;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Freshness, MetadError};
 use qsfs_proto::status::{
     Finding, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status, StatusVerdict,
@@ -46,11 +47,14 @@ pub(crate) async fn run(arguments: &StatusArguments, cluster: Option<&Path>) -> 
                 let text = "no majority of the metadata nodes answers; the status above is what one of them knows";
                 let error = asked
                     .stale
-                    .map(|_| CommandError::new(NO_QUORUM, text).into());
+                    .map(|_| CommandError::new(ErrorKind::NoQuorum, text).into());
                 (asked, error)
             }
             // Scripts always get JSON, and `--watch` continues through an outage.
-            Err(error) if (arguments.json || arguments.watch) && code_of(&error) == NO_QUORUM => {
+            Err(error)
+                if (arguments.json || arguments.watch)
+                    && kind_of(&error) == ErrorKind::NoQuorum =>
+            {
                 (unknown_status(&error), Some(error))
             }
             Err(error) => return Err(error),

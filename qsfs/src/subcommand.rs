@@ -1,6 +1,7 @@
 //! Runs another command of this program as a child process.
 
-use crate::exit::{self, CommandError};
+use crate::exit::CommandError;
+use qsfs_proto::ErrorKind;
 use std::path::Path;
 use tokio::process::Command;
 
@@ -24,7 +25,7 @@ pub(crate) async fn run(command: &mut Command) -> anyhow::Result<Vec<u8>> {
     let code = output
         .status
         .code()
-        .and_then(|code| code.try_into().ok())
-        .unwrap_or(exit::ERROR);
-    Err(CommandError::new(code, String::from_utf8_lossy(&output.stderr).trim()).into())
+        .and_then(|code| u8::try_from(code).ok());
+    let kind = code.map_or(ErrorKind::Other, ErrorKind::from_exit_code);
+    Err(CommandError::new(kind, String::from_utf8_lossy(&output.stderr).trim()).into())
 }

@@ -3,7 +3,7 @@
 pub(crate) mod last_push;
 pub(crate) mod write_back;
 
-use crate::umount::{ask_with_progress, control_error};
+use crate::umount::ask_with_progress;
 use clap::Args;
 use qsfs_fuse_client::control::{Answer, Client, Request, find};
 use std::path::PathBuf;
@@ -29,16 +29,14 @@ pub(crate) async fn run(arguments: &SyncArguments) -> anyhow::Result<()> {
     let deadline = CommandDeadline::new(arguments.timeout.map(Duration::from_secs));
     let dir = arguments.dir.clone();
     let found = write_back::run_until(&arguments.dir, deadline.at, move || find(&dir)).await?;
-    let found = found.map_err(control_error)?;
+    let found = found?;
     write_back::write_back(&found, deadline).await?;
     let client = Client::new(found.socket);
     let request = Request::Sync {
         timeout_ms: deadline.timeout_ms(),
         allow_degraded: arguments.allow_degraded,
     };
-    let answer = ask_with_progress("syncing", &client, &request)
-        .await
-        .map_err(control_error)?;
+    let answer = ask_with_progress("syncing", &client, &request).await?;
     if let Answer::Synced(synced) = answer
         && synced.below_policy > 0
     {

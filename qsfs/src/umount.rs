@@ -3,7 +3,7 @@
 pub(crate) mod helper;
 pub(crate) mod mount_users;
 
-use crate::exit::{self, CommandError};
+use crate::exit::CommandError;
 use crate::sync::last_push;
 use crate::sync::write_back::{self, CommandDeadline};
 use crate::{progress, units};
@@ -12,6 +12,7 @@ use clap::Args;
 use mount_users::{Device, MountUser};
 use qsfs_fuse_client::control::{self, Answer, BUSY, Client, ControlError, Progress, Request};
 use qsfs_fuse_client::fuse::{MountedVolume, detach_dead_mount};
+use qsfs_proto::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -45,7 +46,7 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
              to push it",
             arguments.dir.display()
         ),
-        Err(error) => return Err(control_error(error)),
+        Err(error) => return Err(error.into()),
     };
     let mounted = MountedVolume::find(&found.root)
         .with_context(|| format!("{} is not mounted any more", found.root.display()))?;
@@ -70,7 +71,7 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
         Err(ControlError::Unreachable { .. }) if !mounted.is_there() => {
             wait_until_ended(&mounted, &found.socket, timeout_ms.is_none()).await
         }
-        Err(error) => Err(control_error(error)),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -103,7 +104,7 @@ fn in_use_error(root: &Path, by_whom: &str) -> anyhow::Error {
          detaches the mount at once; it ends when the last open file is closed",
         root = root.display()
     );
-    CommandError::new(exit::ERROR, text).into()
+    anyhow::Error::msg(text)
 }
 
 /// Detaches a mount point whose process is dead. Any other mount there is left alone.
@@ -114,7 +115,7 @@ pub(crate) fn detach(root: &Path) -> anyhow::Result<()> {
 
 /// Adds to an error how much data remains at risk, and where.
 async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
-    let code = error.exit_code();
+    let kind = ErrorKind::from_exit_code(error.exit_code());
     let mut text = format!("not everything could be pushed: {error}");
     if let Ok(Answer::Report(report)) = client.ask(&Request::Report, |_| {}).await {
         let then = match report.fenced_by {
@@ -130,7 +131,7 @@ async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
             report.state_dir.display()
         );
     }
-    CommandError::new(code, text).into()
+    CommandError::new(kind, text).into()
 }
 
 /// Waits until the mount is gone and its process has removed its socket. It does so after releasing the lease,
@@ -157,7 +158,7 @@ async fn wait_until_ended(
                  cluster (`qsfs status`)",
                 mounted.path().display()
             );
-            return Err(CommandError::new(exit::ERROR, text).into());
+            anyhow::bail!(text);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -172,7 +173,7 @@ async fn is_pushing(client: &Client, deadline: Instant) -> bool {
 /// Pushes data at risk, accepting datafiles below policy if the running backends allow no better.
 pub(crate) async fn push_at_risk(dir: &Path, patience: Duration) -> anyhow::Result<()> {
     let deadline = CommandDeadline::new(Some(patience));
-    let found = control::find(dir).map_err(control_error)?;
+    let found = control::find(dir)?;
     let written = write_back::write_back(&found, deadline).await;
     let client = Client::new(found.socket);
     let request = Request::Sync {
@@ -203,7 +204,7 @@ pub(crate) async fn ask_with_progress(
     answer
 }
 
-/// Converts an error of the control socket, with the exit code chosen by the mount.
+#[allow(dead_code, reason = "for commands that do not use a plain `?`")]
 pub(crate) fn control_error(error: ControlError) -> anyhow::Error {
-    CommandError::new(error.exit_code(), error.to_string()).into()
+    error.into()
 }

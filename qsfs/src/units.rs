@@ -1,10 +1,11 @@
 //! Parses and formats durations, sizes and dates.
 
+use crate::parse_error::ParseError;
 pub(crate) use qsfs_proto::units::{bytes, seconds};
 use std::time::Duration;
 
 /// Parses a duration such as `250ms`, `15 min` or `1h30m`. A number alone means seconds.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, ParseError> {
     // The library would read `15M` as months.
     let mut lower = text.trim().to_lowercase();
     if lower
@@ -16,19 +17,22 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let parsed = humantime::parse_duration(&lower)
         .ok()
         .filter(|time| u64::try_from(time.as_millis()).is_ok());
-    parsed
-        .ok_or_else(|| format!("{text:?} is not a duration: write 250ms, 90, 15 min, 1h30m or 7d"))
+    parsed.ok_or_else(|| {
+        ParseError::new(format!(
+            "{text:?} is not a duration: write 250ms, 90, 15 min, 1h30m or 7d"
+        ))
+    })
 }
 
 /// [`parse_duration`] in whole seconds, rounded up.
-pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_seconds(text: &str) -> Result<u64, ParseError> {
     text.parse()
         .or_else(|_| Ok(millis(parse_duration(text)?).div_ceil(1_000)))
 }
 
 /// Parses a size such as `4TiB` or `1.5G`.
-pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
-    qsfs_agent::options::parse_size(text).map_err(|error| error.to_string())
+pub(crate) fn parse_size(text: &str) -> Result<u64, ParseError> {
+    qsfs_agent::options::parse_size(text).map_err(ParseError::new)
 }
 
 /// Converts to whole milliseconds; saturates.

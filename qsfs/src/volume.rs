@@ -8,6 +8,7 @@ pub(crate) mod rename;
 
 use crate::connection::{self, ClusterConnection};
 use crate::key::endpoints;
+use crate::parse_error::ParseError;
 use crate::table::{TextTable, print, print_json, print_plan};
 use crate::units;
 use crate::units::parse_size;
@@ -199,9 +200,9 @@ fn warn_of_push_interval(name: &VolumeName, settings: &VolumeSettings) {
     }
 }
 
-pub(crate) fn parse_survive(text: &str) -> Result<RequiredSurvival, String> {
-    let bad = || format!("{text:?} is not of the form location=1,node=1");
-    let mut survive = RequiredSurvival::default();
+pub(crate) fn parse_survive(text: &str) -> Result<Survive, ParseError> {
+    let bad = || ParseError::new(format!("{text:?} is not of the form location=1,node=1"));
+    let mut survive = Survive::default();
     for part in text.split(',') {
         let (what, count) = part.split_once('=').ok_or_else(bad)?;
         let count: u32 = count.trim().parse().map_err(|_| bad())?;

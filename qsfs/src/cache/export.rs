@@ -3,7 +3,6 @@
 
 use crate::exit::{self, CommandError};
 use crate::table::{TextTable, print, print_json};
-use crate::umount::control_error;
 use crate::units;
 use anyhow::{Context as _, bail};
 use clap::Args;
@@ -15,6 +14,7 @@ use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_fuse_client::unpushed::{
     Changed, ExportConnection, Exported, Kept, Remote, Unpushed, kept_aside, kept_in_place,
 };
+use qsfs_proto::ErrorKind;
 use serde_json::{Value, json};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -51,8 +51,8 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
     let state = match &arguments.state_dir {
         Some(dir) => StateDir::new(std::path::absolute(dir)?),
         None => {
-            let client = Client::find(&arguments.dir).map_err(control_error)?;
-            StateDir::new(report(&client).await.map_err(control_error)?.state_dir)
+            let client = Client::find(&arguments.dir)?;
+            StateDir::new(report(&client).await?.state_dir)
         }
     };
     let media: Arc<dyn Media> = Arc::new(DiskMedia);
@@ -331,7 +331,7 @@ fn findings(found: &[EpochExport]) -> anyhow::Result<()> {
         "{problems} files or directories were not exported completely, and {damage} journals could not be read completely; the original \
          data is kept, and the same command continues the export"
     );
-    Err(CommandError::new(exit::FINDINGS, text).into())
+    Err(CommandError::new(ErrorKind::FindingsRemain, text).into())
 }
 
 fn warn(text: &str) {

@@ -1,10 +1,11 @@
 //! `qsfs client list` and `qsfs client fence`.
 
 use crate::connection::ClusterConnection;
-use crate::exit::{self, CommandError};
+use crate::exit::CommandError;
 use crate::table::{TextTable, print_json, print_plan, printable};
 use crate::units;
 use anyhow::bail;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{KnownClient, Mutation, ProcessReport, Role};
 use serde_json::json;
 use std::path::Path;
@@ -163,7 +164,7 @@ async fn wait_for_agents(connection: &ClusterConnection) -> anyhow::Result<()> {
                 "the client is fenced, but these agents have not confirmed it: {}; they refuse it once they run a current version and reach metad",
                 behind.join(", ")
             );
-            return Err(CommandError::new(exit::FINDINGS, text).into());
+            return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

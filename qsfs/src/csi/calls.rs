@@ -71,17 +71,20 @@ impl<S: Send + Sync + 'static> Calls<S> {
 }
 
 fn status_of(error: anyhow::Error) -> Status {
-    error.downcast().unwrap_or_else(|error| {
-        let code = match exit::code_of(&error) {
-            exit::USAGE | exit::WRONG_KEY => Code::InvalidArgument,
-            exit::NO_SUCH_VOLUME => Code::NotFound,
-            exit::HELD => Code::FailedPrecondition,
-            exit::POLICY_UNMET => Code::ResourceExhausted,
-            // With this code Kubernetes knows that something may be half done.
-            _ => Code::Unavailable,
-        };
-        Status::new(code, exit::message(&error))
-    })
+    error
+        .downcast()
+        .unwrap_or_else(|error| Status::new(code_of(exit::kind_of(&error)), exit::message(&error)))
+}
+
+fn code_of(kind: ErrorKind) -> Code {
+    match kind {
+        ErrorKind::Usage | ErrorKind::WrongKey => Code::InvalidArgument,
+        ErrorKind::NoSuchVolume => Code::NotFound,
+        ErrorKind::Held => Code::FailedPrecondition,
+        ErrorKind::PolicyUnmet => Code::ResourceExhausted,
+        // This code tells Kubernetes that the call may be half done.
+        _ => Code::Unavailable,
+    }
 }
 
 /// Whether a mount has failed because another writer has the volume, or because volume or key are not what they were.
@@ -94,6 +97,34 @@ pub(super) fn is_refusal(error: &anyhow::Error) -> bool {
             Code::InvalidArgument,
         ]
         .contains(&status.code()),
-        None => [exit::HELD, exit::NO_SUCH_VOLUME, exit::WRONG_KEY].contains(&exit::code_of(error)),
+        None => matches!(
+            exit::kind_of(error),
+            ErrorKind::Held | ErrorKind::NoSuchVolume | ErrorKind::WrongKey
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use qsfs_proto::api::MetadError;
+
+    #[test]
+    fn the_grpc_code_follows_from_the_kind_of_a_cause() {
+        for (error, code) in [
+            (MetadError::NoSuchVolume("a".into()), Code::NotFound),
+            (MetadError::PolicyUnmet("a".into()), Code::ResourceExhausted),
+            (MetadError::NoQuorum("a".into()), Code::Unavailable),
+            (MetadError::Invalid("a".into()), Code::Unavailable),
+        ] {
+            assert_eq!(
+                status_of(anyhow::Error::new(error).context("staging")).code(),
+                code
+            );
+        }
+        assert_eq!(
+            status_of(Status::aborted("busy").into()).code(),
+            Code::Aborted
+        );
     }
 }

@@ -3,7 +3,7 @@
 use super::requests::{Parameters, name, page, quota_within, unsupported};
 use super::{KIT, save_kit};
 use crate::connection::ClusterConnection;
-use crate::exit::{self, CommandError};
+use crate::exit;
 use crate::kubernetes::api::{ApiArguments, Secret};
 use crate::{mount, volume};
 use anyhow::{Result, bail};
@@ -11,6 +11,7 @@ use qsfs_csi as csi;
 use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_fuse_client::run::run_unmounted;
 use qsfs_fuse_client::session::Session;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{MetadError, Mutation, Volume};
 use qsfs_proto::identity::provisioner;
 
@@ -81,7 +82,7 @@ pub(super) async fn open(
     (options.cache_limit_bytes, options.shutdown_timeout) = (Some(CACHE_BYTES), LAST_PUSH_MAX);
     let done = Box::pin(run_unmounted(options, work)).await;
     let _ = std::fs::remove_dir_all(dir);
-    done.map_err(|error| CommandError::new(error.exit_code(), error.to_string()))?
+    done?
 }
 
 impl Provisioner {
@@ -225,7 +226,7 @@ impl Provisioner {
         )
         .await
         {
-            Err(error) if exit::code_of(&error) == exit::POLICY_UNMET => {
+            Err(error) if exit::kind_of(&error) == ErrorKind::PolicyUnmet => {
                 return Ok(csi::Capacity::default());
             }
             chosen => chosen?.policy.geometry,

@@ -7,6 +7,7 @@ use crate::{exit, units::now_ms};
 use anyhow::{Result, bail};
 use qsfs_csi as csi;
 use qsfs_fuse_client::session::Session;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Mutation, SnapshotRequest};
 use std::time::{Duration, Instant};
 use tonic::Status;
@@ -99,7 +100,7 @@ impl Provisioner {
         secret.set("created", "");
         self.api.save(&mut secret).await?;
         match self.change_snapshot(&volume, &snapshot, true).await {
-            Err(error) if exit::code_of(&error) != exit::NO_SUCH_VOLUME => Err(error),
+            Err(error) if exit::kind_of(&error) != ErrorKind::NoSuchVolume => Err(error),
             _ => self.api.delete(&secret).await,
         }
     }
@@ -176,7 +177,7 @@ impl Provisioner {
                         .map_err(anyhow::Error::from_boxed)
                 };
                 match open(volume.name.as_str(), &kit, &dir, change).await {
-                    Err(error) if exit::code_of(&error) == exit::HELD => {}
+                    Err(error) if exit::kind_of(&error) == ErrorKind::Held => {}
                     done => return done,
                 }
             }

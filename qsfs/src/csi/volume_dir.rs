@@ -13,6 +13,7 @@ use qsfs_fuse_client::run::run_unmounted;
 use qsfs_fuse_client::state::{ClientFile, StateLock, lock};
 use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_fuse_client::stranded;
+use qsfs_proto::ErrorKind;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -75,7 +76,9 @@ impl VolumeDir {
 
     /// Returns when the running mount has pushed everything. After a takeover it cannot, and metad is told so instead.
     pub(super) async fn push(&self) -> Result<()> {
-        match last_push::run(&self.client(), |_| {}).await? {
+        let pushed = last_push::run(&self.client(), |_| {}).await;
+        // Whatever the mount gives as its reason, Kubernetes must take the call for half done, and repeat it.
+        match pushed.map_err(|error| CommandError::new(ErrorKind::Other, exit::message(&error)))? {
             PushOutcome::Pushed => Ok(()),
             PushOutcome::Fenced => self.report_stranded().await,
         }
@@ -103,11 +106,13 @@ impl VolumeDir {
         drop(self.wait_until_unused()?);
         if self.has_unpushed()? {
             match self.push_unmounted().await {
-                Err(error) if [exit::HELD, exit::WRONG_KEY].contains(&exit::code_of(&error)) => {
+                Err(error)
+                    if matches!(exit::kind_of(&error), ErrorKind::Held | ErrorKind::WrongKey) =>
+                {
                     self.keep_aside()?
                 }
                 // The volume may be brought back.
-                Err(error) if exit::code_of(&error) == exit::NO_SUCH_VOLUME => {}
+                Err(error) if exit::kind_of(&error) == ErrorKind::NoSuchVolume => {}
                 pushed => pushed?,
             }
         }
@@ -133,8 +138,7 @@ impl VolumeDir {
             Some(&cluster),
             false,
         )?;
-        let pushed = Box::pin(run_unmounted(options, async |_| ())).await;
-        Ok(pushed.map_err(|error| CommandError::new(error.exit_code(), error.to_string()))?)
+        Ok(Box::pin(run_unmounted(options, async |_| ())).await?)
     }
 
     fn keep_aside(&self) -> Result<()> {

@@ -18,6 +18,7 @@ use super::layout::{CLIENT_LOCATION, DevLayout, DevMember, MemberKind};
 use super::process::DevProcess;
 use crate::daemon::StartReport;
 use anyhow::{Context as _, bail};
+use qsfs_proto::ErrorKind;
 use qsfs_wan::{AddressPlan, EmulatedNetwork, LinkProfile};
 use socket2::SockRef;
 use std::net::SocketAddr;
@@ -106,7 +107,7 @@ pub(super) async fn carry(dir: &Path) -> anyhow::Result<()> {
     match &started {
         Ok(()) => StartReport::Ready.send(),
         Err(error) => StartReport::Failed {
-            code: crate::exit::ERROR,
+            code: ErrorKind::Other.exit_code(),
             error: crate::exit::message(error),
         }
         .send(),

@@ -6,9 +6,11 @@
 
 use super::layout::{DevLayout, DevMember};
 use crate::daemon::StartReport;
+use crate::exit::CommandError;
 use anyhow::{Context as _, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use qsfs_proto::ErrorKind;
 use std::fmt;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -103,16 +105,19 @@ impl DevProcess {
     pub(super) async fn spawn_and_hear(
         &self,
         mut command: Command,
-    ) -> anyhow::Result<Result<Child, String>> {
+    ) -> anyhow::Result<Result<Child, CommandError>> {
         command.stdout(Stdio::piped());
         let mut child = self.spawn(command)?;
         let output = child.stdout.take().context("its output is piped")?;
         let output = File::from(output.into_owned_fd()?);
         match tokio::task::spawn_blocking(|| StartReport::receive(output)).await? {
             StartReport::Ready => Ok(Ok(child)),
-            StartReport::Failed { error, .. } => {
+            StartReport::Failed { code, error } => {
                 let _ = child.wait().await;
-                Ok(Err(error))
+                Ok(Err(CommandError::new(
+                    ErrorKind::from_exit_code(code),
+                    error,
+                )))
             }
         }
     }

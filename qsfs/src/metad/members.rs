@@ -1,10 +1,11 @@
 //! `qsfs metad members | transfer | remove`: list the metadata nodes, change the leader, remove a node.
 
 use crate::connection::ClusterConnection;
-use crate::exit::{CommandError, NO_QUORUM};
+use crate::exit::CommandError;
 use crate::table::{TextTable, print, print_json};
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Member, MetadError, VotersLeft};
 use qsfs_zstor::id::NodeName;
 use std::path::Path;
@@ -85,7 +86,7 @@ async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> 
         "no majority of the metadata nodes answers ({error}); this list is what one of them knows; start the silent nodes (`qsfs metad \
          serve`)"
     );
-    Err(CommandError::new(NO_QUORUM, text).into())
+    Err(CommandError::new(ErrorKind::NoQuorum, text).into())
 }
 
 /// Asks each member whether it is up. Without a majority there is no leader.
@@ -195,7 +196,7 @@ async fn transfer_and_wait(
                 to.name,
                 TRANSFER_DEADLINE.as_secs()
             );
-            return Err(CommandError::new(NO_QUORUM, text).into());
+            return Err(CommandError::new(ErrorKind::NoQuorum, text).into());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -6,6 +6,7 @@ use anyhow::{Context as _, ensure};
 use clap::Parser;
 use nix::unistd::geteuid;
 use qsfs_fuse_client::fuse::MountedVolume;
+use qsfs_proto::ErrorKind;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -137,7 +138,8 @@ pub(super) async fn run(
     loop {
         match super::start(arguments.clone(), cluster, log_level).await {
             Err(error)
-                if exit::code_of(&error) == exit::NO_QUORUM && begun.elapsed() < CLUSTER_WAIT =>
+                if exit::kind_of(&error) == ErrorKind::NoQuorum
+                    && begun.elapsed() < CLUSTER_WAIT =>
             {
                 tokio::time::sleep(RETRY_PAUSE).await
             }

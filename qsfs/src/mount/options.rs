@@ -1,5 +1,6 @@
 //! Mount options (`-o`) as for mount(8), including those that `/etc/fstab` and `mount -o remount` pass.
 
+use crate::parse_error::ParseError;
 use nix::unistd::{getgid, getuid};
 use qsfs_fuse_client::fuse::{Access, MoreMountFlags, MountFlags};
 
@@ -27,7 +28,7 @@ const HANDLED_ELSEWHERE: [&str; 11] = [
 const PREFIXES_HANDLED_ELSEWHERE: [&str; 4] = ["x-", "X-", "comment=", "fsname=qsfs:"];
 
 /// Refuses an option that would be ignored.
-pub(crate) fn check(option: &str) -> Result<String, String> {
+pub(crate) fn check(option: &str) -> Result<String, ParseError> {
     let is_known = ParsedOptions::default().apply(option)
         || crate::limit::is_mount_option(option)
         || HANDLED_ELSEWHERE.contains(&option)
@@ -37,14 +38,14 @@ pub(crate) fn check(option: &str) -> Result<String, String> {
         || option.starts_with("group_id=");
     match is_known {
         true => Ok(option.to_owned()),
-        false => Err(format!(
+        false => Err(ParseError::new(format!(
             "not a mount option of a volume; supported are {KNOWN}"
-        )),
+        ))),
     }
 }
 
 /// Refuses options that would give a new mount to another user than the one who mounts.
-pub(super) fn check_owner(options: &[String]) -> Result<(), String> {
+pub(super) fn check_owner(options: &[String]) -> Result<(), ParseError> {
     let own = [
         format!("user_id={}", getuid()),
         format!("group_id={}", getgid()),
@@ -53,9 +54,9 @@ pub(super) fn check_owner(options: &[String]) -> Result<(), String> {
         (option.starts_with("user_id=") || option.starts_with("group_id=")) && !own.contains(option)
     };
     match options.iter().find(is_foreign) {
-        Some(option) => Err(format!(
+        Some(option) => Err(ParseError::new(format!(
             "{option} cannot be set: a mount belongs to the user who mounts it"
-        )),
+        ))),
         None => Ok(()),
     }
 }
@@ -142,7 +143,7 @@ mod tests {
         };
         assert_eq!(ParsedOptions::default().with(&options), expected);
         let refused = check("discard").expect_err("it means nothing here");
-        assert!(refused.contains("relatime"), "{refused}");
+        assert!(refused.to_string().contains("relatime"), "{refused}");
     }
 
     #[test]

@@ -2,9 +2,7 @@
 
 use super::MountArguments;
 use super::options::ParsedOptions;
-use crate::exit::{self, CommandError};
 use crate::limit;
-use crate::umount::control_error;
 use anyhow::{Context as _, bail};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
@@ -64,7 +62,7 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
         );
     }
     if limits != LimitsChange::default() {
-        limit::change(&Client::find(dir).map_err(control_error)?, limits).await?;
+        limit::change(&Client::find(dir)?, limits).await?;
         // Limits alone need no privileges.
         if (wanted.flags, wanted.more_flags, read_only)
             == (present.flags, present.more_flags, was_read_only)
@@ -96,7 +94,7 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
                 "{0} is busy: a program has a file open there for writing; `fuser -vm {0}` shows which",
                 dir.display()
             );
-            Err(CommandError::new(exit::ERROR, text).into())
+            bail!(text)
         }
         Err(Errno::EPERM) => bail!("only root may remount {}", dir.display()),
         Err(errno) => Err(errno).with_context(|| format!("remounting {}", dir.display())),

@@ -11,16 +11,28 @@ pub(crate) struct MountSource {
     pub(crate) snapshot: Option<String>,
 }
 
-impl FromStr for MountSource {
-    type Err = String;
+/// Why a text is neither `VOLUME` nor `VOLUME@SNAPSHOT`.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub(crate) enum InvalidSource {
+    /// The text ends with its first `@`.
+    #[error("the name of the snapshot is missing after @")]
+    NoSnapshot,
+    /// The part before the `@` is not a valid name of a volume.
+    #[error(transparent)]
+    Volume(#[from] <VolumeName as FromStr>::Err),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for MountSource {
+    type Err = InvalidSource;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSource> {
         let (volume, snapshot) = match text.split_once('@') {
-            Some((_, "")) => return Err("the name of the snapshot is missing after @".to_owned()),
+            Some((_, "")) => return Err(InvalidSource::NoSnapshot),
             Some((volume, snapshot)) => (volume, Some(snapshot.to_owned())),
             None => (text, None),
         };
-        let volume = volume.parse().map_err(|error| format!("{error}"))?;
+        let volume = volume.parse()?;
         Ok(Self { volume, snapshot })
     }
 }
@@ -41,8 +53,11 @@ mod tests {
     #[test]
     fn a_snapshot_follows_the_first_at_sign() {
         for text in ["photos", "photos@2026-12-24T18-00-00Z", "photos@a@b c"] {
-            let parsed: Result<MountSource, String> = text.parse();
-            assert_eq!(parsed.map(|source| source.to_string()), Ok(text.to_owned()));
+            let parsed = text.parse::<MountSource>().ok();
+            assert_eq!(
+                parsed.map(|source| source.to_string()),
+                Some(text.to_owned())
+            );
         }
         for bad in ["", "@x", "photos@", "a/b"] {
             assert!(bad.parse::<MountSource>().is_err(), "{bad:?}");

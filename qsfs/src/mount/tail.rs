@@ -1,5 +1,6 @@
 //! The options of `qsfs mount` for tail and failover.
 
+use crate::parse_error::ParseError;
 use crate::units::{millis, parse_duration, parse_size};
 use clap::Args;
 use qsfs_fuse_client::tail::TailOptions;
@@ -61,23 +62,25 @@ impl TailArguments {
     }
 }
 
-pub(crate) fn parse_fsync(text: &str) -> Result<FsyncMode, String> {
+pub(crate) fn parse_fsync(text: &str) -> Result<FsyncMode, ParseError> {
     let lower = text.to_lowercase();
     match lower.split([',', '=']).map(str::trim).collect::<Vec<_>>()[..] {
         ["local"] => Ok(FsyncMode::Local),
         ["remote"] => Ok(FsyncMode::Remote),
         ["remote", "degrade", time] => Ok(FsyncMode::Degrade(millis(parse_duration(time)?))),
-        _ => Err("write local, remote or remote,degrade=30s".to_owned()),
+        _ => Err(ParseError::new("write local, remote or remote,degrade=30s")),
     }
 }
 
-fn parse_rate(text: &str) -> Result<TailRate, String> {
+fn parse_rate(text: &str) -> Result<TailRate, ParseError> {
     let lower = text.trim().to_lowercase();
     if lower == "off" {
         return Ok(TailRate::Off);
     }
     match parse_size(lower.trim_end_matches("/s"))? {
-        1..RATE_MIN => Err("the lowest rate is 10kB; is the unit missing?".to_owned()),
+        1..RATE_MIN => Err(ParseError::new(
+            "the lowest rate is 10kB; is the unit missing?",
+        )),
         bytes => Ok(TailRate::BytesPerSecond(bytes)),
     }
 }

@@ -56,9 +56,7 @@ pub(crate) async fn write_back(found: &Found, deadline: CommandDeadline) -> anyh
     // Check first that the mount answers: a process that waits for pages of a hanging mount cannot be
     // interrupted.
     let report = timeout_at(deadline.at, client.ask(&Request::Report, |_| {})).await;
-    let report = report
-        .map_err(|_| timeout_error(&found.root))?
-        .map_err(crate::umount::control_error)?;
+    let report = report.map_err(|_| timeout_error(&found.root))??;
     if let Answer::Report(report) = report
         && (report.read_only || report.fenced_by.is_some())
     {

@@ -2,7 +2,7 @@
 //!
 //! It returns when the last changes are pushed. At a shutdown, systemd waits for that before it stops the network.
 
-use crate::exit::{self, CommandError};
+use crate::exit;
 use crate::sync::last_push::{self, PushOutcome};
 use crate::sync::write_back::run_until;
 use anyhow::{Context as _, anyhow};
@@ -131,7 +131,8 @@ pub(crate) async fn run(arguments: &UmountHelperArguments) -> anyhow::Result<u8>
     };
     let (dir, state) = (arguments.dir.display(), state.root().display());
     let text = format!("changes to {dir} are not pushed, and remain in {state}: {error}");
-    Err(CommandError::new(FAILURE, text).into())
+    exit::print_error(&anyhow!(text));
+    Ok(FAILURE)
 }
 
 /// Prints lines instead of a progress bar, because they go to the journal at a shutdown.

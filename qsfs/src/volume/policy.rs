@@ -1,7 +1,8 @@
 //! Chooses the policy of a volume from the backends of the cluster.
 
 use crate::connection::ClusterConnection;
-use crate::exit::{self, CommandError};
+use crate::exit::CommandError;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Intent, Verdict};
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::placement::{
@@ -33,7 +34,7 @@ pub(crate) async fn choose(
     };
     let policy = choose_with(|verdict| verdict != Verdict::Lost).map_err(|missing| {
         CommandError::new(
-            exit::POLICY_UNMET,
+            ErrorKind::PolicyUnmet,
             format!("policy cannot be met: {missing}"),
         )
     })?;

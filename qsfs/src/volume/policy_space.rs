@@ -2,9 +2,10 @@
 
 use super::policy::candidates;
 use crate::connection::ClusterConnection;
-use crate::exit::{self, CommandError};
+use crate::exit::CommandError;
 use crate::units;
 use qsfs_fuse_client::space_check::reserve_bytes;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Volume;
 use qsfs_zstor::id::{BackendId, DatafileId};
 use qsfs_zstor::placement::{Candidate, capacity_per_shard};
@@ -68,7 +69,7 @@ pub(super) async fn check(
         units::bytes(needed),
         units::bytes(usable),
     );
-    Err(CommandError::new(exit::POLICY_UNMET, text).into())
+    Err(CommandError::new(ErrorKind::PolicyUnmet, text).into())
 }
 
 async fn stored_data(

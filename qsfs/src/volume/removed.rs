@@ -1,11 +1,12 @@
 //! Removed volumes: `qsfs volume rm`, `undelete` and `list --deleted`.
 
 use crate::connection::{self, ClusterConnection};
-use crate::exit::{self, CommandError};
+use crate::exit::CommandError;
 use crate::table::{TextTable, print, print_json};
 use crate::units;
 use anyhow::{Context as _, bail};
 use qsfs_fuse_client::kit::RecoveryKit;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{MetadError, Mutation, RemovedVolume, Volume};
 use qsfs_zstor::id::{VolumeId, VolumeName};
 use serde_json::json;
@@ -143,7 +144,7 @@ async fn remove_existing(
             lease.holder,
             units::until(lease.expires_ms)
         );
-        return Err(CommandError::new(exit::HELD, text).into());
+        return Err(CommandError::new(ErrorKind::Held, text).into());
     }
     let status = connection.client().status().await?;
     let bytes = status
