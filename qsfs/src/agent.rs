@@ -1,12 +1,12 @@
 //! `qsfs agent`: run the storage agent of a node.
 
-use crate::address::{self, DaemonAddresses};
 use crate::metrics::{DaemonRole, MetricsArgument};
+use crate::output::print_plan;
 use crate::service_user::ServiceUser;
 use crate::shutdown_signals;
-use crate::table::print_plan;
 use crate::token::TokenArgument;
 use clap::{Args, Subcommand};
+use qsfs_admin::address::{self, DaemonAddresses};
 use qsfs_agent::control::{self, AgentChange};
 use qsfs_agent::{AgentJoinOptions, AgentServeOptions, AttachSpec, BackendSpec};
 use qsfs_zstor::id::{LocationName, NodeName};
@@ -74,7 +74,7 @@ pub(crate) enum AgentCommand {
     /// Change the address of the running agent of this machine
     SetAddress {
         /// Address at which others reach it from now on
-        #[arg(value_name = "HOST:PORT", value_parser = crate::address::parse_endpoint)]
+        #[arg(value_name = "HOST:PORT", value_parser = qsfs_admin::address::parse_endpoint)]
         advertise: String,
         /// Address to listen on [default: follows the new address]
         #[arg(long, value_name = "ADDRESS:PORT")]
@@ -151,7 +151,7 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
                 address::complete((listen, PORT), advertise, Some(&token));
             let name = match name {
                 Some(name) => name,
-                None => crate::client::host_name().parse()?,
+                None => qsfs_admin::address::host_name().parse()?,
             };
             let dirs: Vec<_> = backends.iter().map(|backend| backend.dir.clone()).collect();
             let joined = qsfs_agent::join(AgentJoinOptions {

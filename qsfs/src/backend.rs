@@ -1,11 +1,11 @@
 //! `qsfs backend`: list, add, change and remove backends.
 
 use crate::agent::RunningAgent;
-use crate::connection::ClusterConnection;
 use crate::exit::CommandError;
-use crate::table::{TextTable, print, print_json, print_plan};
+use crate::output::{TextTable, print, print_json, print_plan};
 use crate::units;
 use clap::Subcommand;
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_agent::BackendSpec;
 use qsfs_agent::control::AgentChange;
 use qsfs_agent::options::parse_capacity;

@@ -2,13 +2,13 @@
 
 mod export;
 pub(crate) mod fenced_data;
-pub(crate) mod stranded;
+mod stranded;
 
-use crate::status::tail;
-use crate::table::{print, print_json};
+use crate::output::{print, print_json};
 use crate::units;
 use anyhow::bail;
 use clap::Subcommand;
+use qsfs_admin::status_text::tail;
 use qsfs_fuse_client::control::{Answer, Client, Evicted, Report, Request};
 use serde_json::json;
 use std::path::{Path, PathBuf};

@@ -1,10 +1,10 @@
 //! `qsfs certificate`: show or renew a certificate by hand. Daemons and commands renew theirs automatically.
 
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use crate::units;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use qsfs_metad::node::datadir::DataDir;
+use qsfs_admin::cluster_file::{self, ADMIN, EXPIRED_ADVICE, certificate_lifetime};
 use qsfs_proto::api::Role;
 use qsfs_proto::context::{Context, ContextError};
 use qsfs_proto::identity::Identity;
@@ -14,17 +14,9 @@ use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::ClientId;
 use serde_json::json;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// Directory with the certificate, below the data directory of a metad or an agent.
 const IDENTITY_DIR: &str = "identity";
-
-/// Role and subject of the admin certificate that `qsfs metad bootstrap` creates.
-pub(crate) const ADMIN: (Role, &str) = (Role::Admin, "admin");
-
-/// Advice for a cluster file whose certificate has expired.
-pub(crate) const ADVICE: &str = "for a client, create a token (`qsfs token create --role client`) and run `qsfs certificate renew \
-                                 --token-file FILE`; for the admin, run `qsfs certificate renew --authority DATA` on the machine of a metadata node";
 
 /// Subcommands of `qsfs certificate`.
 #[derive(Debug, Subcommand)]
@@ -145,7 +137,7 @@ async fn renew_cluster_file(
     let path = match (Context::locate(cluster), authority) {
         (Ok(path), Some(data)) if !path.exists() => return create_admin_file(&path, data).await,
         (Err(ContextError::NotFound(_)), Some(data)) => {
-            return create_admin_file(&crate::client::user_context_path()?, data).await;
+            return create_admin_file(&cluster_file::user_path()?, data).await;
         }
         (located, _) => located?,
     };
@@ -169,7 +161,7 @@ async fn renew_cluster_file(
             authority.issue_for(current.role(), current.subject(), lifetime)?
         }
         (None, None) => {
-            current.check_not_ended(units::now_ms(), ADVICE)?;
+            current.check_not_ended(units::now_ms(), EXPIRED_ADVICE)?;
             let client = context.client(ClientId::random(&mut rand::rng()))?;
             renewal::request(&client, current).await?
         }
@@ -178,42 +170,12 @@ async fn renew_cluster_file(
     Ok(kept.identity().clone())
 }
 
-/// Lifetime of a certificate signed with the authority of a local metad: the cluster's setting, or, if the
-/// cluster does not answer, the lifetime of the current certificate.
-async fn certificate_lifetime(data: &Path, present: &Identity) -> anyhow::Result<Duration> {
-    if let Some(lifetime) = qsfs_metad::configured_life(data).await? {
-        return Ok(lifetime);
-    }
-    let life_ms = present.validity()?.life_ms();
-    tracing::warn!(
-        "the cluster does not answer: the new certificate is valid for {} like the current one, which may differ from the cluster's \
-         setting",
-        units::seconds(life_ms / 1_000)
-    );
-    Ok(Duration::from_millis(life_ms))
-}
-
 /// Creates a missing cluster file for the admin. Read access to the data of a metad suffices, because it holds
 /// the certificate authority.
 async fn create_admin_file(path: &Path, data: &Path) -> anyhow::Result<Identity> {
-    let admin = create_cluster_file(path, data, ADMIN).await?;
+    let admin = cluster_file::create(path, data, ADMIN).await?;
     print(&format!("new cluster file: {}\n", path.display()))?;
     Ok(admin)
-}
-
-/// Writes a cluster file for this role and subject, signed by the authority in the data directory of a metad.
-pub(crate) async fn create_cluster_file(
-    path: &Path,
-    data: &Path,
-    (role, subject): (Role, &str),
-) -> anyhow::Result<Identity> {
-    let (node, metad, authority) = DataDir::read(data)?;
-    let lifetime = certificate_lifetime(data, &metad).await?;
-    let identity = authority.issue_for(role, subject, lifetime)?;
-    let mut endpoints = vec![node.advertise];
-    endpoints.extend(DataDir::peers_of(data)?);
-    Context::new(endpoints, identity.clone(), None).save(path)?;
-    Ok(identity)
 }
 
 async fn renew_with_token(context: &Context, token: &str) -> anyhow::Result<Identity> {
@@ -230,7 +192,7 @@ async fn renew_with_token(context: &Context, token: &str) -> anyhow::Result<Iden
     }
     let joiner = Joiner {
         role: token.role(),
-        name: crate::client::host_name(),
+        name: qsfs_admin::address::host_name(),
         location: String::new(),
         address: String::new(),
     };

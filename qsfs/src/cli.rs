@@ -4,7 +4,7 @@ use crate::mount::helper::HelperArguments;
 use crate::umount::helper::UmountHelperArguments;
 use crate::{
     agent, backend, cache, certificate, client, dev, doctor, exit, explain, gc, heal, health, info,
-    key, location, metad, mount, quota, scrub, snapshot, status, support_bundle, sync, table,
+    key, location, metad, mount, output, quota, scrub, snapshot, status, support_bundle, sync,
     token, top, umount, version, volume, web, zdb,
 };
 use crate::{csi, drill, fsck, kubernetes, limit, recover};
@@ -229,7 +229,7 @@ impl QsfsCommand {
 pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
     let (cluster, log_level) = (arguments.cluster.as_deref(), arguments.log_level.as_deref());
     if arguments.command.uses_cluster_file() {
-        crate::connection::renew_if_due(cluster).await;
+        qsfs_admin::connection::renew_if_due(cluster).await;
     }
     match arguments.command {
         QsfsCommand::Dev(arguments) => dev::run(*arguments).await?,
@@ -266,7 +266,7 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "qsfs", &mut script);
-            table::print(&String::from_utf8_lossy(&script))?;
+            output::print(&String::from_utf8_lossy(&script))?;
         }
         QsfsCommand::Top(arguments) => top::run(&arguments, cluster).await?,
         QsfsCommand::Web { json } => web::run(json, cluster).await?,
@@ -282,7 +282,7 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         }
         QsfsCommand::Version { all: true, json } => version::list(json, cluster).await?,
         QsfsCommand::Version { .. } => {
-            table::print(concat!("qsfs ", env!("CARGO_PKG_VERSION"), "\n"))?
+            output::print(concat!("qsfs ", env!("CARGO_PKG_VERSION"), "\n"))?
         }
     }
     Ok(exit::OK)

@@ -2,15 +2,17 @@
 
 mod fence;
 
-use crate::table::print;
+use crate::output::print;
 use crate::token::TokenArgument;
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use clap::Subcommand;
+use qsfs_admin::address::host_name;
+use qsfs_admin::cluster_file;
 use qsfs_proto::api::Role;
 use qsfs_proto::context::Context;
 use qsfs_proto::join::{Joiner, join};
 use qsfs_proto::token::JoinToken;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Subcommands of `qsfs client`.
 #[derive(Debug, Subcommand)]
@@ -55,7 +57,7 @@ pub(crate) async fn run(command: &ClientCommand, cluster: Option<&Path>) -> anyh
     };
     let target = match cluster {
         Some(path) => path.to_owned(),
-        None => user_context_path()?,
+        None => cluster_file::user_path()?,
     };
     if target.exists() {
         bail!(
@@ -79,21 +81,4 @@ pub(crate) async fn run(command: &ClientCommand, cluster: Option<&Path>) -> anyh
     let (identity, grant) = join(&token, joiner).await?;
     Context::new(grant.endpoints, identity, None).save(&target)?;
     print(&format!("cluster file written to {}\n", target.display()))
-}
-
-/// `~/.config/qsfs/cluster.toml`.
-pub(crate) fn user_context_path() -> anyhow::Result<PathBuf> {
-    let config = std::env::var_os("XDG_CONFIG_HOME")
-        .map(PathBuf::from)
-        .filter(|dir| dir.is_absolute())
-        .or_else(|| std::env::home_dir().map(|home| home.join(".config")))
-        .context("HOME is not set; give the cluster file with --cluster FILE")?;
-    Ok(config.join("qsfs/cluster.toml"))
-}
-
-/// Host name of this machine.
-pub(crate) fn host_name() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname")
-        .map(|name| name.trim().to_owned())
-        .unwrap_or_else(|_| "client".to_owned())
 }

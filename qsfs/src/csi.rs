@@ -1,50 +1,22 @@
-//! `qsfs csi`: the driver for the Container Storage Interface.
-//!
-//! Calls keep nothing in memory, so every call can be repeated after a crash. The controller's state is in metad and in
-//! Kubernetes secrets, and that of a node in its mount table and its state directory.
+//! `qsfs csi`: run the driver for the Container Storage Interface.
 
-mod calls;
-mod controller;
-mod create;
-mod events;
-mod kits;
-mod mount_metrics;
-mod mounts;
-mod node;
-mod problems;
-mod requests;
-mod services;
-mod snapshots;
-mod upkeep;
-mod volume_dir;
-
-use crate::http::HttpAddress;
-use crate::kubernetes::api::ApiArguments;
-use crate::{metrics, shutdown_signals};
-use anyhow::{Context as _, ensure};
-use calls::Calls;
-use clap::Args;
-use qsfs_csi::{
-    controller_server::ControllerServer, identity_server::IdentityServer, node_server::NodeServer,
-};
-use std::fs;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, PermissionsExt as _};
+use crate::kubernetes::ApiArguments;
+use crate::shutdown_signals;
+use crate::volume::{self, VolumeSettingArguments};
+use clap::{Args, Parser};
+use qsfs_csi::{ClassParameters, DriverOptions};
+use qsfs_fuse_client::namespace::KeepRule;
+use qsfs_web::HttpAddress;
+use qsfs_zstor::placement::Survive;
+use qsfs_zstor::policy::Geometry;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use tokio::net::{UnixListener, UnixStream};
-
-/// The field of a secret that holds the recovery kit.
-const KIT: &str = "kit";
-/// The first address that `--metrics auto` tries. The other daemons have the ports below it.
-const DEFAULT_METRICS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 18_200);
 
 /// Arguments of `qsfs csi`.
 #[derive(Debug, Args)]
 pub(crate) struct CsiArguments {
     /// Create and delete volumes and snapshots; needs a cluster file
     #[arg(long, required_unless_present = "node")]
-    controller: bool,
+    pub(crate) controller: bool,
     /// Mount volumes on this node; needs root
     #[arg(long)]
     node: bool,
@@ -77,106 +49,49 @@ fn socket_path(text: &str) -> std::io::Result<PathBuf> {
     std::path::absolute(text.trim_start_matches("unix://"))
 }
 
-fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
-        .with_context(|| format!("creating {}", dir.display()))
+/// The parameters of a storage class: the options of `volume create`, and the rule of `snapshot schedule`.
+#[derive(Debug, Parser)]
+#[command(no_binary_name = true, disable_help_flag = true)]
+struct ClassArguments {
+    #[arg(long)]
+    policy: Option<Geometry>,
+    #[arg(long, value_parser = volume::parse_survive)]
+    survive: Option<Survive>,
+    #[arg(long, value_parser = crate::snapshot::parse_keep)]
+    snapshot_schedule: Option<KeepRule>,
+    #[command(flatten)]
+    settings: VolumeSettingArguments,
 }
 
-/// Writes a kit, and a cluster file with its certificate, to a directory. Returns their paths.
-fn save_kit(
-    kit: &qsfs_fuse_client::kit::RecoveryKit,
-    dir: &Path,
-) -> anyhow::Result<(PathBuf, PathBuf)> {
-    let files = (dir.join("volume.kit"), dir.join("cluster.toml"));
-    create_private_dir(dir)?;
-    kit.save(&files.0)?;
-    kit.context().save(&files.1)?;
-    Ok(files)
-}
-
-async fn listen(socket: &Path) -> anyhow::Result<UnixListener> {
-    ensure!(
-        UnixStream::connect(socket).await.is_err(),
-        "another process serves there; stop it first"
-    );
-    if socket
-        .metadata()
-        .is_ok_and(|found| found.file_type().is_socket())
-    {
-        fs::remove_file(socket)?;
-    }
-    let listener = UnixListener::bind(socket)?;
-    fs::set_permissions(socket, fs::Permissions::from_mode(0o660))?;
-    Ok(listener)
+fn parse_parameters(options: &[String]) -> anyhow::Result<ClassParameters> {
+    let arguments = ClassArguments::try_parse_from(options).map_err(|error| {
+        // A storage class has neither dashes nor a command line.
+        let text = error.to_string().replace("--", "").replace("error: ", "");
+        anyhow::anyhow!("{}", text.split("Usage:").next().unwrap_or_default().trim())
+    })?;
+    Ok(ClassParameters {
+        policy: arguments.policy,
+        survive: arguments.survive,
+        snapshot_schedule: arguments.snapshot_schedule,
+        settings: arguments.settings.change(),
+    })
 }
 
 /// Runs `qsfs csi`.
 pub(crate) async fn run(arguments: CsiArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let (dir, socket) = (
-        std::path::absolute(&arguments.state_dir)?,
-        &arguments.endpoint,
-    );
-    create_private_dir(&dir)?;
-    if arguments.controller {
-        qsfs_proto::context::Context::find(cluster)?;
-    }
-    let listener = listen(socket)
-        .await
-        .with_context(|| format!("listening on {}", socket.display()))?;
-    let controller = controller::Provisioner {
-        api: arguments.api.clone(),
-        cluster: cluster.map(Path::to_owned),
-        dir: dir.join("controller"),
-    };
-    if arguments.controller {
-        tokio::spawn(controller.clone().keep_kits());
-    }
-    let runs_mounts = arguments.node && arguments.mounter.is_none();
-    let node = Arc::new(Calls::new(node::NodeDriver {
-        id: arguments.node_id.unwrap_or_else(crate::client::host_name),
+    let options = DriverOptions {
+        controller: arguments.controller,
+        node: arguments.node,
+        endpoint: arguments.endpoint,
+        node_id: arguments.node_id,
         mounter: arguments.mounter,
-        mounts: mounts::Mounts {
-            dir,
-            cache_bytes: arguments.cache_limit,
-        },
-    }));
-    let shutdown = shutdown_signals::token()?;
-    if runs_mounts {
-        tokio::spawn(
-            shutdown
-                .clone()
-                .run_until_cancelled_owned(upkeep::run(Arc::clone(&node))),
-        );
-    }
-    if arguments.events {
-        tokio::spawn(events::run(Arc::clone(&node), arguments.api));
-    }
-    if let Some(listener) = arguments.metrics.bind(DEFAULT_METRICS, "--metrics").await? {
-        let driver = Arc::clone(&node.service);
-        tokio::spawn(metrics::answer_scrapes(listener, move || {
-            let driver = Arc::clone(&driver);
-            async move { mount_metrics::render(&driver.mounts).await }
-        }));
-    }
-    let serving = tonic::transport::Server::builder()
-        .add_service(IdentityServer::new(services::PluginIdentity))
-        .add_optional_service(
-            arguments
-                .controller
-                .then(|| ControllerServer::new(Calls::new(controller))),
-        )
-        .add_optional_service(
-            arguments
-                .node
-                .then(|| NodeServer::from_arc(Arc::clone(&node))),
-        )
-        .serve_with_incoming(tokio_stream::wrappers::UnixListenerStream::new(listener));
-    shutdown.run_until_cancelled(serving).await.transpose()?;
-    if runs_mounts {
-        upkeep::push_all(&node.service.mounts).await?;
-    }
-    Ok(())
+        state_dir: arguments.state_dir,
+        cache_limit: arguments.cache_limit,
+        events: arguments.events,
+        metrics: arguments.metrics,
+        api: arguments.api.client(),
+        cluster: cluster.map(Path::to_owned),
+        parse_parameters,
+    };
+    qsfs_csi::serve(options, shutdown_signals::token()?).await
 }

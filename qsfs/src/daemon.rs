@@ -43,7 +43,7 @@ pub(crate) fn has_systemd() -> bool {
 /// Says how to run a node that was just set up. `role` is `metad` or `agent`.
 pub(crate) fn print_how_to_start(role: &str, data: &Path) -> anyhow::Result<()> {
     let by_hand = format!("qsfs {role} serve --data {}", data.display());
-    crate::table::print(&if data == Path::new("/var/lib/qsfs").join(role) {
+    crate::output::print(&if data == Path::new("/var/lib/qsfs").join(role) {
         format!(
             "this node is set up; start it: systemctl enable --now qsfs-{role}\nor without systemd: {by_hand}\n"
         )

@@ -18,7 +18,7 @@ mod running;
 mod start;
 mod stop;
 
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use crate::units::parse_duration;
 use crate::units::parse_size;
 use anyhow::{Context as _, bail};

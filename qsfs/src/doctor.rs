@@ -2,12 +2,12 @@
 
 mod links;
 
-use crate::connection::ClusterConnection;
-use crate::table::{print, print_value, printable};
+use crate::output::{print, print_value, printable};
 use crate::{exit, units};
 use console::style;
 use futures::{StreamExt as _, stream};
 use links::LocationLink;
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::{Intent, ProcessReport};
 use qsfs_proto::dial::reach_agent;
 use qsfs_proto::status::SCHEMA_VERSION;

@@ -1,9 +1,8 @@
 //! Exit codes, which scripts rely on. The code of an error follows from its [`ErrorKind`].
 
-pub(crate) use crate::error::{CommandError, kind_of, message};
+pub(crate) use qsfs_admin::{CommandError, kind_of, message};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
-use std::io::Write as _;
 
 pub(crate) const OK: u8 = 0;
 /// The command has done its work, but findings remain.
@@ -39,6 +38,5 @@ pub(crate) fn code_of(error: &anyhow::Error) -> u8 {
 
 /// Prints the error with which a command ends.
 pub(crate) fn print_error(error: &anyhow::Error) {
-    // Standard error may be closed; the exit code still reports the failure.
-    let _ = writeln!(std::io::stderr(), "qsfs: {}", message(error));
+    crate::output::notice(&message(error));
 }

@@ -1,8 +1,8 @@
 //! `qsfs gc`: account for the data of a volume.
 
 use crate::exit::CommandError;
+use crate::output::{TextTable, print, print_json};
 use crate::snapshot::VolumeAccess;
-use crate::table::{TextTable, print, print_json};
 use crate::units;
 use clap::Args;
 use qsfs_fuse_client::control::{BackendSpace, SpaceReport};

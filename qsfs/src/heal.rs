@@ -1,9 +1,10 @@
 //! `qsfs heal`: show, pause and limit re-silvering, which returns all datafiles to their policy.
 
-use crate::connection::ClusterConnection;
-use crate::table::{print, print_json, printable};
+use crate::output::{print, print_json, printable};
 use crate::units;
 use clap::Subcommand;
+use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::status_text::resilver_line;
 use qsfs_link::Limit;
 use qsfs_proto::api::{MetadError, Mutation, RepairChange, RepairLimit};
 use qsfs_proto::status::ResilverStatus;
@@ -110,38 +111,7 @@ async fn status(connection: &ClusterConnection, as_json: bool) -> anyhow::Result
         .flat_map(|controls| &controls.limits);
     print(&format!(
         "{}\ndatafiles below policy: {below}\n{}",
-        line(&status.resilver),
+        resilver_line(&status.resilver),
         limits.map(limit_line).collect::<String>()
     ))
-}
-
-/// Summarises re-silvering in one line.
-pub(crate) fn line(resilver: &ResilverStatus) -> String {
-    if let Some(since_ms) = resilver
-        .controls
-        .as_ref()
-        .and_then(|controls| controls.heal_paused_ms)
-    {
-        return format!(
-            "re-silver: paused {}, {} shards to rebuild",
-            units::since(since_ms),
-            resilver.pending_shards
-        );
-    }
-    if resilver.pending_shards == 0 && resilver.running == 0 && resilver.waiting_for.is_none() {
-        return "re-silver: nothing to do".to_owned();
-    }
-    let mut line = format!(
-        "re-silver: {} shards to rebuild, {} running, {}/s",
-        resilver.pending_shards,
-        resilver.running,
-        units::bytes(resilver.bytes_per_s)
-    );
-    if let Some(eta) = resilver.eta_s {
-        line.push_str(&format!(", about {} left", units::seconds(eta)));
-    }
-    if let Some(cause) = &resilver.waiting_for {
-        line.push_str(&format!("; waiting for {cause}"));
-    }
-    line
 }

@@ -1,7 +1,7 @@
 //! `qsfs info`: show which datafiles, shards and backends hold a file, and the limits of its mount.
 
 use crate::limit;
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use crate::units;
 use anyhow::bail;
 use clap::Args;

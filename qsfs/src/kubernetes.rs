@@ -1,22 +1,10 @@
 //! `qsfs kubernetes`: what the pods of the Helm chart do in the place of an admin.
 
-pub(crate) mod api;
-pub(crate) mod events;
-
-use crate::certificate::{ADMIN, create_cluster_file};
-use crate::{shutdown_signals, subcommand};
-use anyhow::{Context as _, ensure};
-use api::{ApiArguments, Secret};
+use crate::shutdown_signals;
+use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use qsfs_proto::api::Role;
-use qsfs_proto::context::Context;
-use qsfs_proto::identity::provisioner;
-use std::fs;
+use qsfs_csi::kubernetes::{self, JoiningPod, KubernetesApi};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-const PROVISIONER: (Role, &str) = (Role::Client, provisioner::SUBJECT);
-const LOOK_EVERY: Duration = Duration::from_secs(30);
 
 /// Subcommands of `qsfs kubernetes`.
 #[derive(Debug, Subcommand)]
@@ -67,134 +55,68 @@ pub(crate) struct JoinArguments {
     options: Vec<String>,
 }
 
+/// How to reach the API. In a pod, only the namespace is needed.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ApiArguments {
+    /// Kubernetes namespace of the secrets
+    #[arg(long, default_value = "qsfs-kits")]
+    namespace: String,
+    /// Host of the Kubernetes API
+    #[arg(long, value_name = "HOST", env = "KUBERNETES_SERVICE_HOST")]
+    api_host: Option<String>,
+    /// Its port
+    #[arg(
+        long,
+        value_name = "PORT",
+        env = "KUBERNETES_SERVICE_PORT",
+        default_value_t = 443
+    )]
+    api_port: u16,
+    /// Directory with the files token and ca.crt
+    #[arg(
+        long,
+        value_name = "DIR",
+        env = "QSFS_SERVICE_ACCOUNT",
+        default_value = "/var/run/secrets/kubernetes.io/serviceaccount"
+    )]
+    service_account: PathBuf,
+}
+
+impl ApiArguments {
+    pub(crate) fn client(self) -> KubernetesApi {
+        KubernetesApi {
+            namespace: self.namespace,
+            host: self.api_host,
+            port: self.api_port,
+            service_account: self.service_account,
+        }
+    }
+}
+
 /// Runs a subcommand of `qsfs kubernetes`.
 pub(crate) async fn run(command: KubernetesCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
         KubernetesCommand::Join(arguments) => {
-            join(
-                &arguments,
-                cluster.context("give the admin's cluster file with --cluster")?,
-            )
-            .await
+            let admin = cluster.context("give the admin's cluster file with --cluster")?;
+            let pod = JoiningPod {
+                role: arguments.role,
+                pod: arguments.pod,
+                node: arguments.node,
+                label: arguments.label,
+                data: arguments.data,
+                options: arguments.options,
+            };
+            kubernetes::join(&arguments.api.client(), &pod, admin).await
         }
         KubernetesCommand::Certificate { authority, to } => {
-            create_cluster_file(&to, &authority, PROVISIONER)
-                .await
-                .map(drop)
+            kubernetes::write_provisioner_file(&to, &authority).await
         }
         KubernetesCommand::Secrets { authority, api } => {
-            let keep = async {
-                loop {
-                    for owner in [ADMIN, PROVISIONER] {
-                        // If this ended, the pod of the metadata node would not be ready.
-                        if let Err(error) = keep_secret(&api, &authority, owner).await {
-                            tracing::warn!("secret qsfs-{} cannot be updated: {error:#}", owner.1);
-                        }
-                    }
-                    tokio::time::sleep(LOOK_EVERY).await;
-                }
-            };
-            shutdown_signals::token()?.run_until_cancelled(keep).await;
+            let api = api.client();
+            shutdown_signals::token()?
+                .run_until_cancelled(kubernetes::keep_secrets(&api, &authority))
+                .await;
             Ok(())
         }
     }
-}
-
-async fn join(arguments: &JoinArguments, admin: &Path) -> anyhow::Result<()> {
-    let JoinArguments {
-        role,
-        pod,
-        node,
-        label,
-        data,
-        ..
-    } = arguments;
-    if ["node.toml", "agent.toml"]
-        .iter()
-        .any(|file| data.join(file).exists())
-    {
-        return Ok(());
-    }
-    let location = arguments.api.node_label(node, label).await?;
-    let location = location.with_context(|| {
-        format!("node {node} has no location; run `kubectl label node {node} {label}=NAME`")
-    })?;
-    let (mut command, token) = (
-        subcommand::new(&data.join("cluster.toml"), &[role])?,
-        tempfile::NamedTempFile::new()?,
-    );
-    if admin.exists() {
-        fs::write(
-            &token,
-            subcommand::run(&mut subcommand::new(
-                admin,
-                &["token", "create", "--role", role],
-            )?)
-            .await?,
-        )?;
-        command.args(["join", "--token-file"]).arg(token.path());
-    } else {
-        ensure!(
-            role == "metad" && pod.ends_with("-0"),
-            "the first metadata node has not created the cluster yet; this pod tries again"
-        );
-        command.arg("bootstrap");
-    }
-    // A pod that has lost its disk joins as a new node.
-    let name = format!("{pod}-{:04x}", rand::random::<u16>());
-    command
-        .args([
-            "--no-serve",
-            "--name",
-            &name,
-            "--location",
-            &location,
-            "--data",
-        ])
-        .arg(data)
-        .args(&arguments.options);
-    // Its output has tokens, which must not reach the log.
-    subcommand::run(&mut command).await.map(drop)
-}
-
-/// Creates the secret, or renews it.
-async fn keep_secret(
-    api: &ApiArguments,
-    authority: &Path,
-    owner: (Role, &str),
-) -> anyhow::Result<()> {
-    const FIELD: &str = "cluster.toml";
-    let (name, dir) = (format!("qsfs-{}", owner.1), tempfile::tempdir()?);
-    let file = dir.path().join(FIELD);
-    let mut secret = api
-        .get(&name)
-        .await?
-        .unwrap_or_else(|| Secret::new(&name, "cluster-file"));
-    create_cluster_file(&file, authority, owner).await?;
-    if !secret.get(FIELD).is_empty() {
-        let new = Context::load(&file)?;
-        fs::write(&file, secret.get(FIELD))?;
-        let old = Context::load(&file)?;
-        ensure!(
-            old.cluster() == new.cluster(),
-            "it belongs to another cluster"
-        );
-        if !is_due(&old, new.endpoints())? {
-            return Ok(());
-        }
-        new.save(&file)?;
-    }
-    secret.set(FIELD, &fs::read_to_string(&file)?);
-    api.save(&mut secret).await
-}
-
-/// Whether half of the life of its certificate is over, or it lacks one of these addresses.
-pub(crate) fn is_due(context: &Context, addresses: &[String]) -> anyhow::Result<bool> {
-    let validity = context.identity().validity()?;
-    Ok(
-        crate::units::now_ms() + validity.life_ms() / 2 > validity.ends_ms
-            || addresses
-                .iter()
-                .any(|address| !context.endpoints().contains(address)),
-    )
 }

@@ -1,7 +1,7 @@
 //! `qsfs limit`, and the same options of `qsfs mount`: how much of its link a mount uses, and how much may wait for it.
 
+use crate::output::{print, print_json};
 use crate::parse_error::ParseError;
-use crate::table::{print, print_json};
 use crate::units::{self, parse_duration, parse_size};
 use anyhow::bail;
 use clap::Args;
@@ -200,7 +200,7 @@ pub(crate) fn describe(report: &Report) -> String {
     };
     format!(
         "upload limit: {upload}\ndownload limit: {download}\nat most at risk: {at_risk}\nto push: {}{slowed}\n",
-        crate::progress::left(left_bytes, bytes_per_s, eta_s)
+        units::transfer_left(left_bytes, bytes_per_s, eta_s)
     )
 }
 

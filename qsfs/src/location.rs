@@ -1,9 +1,9 @@
 //! `qsfs location`: list locations with their nodes and backends.
 
-use crate::connection::ClusterConnection;
-use crate::table::{TextTable, print_json};
+use crate::output::{TextTable, print_json};
 use crate::units;
 use clap::Subcommand;
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::status::Status;
 use serde::Serialize;
 use std::collections::BTreeMap;

@@ -1,7 +1,6 @@
-//! `qsfs`: the command line of QSFS, with one module per command. Decisions are made in the libraries of the
-//! daemons.
+//! `qsfs`: the command line of QSFS, with one module per command. It parses the arguments, calls a
+//! library and prints the result.
 
-mod address;
 mod agent;
 mod allocator;
 mod backend;
@@ -9,20 +8,18 @@ mod cache;
 mod certificate;
 mod cli;
 mod client;
-mod connection;
+mod control;
 mod csi;
 mod daemon;
 mod dev;
 mod doctor;
 mod drill;
-mod error;
 mod exit;
 mod explain;
 mod fsck;
 mod gc;
 mod heal;
 mod health;
-mod http;
 mod info;
 mod key;
 mod kubernetes;
@@ -31,6 +28,7 @@ mod location;
 mod metad;
 mod metrics;
 mod mount;
+mod output;
 mod parse_error;
 mod progress;
 mod quota;
@@ -41,10 +39,8 @@ mod service_user;
 mod shutdown_signals;
 mod snapshot;
 mod status;
-mod subcommand;
 mod support_bundle;
 mod sync;
-mod table;
 mod token;
 mod top;
 mod umount;
@@ -54,6 +50,8 @@ mod volume;
 mod web;
 mod zdb;
 
+use output as table;
+use qsfs_admin::connection;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {

@@ -5,20 +5,20 @@ mod members;
 mod set_address;
 mod watch;
 
-use crate::address::{self, DaemonAddresses};
-use crate::connection::ClusterConnection;
-use crate::http::HttpAddress;
 use crate::metrics::{DaemonRole, MetricsArgument};
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use crate::token::TokenArgument;
 use crate::{shutdown_signals, units};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use qsfs_admin::address::{self, DaemonAddresses};
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_metad::state::settings::{check, check_certificate_life};
 use qsfs_metad::{BootstrapOptions, Bootstrapped, JoinOptions, NodeError, ServeOptions};
 use qsfs_proto::api::{ClusterSettings, MetadError, Mutation};
 use qsfs_proto::context::{CONTEXT_VARIABLE, Context};
+use qsfs_web::HttpAddress;
 use qsfs_zstor::id::{LocationName, NodeName};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
@@ -120,7 +120,7 @@ pub(crate) struct NodeArguments {
 }
 
 fn host_name() -> &'static str {
-    crate::client::host_name().leak()
+    qsfs_admin::address::host_name().leak()
 }
 
 impl NodeArguments {
@@ -292,7 +292,7 @@ async fn serve(
 ) -> anyhow::Result<()> {
     let shutdown = shutdown_signals::token()?;
     http.metrics.serve(DaemonRole::Metad).await?;
-    crate::web::server::start(&data, http.web).await?;
+    qsfs_web::serve_page(&data, http.web).await?;
     let options = ServeOptions { data: data.clone() };
     let ended = match listener {
         Some(listener) => qsfs_metad::serve_on(options, listener, shutdown.clone()).await,
@@ -309,11 +309,11 @@ async fn serve(
 /// Replaces this process by a new `qsfs metad serve`, which keeps only the pid, the standard streams and the
 /// environment. Returns only if that fails.
 fn restart_process(data: &Path, http: HttpArguments) -> anyhow::Error {
-    let program = match std::env::current_exe() {
-        Ok(program) => program,
+    let mut command = match qsfs_admin::program::command() {
+        Ok(command) => command,
         Err(error) => return anyhow::Error::new(error).context("finding this program"),
     };
-    let mut command = std::process::Command::new(program);
+
     let arguments: Vec<String> = std::env::args().collect();
     let level = arguments
         .iter()
@@ -424,7 +424,7 @@ fn bootstrap_summary(done: &Bootstrapped) -> String {
 
 /// Saves a copy of the cluster file at the default path, unless that of another cluster is there. A failure is only logged.
 fn save_user_copy(context: &Context) -> String {
-    let Ok(own) = crate::client::user_context_path() else {
+    let Ok(own) = qsfs_admin::cluster_file::user_path() else {
         return String::new();
     };
     if own.exists() && !Context::load(&own).is_ok_and(|old| old.cluster() == context.cluster()) {

@@ -4,33 +4,31 @@
 pub(crate) mod helper;
 mod options;
 mod remount;
-mod source;
+
 pub(crate) mod tail;
 
 use crate::cache::fenced_data;
 use crate::daemon::StartReport;
 use crate::exit::{self, CommandError};
-use crate::key::endpoints;
 use crate::limit::LimitOptions;
 use crate::metrics::{DaemonRole, MetricsArgument};
+use crate::shutdown_signals;
 use crate::units::parse_size;
 use crate::volume::rename;
-use crate::{connection, shutdown_signals};
 use anyhow::{Context as _, bail};
 use clap::Args;
 use nix::unistd::{Pid, setpgid};
 use options::ParsedOptions;
+use qsfs_admin::local_volume::{self, VolumeFiles};
+pub(crate) use qsfs_admin::local_volume::{check_volume, unmounted_options};
+use qsfs_admin::{MountSource, endpoints};
 use qsfs_fuse_client::control::{Answer, Client, LimitsChange, Request};
 use qsfs_fuse_client::error::MountError;
 use qsfs_fuse_client::fuse::check_mount_point;
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_fuse_client::run::{MountOptions, RunOptions, SHUTDOWN_TIMEOUT, run_with as serve};
 use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_proto::ErrorKind;
-use qsfs_proto::api::MetadError;
-use qsfs_proto::context::{CONTEXT_VARIABLE, Context, ContextError};
-use qsfs_zstor::id::ClientId;
-use source::MountSource;
+use qsfs_proto::context::Context;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::process::CommandExt as _;
@@ -144,21 +142,12 @@ fn limits(arguments: &MountArguments) -> Result<LimitsChange, CommandError> {
 
 /// Options for the client library: key, cluster file and state directory.
 fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result<MountOptions> {
-    let kit = arguments
-        .kit
-        .as_deref()
-        .map(RecoveryKit::load)
-        .transpose()?;
-    let (context, cluster_file) = resolve_identity(cluster, kit.as_ref())?;
-    let context = endpoints::with_known(context, kit.as_ref());
-    let state_dir = match &arguments.state_dir {
-        Some(dir) => std::path::absolute(dir)?,
-        None => connection::mount_state_dir(&connection::state_dir(&context)?, &arguments.source),
+    let files = VolumeFiles {
+        kit: arguments.kit.as_deref(),
+        state_dir: arguments.state_dir.as_deref(),
+        cluster,
     };
-    let kit = match &arguments.kit {
-        Some(path) => Some(path.clone()),
-        None => saved_kit(&context, arguments),
-    };
+    let defaults = local_volume::options(&arguments.source, files, &arguments.dir)?;
     let parsed = parsed_options(arguments);
     let read_only = parsed.read_only == Some(true) || arguments.source.snapshot.is_some();
     if read_only && arguments.tail.standby {
@@ -169,82 +158,17 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
         .into());
     }
     Ok(MountOptions {
-        context: Some(context),
-        cluster_file,
-        kit,
         takeover: arguments.takeover,
         read_only,
         tail: arguments.tail.options(),
-        snapshot: arguments.source.snapshot.clone(),
         hide_snapshots: parsed.hide_snapshots,
         flags: parsed.flags,
         cache_limit_bytes: arguments.cache_limit,
         shutdown_timeout: arguments
             .shutdown_timeout
             .map_or(SHUTDOWN_TIMEOUT, Duration::from_secs),
-        ..MountOptions::new(arguments.source.volume.clone(), &arguments.dir, state_dir)
+        ..defaults
     })
-}
-
-/// Options to open a volume without mounting it.
-pub(crate) fn unmounted_options(
-    volume: &str,
-    kit: Option<&Path>,
-    state_dir: Option<&Path>,
-    cluster: Option<&Path>,
-    read_only: bool,
-) -> anyhow::Result<MountOptions> {
-    let source: MountSource = volume.parse()?;
-    let arguments = MountArguments {
-        source,
-        dir: PathBuf::new(),
-        kit: kit.map(Path::to_owned),
-        state_dir: state_dir.map(Path::to_owned),
-        takeover: false,
-        tail: tail::TailArguments::default(),
-        limits: LimitOptions::default(),
-        options: if read_only {
-            vec!["ro".to_owned()]
-        } else {
-            Vec::new()
-        },
-        cache_limit: None,
-        shutdown_timeout: None,
-        foreground: true,
-        report_start: false,
-        as_helper: false,
-        metrics: MetricsArgument {
-            metrics: crate::http::HttpAddress::Off,
-        },
-    };
-    options(&arguments, cluster)
-}
-
-/// Determines the identity to use, and the cluster file it comes from. The identity of the kit is used if there
-/// is no cluster file, or if the one at the default path belongs to another cluster.
-pub(crate) fn resolve_identity(
-    cluster: Option<&Path>,
-    kit: Option<&RecoveryKit>,
-) -> anyhow::Result<(Context, Option<PathBuf>)> {
-    let path = match (Context::locate(cluster), kit) {
-        (Ok(path), _) => path,
-        (Err(ContextError::NotFound(_)), Some(kit)) => return Ok((kit.context(), None)),
-        (Err(error), _) => return Err(error.into()),
-    };
-    let context = Context::load(&path)?;
-    let named = cluster.is_some()
-        || std::env::var_os(CONTEXT_VARIABLE).is_some_and(|path| !path.is_empty());
-    match kit {
-        Some(kit) if !named && kit.cluster != context.cluster() => Ok((kit.context(), None)),
-        _ => Ok((context, Some(std::path::absolute(path)?))),
-    }
-}
-
-/// The kit that `volume create` saved on this machine, if any.
-fn saved_kit(context: &Context, arguments: &MountArguments) -> Option<PathBuf> {
-    let state_dir = connection::state_dir(context).ok()?;
-    let path = connection::kit_path(&state_dir, &arguments.source.volume);
-    path.exists().then_some(path)
 }
 
 async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
@@ -340,30 +264,6 @@ fn advice(options: &MountOptions) -> String {
     endpoints::unreachable_advice(tried, options.cluster_file.as_ref())
 }
 
-/// Checks that the volume exists, so that a mistyped name is not reported as a missing key. Also saves the
-/// current addresses of the metadata nodes, because those in the kit become outdated.
-pub(crate) async fn check_volume(options: &MountOptions) -> anyhow::Result<()> {
-    let Some(context) = &options.context else {
-        return Ok(());
-    };
-    if context.identity().expires_ms()? <= crate::units::now_ms() {
-        // The mount may have a newer certificate, or reports that this one has expired.
-        return Ok(());
-    }
-    let client = context.client(ClientId::random(&mut rand::rng()))?;
-    match client.volume(&options.volume).await {
-        Err(error @ MetadError::NoSuchVolume(_)) => Err(error.into()),
-        Ok(_) => {
-            if let Err(error) = endpoints::refresh(context, &client).await {
-                tracing::debug!(%error, "cannot refresh the addresses of the metadata nodes");
-            }
-            Ok(())
-        }
-        // The mount itself reports other errors better.
-        _ => Ok(()),
-    }
-}
-
 /// Adds advice to the error if the cluster did not answer.
 fn failure(error: MountError, advice: &str) -> anyhow::Error {
     let error = anyhow::Error::new(error);
@@ -442,7 +342,7 @@ fn foreground_command(
     mount_point: &Path,
     state_dir: &Path,
 ) -> std::io::Result<Command> {
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = qsfs_admin::program::command()?;
     if let Some(file) = cluster {
         command.arg("--cluster").arg(file);
     }

@@ -1,6 +1,5 @@
 //! Progress bars on standard error, shown only on a terminal.
 
-use crate::units;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::io::IsTerminal;
 
@@ -27,15 +26,6 @@ pub(crate) fn push(verb: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is right");
     let bar = ProgressBar::with_draw_target(Some(0), target());
     bar.with_style(style).with_prefix(verb.to_owned())
-}
-
-/// Says what is left of a transfer, such as `120 MiB left at 1.1 MiB/s, about 1 min 49 s`.
-pub(crate) fn left(bytes: u64, bytes_per_s: u64, eta_s: Option<u64>) -> String {
-    let (bytes, rate) = (units::bytes(bytes), units::bytes(bytes_per_s));
-    match eta_s {
-        Some(time) => format!("{bytes} left at {rate}/s, about {}", units::seconds(time)),
-        None => format!("{bytes} left"),
-    }
 }
 
 /// Creates a spinner with a message.

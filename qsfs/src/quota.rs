@@ -1,6 +1,6 @@
 //! `qsfs quota`: limit what a directory may hold.
 
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use crate::units;
 use crate::units::parse_size;
 use anyhow::bail;

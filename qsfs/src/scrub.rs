@@ -1,9 +1,10 @@
 //! `qsfs scrub`: start, pause and monitor scrubs, which read and verify every piece.
 
-use crate::connection::ClusterConnection;
 use crate::heal::control;
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use clap::Subcommand;
+use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::status_text::bad_shards_line;
 use qsfs_proto::api::RepairChange;
 use qsfs_proto::status::Status;
 use qsfs_zstor::id::BackendId;
@@ -90,12 +91,4 @@ fn last_scrub_of(status: &Status, id: BackendId) -> String {
     backend
         .and_then(|backend| backend.last_scrub.clone())
         .unwrap_or_else(|| "never".to_owned())
-}
-
-/// Summarises found and repaired shards in one line.
-pub(crate) fn bad_shards_line(status: &Status) -> String {
-    format!(
-        "bad shards: {} found by reads, {} by scrubs, {} repaired",
-        status.rot.found_by_read, status.rot.found_by_scrub, status.rot.repaired
-    )
 }

@@ -1,8 +1,8 @@
 //! `qsfs snapshot`: make, list, compare, hold, restore and remove snapshots.
 
 use crate::mount::unmounted_options;
+use crate::output::{TextTable, print, print_json};
 use crate::parse_error::ParseError;
-use crate::table::{TextTable, print, print_json};
 use crate::units;
 use crate::volume::rename;
 use anyhow::bail;

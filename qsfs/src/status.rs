@@ -1,20 +1,18 @@
 //! `qsfs status`: show the health of the cluster on one screen, starting with the verdict.
 
 mod screen;
-pub(crate) mod tail;
 
 use crate::backend::backends_table;
-use crate::connection::ClusterConnection;
-use crate::exit::{CommandError, kind_of, message};
-use crate::table::{print, print_value, printable};
+use crate::exit::{CommandError, kind_of};
+use crate::output::{print, print_value, printable};
 use crate::units;
 use clap::Args;
+use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::status::{StatusAnswer, fetch, unknown_status};
+use qsfs_admin::status_text::{at_risk, bad_shards_line, metadata_line, resilver_line, tail};
 use qsfs_proto::ErrorKind;
-use qsfs_proto::api::{Freshness, MetadError};
-use qsfs_proto::status::{
-    Finding, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status, StatusVerdict,
-    VolumeStatus,
-};
+use qsfs_proto::api::Freshness;
+use qsfs_proto::status::{Status, StatusVerdict, VolumeStatus};
 use std::fmt::Write as _;
 use std::io::IsTerminal;
 use std::path::Path;
@@ -78,100 +76,6 @@ pub(crate) async fn run(arguments: &StatusArguments, cluster: Option<&Path>) -> 
     }
 }
 
-/// A status, and its freshness if it was read without a quorum.
-pub(crate) struct StatusAnswer {
-    /// The status. Without a quorum, its findings include `NO_QUORUM`.
-    pub(crate) status: Status,
-    /// Set if one node answered without a quorum.
-    pub(crate) stale: Option<Freshness>,
-}
-
-/// Reads the status. Without a quorum, it returns what one node knows.
-pub(crate) async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswer> {
-    let error = match connection.client().status().await {
-        Ok(status) => {
-            return Ok(StatusAnswer {
-                status,
-                stale: None,
-            });
-        }
-        Err(error @ MetadError::NoQuorum(_)) => error,
-        Err(error) => return Err(error.into()),
-    };
-    let (client, observed) = connection.client().stale().observed();
-    let Ok(mut status) = client.status().await else {
-        return Err(error.into());
-    };
-    let stale = observed.freshness();
-    let mut finding = no_quorum_finding(&status, stale.and_then(|fresh| fresh.age_ms), &error);
-    let members = connection.client().stale().members().await;
-    let members = members.unwrap_or_default();
-    let silent = connection.unreachable_members(&members).await;
-    if !silent.is_empty() {
-        let silent = silent
-            .iter()
-            .map(|member| format!("{} ({})", member.name, member.address));
-        let silent = silent.collect::<Vec<_>>().join(", ");
-        let _ = write!(
-            finding.text,
-            "; start the nodes that do not answer (`qsfs metad serve`): {silent}"
-        );
-    }
-    // The former leader no longer leads.
-    status.quorum.leader.clear();
-    status.findings.insert(0, finding);
-    status.verdict = StatusVerdict::Critical;
-    Ok(StatusAnswer { status, stale })
-}
-
-fn no_quorum_finding(status: &Status, age_ms: Option<u64>, error: &MetadError) -> Finding {
-    let age = match age_ms {
-        Some(age_ms) => format!(
-            "it was up to date {} ago",
-            units::seconds(age_ms.div_ceil(1_000))
-        ),
-        None => "it has not been up to date since it was started".into(),
-    };
-    Finding {
-        name: "NO_QUORUM".into(),
-        subject: "metad".into(),
-        text: format!(
-            "no majority of the {} voters answers ({error}); this status is what one metadata node knows, and {age}",
-            status.quorum.voters
-        ),
-        severity: StatusVerdict::Critical,
-    }
-}
-
-/// Status to show if no metadata node answers.
-fn unknown_status(error: &anyhow::Error) -> StatusAnswer {
-    let finding = Finding {
-        name: "NO_QUORUM".into(),
-        subject: "metad".into(),
-        text: format!(
-            "no metadata node answers ({}), so the state of volumes and backends is unknown",
-            message(error)
-        ),
-        severity: StatusVerdict::Critical,
-    };
-    let status = Status {
-        schema_version: SCHEMA_VERSION,
-        verdict: StatusVerdict::Critical,
-        findings: vec![finding],
-        quorum: QuorumStatus::default(),
-        volumes: Vec::new(),
-        resilver: ResilverStatus::default(),
-        rot: RotStatus::default(),
-        backends: Vec::new(),
-        last_stored_backup_ms: 0,
-        last_backup_ms: 0,
-    };
-    StatusAnswer {
-        status,
-        stale: None,
-    }
-}
-
 fn render(status: &Status, stale: Option<Freshness>) -> String {
     let mut text = String::new();
     let mut line = |what: String| {
@@ -194,8 +98,8 @@ fn render(status: &Status, stale: Option<Freshness>) -> String {
         line(volume_lines(volume));
     }
     line(String::new());
-    line(crate::heal::line(&status.resilver));
-    line(crate::scrub::bad_shards_line(status));
+    line(resilver_line(&status.resilver));
+    line(bad_shards_line(status));
     line(recovery_line(status));
     line(format!(
         "{}; term {}, applied {}",
@@ -228,22 +132,6 @@ fn verdict(status: &Status) -> String {
     }
 }
 
-/// The metadata nodes and their newest backup in one line.
-pub(crate) fn metadata_line(status: &Status) -> String {
-    let QuorumStatus {
-        healthy,
-        voters,
-        leader,
-        ..
-    } = &status.quorum;
-    let leader = if leader.is_empty() { "none" } else { leader };
-    let backup = match status.last_backup_ms {
-        0 => "none known".to_owned(),
-        at_ms => units::since(at_ms),
-    };
-    format!("quorum: {healthy} of {voters} voters healthy, leader {leader}; last backup: {backup}")
-}
-
 /// The newest backup on the backends, and the newest drill of any volume.
 fn recovery_line(status: &Status) -> String {
     let since = |at_ms| {
@@ -262,21 +150,6 @@ fn recovery_line(status: &Status) -> String {
         since(status.last_stored_backup_ms),
         since(drilled.max().unwrap_or(0))
     )
-}
-
-/// The largest kind of loss that a volume still survives.
-pub(crate) fn may_still_fail(volume: &VolumeStatus) -> String {
-    let budget = volume.loss_budget;
-    let kinds = [
-        (budget.locations, "location"),
-        (budget.nodes, "node"),
-        (budget.backends, "backend"),
-    ];
-    match kinds.into_iter().find(|(count, _)| *count > 0) {
-        Some((1, kind)) => format!("1 {kind}"),
-        Some((count, kind)) => format!("{count} {kind}s"),
-        None => "nothing".to_owned(),
-    }
 }
 
 fn volume_lines(volume: &VolumeStatus) -> String {
@@ -332,28 +205,4 @@ fn volume_lines(volume: &VolumeStatus) -> String {
         );
     }
     text
-}
-
-pub(crate) fn at_risk(volume: &VolumeStatus) -> String {
-    let amount = match volume.at_risk_bytes {
-        0 if volume.at_risk_unknown => {
-            return "unknown, because the writer has not reported lately".to_owned();
-        }
-        0 => return "nothing".to_owned(),
-        bytes => units::bytes(bytes),
-    };
-    if let Some(report) = &volume.tail {
-        return format!(
-            "{}; {amount} not pushed yet, {} in the tail",
-            tail::window(report),
-            units::bytes(report.stored_bytes)
-        );
-    }
-    let lately = if volume.at_risk_unknown {
-        " at the writer's last report"
-    } else {
-        ""
-    };
-    let age = units::seconds(volume.at_risk_age_s);
-    format!("{amount}, the oldest for {age}{lately}")
 }

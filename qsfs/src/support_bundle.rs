@@ -2,12 +2,12 @@
 //!
 //! It takes only the output of listings and logs, never a file with keys. Join tokens, which a bootstrap prints, are removed from the logs.
 
-use crate::connection::ClusterConnection;
-use crate::table::print;
+use crate::output::print;
 use crate::units;
 use anyhow::Context as _;
 use clap::Args;
 use futures::future::join_all;
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::token::JoinToken;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -96,7 +96,7 @@ pub(crate) async fn run(arguments: &BundleArguments, cluster: Option<&Path>) -> 
 async fn output(line: &str, cluster: Option<&Path>) -> io::Result<Vec<u8>> {
     let mut words = line.split(' ');
     let mut command = match words.next().unwrap_or_default() {
-        "qsfs" => Command::new(std::env::current_exe()?),
+        "qsfs" => Command::from(qsfs_admin::program::command()?),
         program => Command::new(program),
     };
     command

@@ -1,9 +1,8 @@
 //! `qsfs sync`: push now, and wait until everything written before is committed.
 
-pub(crate) mod last_push;
 pub(crate) mod write_back;
 
-use crate::umount::ask_with_progress;
+use crate::control::ask_with_progress;
 use clap::Args;
 use qsfs_fuse_client::control::{Answer, Client, Request, find};
 use std::path::PathBuf;

@@ -1,10 +1,10 @@
 //! `qsfs token`: create, list and revoke join tokens.
 
-use crate::connection::ClusterConnection;
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use crate::units;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::{Mutation, Role};
 use qsfs_proto::text;
 use qsfs_proto::token::JoinToken;

@@ -1,9 +1,9 @@
 //! `qsfs top`: throughput by client and operation, from the differences between the reports of the mounts.
 
-use crate::connection::ClusterConnection;
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use crate::units;
 use clap::Args;
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::ProcessReport;
 use qsfs_proto::process::REPORT_INTERVAL;
 use serde::Serialize;

@@ -3,14 +3,14 @@
 pub(crate) mod helper;
 pub(crate) mod mount_users;
 
+pub(crate) use crate::control::ask_with_progress;
 use crate::exit::CommandError;
-use crate::sync::last_push;
 use crate::sync::write_back::{self, CommandDeadline};
-use crate::{progress, units};
+use crate::units;
 use anyhow::Context as _;
 use clap::Args;
 use mount_users::{Device, MountUser};
-use qsfs_fuse_client::control::{self, Answer, BUSY, Client, ControlError, Progress, Request};
+use qsfs_fuse_client::control::{self, Answer, BUSY, Client, ControlError, Request};
 use qsfs_fuse_client::fuse::{MountedVolume, detach_dead_mount};
 use qsfs_proto::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -184,24 +184,6 @@ pub(crate) async fn push_at_risk(dir: &Path, patience: Duration) -> anyhow::Resu
         Ok(_) => written,
         Err(error) => Err(unpushed_error(&client, error).await),
     }
-}
-
-/// Sends a request, and shows the progress of the push meanwhile.
-pub(crate) async fn ask_with_progress(
-    verb: &str,
-    client: &Client,
-    request: &Request,
-) -> Result<Answer, ControlError> {
-    let bar = progress::push(verb);
-    let answer = client
-        .ask(request, |step: Progress| {
-            bar.set_length(step.total_bytes);
-            bar.set_position(step.done_bytes);
-            bar.set_message(last_push::describe(&step));
-        })
-        .await;
-    bar.finish_and_clear();
-    answer
 }
 
 #[allow(dead_code, reason = "for commands that do not use a plain `?`")]

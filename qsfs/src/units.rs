@@ -1,7 +1,8 @@
-//! Parses and formats durations, sizes and dates.
+//! Parses durations and sizes, and gives commands one place for the formats of these units.
 
 use crate::parse_error::ParseError;
-pub(crate) use qsfs_proto::units::{bytes, seconds};
+pub(crate) use qsfs_admin::units::{bytes, seconds, since, transfer_left, until};
+pub(crate) use qsfs_proto::clock::{format_utc as date, millis, now_ms};
 use std::time::Duration;
 
 /// Parses a duration such as `250ms`, `15 min` or `1h30m`. A number alone means seconds.
@@ -33,52 +34,6 @@ pub(crate) fn parse_seconds(text: &str) -> Result<u64, ParseError> {
 /// Parses a size such as `4TiB` or `1.5G`.
 pub(crate) fn parse_size(text: &str) -> Result<u64, ParseError> {
     qsfs_agent::options::parse_size(text).map_err(ParseError::new)
-}
-
-/// Converts to whole milliseconds; saturates.
-pub(crate) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Current time in milliseconds since the Unix epoch.
-pub(crate) fn now_ms() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, millis)
-}
-
-/// Formats milliseconds since the Unix epoch as `2026-11-22 10:00:00 UTC`.
-///
-/// Source: `civil_from_days`, Howard Hinnant, "chrono-Compatible Low-Level Date Algorithms".
-pub(crate) fn date(ms: u64) -> String {
-    let (days, second) = (ms / 86_400_000, ms / 1_000 % 86_400);
-    let (era, day) = ((days + 719_468) / 146_097, (days + 719_468) % 146_097);
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    // In this algorithm, years start in March.
-    let march = (5 * day + 2) / 153;
-    let month = if march < 10 { march + 3 } else { march - 9 };
-    format!(
-        "{:04}-{month:02}-{:02} {:02}:{:02}:{:02} UTC",
-        year + era * 400 + u64::from(month <= 2),
-        day - (153 * march + 2) / 5 + 1,
-        second / 3_600,
-        second / 60 % 60,
-        second % 60
-    )
-}
-
-/// Formats the time since `at_ms`, such as `5 min 3 s ago`.
-pub(crate) fn since(at_ms: u64) -> String {
-    format!("{} ago", seconds(now_ms().saturating_sub(at_ms) / 1_000))
-}
-
-/// Formats the time until a lease or token expires, such as `in 59 min 3 s`.
-pub(crate) fn until(at_ms: u64) -> String {
-    match at_ms.saturating_sub(now_ms()) / 1_000 {
-        0 => "expired".to_owned(),
-        left => format!("in {}", seconds(left)),
-    }
 }
 
 #[cfg(test)]

@@ -1,29 +1,25 @@
 //! `qsfs volume`: create, list, change and delete volumes.
 
 mod handover;
-pub(crate) mod policy;
-mod policy_space;
+
 mod removed;
 pub(crate) mod rename;
 
-use crate::connection::{self, ClusterConnection};
-use crate::key::endpoints;
+use crate::output::{TextTable, notice, print, print_json, print_plan};
 use crate::parse_error::ParseError;
-use crate::table::{TextTable, print, print_json, print_plan};
 use crate::units;
 use crate::units::parse_size;
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use qsfs_fuse_client::kit::create_kit;
-use qsfs_proto::api::FsyncMode;
-use qsfs_proto::api::{Applied, Mutation, Volume, VolumeSettings};
-
-use qsfs_zstor::id::{KeyId, VolumeId, VolumeName};
-use qsfs_zstor::key::VolumeKey;
-use qsfs_zstor::placement::RequiredSurvival;
+use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::policy;
+pub(crate) use qsfs_admin::volume::NewVolume;
+use qsfs_admin::volume::SettingsChange;
+use qsfs_proto::api::{FsyncMode, Mutation, Volume, VolumeSettings};
+use qsfs_zstor::id::VolumeName;
+use qsfs_zstor::placement::Survive;
 use qsfs_zstor::policy::{Geometry, Policy};
 use serde_json::{Value, json};
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -159,30 +155,13 @@ pub(crate) struct VolumeSettingArguments {
 }
 
 impl VolumeSettingArguments {
-    /// Sets what is not part of [`VolumeSettings`], whose format is fixed.
-    pub(crate) async fn set_others(
-        &self,
-        connection: &ClusterConnection,
-        volume: VolumeId,
-    ) -> anyhow::Result<()> {
-        if let Some(allowed) = self.kit_recovers_cluster {
-            connection
-                .apply(Mutation::SetKitRecovery { volume, allowed })
-                .await?;
-        }
-        match self.fsync {
-            Some(mode) => connection.apply(Mutation::SetFsync { volume, mode }).await,
-            None => Ok(()),
-        }
-    }
-
-    pub(crate) fn apply_to(&self, settings: VolumeSettings) -> VolumeSettings {
-        VolumeSettings {
-            push_interval_ms: self
-                .push_interval
-                .map_or(settings.push_interval_ms, units::millis),
-            datafile_bytes: self.datafile_size.unwrap_or(settings.datafile_bytes),
-            quota_bytes: self.quota.unwrap_or(settings.quota_bytes),
+    pub(crate) fn change(&self) -> SettingsChange {
+        SettingsChange {
+            push_interval: self.push_interval,
+            datafile_size: self.datafile_size,
+            quota: self.quota,
+            fsync: self.fsync,
+            kit_recovers_cluster: self.kit_recovers_cluster,
         }
     }
 }
@@ -190,13 +169,11 @@ impl VolumeSettingArguments {
 /// Warns if the push interval is so long that data is hardly ever pushed.
 fn warn_of_push_interval(name: &VolumeName, settings: &VolumeSettings) {
     if settings.push_interval_ms > units::millis(USUAL_PUSH_INTERVAL_MAX) {
-        // Standard error may be closed; the setting applies anyway.
-        let _ = writeln!(
-            std::io::stderr(),
-            "qsfs: warning: the push interval is {}. For so long, changes may be only on the client and in the tail, where \
+        notice(&format!(
+            "warning: the push interval is {}. For so long, changes may be only on the client and in the tail, where \
              the policy does not protect them. To shorten it: qsfs volume set {name} --push-interval 15m",
             units::seconds(settings.push_interval_ms / 1_000)
-        );
+        ));
     }
 }
 
@@ -251,94 +228,14 @@ pub(crate) async fn run(command: &VolumeCommand, cluster: Option<&Path>) -> anyh
     }
 }
 
-/// Parameters of a new volume.
-pub(crate) struct NewVolume {
-    /// Name.
-    pub(crate) name: VolumeName,
-    /// Number of data and parity shards; chosen automatically if `None`.
-    pub(crate) geometry: Option<Geometry>,
-    /// Failures that must be survivable; the most that the geometry allows if `None`.
-    pub(crate) survive: Option<RequiredSurvival>,
-    /// Settings.
-    pub(crate) settings: VolumeSettings,
-    /// Path of the recovery kit.
-    pub(crate) kit: PathBuf,
-    /// Whether to save a copy of the kit where mounts on this machine find it.
-    pub(crate) keep_copy: bool,
-}
-
-/// Creates a volume, its key and its recovery kit. If the kit cannot be written, the volume is deleted again,
-/// because it cannot be used without its key.
+/// Creates a volume, and prints the warnings about its policy, its kit and its settings.
 pub(crate) async fn create(
     connection: &ClusterConnection,
     new: NewVolume,
 ) -> anyhow::Result<Volume> {
-    if new.kit.exists() {
-        bail!(
-            "{} already exists; give another file with --kit",
-            new.kit.display()
-        );
-    }
-    let policy = choose_policy(connection, new.geometry, new.survive).await?;
-    let key_id = KeyId::random(&mut rand::rng());
-    let created = connection
-        .client()
-        .mutate(Mutation::CreateVolume {
-            id: VolumeId::random(&mut rand::rng()),
-            name: new.name,
-            policy,
-            key_id,
-            settings: new.settings,
-        })
-        .await?;
-    let Applied::Volume(volume) = created else {
-        bail!("unexpected answer from metad");
-    };
-    let written = write_kit(connection, &volume, &new.kit, new.keep_copy).await;
-    if let Err(error) = written {
-        let volume = volume.id;
-        let undone = connection.apply(Mutation::DeleteVolume { volume }).await;
-        return Err(error.context(match undone {
-            Ok(()) => "the volume was not created".to_owned(),
-            Err(also) => format!("deleting the new volume, which has no recovery kit, failed ({also:#}); run `qsfs volume rm`"),
-        }));
-    }
+    let volume = qsfs_admin::volume::create(connection, new, notice).await?;
     warn_of_push_interval(&volume.name, &volume.settings);
-    Ok(*volume)
-}
-
-pub(crate) async fn write_kit(
-    connection: &ClusterConnection,
-    volume: &Volume,
-    path: &Path,
-    keep_copy: bool,
-) -> anyhow::Result<()> {
-    let identity = connection.kit_identity(volume.id).await?;
-    let endpoints = endpoints::for_kit(connection, None).await;
-    let key = VolumeKey::generate(&mut rand::rng());
-    let kit = create_kit(volume, key, endpoints, identity);
-    kit.save(path)?;
-    if keep_copy {
-        let copy = connection::kit_path(&connection.state_dir()?, &volume.name);
-        let dir = copy.parent().context("a kit has a directory")?;
-        std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
-        removed::set_aside_saved_kit(&copy)?;
-        kit.save(&copy)?;
-    }
-    Ok(())
-}
-
-async fn choose_policy(
-    connection: &ClusterConnection,
-    geometry: Option<Geometry>,
-    survive: Option<RequiredSurvival>,
-) -> anyhow::Result<Policy> {
-    let chosen = policy::choose(connection, geometry, survive).await?;
-    if let Some(warning) = chosen.warning {
-        // Standard error may be closed; the policy applies anyway.
-        let _ = writeln!(std::io::stderr(), "qsfs: warning: {warning}");
-    }
-    Ok(chosen.policy)
+    Ok(volume)
 }
 
 async fn create_and_report(
@@ -353,7 +250,10 @@ async fn create_and_report(
         name: arguments.name.clone(),
         geometry: arguments.policy,
         survive: arguments.survive,
-        settings: arguments.settings.apply_to(VolumeSettings::default()),
+        settings: arguments
+            .settings
+            .change()
+            .apply_to(VolumeSettings::default()),
         kit: kit.clone(),
         keep_copy: true,
     };
@@ -369,6 +269,7 @@ async fn create_and_report(
     ))?;
     arguments
         .settings
+        .change()
         .set_others(connection, volume.id)
         .await
         .context("not all options were set; repeat them with `qsfs volume set`")
@@ -412,7 +313,7 @@ async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> 
     }
     let mut table = TextTable::new(&["VOLUME", "POLICY", "BYTES", "AT RISK", "EPOCH", "WRITER"]);
     for volume in status.volumes {
-        let at_risk = crate::status::tail::at_risk_cell(&volume);
+        let at_risk = qsfs_admin::status_text::tail::at_risk_cell(&volume);
         table.row(vec![
             volume.name,
             volume.policy,
@@ -471,7 +372,7 @@ async fn set(
     change: &PolicyChange,
 ) -> anyhow::Result<()> {
     let volume = connection.volume(name).await?;
-    let settings = arguments.apply_to(volume.settings.clone());
+    let settings = arguments.change().apply_to(volume.settings.clone());
     let unchanged = settings == volume.settings
         && arguments.fsync.is_none()
         && arguments.kit_recovers_cluster.is_none();
@@ -491,7 +392,7 @@ async fn set(
     connection
         .apply(Mutation::AlterVolume { volume, settings })
         .await?;
-    arguments.set_others(connection, volume).await?;
+    arguments.change().set_others(connection, volume).await?;
     print("changed; a running mount uses the new settings within seconds\n")
 }
 
@@ -502,9 +403,9 @@ async fn set_policy(
 ) -> anyhow::Result<()> {
     let (old, policy) = (
         volume.policy,
-        choose_policy(connection, change.policy, change.survive).await?,
+        policy::choose_and_warn(connection, change.policy, change.survive, notice).await?,
     );
-    policy_space::check(connection, volume, policy).await?;
+    policy::check_space(connection, volume, policy).await?;
     let mut plan = format!(
         "change volume {}\nfrom {}\nto   {}",
         volume.name,

@@ -1,11 +1,7 @@
-//! The web page that every metadata node serves, and `qsfs web`, which prints a login link to it.
+//! `qsfs web`: print a login link to the web page that every metadata node serves.
 
-mod history;
-mod page;
-pub(crate) mod server;
-
-use crate::connection::ClusterConnection;
-use crate::table::{print, print_json};
+use crate::output::{print, print_json};
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::ticket::LINK_LIFE_MS;
 use serde_json::json;
 use std::net::SocketAddr;

@@ -2,7 +2,7 @@
 //! volume.
 
 use crate::exit::{self, CommandError};
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use crate::units;
 use anyhow::{Context as _, bail};
 use clap::Args;

@@ -1,7 +1,7 @@
 //! Datafiles that a mount kept aside because they were not pushed before another client took over the volume.
 //! The volume has only those of their changes that had reached the tail.
 
-use crate::table::TextTable;
+use crate::output::TextTable;
 use crate::units;
 use anyhow::Context as _;
 use qsfs_fuse_client::store::layout::{DatafileName, Stage, StateDir};

@@ -1,13 +1,12 @@
-//! `qsfs cache discard`, and the report of stranded data for a state directory whose mount cannot send it.
+//! `qsfs cache discard`: give up changes that can never be pushed.
 
-use crate::connection::ClusterConnection;
-use crate::key::endpoints;
-use crate::table::{print, print_plan};
-use crate::{mount, units};
+use crate::output::{print, print_plan};
+use crate::units;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::stranded::{connect, report};
 use qsfs_fuse_client::error::MountError;
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_fuse_client::state::{ClientFile, lock};
 use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_fuse_client::stranded;
@@ -147,36 +146,5 @@ async fn is_superseded(
     match connection.client().volume_by_id(kit.volume_id).await {
         Err(MetadError::NoSuchVolume(_)) => Ok(true),
         volume => Ok(volume?.epoch > file.epoch()),
-    }
-}
-
-/// Connects with the kit of a state directory, and returns that kit.
-pub(crate) fn connect(
-    state: &StateDir,
-    cluster: Option<&Path>,
-) -> anyhow::Result<(ClusterConnection, RecoveryKit)> {
-    let kit = RecoveryKit::load(&state.kit())?;
-    let (context, _) = mount::resolve_identity(cluster, Some(&kit))?;
-    let context = endpoints::with_known(context, Some(&kit));
-    Ok((ClusterConnection::without_file(context)?, kit))
-}
-
-/// Tells metad what a state directory has now. Asks nothing of it if there neither is nor was anything to tell.
-pub(crate) async fn report(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let data = stranded::find(state)?;
-    let Some(file) =
-        ClientFile::load(state)?.filter(|_| data.is_some() || stranded::is_reported(state))
-    else {
-        return Ok(());
-    };
-    let (connection, kit) = connect(state, cluster)?;
-    let owner = (kit.volume_id, file.client(&state.client_file())?);
-    match stranded::report(connection.client(), state, owner, data).await {
-        // The volume is gone, or metad is too old for such reports.
-        Err(MountError::Metad {
-            reason: MetadError::NoSuchVolume(_) | MetadError::Invalid(_),
-            ..
-        }) => Ok(()),
-        reported => Ok(reported?),
     }
 }

@@ -1,10 +1,10 @@
 //! `qsfs client list` and `qsfs client fence`.
 
-use crate::connection::ClusterConnection;
 use crate::exit::CommandError;
-use crate::table::{TextTable, print_json, print_plan, printable};
+use crate::output::{TextTable, print_json, print_plan, printable};
 use crate::units;
 use anyhow::bail;
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{KnownClient, Mutation, ProcessReport, Role};
 use serde_json::json;

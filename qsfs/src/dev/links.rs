@@ -49,7 +49,7 @@ fn is_root() -> bool {
 
 /// Starts the process `links`, and waits until the network is ready.
 pub(super) async fn start(layout: &DevLayout) -> anyhow::Result<()> {
-    let program = std::env::current_exe().context("finding the qsfs program")?;
+    let program = qsfs_admin::program::path().context("finding the qsfs program")?;
     let mut command = Command::new(&program);
     if !is_root() {
         command = Command::new("unshare");

@@ -3,11 +3,11 @@
 use super::layout::{DevLayout, DevMember, MemberKind, VOLUME};
 use super::process::{DevProcess, is_running_for, read_pid};
 use super::{UpArguments, links, requirements, stop, table};
-use crate::connection::ClusterConnection;
+use crate::output::print;
 use crate::shutdown_signals::ShutdownSignals;
-use crate::table::print;
 use crate::volume::{self, NewVolume};
 use anyhow::{Context as _, bail};
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::{Role, Verdict, VolumeSettings};
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -275,7 +275,7 @@ where
 }
 
 fn qsfs_command(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Command> {
-    let binary = std::env::current_exe().context("finding the qsfs program")?;
+    let binary = qsfs_admin::program::path().context("finding the qsfs program")?;
     let mut command = links::command_at(layout, member, &binary)?;
     command
         .arg("--cluster")
@@ -428,7 +428,7 @@ pub(super) async fn start_member(layout: &DevLayout, member: &DevMember) -> anyh
 }
 
 fn print_usage(layout: &DevLayout) -> anyhow::Result<()> {
-    let binary = std::env::current_exe()?;
+    let binary = qsfs_admin::program::path()?;
     let here = std::env::current_dir().unwrap_or_default();
     let binary = match binary.strip_prefix(&here) {
         Ok(relative) => format!("./{}", relative.display()),

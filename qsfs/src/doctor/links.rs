@@ -4,7 +4,7 @@
 //! answer them: a padded `PING` carries bytes to an agent, and the answer to `INFO` carries bytes back. They use a
 //! plain connection, because a `ZdbClient` would apply the limits of this process to what is to be measured.
 
-use crate::table::TextTable;
+use crate::output::TextTable;
 use futures::{StreamExt as _, stream};
 use qsfs_proto::tls::AGENT_SERVER_NAME;
 use qsfs_zstor::id::LocationName;

@@ -1,8 +1,8 @@
 //! `qsfs metad backup | verify | restore | recover | inspect`: back up the metadata, and recover it after a
 //! disaster.
 
+use crate::output::{TextTable, print};
 use crate::recover::source::{LabelKeys, fetch_backup};
-use crate::table::{TextTable, print};
 use crate::units;
 use clap::{Args, Subcommand};
 use qsfs_metad::backup::{self, BackupFacts};

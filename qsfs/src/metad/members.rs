@@ -1,10 +1,10 @@
 //! `qsfs metad members | transfer | remove`: list the metadata nodes, change the leader, remove a node.
 
-use crate::connection::ClusterConnection;
 use crate::exit::CommandError;
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Member, MetadError, VotersLeft};
 use qsfs_zstor::id::NodeName;
@@ -35,7 +35,7 @@ pub(crate) enum MembersCommand {
         /// Name of the node
         name: NodeName,
         /// Address at which others reach it from now on
-        #[arg(value_name = "HOST:PORT", value_parser = crate::address::parse_endpoint)]
+        #[arg(value_name = "HOST:PORT", value_parser = qsfs_admin::address::parse_endpoint)]
         address: String,
         /// Carry out the plan; without this option it is only printed
         #[arg(long)]

@@ -1,8 +1,8 @@
 //! `qsfs metad set-address`: change the address of a metadata node.
 
-use crate::connection::ClusterConnection;
-use crate::table::print_plan;
+use crate::output::print_plan;
 use anyhow::{Context as _, bail};
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::{Member, Mutation, VotersLeft};
 use qsfs_zstor::id::NodeName;
 

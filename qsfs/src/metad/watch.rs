@@ -1,8 +1,8 @@
 //! `qsfs metad watch`: print changes as they happen.
 
-use crate::connection::ClusterConnection;
-use crate::table::print;
+use crate::output::print;
 use clap::Args;
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::client::WatchStream;
 use qsfs_proto::watch::{Change, WatchEvent, WatchRequest};

@@ -1,8 +1,9 @@
 //! The status on one screen of 80 columns and 24 lines. If not everything fits, what needs attention comes first.
 
-use crate::table::{TextTable, printable};
+use crate::output::{TextTable, printable};
 use crate::units;
 use console::{style, truncate_str};
+use qsfs_admin::status_text;
 use qsfs_proto::api::Freshness;
 use qsfs_proto::api::TailReport;
 use qsfs_proto::status::{Finding, Status, StatusVerdict, VolumeStatus};
@@ -45,8 +46,8 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
     let verdict = format!("{:<56}{}", super::verdict(status), units::date(now_ms));
     let mut summary = vec![
         at_risk(&status.volumes),
-        crate::heal::line(&status.resilver),
-        super::metadata_line(status),
+        status_text::resilver_line(&status.resilver),
+        status_text::metadata_line(status),
         super::recovery_line(status),
     ];
     let to_reencode: u64 = status.volumes.iter().map(|volume| volume.to_reencode).sum();
@@ -71,7 +72,7 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
         format!(
             "{}, {}",
             cut(name, NAME_COLUMNS),
-            super::tail::follower_line(follower)
+            status_text::tail::follower_line(follower)
         )
     });
     summary.extend(limit(followers.collect(), FOLLOWER_LINES_MAX));
@@ -149,7 +150,7 @@ fn at_risk(volumes: &[VolumeStatus]) -> String {
             ..sum
         })
     });
-    format!("at risk: {}", super::at_risk(&all))
+    format!("at risk: {}", status_text::at_risk(&all))
 }
 
 fn volumes(status: &Status) -> Vec<String> {
@@ -169,13 +170,13 @@ fn volumes(status: &Status) -> Vec<String> {
         "WRITER",
     ]);
     for volume in volumes {
-        let at_risk = super::tail::at_risk_cell(volume);
+        let at_risk = status_text::tail::at_risk_cell(volume);
         table.row(vec![
             cut(&volume.name, NAME_COLUMNS),
             volume.policy.clone(),
             units::bytes(volume.bytes),
             at_risk,
-            super::may_still_fail(volume),
+            status_text::may_still_fail(volume),
             volume.writer.as_deref().unwrap_or("none").to_owned(),
         ]);
     }
@@ -207,7 +208,7 @@ mod tests {
     #[test]
     fn any_cluster_fits_the_screen() {
         let long = "a long \x1b[2J text\n".repeat(40);
-        let first = crate::status::unknown_status(&anyhow::anyhow!("{long}")).status;
+        let first = qsfs_admin::status::unknown_status(&anyhow::anyhow!("{long}")).status;
         let counts = [0, 1, 2, 5, 12, 50];
         for findings in counts {
             for volumes in counts {

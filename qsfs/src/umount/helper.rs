@@ -3,10 +3,10 @@
 //! It returns when the last changes are pushed. At a shutdown, systemd waits for that before it stops the network.
 
 use crate::exit;
-use crate::sync::last_push::{self, PushOutcome};
 use crate::sync::write_back::run_until;
 use anyhow::{Context as _, anyhow};
 use clap::Parser;
+use qsfs_admin::last_push::{self, PushOutcome};
 use qsfs_fuse_client::control::{self, Client, MountLocation};
 use qsfs_fuse_client::fuse::MountedVolume;
 use qsfs_fuse_client::store::layout::StateDir;

@@ -1,8 +1,8 @@
 //! `qsfs volume handover`: asks the writer to leave the volume to a standby, and waits for it.
 
-use crate::connection::ClusterConnection;
-use crate::table::print;
+use crate::output::print;
 use anyhow::{Context as _, bail};
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::{FollowerReport, Handover, Mutation, Volume};
 use qsfs_proto::status::VolumeStatus;
 use qsfs_zstor::id::VolumeName;

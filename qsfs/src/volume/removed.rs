@@ -1,16 +1,15 @@
 //! Removed volumes: `qsfs volume rm`, `undelete` and `list --deleted`.
 
-use crate::connection::{self, ClusterConnection};
 use crate::exit::CommandError;
-use crate::table::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_json};
 use crate::units;
-use anyhow::{Context as _, bail};
-use qsfs_fuse_client::kit::RecoveryKit;
+use anyhow::bail;
+use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::saved_kit;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{MetadError, Mutation, RemovedVolume, Volume};
 use qsfs_zstor::id::{VolumeId, VolumeName};
 use serde_json::json;
-use std::path::{Path, PathBuf};
 
 /// How `qsfs volume rm` deletes a volume.
 #[derive(Debug, Clone, Copy)]
@@ -96,7 +95,7 @@ pub(super) async fn undelete(
         ),
         undeleted => undeleted?,
     };
-    let has_kit = match restore_saved_kit(&connection.state_dir()?, &old, name) {
+    let has_kit = match saved_kit::restore(&connection.state_dir()?, &old, name) {
         Ok(has_kit) => has_kit,
         Err(error) => {
             tracing::warn!("cannot find the saved recovery kit: {error:#}");
@@ -208,46 +207,4 @@ fn deleted(name: &VolumeName) -> String {
     format!(
         "volume {name} deleted; its data is removed from the backends after the tombstone grace\n"
     )
-}
-
-/// Path at which the saved kit of a volume waits while another volume has its name.
-fn set_aside_path(saved: &Path, id: VolumeId) -> PathBuf {
-    saved.with_file_name(format!("{id}.kit"))
-}
-
-/// Keeps the kit of another volume that is saved at this path. That volume may be brought back.
-pub(super) fn set_aside_saved_kit(saved: &Path) -> anyhow::Result<()> {
-    if !saved.exists() {
-        return Ok(());
-    }
-    let aside = match RecoveryKit::load(saved) {
-        Ok(kit) => set_aside_path(saved, kit.volume_id),
-        Err(_) => saved.with_extension("kit.damaged"),
-    };
-    std::fs::rename(saved, &aside)
-        .with_context(|| format!("renaming {} to {}", saved.display(), aside.display()))
-}
-
-/// Makes the saved kit of a volume that was renamed or brought back the one of its new name. Returns whether there is one.
-pub(super) fn restore_saved_kit(
-    state_dir: &Path,
-    old: &Volume,
-    name: &VolumeName,
-) -> anyhow::Result<bool> {
-    let wanted = connection::kit_path(state_dir, name);
-    let former = connection::kit_path(state_dir, &old.name);
-    let aside = set_aside_path(&former, old.id);
-    let fits = |path: &PathBuf| {
-        let kit = path.exists().then(|| RecoveryKit::load(path).ok());
-        kit.flatten().is_some_and(|kit| kit.volume_id == old.id)
-    };
-    let Some(found) = [former, aside].into_iter().find(fits) else {
-        return Ok(false);
-    };
-    if found != wanted {
-        set_aside_saved_kit(&wanted)?;
-        std::fs::rename(&found, &wanted)
-            .with_context(|| format!("renaming {} to {}", found.display(), wanted.display()))?;
-    }
-    Ok(true)
 }

@@ -1,8 +1,8 @@
 //! `qsfs volume rename`, and how the files of a client follow a new name.
 
-use crate::connection::{self, ClusterConnection};
-use crate::table::print_plan;
+use crate::output::print_plan;
 use anyhow::{Context as _, bail};
+use qsfs_admin::connection::{self, ClusterConnection};
 use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_fuse_client::state::{self, ClientFile};
 use qsfs_fuse_client::store::layout::StateDir;
@@ -32,7 +32,7 @@ pub(super) async fn run(
                 name: new_name.clone(),
             })
             .await?;
-        super::removed::restore_saved_kit(&connection.state_dir()?, &volume, new_name)?;
+        qsfs_admin::saved_kit::restore(&connection.state_dir()?, &volume, new_name)?;
     }
     print_plan(
         &format!(
@@ -135,7 +135,7 @@ pub(crate) async fn follow_source(
 fn follow_kit(saved: &Path, volume: VolumeId) -> anyhow::Result<()> {
     let volume_of = |path: &Path| RecoveryKit::load(path).ok().map(|kit| kit.volume_id);
     match volume_of(saved) {
-        Some(other) if other != volume => super::removed::set_aside_saved_kit(saved)?,
+        Some(other) if other != volume => qsfs_admin::saved_kit::set_aside(saved)?,
         _ if saved.exists() => return Ok(()),
         _ => {}
     }

@@ -1,0 +1,235 @@
+//! Connects commands to metad: opens the cluster file, renews its certificate, and locates the local state of
+//! its cluster.
+
+use anyhow::Context as _;
+use qsfs_proto::api::{Member, MetadError, Mutation, Volume};
+use qsfs_proto::client::{MetadClient, Timing};
+use qsfs_proto::clock::now_ms;
+use qsfs_proto::context::Context;
+use qsfs_proto::identity::{Identity, KeyRequest};
+use qsfs_proto::renewal::{ClusterFile, IdentityStore, RenewalState, RenewalStep, plan, request};
+use qsfs_zstor::id::{ClientId, VolumeId, VolumeName};
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Time limit for renewing the certificate of the cluster file before a command runs.
+const RENEWAL_DEADLINE: Duration = Duration::from_secs(3);
+
+/// Time limit for a single metad to answer.
+const SINGLE_NODE_DEADLINE: Duration = Duration::from_secs(1);
+
+/// Time limit of status commands for an answer from a majority. A new leader is elected much sooner, and
+/// monitoring systems usually give up after ten seconds.
+const STATUS_DEADLINE: Duration = Duration::from_secs(8);
+
+/// The timing of a client whose reads have this time limit on a fast network. A slow link prolongs it.
+fn reads_within(read: Duration) -> Timing {
+    Timing {
+        read,
+        ..Timing::default()
+    }
+}
+
+fn new_client(context: &Context, timing: Timing) -> Result<MetadClient, MetadError> {
+    // metad needs a client id to apply each request exactly once. It is only used for this run.
+    let own = ClientId::random(&mut rand::rng());
+    MetadClient::with_timing(
+        context.endpoints().to_vec(),
+        context.identity(),
+        own,
+        timing,
+    )
+}
+
+/// An opened cluster file with a metad client.
+pub struct ClusterConnection {
+    path: Option<PathBuf>,
+    context: Context,
+    client: MetadClient,
+}
+
+impl ClusterConnection {
+    /// Opens the cluster file (`--cluster`, `$QSFS_CLUSTER`, home, `/etc`).
+    pub fn open(cluster: Option<&Path>) -> anyhow::Result<Self> {
+        Self::with_timing(cluster, Timing::default())
+    }
+
+    /// Like [`Self::open`], for commands that fall back to the stale answer of one node if no majority answers
+    /// in time.
+    pub fn open_for_status(cluster: Option<&Path>) -> anyhow::Result<Self> {
+        Self::with_timing(cluster, reads_within(STATUS_DEADLINE))
+    }
+
+    fn with_timing(cluster: Option<&Path>, timing: Timing) -> anyhow::Result<Self> {
+        let path = Context::locate(cluster)?;
+        let context = Context::load(&path)?;
+        context
+            .identity()
+            .check_not_ended(now_ms(), crate::cluster_file::EXPIRED_ADVICE)
+            .with_context(|| format!("cluster file {}", path.display()))?;
+        Self::of(Some(path), context, timing)
+    }
+
+    fn of(path: Option<PathBuf>, context: Context, timing: Timing) -> anyhow::Result<Self> {
+        let client = new_client(&context, timing)?;
+        Ok(Self {
+            path,
+            context,
+            client,
+        })
+    }
+
+    /// The same connection with one more address of a metadata node.
+    pub fn also_at(self, address: &str) -> anyhow::Result<Self> {
+        let endpoints = [self.context.endpoints(), &[address.to_owned()]].concat();
+        let client = self
+            .context
+            .clone()
+            .with_endpoints(endpoints)
+            .client(ClientId::random(&mut rand::rng()))?;
+        Ok(Self { client, ..self })
+    }
+
+    /// A new certificate for a recovery kit of a volume. Admins only.
+    pub async fn kit_identity(&self, volume: VolumeId) -> anyhow::Result<Identity> {
+        let request = KeyRequest::new()?;
+        let certificate = self
+            .client
+            .issue_client_certificate(request.csr_pem(), Some(volume))
+            .await?;
+        Ok(request.finish(certificate, self.context.identity().ca_pem().to_owned())?)
+    }
+
+    /// Like [`Self::open_for_status`], for a process that has an identity but no cluster file.
+    pub fn without_file(context: Context) -> anyhow::Result<Self> {
+        Self::of(None, context, reads_within(STATUS_DEADLINE))
+    }
+
+    /// The cluster file.
+    pub fn context(&self) -> &Context {
+        &self.context
+    }
+
+    /// The metad client.
+    pub fn client(&self) -> &MetadClient {
+        &self.client
+    }
+
+    /// Lists the metadata nodes, and saves their addresses in the cluster file, so that it works as long as one
+    /// of them exists.
+    pub async fn members(&self) -> anyhow::Result<Vec<Member>> {
+        let members = self.client.members().await?;
+        let mut endpoints: Vec<String> = members
+            .iter()
+            .map(|member| member.address.clone())
+            .collect();
+        endpoints.sort_unstable();
+        if endpoints != self.context.endpoints()
+            && let Some(path) = &self.path
+        {
+            let kept = Context::update(path, |context| context.with_endpoints(endpoints));
+            // The command still works if only root may write the file.
+            if let Err(error) = kept {
+                tracing::debug!(%error, "cannot save the addresses of the metadata nodes");
+            }
+        }
+        Ok(members)
+    }
+
+    /// Asks each node separately, and returns those that do not answer. Used when there is no majority.
+    pub async fn unreachable_members<'a>(&self, members: &'a [Member]) -> Vec<&'a Member> {
+        let asked = members.iter().map(|member| {
+            let address = vec![member.address.clone()];
+            let alone = self.context.clone().with_endpoints(address);
+            let client = new_client(&alone, reads_within(SINGLE_NODE_DEADLINE));
+            tokio::spawn(async move { client.ok()?.stale().members().await.ok() })
+        });
+        let asked: Vec<_> = asked.collect();
+        let mut unreachable_members = Vec::new();
+        for (member, answer) in members.iter().zip(asked) {
+            if !matches!(answer.await, Ok(Some(_))) {
+                unreachable_members.push(member);
+            }
+        }
+        unreachable_members
+    }
+
+    /// A mutation whose answer does not matter.
+    pub async fn apply(&self, mutation: Mutation) -> anyhow::Result<()> {
+        self.client.mutate(mutation).await?;
+        Ok(())
+    }
+
+    /// A volume by name.
+    pub async fn volume(&self, name: &VolumeName) -> anyhow::Result<Volume> {
+        Ok(self.client.volume(name).await?)
+    }
+
+    /// Directory for kits and local data of mounts.
+    pub fn state_dir(&self) -> anyhow::Result<PathBuf> {
+        state_dir(&self.context)
+    }
+}
+
+/// Renews the certificate of the cluster file if it is due, as daemons do with theirs. On failure the command
+/// continues: the current certificate is still valid, or the command itself reports the problem.
+pub async fn renew_if_due(cluster: Option<&Path>) {
+    let Ok(path) = Context::locate(cluster) else {
+        return;
+    };
+    let Ok(context) = Context::load(&path) else {
+        return;
+    };
+    let identity = context.identity();
+    let Ok(validity) = identity.validity() else {
+        return;
+    };
+    let situation = RenewalState {
+        validity,
+        unkept: false,
+        failures: 0,
+        failed_ms: 0,
+        spread: 1.0,
+    };
+    if plan(situation, now_ms()) != Step::Renew || validity.ends_ms <= now_ms() {
+        return;
+    }
+    let Ok(client) = new_client(&context, reads_within(RENEWAL_DEADLINE)) else {
+        return;
+    };
+    match request(&client, identity).await {
+        Ok(renewed) => {
+            if let Err(error) = ClusterFile(path).keep(&renewed) {
+                tracing::warn!(%error, "the certificate of the cluster file was renewed, but cannot be saved");
+            }
+        }
+        Err(error) => {
+            tracing::debug!(%error, "the certificate of the cluster file was not renewed")
+        }
+    }
+}
+
+/// Directory for kits and local data of mounts of a cluster: the one in the cluster file, or one below the
+/// user's state directory.
+pub fn state_dir(context: &Context) -> anyhow::Result<PathBuf> {
+    if let Some(dir) = context.state_dir() {
+        return Ok(dir.to_owned());
+    }
+    let base = std::env::var_os("XDG_STATE_HOME")
+        .map(PathBuf::from)
+        .filter(|dir| dir.is_absolute())
+        .or_else(|| std::env::home_dir().map(|home| home.join(".local/state")))
+        .context("neither HOME nor XDG_STATE_HOME is set; give the directory with --state-dir")?;
+    Ok(base.join("qsfs").join(context.cluster().to_string()))
+}
+
+/// Path of the recovery kit that `volume create` saves on this machine.
+pub fn kit_path(state_dir: &Path, volume: &VolumeName) -> PathBuf {
+    state_dir.join("kits").join(format!("{volume}.kit"))
+}
+
+/// Default state directory of a mount.
+pub fn mount_state_dir(state_dir: &Path, source: &impl Display) -> PathBuf {
+    state_dir.join("mounts").join(source.to_string())
+}

@@ -1,0 +1,25 @@
+//! What the front ends share: the commands of `qsfs`, the CSI driver and the web page.
+//!
+//! A front end opens a [`ClusterConnection`], calls the functions of a module here, and reports a failure by its
+//! [`kind_of`] and [`message`]. Nothing here parses arguments or prints; warnings go to a callback of the caller.
+
+pub mod address;
+pub mod cluster_file;
+pub mod connection;
+pub mod endpoints;
+mod error;
+pub mod last_push;
+pub mod local_volume;
+pub mod policy;
+pub mod program;
+pub mod saved_kit;
+mod source;
+pub mod status;
+pub mod status_text;
+pub mod stranded;
+pub mod units;
+pub mod volume;
+
+pub use connection::ClusterConnection;
+pub use error::{CommandError, KindOrExitCode, kind_of, message};
+pub use source::{InvalidSource, MountSource};

@@ -1,0 +1,96 @@
+//! Finds what this machine needs to open a volume: an identity, the recovery kit and a state directory.
+
+use crate::{MountSource, cluster_file, connection, endpoints};
+use qsfs_fuse_client::kit::RecoveryKit;
+use qsfs_fuse_client::run::MountOptions;
+use qsfs_proto::api::MetadError;
+use qsfs_proto::clock::now_ms;
+use qsfs_proto::context::Context;
+use qsfs_zstor::id::{ClientId, VolumeName};
+use std::path::{Path, PathBuf};
+
+/// The files that the user has given for a volume. The default is used for a field that is `None`.
+#[derive(Debug, Clone, Copy)]
+pub struct VolumeFiles<'a> {
+    /// The default is the kit that `volume create` has saved on this machine, or the key in the state directory.
+    pub kit: Option<&'a Path>,
+    /// The default is a directory per volume below the state directory of the cluster.
+    pub state_dir: Option<&'a Path>,
+    /// The default is the cluster file at one of the usual paths, or the identity in the kit.
+    pub cluster: Option<&'a Path>,
+}
+
+/// Returns the default options for opening `source` with these files. A snapshot is opened read-only.
+pub fn options(
+    source: &MountSource,
+    files: VolumeFiles<'_>,
+    mount_point: &Path,
+) -> anyhow::Result<MountOptions> {
+    let kit = files.kit.map(RecoveryKit::load).transpose()?;
+    let (context, cluster_file) = cluster_file::resolve_identity(files.cluster, kit.as_ref())?;
+    let context = endpoints::with_known(context, kit.as_ref());
+    let state_dir = match files.state_dir {
+        Some(dir) => std::path::absolute(dir)?,
+        None => connection::mount_state_dir(&connection::state_dir(&context)?, source),
+    };
+    let kit = files
+        .kit
+        .map(Path::to_owned)
+        .or_else(|| saved_kit(&context, &source.volume));
+    Ok(MountOptions {
+        context: Some(context),
+        cluster_file,
+        kit,
+        read_only: source.snapshot.is_some(),
+        snapshot: source.snapshot.clone(),
+        ..MountOptions::new(source.volume.clone(), mount_point, state_dir)
+    })
+}
+
+/// Returns the options for opening `VOLUME` or `VOLUME@SNAPSHOT` without mounting it.
+pub fn unmounted_options(
+    volume: &str,
+    kit: Option<&Path>,
+    state_dir: Option<&Path>,
+    cluster: Option<&Path>,
+    read_only: bool,
+) -> anyhow::Result<MountOptions> {
+    let files = VolumeFiles {
+        kit,
+        state_dir,
+        cluster,
+    };
+    let mut options = options(&volume.parse()?, files, Path::new(""))?;
+    options.read_only |= read_only;
+    Ok(options)
+}
+
+/// Returns the path of the kit that `volume create` saved on this machine, if there is one.
+fn saved_kit(context: &Context, volume: &VolumeName) -> Option<PathBuf> {
+    let path = connection::kit_path(&connection::state_dir(context).ok()?, volume);
+    path.exists().then_some(path)
+}
+
+/// Checks that the volume exists, so that a mistyped name is not reported as a missing key. Also saves the
+/// current addresses of the metadata nodes, because those in the kit become outdated.
+pub async fn check_volume(options: &MountOptions) -> anyhow::Result<()> {
+    let Some(context) = &options.context else {
+        return Ok(());
+    };
+    if context.identity().expires_ms()? <= now_ms() {
+        // The mount may have a newer certificate, or reports that this one has expired.
+        return Ok(());
+    }
+    let client = context.client(ClientId::random(&mut rand::rng()))?;
+    match client.volume(&options.volume).await {
+        Err(error @ MetadError::NoSuchVolume(_)) => Err(error.into()),
+        Ok(_) => {
+            if let Err(error) = endpoints::refresh(context, &client).await {
+                tracing::debug!(%error, "cannot refresh the addresses of the metadata nodes");
+            }
+            Ok(())
+        }
+        // The mount itself reports other errors better.
+        _ => Ok(()),
+    }
+}

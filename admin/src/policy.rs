@@ -1,0 +1,119 @@
+//! Chooses the policy of a volume from the backends of the cluster.
+
+mod space;
+
+pub use space::check_space;
+
+use crate::CommandError;
+use crate::connection::ClusterConnection;
+use qsfs_proto::ErrorKind;
+use qsfs_proto::api::{Intent, Verdict};
+use qsfs_zstor::id::BackendId;
+use qsfs_zstor::placement::{
+    Candidate, RequiredSurvival, exact_policy, safest_policy, smallest_policy,
+};
+use qsfs_zstor::policy::{Geometry, Policy};
+use std::collections::BTreeMap;
+
+/// The best policy that the backends allow now.
+#[non_exhaustive]
+pub struct ChosenPolicy {
+    /// The policy to set.
+    pub policy: Policy,
+    /// Set if a better policy would be possible with the backends that are lost.
+    pub warning: Option<String>,
+}
+
+/// Completes what the user has asked for to a policy that the backends can meet.
+///
+/// Backends that are down count, because a policy is for years and an outage is not. metad refuses to count lost ones.
+pub async fn choose(
+    connection: &ClusterConnection,
+    geometry: Option<Geometry>,
+    survive: Option<RequiredSurvival>,
+) -> anyhow::Result<ChosenPolicy> {
+    let all = in_service(connection).await?;
+    let choose_with = |counts: fn(Verdict) -> bool| {
+        let candidates = with_verdict(&all, counts);
+        match (geometry, survive) {
+            (Some(geometry), None) => safest_policy(geometry, &candidates),
+            (Some(geometry), Some(survive)) => exact_policy(geometry, survive, &candidates),
+            (None, survive) => smallest_policy(survive.unwrap_or_default(), &candidates),
+        }
+    };
+    let policy = choose_with(|verdict| verdict != Verdict::Lost).map_err(|missing| {
+        CommandError::new(
+            ErrorKind::PolicyUnmet,
+            format!("policy cannot be met: {missing}"),
+        )
+    })?;
+    let better = choose_with(|_| true)
+        .ok()
+        .filter(|better| *better != policy);
+    let warning = better.map(|better| {
+        format!(
+            "some backends are lost, so the policy is {} instead of {}. When they are back or replaced, change it with \
+             `qsfs volume set NAME --policy {} --survive location={},node={}`",
+            brief(&policy),
+            brief(&better),
+            better.geometry,
+            better.survive_locations,
+            better.survive_nodes
+        )
+    });
+    Ok(ChosenPolicy { policy, warning })
+}
+
+/// Like [`choose`], but hands the warning to `warn`.
+pub async fn choose_and_warn(
+    connection: &ClusterConnection,
+    geometry: Option<Geometry>,
+    survive: Option<Survive>,
+    warn: impl Fn(&str),
+) -> anyhow::Result<Policy> {
+    let chosen = choose(connection, geometry, survive).await?;
+    if let Some(warning) = chosen.warning {
+        warn(&format!("warning: {warning}"));
+    }
+    Ok(chosen.policy)
+}
+
+fn brief(policy: &Policy) -> String {
+    let (locations, nodes) = (policy.survive_locations, policy.survive_nodes);
+    format!("{} (location={locations},node={nodes})", policy.geometry)
+}
+
+/// Backends that are not lost, so that they accept shards now or may soon do so again.
+pub async fn candidates(connection: &ClusterConnection) -> anyhow::Result<Vec<Candidate>> {
+    let all = in_service(connection).await?;
+    Ok(with_verdict(&all, |verdict| verdict != Verdict::Lost))
+}
+
+fn with_verdict(all: &[(Verdict, Candidate)], counts: fn(Verdict) -> bool) -> Vec<Candidate> {
+    let counted = all.iter().filter(|(verdict, _)| counts(*verdict));
+    counted.map(|(_, candidate)| candidate.clone()).collect()
+}
+
+async fn in_service(connection: &ClusterConnection) -> anyhow::Result<Vec<(Verdict, Candidate)>> {
+    let facts = connection.client().backend_facts().await?;
+    let free: BTreeMap<BackendId, u64> = facts
+        .iter()
+        .map(|fact| (fact.backend, fact.free_bytes))
+        .collect();
+    let backends = connection.client().backends().await?.into_iter();
+    Ok(backends
+        .filter(|backend| backend.intent == Intent::Serve)
+        .map(|backend| {
+            let candidate = Candidate {
+                backend: backend.id,
+                free_bytes: free
+                    .get(&backend.id)
+                    .copied()
+                    .unwrap_or(backend.capacity_bytes),
+                location: backend.location,
+                node: backend.node,
+            };
+            (backend.verdict, candidate)
+        })
+        .collect())
+}

@@ -1,0 +1,116 @@
+//! Refuses a new policy with which the data of a volume would not fit on the backends.
+
+use super::candidates;
+use crate::CommandError;
+use crate::connection::ClusterConnection;
+use crate::units;
+use qsfs_fuse_client::space_check::reserve_bytes;
+use qsfs_proto::ErrorKind;
+use qsfs_proto::api::Volume;
+use qsfs_zstor::id::{BackendId, DatafileId};
+use qsfs_zstor::placement::{Candidate, capacity_per_shard};
+use qsfs_zstor::policy::Policy;
+use std::collections::BTreeMap;
+
+/// Records that are listed at once.
+const PAGE: u32 = 1_024;
+
+/// What a volume has on the backends.
+#[derive(Debug, Default)]
+struct StoredData {
+    /// After compression and encryption, without parity.
+    object_bytes: u64,
+    shard_bytes: BTreeMap<BackendId, u64>,
+}
+
+/// Fails if the backends cannot store the volume with this policy, even when its present shards are deleted.
+pub async fn check_space(
+    connection: &ClusterConnection,
+    volume: &Volume,
+    policy: Policy,
+) -> anyhow::Result<()> {
+    let client = connection.client();
+    let mut backends = candidates(connection).await?;
+    let volumes = client.status().await?.volumes;
+    let status = volumes
+        .iter()
+        .find(|status| status.name == volume.name.as_str());
+    let (plain_bytes, unpushed_bytes) =
+        status.map_or((0, 0), |status| (status.bytes, status.at_risk_bytes));
+    // Usually there is so much space that the records need not be read.
+    if plain_bytes + unpushed_bytes <= room(&backends, policy) / 2 {
+        return Ok(());
+    }
+    let stored = stored_data(connection, volume).await?;
+    let facts = client.backend_facts().await?;
+    let known = client.backends().await?;
+    for backend in &mut backends {
+        let facts = facts.iter().find(|facts| facts.backend == backend.backend);
+        backend.free_bytes += facts.map_or(0, |facts| facts.deleting_bytes);
+        backend.free_bytes += stored.shard_bytes.get(&backend.backend).unwrap_or(&0);
+        // The free space may have been measured before the newest shards were stored.
+        if let Some(known) = known.iter().find(|known| known.id == backend.backend) {
+            backend.free_bytes = backend.free_bytes.min(known.capacity_bytes);
+        }
+    }
+    let (needed, new_room) = (
+        stored.object_bytes + unpushed_bytes,
+        room(&backends, policy),
+    );
+    let usable = new_room.saturating_sub(reserve_bytes(new_room));
+    // A volume that is full may always change to a policy that leaves it as much room.
+    if needed <= usable || new_room >= room(&backends, volume.policy).max(needed) {
+        return Ok(());
+    }
+    let text = format!(
+        "policy {policy} does not fit: volume {} stores {}, and the backends have space for {} with this policy. Add \
+         backends, remove files or snapshots, or choose a policy with less parity",
+        volume.name,
+        units::bytes(needed),
+        units::bytes(usable),
+    );
+    Err(CommandError::new(ErrorKind::PolicyUnmet, text).into())
+}
+
+async fn stored_data(
+    connection: &ClusterConnection,
+    volume: &Volume,
+) -> anyhow::Result<StoredData> {
+    let (mut stored, mut after) = (StoredData::default(), DatafileId(0));
+    loop {
+        let page = connection
+            .client()
+            .list_records(volume.id, None, after, PAGE)
+            .await?;
+        let Some(last) = page.last() else {
+            return Ok(stored);
+        };
+        after = last.datafile;
+        for record in &page {
+            stored.object_bytes += record.object_bytes;
+            for shard in &record.shards {
+                *stored.shard_bytes.entry(shard.backend).or_default() += record.shard_bytes;
+            }
+        }
+    }
+}
+
+/// Bytes of data that fit into the free space. Whatever the policy must survive the loss of takes at most the parity's
+/// number of shards of a stripe, so a large location cannot make up for a small one.
+fn room(backends: &[Candidate], policy: Policy) -> u64 {
+    let mut by_backend = Vec::new();
+    let (mut by_node, mut by_location) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
+    for backend in backends {
+        by_backend.push(backend.free_bytes);
+        *by_node
+            .entry((&backend.location, &backend.node))
+            .or_default() += backend.free_bytes;
+        *by_location.entry(&backend.location).or_default() += backend.free_bytes;
+    }
+    let free_bytes: Vec<u64> = match policy {
+        policy if policy.survive_locations > 0 => by_location.into_values().collect(),
+        policy if policy.survive_nodes > 0 => by_node.into_values().collect(),
+        _ => by_backend,
+    };
+    capacity_per_shard(&free_bytes, policy.geometry).saturating_mul(policy.geometry.data() as u64)
+}

@@ -1,0 +1,42 @@
+//! Starts this program again as a child process. Every command that does so begins here.
+
+use crate::CommandError;
+use qsfs_proto::ErrorKind;
+use std::path::{Path, PathBuf};
+use tokio::process::Command;
+
+/// Returns the path of the running program, for a command that runs it through another program.
+pub fn path() -> std::io::Result<PathBuf> {
+    std::env::current_exe()
+}
+
+/// Returns a command that runs this program, still without arguments.
+pub fn command() -> std::io::Result<std::process::Command> {
+    path().map(std::process::Command::new)
+}
+
+/// Returns the command `qsfs --cluster CLUSTER WORDS`. Signals for the process group of the caller do not reach it.
+pub fn with_cluster(cluster: &Path, words: &[&str]) -> std::io::Result<Command> {
+    let mut command = Command::from(command()?);
+    command
+        .arg("--cluster")
+        .arg(cluster)
+        .args(words)
+        .process_group(0);
+    Ok(command)
+}
+
+/// Runs a command of this program, and returns its standard output. If the command fails, the error has the message
+/// and the kind that the command has reported.
+pub async fn run(command: &mut Command) -> anyhow::Result<Vec<u8>> {
+    let output = command.output().await?;
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+    let code = output
+        .status
+        .code()
+        .and_then(|code| u8::try_from(code).ok());
+    let kind = code.map_or(ErrorKind::Other, ErrorKind::from_exit_code);
+    Err(CommandError::new(kind, String::from_utf8_lossy(&output.stderr).trim()).into())
+}

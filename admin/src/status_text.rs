@@ -1,0 +1,101 @@
+//! The sentences about the status that `qsfs status` and the web page share.
+
+pub mod tail;
+
+use crate::units;
+use qsfs_proto::status::{QuorumStatus, ResilverStatus, Status, VolumeStatus};
+
+/// Describes the metadata nodes and their newest backup in one line.
+pub fn metadata_line(status: &Status) -> String {
+    let QuorumStatus {
+        healthy,
+        voters,
+        leader,
+        ..
+    } = &status.quorum;
+    let leader = if leader.is_empty() { "none" } else { leader };
+    let backup = match status.last_backup_ms {
+        0 => "none known".to_owned(),
+        at_ms => units::since(at_ms),
+    };
+    format!("quorum: {healthy} of {voters} voters healthy, leader {leader}; last backup: {backup}")
+}
+
+/// Describes the largest kind of loss that a volume still survives.
+pub fn may_still_fail(volume: &VolumeStatus) -> String {
+    let budget = volume.loss_budget;
+    let kinds = [
+        (budget.locations, "location"),
+        (budget.nodes, "node"),
+        (budget.backends, "backend"),
+    ];
+    match kinds.into_iter().find(|(count, _)| *count > 0) {
+        Some((1, kind)) => format!("1 {kind}"),
+        Some((count, kind)) => format!("{count} {kind}s"),
+        None => "nothing".to_owned(),
+    }
+}
+
+/// Describes the written data of a volume that exists only on its writer.
+pub fn at_risk(volume: &VolumeStatus) -> String {
+    let amount = match volume.at_risk_bytes {
+        0 if volume.at_risk_unknown => {
+            return "unknown, because the writer has not reported lately".to_owned();
+        }
+        0 => return "nothing".to_owned(),
+        bytes => units::bytes(bytes),
+    };
+    if let Some(report) = &volume.tail {
+        return format!(
+            "{}; {amount} not pushed yet, {} in the tail",
+            tail::window(report),
+            units::bytes(report.stored_bytes)
+        );
+    }
+    let lately = if volume.at_risk_unknown {
+        " at the writer's last report"
+    } else {
+        ""
+    };
+    let age = units::seconds(volume.at_risk_age_s);
+    format!("{amount}, the oldest for {age}{lately}")
+}
+
+/// Summarises re-silvering in one line.
+pub fn resilver_line(resilver: &ResilverStatus) -> String {
+    if let Some(since_ms) = resilver
+        .controls
+        .as_ref()
+        .and_then(|controls| controls.heal_paused_ms)
+    {
+        return format!(
+            "re-silver: paused {}, {} shards to rebuild",
+            units::since(since_ms),
+            resilver.pending_shards
+        );
+    }
+    if resilver.pending_shards == 0 && resilver.running == 0 && resilver.waiting_for.is_none() {
+        return "re-silver: nothing to do".to_owned();
+    }
+    let mut line = format!(
+        "re-silver: {} shards to rebuild, {} running, {}/s",
+        resilver.pending_shards,
+        resilver.running,
+        units::bytes(resilver.bytes_per_s)
+    );
+    if let Some(eta) = resilver.eta_s {
+        line.push_str(&format!(", about {} left", units::seconds(eta)));
+    }
+    if let Some(cause) = &resilver.waiting_for {
+        line.push_str(&format!("; waiting for {cause}"));
+    }
+    line
+}
+
+/// Summarises found and repaired shards in one line.
+pub fn bad_shards_line(status: &Status) -> String {
+    format!(
+        "bad shards: {} found by reads, {} by scrubs, {} repaired",
+        status.rot.found_by_read, status.rot.found_by_scrub, status.rot.repaired
+    )
+}

@@ -1,0 +1,42 @@
+//! Reports stranded data to metad for a state directory whose mount cannot send the report.
+
+use crate::{ClusterConnection, cluster_file, endpoints};
+use qsfs_fuse_client::error::MountError;
+use qsfs_fuse_client::kit::RecoveryKit;
+use qsfs_fuse_client::state::ClientFile;
+use qsfs_fuse_client::store::layout::StateDir;
+use qsfs_fuse_client::stranded;
+use qsfs_proto::api::MetadError;
+use std::path::Path;
+
+/// Connects with the kit of a state directory, and returns that kit.
+pub fn connect(
+    state: &StateDir,
+    cluster: Option<&Path>,
+) -> anyhow::Result<(ClusterConnection, RecoveryKit)> {
+    let kit = RecoveryKit::load(&state.kit())?;
+    let (context, _) = cluster_file::resolve_identity(cluster, Some(&kit))?;
+    let context = endpoints::with_known(context, Some(&kit));
+    Ok((ClusterConnection::without_file(context)?, kit))
+}
+
+/// Tells metad which stranded data a state directory has now. Does not connect if the directory has none and none was
+/// reported.
+pub async fn report(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<()> {
+    let data = stranded::find(state)?;
+    let Some(file) =
+        ClientFile::load(state)?.filter(|_| data.is_some() || stranded::is_reported(state))
+    else {
+        return Ok(());
+    };
+    let (connection, kit) = connect(state, cluster)?;
+    let owner = (kit.volume_id, file.client(&state.client_file())?);
+    match stranded::report(connection.client(), state, owner, data).await {
+        // The volume is gone, or metad is too old for such reports.
+        Err(MountError::Metad {
+            reason: MetadError::NoSuchVolume(_) | MetadError::Invalid(_),
+            ..
+        }) => Ok(()),
+        reported => Ok(reported?),
+    }
+}

@@ -1,0 +1,137 @@
+//! Creates a volume with its key and recovery kit, and changes the settings of a volume.
+
+use crate::connection::{self, ClusterConnection};
+use crate::{endpoints, policy, saved_kit};
+use anyhow::{Context as _, bail};
+use qsfs_fuse_client::kit::create_kit;
+use qsfs_proto::api::{Applied, FsyncMode, Mutation, Volume, VolumeSettings};
+use qsfs_proto::clock::millis;
+use qsfs_zstor::id::{KeyId, VolumeId, VolumeName};
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::placement::Survive;
+use qsfs_zstor::policy::Geometry;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// New values for the settings of a volume. A setting whose field is `None` stays as it is.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SettingsChange {
+    /// The longest time until written data is pushed.
+    pub push_interval: Option<Duration>,
+    /// The size in bytes at which a datafile is sealed.
+    pub datafile_size: Option<u64>,
+    /// The most bytes that all files may have together; 0 is unlimited.
+    pub quota: Option<u64>,
+    /// When `fsync` returns.
+    pub fsync: Option<FsyncMode>,
+    /// Whether the recovery kit can recover the whole cluster.
+    pub kit_recovers_cluster: Option<bool>,
+}
+
+impl SettingsChange {
+    /// Sets what is not part of [`VolumeSettings`], whose format is fixed.
+    pub async fn set_others(
+        &self,
+        connection: &ClusterConnection,
+        volume: VolumeId,
+    ) -> anyhow::Result<()> {
+        if let Some(allowed) = self.kit_recovers_cluster {
+            connection
+                .apply(Mutation::SetKitRecovery { volume, allowed })
+                .await?;
+        }
+        match self.fsync {
+            Some(mode) => connection.apply(Mutation::SetFsync { volume, mode }).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns `settings` with the new values. [`Self::set_others`] sets the remaining values.
+    pub fn apply_to(&self, settings: VolumeSettings) -> VolumeSettings {
+        VolumeSettings {
+            push_interval_ms: self.push_interval.map_or(settings.push_interval_ms, millis),
+            datafile_bytes: self.datafile_size.unwrap_or(settings.datafile_bytes),
+            quota_bytes: self.quota.unwrap_or(settings.quota_bytes),
+        }
+    }
+}
+
+/// Parameters of a new volume.
+pub struct NewVolume {
+    /// No other volume of the cluster may have this name.
+    pub name: VolumeName,
+    /// Number of data and parity shards; chosen automatically if `None`.
+    pub geometry: Option<Geometry>,
+    /// Failures that must be survivable; the most that the geometry allows if `None`.
+    pub survive: Option<Survive>,
+    /// The push interval, the size of datafiles and the quota.
+    pub settings: VolumeSettings,
+    /// Path of the recovery kit.
+    pub kit: PathBuf,
+    /// Whether to save a copy of the kit where mounts on this machine find it.
+    pub keep_copy: bool,
+}
+
+/// Creates a volume, its key and its recovery kit. If the kit cannot be written, the volume is deleted again,
+/// because it cannot be used without its key.
+pub async fn create(
+    connection: &ClusterConnection,
+    new: NewVolume,
+    warn: impl Fn(&str),
+) -> anyhow::Result<Volume> {
+    if new.kit.exists() {
+        bail!(
+            "{} already exists; give another file with --kit",
+            new.kit.display()
+        );
+    }
+    let policy = policy::choose_and_warn(connection, new.geometry, new.survive, &warn).await?;
+    let key_id = KeyId::random(&mut rand::rng());
+    let created = connection
+        .client()
+        .mutate(Mutation::CreateVolume {
+            id: VolumeId::random(&mut rand::rng()),
+            name: new.name,
+            policy,
+            key_id,
+            settings: new.settings,
+        })
+        .await?;
+    let Applied::Volume(volume) = created else {
+        bail!("unexpected answer from metad");
+    };
+    let written = write_kit(connection, &volume, &new.kit, new.keep_copy, &warn).await;
+    if let Err(error) = written {
+        let volume = volume.id;
+        let undone = connection.apply(Mutation::DeleteVolume { volume }).await;
+        return Err(error.context(match undone {
+            Ok(()) => "the volume was not created".to_owned(),
+            Err(also) => format!("deleting the new volume, which has no recovery kit, failed ({also:#}); run `qsfs volume rm`"),
+        }));
+    }
+
+    Ok(*volume)
+}
+
+/// Generates the key of a new volume, and writes its recovery kit to `path`.
+pub async fn write_kit(
+    connection: &ClusterConnection,
+    volume: &Volume,
+    path: &Path,
+    keep_copy: bool,
+    warn: impl Fn(&str),
+) -> anyhow::Result<()> {
+    let identity = connection.kit_identity(volume.id).await?;
+    let endpoints = endpoints::for_kit(connection, None, warn).await;
+    let key = VolumeKey::generate(&mut rand::rng());
+    let kit = create_kit(volume, key, endpoints, identity);
+    kit.save(path)?;
+    if keep_copy {
+        let copy = connection::kit_path(&connection.state_dir()?, &volume.name);
+        let dir = copy.parent().context("a kit has a directory")?;
+        std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
+        saved_kit::set_aside(&copy)?;
+        kit.save(&copy)?;
+    }
+    Ok(())
+}

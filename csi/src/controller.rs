@@ -1,0 +1,245 @@
+//! The controller's calls on existing volumes. A volume exists for Kubernetes once the secret of its name has its kit.
+
+use crate::generated as csi;
+use crate::kit_files::{KIT, save_kit};
+use crate::kubernetes::api::{KubernetesApi, Secret};
+use crate::requests::{ParseParameters, class_parameters, name, page, quota_within, unsupported};
+use anyhow::{Result, bail};
+use qsfs_admin::ClusterConnection;
+use qsfs_admin::{local_volume, policy};
+use qsfs_fuse_client::kit::RecoveryKit;
+use qsfs_fuse_client::run::run_unmounted;
+use qsfs_fuse_client::session::Session;
+use qsfs_proto::ErrorKind;
+use qsfs_proto::api::{MetadError, Mutation, Volume};
+use qsfs_proto::identity::provisioner;
+
+use qsfs_zstor::placement::capacity_per_shard;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tonic::Status;
+
+/// Kind of the secret of a volume.
+pub(crate) const VOLUME: &str = "volume";
+/// Kind of the secret that keeps a kit while `qsfs volume undelete` can bring its volume back.
+pub(crate) const DELETED: &str = "deleted";
+/// Cache of a volume that the controller opens.
+const CACHE_BYTES: u64 = 1 << 30;
+/// Time to push that much.
+const LAST_PUSH_MAX: Duration = Duration::from_secs(1_800);
+
+#[derive(Clone)]
+pub(crate) struct Provisioner {
+    pub(crate) api: KubernetesApi,
+    pub(crate) cluster: Option<PathBuf>,
+    pub(crate) dir: PathBuf,
+    pub(crate) parse_parameters: ParseParameters,
+}
+
+pub(crate) fn kit_in(secret: &Secret) -> Result<Option<RecoveryKit>> {
+    let text = secret.get(KIT);
+    Ok((!text.is_empty())
+        .then(|| RecoveryKit::parse(&text, Path::new(secret.name())))
+        .transpose()?)
+}
+
+pub(crate) fn entry(id: String, volume: &Volume, source: Option<csi::Source>) -> csi::VolumeEntry {
+    csi::VolumeEntry {
+        volume: Some(csi::Volume {
+            id,
+            capacity_bytes: volume.settings.quota_bytes.cast_signed(),
+            source,
+        }),
+    }
+}
+
+/// Applies a deletion that may have happened before.
+pub(crate) async fn apply_deletion(
+    connection: &ClusterConnection,
+    deletion: Mutation,
+) -> Result<()> {
+    match connection.client().mutate(deletion).await {
+        Ok(_) | Err(MetadError::NoSuchVolume(_)) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Opens `VOLUME` for writing, or `VOLUME@SNAPSHOT`, with the certificate of the kit. The directory is removed afterwards.
+pub(crate) async fn open(
+    source: &str,
+    kit: &RecoveryKit,
+    dir: &Path,
+    work: impl AsyncFnOnce(&Session) -> Result<()>,
+) -> Result<()> {
+    let (kit, cluster) = save_kit(kit, dir)?;
+    let mut options = local_volume::unmounted_options(
+        source,
+        Some(&kit),
+        Some(&dir.join("state")),
+        Some(&cluster),
+        false,
+    )?;
+    (options.cache_limit_bytes, options.shutdown_timeout) = (Some(CACHE_BYTES), LAST_PUSH_MAX);
+    let done = Box::pin(run_unmounted(options, work)).await;
+    let _ = std::fs::remove_dir_all(dir);
+    done?
+}
+
+impl Provisioner {
+    /// Reads the cluster file again, because Kubernetes replaces it.
+    pub(crate) fn connect(&self) -> Result<ClusterConnection> {
+        ClusterConnection::open(self.cluster.as_deref())
+    }
+
+    pub(crate) async fn find(&self, id: &str) -> Result<(Volume, RecoveryKit)> {
+        let kit = self
+            .api
+            .get(&name(id)?)
+            .await?
+            .as_ref()
+            .map(kit_in)
+            .transpose()?
+            .flatten();
+        let kit = kit.ok_or_else(|| {
+            Status::not_found(format!("volume {id} has no secret with its recovery kit"))
+        })?;
+        Ok((
+            self.connect()?.client().volume_by_id(kit.volume_id).await?,
+            kit,
+        ))
+    }
+
+    pub(crate) async fn delete(&self, request: &csi::Id) -> Result<()> {
+        let (name, connection) = (name(&request.id)?, self.connect()?);
+        let Some(mut secret) = self
+            .api
+            .get(&name)
+            .await?
+            .filter(|secret| secret.is(VOLUME))
+        else {
+            return Ok(());
+        };
+        if let Some(kit) = kit_in(&secret)? {
+            if let Some(snapshot) = self
+                .snapshots()
+                .await?
+                .iter()
+                .find(|snapshot| snapshot.volume == name)
+            {
+                bail!(Status::failed_precondition(format!(
+                    "the volume holds snapshot {}; delete its snapshots first",
+                    snapshot.id
+                )));
+            }
+            if !is_ours(&kit, &connection) {
+                bail!(Status::failed_precondition(
+                    "the kit in its secret belongs to another cluster"
+                ));
+            }
+            apply_deletion(
+                &connection,
+                Mutation::RemoveVolume {
+                    volume: kit.volume_id,
+                },
+            )
+            .await?;
+            let mut kept = Secret::new(&format!("{DELETED}.{}", kit.volume_id), DELETED);
+            kept.set(KIT, &secret.get(KIT));
+            if self.api.get(kept.name()).await?.is_none() {
+                self.api.save(&mut kept).await?;
+            }
+        } else {
+            self.discard_attempt(&connection, &mut secret).await?;
+        }
+        self.api.delete(&secret).await
+    }
+
+    pub(crate) async fn expand(&self, request: &csi::Expansion) -> Result<csi::Capacity> {
+        if request.capacity.is_none() {
+            bail!(Status::invalid_argument("the capacity is missing"));
+        }
+        if let Ok(Some(why)) = unsupported(request.capability.as_slice()) {
+            bail!(Status::invalid_argument(why));
+        }
+        let Volume {
+            id: volume,
+            mut settings,
+            ..
+        } = self.find(&request.volume).await?.0;
+        let quota = quota_within(request.capacity, settings.quota_bytes)?;
+        if quota < settings.quota_bytes {
+            bail!(Status::out_of_range("a volume cannot shrink"));
+        }
+        if settings.quota_bytes != 0 {
+            settings.quota_bytes = quota;
+            self.connect()?
+                .apply(Mutation::AlterVolume { volume, settings })
+                .await?;
+        }
+        Ok(csi::Capacity {
+            bytes: quota.cast_signed(),
+        })
+    }
+
+    pub(crate) async fn validate(&self, request: &csi::Validation) -> Result<csi::Validated> {
+        let why = unsupported(&request.capabilities)?;
+        self.find(&request.volume).await?;
+        Ok(csi::Validated {
+            confirmed: why.is_none().then(|| csi::Confirmed {
+                capabilities: request.capabilities.clone(),
+            }),
+            message: why.unwrap_or_default().to_owned(),
+        })
+    }
+
+    pub(crate) async fn list(&self, request: &csi::Listing) -> Result<csi::VolumePage> {
+        let volumes = self
+            .connect()?
+            .client()
+            .volumes()
+            .await?
+            .into_iter()
+            .filter(|volume| provisioner::owns(volume.id));
+        let (entries, token) = page(
+            volumes
+                .map(|volume| {
+                    (
+                        volume.name.to_string(),
+                        entry(volume.name.to_string(), &volume, None),
+                    )
+                })
+                .collect(),
+            request,
+        )?;
+        Ok(csi::VolumePage { entries, token })
+    }
+
+    pub(crate) async fn capacity(&self, request: &csi::CapacityQuestion) -> Result<csi::Capacity> {
+        let (parameters, connection) = (
+            class_parameters(&request.parameters, self.parse_parameters)?,
+            self.connect()?,
+        );
+        if let Ok(Some(_)) = unsupported(&request.capabilities) {
+            return Ok(csi::Capacity::default());
+        }
+        let geometry =
+            match policy::choose(&connection, parameters.policy, parameters.survive).await {
+                Err(error) if qsfs_admin::kind_of(&error) == ErrorKind::PolicyUnmet => {
+                    return Ok(csi::Capacity::default());
+                }
+                chosen => chosen?.policy.geometry,
+            };
+        let free: Vec<_> = policy::candidates(&connection)
+            .await?
+            .iter()
+            .map(|backend| backend.free_bytes)
+            .collect();
+        Ok(csi::Capacity {
+            bytes: (capacity_per_shard(&free, geometry) * geometry.data() as u64).cast_signed(),
+        })
+    }
+}
+
+pub(crate) fn is_ours(kit: &RecoveryKit, connection: &ClusterConnection) -> bool {
+    kit.context().cluster() == connection.context().cluster()
+}

@@ -1,0 +1,234 @@
+//! Creates volumes, empty or as copies.
+//!
+//! ```text
+//! the secret gets the id of this attempt -> create the volume -> fill it -> the secret gets the kit
+//! ```
+//!
+//! Nobody can mount a volume before the last step, so an interrupted attempt is deleted and begun again.
+
+use crate::controller::{Provisioner, VOLUME, apply_deletion, entry, kit_in, open};
+use crate::generated as csi;
+use crate::kit_files::{KIT, create_private_dir};
+use crate::kubernetes::api::Secret;
+use crate::kubernetes::events::EventSubject;
+use crate::requests::{
+    ClassParameters, class_options, class_parameters, name, quota_within, snapshot_id, unsupported,
+};
+use anyhow::{Result, bail};
+use qsfs_admin::ClusterConnection;
+use qsfs_admin::policy::{self, ChosenPolicy};
+use qsfs_admin::volume;
+use qsfs_fuse_client::control::SnapshotAction;
+use qsfs_fuse_client::filesystem::AttributeChange;
+use qsfs_fuse_client::fuse::own_caller;
+use qsfs_fuse_client::kit::RecoveryKit;
+use qsfs_fuse_client::namespace::Ino;
+use qsfs_fuse_client::session::Session;
+use qsfs_fuse_client::tree_copy::copy_tree;
+use qsfs_proto::api::{MetadError, Mutation, Volume, VolumeSettings};
+use qsfs_proto::identity::provisioner;
+use qsfs_zstor::id::{KeyId, VolumeId};
+use tonic::Status;
+
+/// Field of the secret with the parameters and the source.
+const REQUEST: &str = "request";
+/// Field of the secret with the id of a volume that is not finished.
+const ATTEMPT: &str = "attempt";
+
+/// The name of a volume, and perhaps of a snapshot of it.
+type Source = (String, Option<String>);
+
+pub(crate) fn source_of(request: &csi::NewVolume) -> Result<Option<Source>, Status> {
+    match &request.source {
+        None => Ok(None),
+        Some(csi::Source {
+            snapshot: Some(snapshot),
+            ..
+        }) => snapshot_id(&snapshot.id).map(|[volume, snapshot]| Some((volume, Some(snapshot)))),
+        Some(source) => Ok(Some((
+            name(&source.volume.clone().unwrap_or_default().id)?,
+            None,
+        ))),
+    }
+}
+
+impl Provisioner {
+    pub(crate) async fn create(&self, request: &csi::NewVolume) -> Result<csi::VolumeEntry> {
+        if let Some(why) = unsupported(&request.capabilities)? {
+            bail!(Status::invalid_argument(why));
+        }
+        let (name, parameters, source) = (
+            name(&request.name)?,
+            class_parameters(&request.parameters, self.parse_parameters)?,
+            source_of(request)?,
+        );
+        let wanted =
+            serde_json::to_string(&(class_options(&request.parameters).join(" "), &source))?;
+        let conflict = |why| Status::already_exists(format!("{name} exists already, {why}"));
+        let connection = self.connect()?;
+        let mut secret = self
+            .api
+            .get(&name)
+            .await?
+            .unwrap_or_else(|| Secret::new(&name, VOLUME));
+        if !secret.is(VOLUME) {
+            bail!(conflict("as a secret of somebody else"));
+        }
+        if let Some(kit) = kit_in(&secret)? {
+            let volume = connection.client().volume_by_id(kit.volume_id).await?;
+            let quota = volume.settings.quota_bytes;
+            if secret.get(REQUEST) != wanted || quota_within(request.capacity, quota)? != quota {
+                bail!(conflict("with another size, source or parameters"));
+            }
+            return Ok(entry(name, &volume, request.source.clone()));
+        }
+        self.discard_attempt(&connection, &mut secret).await?;
+        let (mut settings, least) = (
+            parameters.settings.apply_to(VolumeSettings::default()),
+            self.size_of(source.as_ref()).await?,
+        );
+        settings.quota_bytes = quota_within(request.capacity, settings.quota_bytes.max(least))?;
+        if settings.quota_bytes < least {
+            bail!(Status::out_of_range(format!(
+                "the source needs {least} bytes"
+            )));
+        }
+        let ChosenPolicy {
+            policy, warning, ..
+        } = policy::choose(&connection, parameters.policy, parameters.survive).await?;
+
+        let id = provisioner::new_volume_id();
+        secret.set(REQUEST, &wanted);
+        secret.set(ATTEMPT, &id.to_string());
+        self.api.save(&mut secret).await?;
+        let creation = Mutation::CreateVolume {
+            id,
+            name: name.parse()?,
+            policy,
+            key_id: KeyId::random(&mut rand::rng()),
+            settings,
+        };
+        if let Err(error) = connection.client().mutate(creation).await {
+            let refusal = match error {
+                MetadError::Exists(_) => conflict("but its secret is missing"),
+                MetadError::Invalid(why) => Status::invalid_argument(why),
+                other => return Err(other.into()),
+            };
+            self.api.delete(&secret).await?;
+            bail!(refusal);
+        }
+        let volume = connection.client().volume_by_id(id).await?;
+        let filled = self.fill(&connection, &volume, &parameters, source).await;
+        // Kubernetes repeats the call after this code even if the claim is gone, so no attempt is left behind.
+        let kit = filled.map_err(|error| Status::unavailable(qsfs_admin::message(&error)))?;
+        secret.set(KIT, &kit.to_text());
+        secret.set(ATTEMPT, "");
+        self.api.save(&mut secret).await?;
+        if let Some(warning) = warning {
+            self.warn_claim(request, &warning).await;
+        }
+        Ok(entry(name, &volume, request.source.clone()))
+    }
+
+    async fn warn_claim(&self, request: &csi::NewVolume, text: &str) {
+        tracing::warn!(volume = request.name, "{text}");
+        if let Some(claim) = EventSubject::claim(&request.parameters, &request.name) {
+            self.api.post_warning(&claim, "PolicyReduced", text).await;
+        }
+    }
+
+    /// Deletes the unfinished volume that a secret names, if any.
+    pub(crate) async fn discard_attempt(
+        &self,
+        connection: &ClusterConnection,
+        secret: &mut Secret,
+    ) -> Result<()> {
+        let Ok(volume) = secret.get(ATTEMPT).parse::<VolumeId>() else {
+            return Ok(());
+        };
+        // After this change, another controller that still works on it cannot add the kit.
+        secret.set(REQUEST, "");
+        self.api.save(secret).await?;
+        let _ = std::fs::remove_dir_all(self.dir.join(volume.to_string()));
+        let deleted = apply_deletion(connection, Mutation::DeleteVolume { volume }).await;
+        Ok(deleted.map_err(|error| {
+            Status::aborted(format!(
+                "an earlier attempt cannot be deleted yet: {error:#}"
+            ))
+        })?)
+    }
+
+    async fn size_of(&self, source: Option<&Source>) -> Result<u64> {
+        match source {
+            None => Ok(0),
+            Some((volume, None)) => Ok(self.find(volume).await?.0.settings.quota_bytes),
+            Some((volume, Some(snapshot))) => Ok(self
+                .ready_snapshot(volume, snapshot)
+                .await?
+                .bytes
+                .unsigned_abs()),
+        }
+    }
+
+    async fn fill(
+        &self,
+        connection: &ClusterConnection,
+        volume: &Volume,
+        parameters: &ClassParameters,
+        source: Option<Source>,
+    ) -> Result<RecoveryKit> {
+        let dir = self.dir.join(volume.id.to_string());
+        create_private_dir(&dir)?;
+        volume::write_kit(connection, volume, &dir.join(KIT), false, |text| {
+            tracing::warn!("{text}")
+        })
+        .await?;
+        let kit = RecoveryKit::load(&dir.join(KIT))?;
+        parameters
+            .settings
+            .set_others(connection, volume.id)
+            .await?;
+        let fill = async |target: &Session| {
+            // As on a new disk, whoever runs the controller.
+            let owner = AttributeChange {
+                uid: Some(0),
+                gid: Some(0),
+                ..AttributeChange::default()
+            };
+            target.filesystem.setattr(Ino::ROOT, owner, own_caller())?;
+            if let Some(rule) = parameters.snapshot_schedule {
+                target.snapshots(SnapshotAction::Keep { rule }).await?;
+            }
+            let Some((source, snapshot)) = source else {
+                return Ok(());
+            };
+            let (original, kit) = self.find(&source).await?;
+            let temporary = name(&format!("copy-for-{}", volume.name))?;
+            if snapshot.is_none() {
+                self.change_snapshot(&source, &temporary, false).await?;
+            }
+            let copy = async |from: &Session| {
+                Ok(tokio::task::block_in_place(|| {
+                    copy_tree(&from.filesystem, &target.filesystem)
+                })?)
+            };
+            open(
+                &format!(
+                    "{}@{}",
+                    original.name,
+                    snapshot.as_ref().unwrap_or(&temporary)
+                ),
+                &kit,
+                &dir.join("source"),
+                copy,
+            )
+            .await?;
+            if snapshot.is_none() {
+                self.change_snapshot(&source, &temporary, true).await?;
+            }
+            Ok(())
+        };
+        open(volume.name.as_str(), &kit, &dir, fill).await?;
+        Ok(kit)
+    }
+}

@@ -1,0 +1,29 @@
+//! Where the driver has a recovery kit: in a secret, and in a directory that only its own user can read.
+
+use anyhow::Context as _;
+use std::fs;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+/// The field of a secret that holds the recovery kit.
+pub(crate) const KIT: &str = "kit";
+
+pub(crate) fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .with_context(|| format!("creating {}", dir.display()))
+}
+
+/// Writes a kit, and a cluster file with its certificate, to a directory. Returns their paths.
+pub(crate) fn save_kit(
+    kit: &qsfs_fuse_client::kit::RecoveryKit,
+    dir: &Path,
+) -> anyhow::Result<(PathBuf, PathBuf)> {
+    let files = (dir.join("volume.kit"), dir.join("cluster.toml"));
+    create_private_dir(dir)?;
+    kit.save(&files.0)?;
+    kit.context().save(&files.1)?;
+    Ok(files)
+}

@@ -1,0 +1,86 @@
+//! Looks after the kits in the secrets. Nodes have nothing else, so their certificates and addresses must stay valid.
+
+use crate::controller::{DELETED, Provisioner, VOLUME, is_ours, kit_in};
+use crate::kit_files::KIT;
+use crate::kubernetes::{api::Secret, setup::is_due};
+use anyhow::Result;
+use qsfs_admin::ClusterConnection;
+use qsfs_zstor::id::VolumeId;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_secs(3_600);
+
+impl Provisioner {
+    /// Runs until it is dropped.
+    pub(crate) async fn keep_kits(self) {
+        loop {
+            if let Err(error) = self.update_kits().await {
+                tracing::warn!("the recovery kits cannot be updated now: {error:#}");
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    async fn update_kits(&self) -> Result<()> {
+        let connection = self.connect()?;
+        let addresses: Vec<_> = connection
+            .client()
+            .members()
+            .await?
+            .into_iter()
+            .map(|member| member.address)
+            .collect();
+        for mut secret in self.api.list(VOLUME).await? {
+            if let Err(error) = self.renew_kit(&connection, &mut secret, &addresses).await {
+                tracing::warn!("the kit of {} cannot be renewed: {error:#}", secret.name());
+            }
+        }
+        self.delete_unused_kits(&connection).await
+    }
+
+    async fn renew_kit(
+        &self,
+        connection: &ClusterConnection,
+        secret: &mut Secret,
+        addresses: &[String],
+    ) -> Result<()> {
+        if let Some(mut kit) = kit_in(secret)?
+            && is_ours(&kit, connection)
+            && is_due(&kit.context(), addresses)?
+        {
+            (kit.identity, kit.endpoints) = (
+                connection.kit_identity(kit.volume_id).await?,
+                addresses.to_vec(),
+            );
+            secret.set(KIT, &kit.to_text());
+            self.api.save(secret).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_unused_kits(&self, connection: &ClusterConnection) -> Result<()> {
+        // In this order, so that a volume that is brought back meanwhile is seen.
+        let secrets = self.api.list(DELETED).await?;
+        let removed = connection
+            .client()
+            .removed_volumes()
+            .await?
+            .volumes
+            .into_iter()
+            .map(|removed| removed.volume);
+        let kept: BTreeSet<VolumeId> = removed
+            .chain(connection.client().volumes().await?)
+            .map(|volume| volume.id)
+            .collect();
+        for secret in secrets {
+            if let Ok(Some(kit)) = kit_in(&secret)
+                && is_ours(&kit, connection)
+                && !kept.contains(&kit.volume_id)
+            {
+                self.api.delete(&secret).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,89 @@
+//! What is wrong with a volume on this node. It becomes the condition of the volume, and events of its pods.
+
+use crate::mounts::StagedVolume;
+use crate::volume_dir::ANSWER_MAX;
+use nix::sys::statvfs::{Statvfs, statvfs};
+use qsfs_admin::ClusterConnection;
+use qsfs_admin::units;
+use qsfs_proto::status::StatusVerdict;
+use std::fmt;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Problem {
+    /// The reason of its event: the name of a finding, or a word of the driver.
+    pub(crate) reason: String,
+    pub(crate) text: String,
+}
+
+impl Problem {
+    fn new(reason: &str, text: impl Into<String>) -> Self {
+        Self {
+            reason: reason.to_owned(),
+            text: text.into(),
+        }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.reason, self.text)
+    }
+}
+
+/// The findings of the volume, and the critical ones of the cluster.
+pub(crate) async fn in_cluster(volume: &StagedVolume) -> Vec<Problem> {
+    let status = async {
+        let connection = ClusterConnection::without_file(volume.kit.context())?;
+        anyhow::Ok(tokio::time::timeout(ANSWER_MAX, connection.client().status()).await??)
+    };
+    match status.await {
+        Ok(status) => status
+            .findings
+            .into_iter()
+            .filter(|finding| {
+                finding.subject == volume.request.volume
+                    || finding.severity == StatusVerdict::Critical
+            })
+            .map(|finding| Problem::new(&finding.name, finding.text))
+            .collect(),
+        Err(error) => vec![Problem::new(
+            "ClusterUnreachable",
+            format!("the cluster does not answer: {error:#}"),
+        )],
+    }
+}
+
+/// The space of the mount that a pod has at this path, if the mount answers, and its problem.
+pub(crate) async fn at_path(
+    volume: &StagedVolume,
+    path: &str,
+) -> (Option<Statvfs>, Option<Problem>) {
+    // The report comes first, because `statvfs` would wait for ever for a mount that hangs.
+    if let Ok(Some(report)) = volume.dir.report().await
+        && let Ok(space) = statvfs(path)
+    {
+        let text = "another node has taken the volume over; delete this pod";
+        return (
+            Some(space),
+            report.fenced_by.map(|_| Problem::new("TakenOver", text)),
+        );
+    }
+    let text = "the mount does not answer; delete the pod to mount the volume again";
+    (None, Some(Problem::new("MountDead", text)))
+}
+
+/// Why a pod that has ended is still there.
+pub(crate) async fn pending_push(volume: &StagedVolume) -> Option<Problem> {
+    let report = volume.dir.report().await.ok()??;
+    let mut text = format!(
+        "the pod stays until {} are pushed",
+        units::bytes(report.at_risk_bytes)
+    );
+    if let Some(eta_s) = report.backlog.eta_s {
+        text = format!("{text}, in about {}", units::seconds(eta_s));
+    }
+    if !report.push_blocked.is_empty() {
+        text = format!("{text}; waiting: {}", report.push_blocked);
+    }
+    (report.at_risk_bytes > 0).then(|| Problem::new("PushPending", text))
+}

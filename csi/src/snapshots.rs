@@ -1,0 +1,188 @@
+//! The controller's snapshots. They are ordinary snapshots inside their volumes. Each has a secret, so that listing them opens no volume.
+
+use crate::controller::{Provisioner, open};
+use crate::generated as csi;
+use crate::kubernetes::api::Secret;
+use crate::requests::{name, page, snapshot_id};
+use anyhow::{Result, bail};
+use qsfs_fuse_client::session::Session;
+use qsfs_proto::ErrorKind;
+use qsfs_proto::api::{Mutation, SnapshotRequest};
+use qsfs_proto::clock::now_ms;
+use std::time::{Duration, Instant};
+use tonic::Status;
+
+const SNAPSHOT: &str = "snapshot";
+const WRITER_WAIT_MAX: Duration = Duration::from_secs(60);
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// A writer whose lease has ended may only be cut off. The controller does not fence it before Kubernetes would move its pods.
+const WRITER_GONE_MS: u64 = 300_000;
+
+fn snapshot_in(secret: &Secret) -> csi::Snapshot {
+    let (id, created) = (secret.get("id"), secret.get("created").parse().ok());
+    csi::Snapshot {
+        volume: id.split('@').next().unwrap_or_default().to_owned(),
+        id,
+        bytes: secret.get("bytes").parse().unwrap_or(0),
+        ready: created.is_some(),
+        created: created.map(|seconds| csi::Time { seconds }),
+    }
+}
+
+impl Provisioner {
+    pub(crate) async fn snapshots(&self) -> Result<Vec<csi::Snapshot>> {
+        Ok(self
+            .api
+            .list(SNAPSHOT)
+            .await?
+            .iter()
+            .map(snapshot_in)
+            .collect())
+    }
+
+    /// A new, empty one if it does not exist.
+    async fn snapshot_secret(&self, snapshot: &str) -> Result<Secret> {
+        let name = format!("{SNAPSHOT}.{snapshot}");
+        Ok(self
+            .api
+            .get(&name)
+            .await?
+            .unwrap_or_else(|| Secret::new(&name, SNAPSHOT)))
+    }
+
+    pub(crate) async fn ready_snapshot(
+        &self,
+        volume: &str,
+        snapshot: &str,
+    ) -> Result<csi::Snapshot> {
+        let found = Some(snapshot_in(&self.snapshot_secret(snapshot).await?))
+            .filter(|found| found.ready && found.volume == volume);
+        Ok(found.ok_or_else(|| {
+            Status::not_found(format!("volume {volume} has no snapshot {snapshot}"))
+        })?)
+    }
+
+    pub(crate) async fn create_snapshot(
+        &self,
+        request: &csi::NewSnapshot,
+    ) -> Result<csi::SnapshotEntry> {
+        let (volume, snapshot) = (name(&request.volume)?, name(&request.name)?);
+        let mut secret = self.snapshot_secret(&snapshot).await?;
+        let known = snapshot_in(&secret);
+        if !known.id.is_empty() && known.volume != volume {
+            bail!(Status::already_exists(format!(
+                "{snapshot} is a snapshot of {}",
+                known.volume
+            )));
+        }
+        if !known.ready {
+            secret.set("id", &format!("{volume}@{snapshot}"));
+            secret.set(
+                "bytes",
+                &self.find(&volume).await?.0.settings.quota_bytes.to_string(),
+            );
+            self.api.save(&mut secret).await?;
+            self.change_snapshot(&volume, &snapshot, false).await?;
+            secret.set("created", &(now_ms() / 1_000).to_string());
+            self.api.save(&mut secret).await?;
+        }
+        Ok(csi::SnapshotEntry {
+            snapshot: Some(snapshot_in(&secret)),
+        })
+    }
+
+    pub(crate) async fn delete_snapshot(&self, request: &csi::Id) -> Result<()> {
+        let [volume, snapshot] = snapshot_id(&request.id)?;
+        let mut secret = self.snapshot_secret(&snapshot).await?;
+        if snapshot_in(&secret).volume != volume {
+            return Ok(());
+        }
+        secret.set("created", "");
+        self.api.save(&mut secret).await?;
+        match self.change_snapshot(&volume, &snapshot, true).await {
+            Err(error) if qsfs_admin::kind_of(&error) != ErrorKind::NoSuchVolume => Err(error),
+            _ => self.api.delete(&secret).await,
+        }
+    }
+
+    pub(crate) async fn list_snapshots(&self, request: &csi::Listing) -> Result<csi::SnapshotPage> {
+        let fits = |wanted: &str, found: &str| wanted.is_empty() || wanted == found;
+        let wanted = self.snapshots().await?.into_iter().filter(|found| {
+            found.ready
+                && fits(&request.volume, &found.volume)
+                && fits(&request.snapshot, &found.id)
+        });
+        let (entries, token) = page(
+            wanted
+                .map(|found| {
+                    (
+                        found.id.clone(),
+                        csi::SnapshotEntry {
+                            snapshot: Some(found),
+                        },
+                    )
+                })
+                .collect(),
+            request,
+        )?;
+        Ok(csi::SnapshotPage { entries, token })
+    }
+
+    /// Has the writer make or remove a snapshot, or does it if there is none. Returns when the change is committed.
+    pub(crate) async fn change_snapshot(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        remove: bool,
+    ) -> Result<()> {
+        let (connection, (_, kit)) = (self.connect()?, self.find(volume).await?);
+        let (id, request) = (
+            kit.volume_id,
+            SnapshotRequest {
+                name: snapshot.parse()?,
+                remove,
+            },
+        );
+        connection
+            .apply(Mutation::RequestSnapshot {
+                volume: id,
+                request: request.clone(),
+                done: false,
+            })
+            .await?;
+        let (dir, begun) = (self.dir.join(id.to_string()), Instant::now());
+        while let Some(waiting) = connection
+            .client()
+            .tail(id)
+            .await?
+            .unwrap_or_default()
+            .snapshot_request
+        {
+            if waiting != request || begun.elapsed() > WRITER_WAIT_MAX {
+                bail!(Status::aborted(format!(
+                    "the writer of {volume} has not committed the change of {snapshot} yet; see `qsfs status`"
+                )));
+            }
+            let volume = connection.client().volume_by_id(id).await?;
+            // If the directory exists, this controller died while it had the lease.
+            if dir.exists()
+                || volume
+                    .lease
+                    .is_none_or(|lease| lease.expires_ms + WRITER_GONE_MS < now_ms())
+            {
+                let change = async |session: &Session| {
+                    session
+                        .change_snapshot(waiting)
+                        .await
+                        .map_err(anyhow::Error::from_boxed)
+                };
+                match open(volume.name.as_str(), &kit, &dir, change).await {
+                    Err(error) if qsfs_admin::kind_of(&error) == ErrorKind::Held => {}
+                    done => return done,
+                }
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        Ok(())
+    }
+}

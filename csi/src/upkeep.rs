@@ -1,0 +1,128 @@
+//! What the driver that runs the mounts does without being called: after its start, after a crash of a mount, and
+//! before its end.
+
+use crate::calls::{Calls, is_refusal};
+use crate::mounts::Mounts;
+use crate::node::NodeDriver;
+use crate::requests::name;
+use crate::volume_dir::VolumeDir;
+use anyhow::{Context as _, Result};
+use futures::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Pushes before the end. The second one has what the pods wrote during the first.
+const LAST_PUSHES: usize = 2;
+
+/// Mounts again what is staged, and pushes and removes what is left behind. Runs until it is dropped.
+pub(crate) async fn run(calls: Arc<Calls<NodeDriver>>) {
+    tokio::join!(keep_mounted(&calls), keep_clean(&calls));
+}
+
+/// When a staged volume whose mount does not run is mounted again.
+#[derive(Debug, Clone, Copy)]
+enum Remount {
+    /// The volume was staged before this driver started.
+    Always,
+    /// Without a pod and without changes, its lease would only hold up other nodes. The next pod here mounts it.
+    IfNeeded,
+    /// Another node has taken the volume. Its pods here are dead, and must not get the lease when it is free.
+    Never,
+}
+
+async fn keep_mounted(calls: &Calls<NodeDriver>) {
+    let (mut rules, mut usual) = (BTreeMap::new(), Remount::Always);
+    loop {
+        let mut dead = Vec::new();
+        for volume in calls.service.mounts.staged() {
+            if matches!(volume.dir.report().await, Ok(None)) {
+                dead.extend(name(&volume.request.volume));
+            }
+        }
+        let restore = async |name: String| {
+            let (own_name, rule) = (name.clone(), rules.get(&name).copied().unwrap_or(usual));
+            let work = async move |this: &NodeDriver| restore(&this.mounts, &own_name, rule).await;
+            let outcome = calls.run(vec![name.clone()], work).await;
+            (name, outcome.map_or(rule, tonic::Response::into_inner))
+        };
+        let next = join_all(dead.into_iter().map(restore)).await;
+        (rules, usual) = (next.into_iter().collect(), Remount::IfNeeded);
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Looks after a staged volume whose mount does not run. Returns the rule for the next time.
+async fn restore(mounts: &Mounts, name: &str, rule: Remount) -> Result<Remount> {
+    let Some(volume) = mounts.find(name)? else {
+        return Ok(Remount::IfNeeded);
+    };
+    volume.dir.lock()?;
+    if volume.dir.report().await?.is_some() {
+        return Ok(Remount::IfNeeded);
+    }
+    if !mounts.is_wanted(&volume) {
+        mounts.unstage(&volume.location()).await?;
+        return Ok(Remount::IfNeeded);
+    }
+    let is_due = match rule {
+        Remount::Always => true,
+        Remount::IfNeeded => !mounts.published(&volume).is_empty() || volume.dir.has_unpushed()?,
+        Remount::Never => false,
+    };
+    if !is_due {
+        return Ok(rule);
+    }
+    match mounts.stage(&volume.request).await {
+        Err(error) if is_refusal(&error) => {
+            volume.dir.report_stranded().await.map(|()| Remount::Never)
+        }
+        staged => staged.map(|()| Remount::IfNeeded),
+    }
+}
+
+async fn keep_clean(calls: &Calls<NodeDriver>) {
+    // These have changes that cannot be pushed, and metad knows.
+    let mut kept = BTreeSet::<VolumeDir>::new();
+    loop {
+        kept.retain(|dir| dir.has_own_changes().unwrap_or(true));
+        for dir in calls.service.mounts.left_behind() {
+            let own_dir = dir.clone();
+            let work = async move |this: &NodeDriver| {
+                // It may have been staged meanwhile.
+                let is_unused = this.mounts.left_behind().contains(&own_dir)
+                    && own_dir.report().await?.is_none();
+                match is_unused {
+                    true => own_dir.vacate().await.map(|()| true),
+                    false => Ok(false),
+                }
+            };
+            if !kept.contains(&dir)
+                && calls
+                    .run(Vec::new(), work)
+                    .await
+                    .is_ok_and(|done| done.into_inner())
+            {
+                kept.insert(dir);
+            }
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Pushes the changes of all volumes. In a pod, the mounts are killed when the driver ends.
+pub(crate) async fn push_all(mounts: &Mounts) -> Result<()> {
+    let push = async |dir: VolumeDir| {
+        for _ in 0..LAST_PUSHES {
+            if dir.report().await?.is_some() {
+                dir.push()
+                    .await
+                    .with_context(|| format!("changes stay in {}", dir.0.display()))?;
+            }
+        }
+        anyhow::Ok(())
+    };
+    let dirs = mounts.staged().into_iter().map(|volume| volume.dir);
+    join_all(dirs.map(push)).await.into_iter().collect()
+}

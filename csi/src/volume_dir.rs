@@ -1,0 +1,158 @@
+//! What a node has of one volume: its kit, and the state directory of its mount. It is removed only when it has no
+//! changes that exist nowhere else.
+
+use crate::kit_files::create_private_dir;
+use anyhow::Result;
+use qsfs_admin::CommandError;
+use qsfs_admin::last_push::{self, PushOutcome};
+use qsfs_admin::local_volume;
+use qsfs_admin::stranded::{connect, report as report_stranded};
+use qsfs_fuse_client::control::{Answer, Client, Report, Request};
+use qsfs_fuse_client::error::MountError;
+use qsfs_fuse_client::run::run_unmounted;
+use qsfs_fuse_client::state::{ClientFile, StateLock, lock};
+use qsfs_fuse_client::store::layout::StateDir;
+use qsfs_fuse_client::stranded;
+use qsfs_proto::ErrorKind;
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use tonic::Status;
+
+/// Time for an answer of a mount or the cluster.
+pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// Time for the process of a mount to end after its last push.
+const END_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct VolumeDir(pub(crate) PathBuf);
+
+impl VolumeDir {
+    pub(crate) fn state(&self) -> StateDir {
+        StateDir::new(self.0.join("state"))
+    }
+
+    fn cluster_file(&self) -> PathBuf {
+        self.0.join("cluster.toml")
+    }
+
+    fn client(&self) -> Client {
+        Client::new(self.state().control_socket())
+    }
+
+    /// Commands inherit this lock, because they go on when the driver is killed.
+    pub(crate) fn lock(&self) -> Result<File> {
+        create_private_dir(&self.0)?;
+        let lock = File::open(&self.0)?;
+        lock.try_lock()
+            .map_err(|_| Status::aborted("an earlier mount or unmount is running; try again"))?;
+        Ok(lock)
+    }
+
+    /// `None` if the mount does not run.
+    pub(crate) async fn ask(&self, request: &Request) -> Result<Option<Answer>, Status> {
+        let answer = tokio::time::timeout(ANSWER_MAX, self.client().ask(request, |_| {})).await;
+        answer
+            .map(Result::ok)
+            .map_err(|_| Status::unavailable("the process of the mount does not answer"))
+    }
+
+    /// `None` if the mount does not run.
+    pub(crate) async fn report(&self) -> Result<Option<Box<Report>>, Status> {
+        Ok(match self.ask(&Request::Report).await? {
+            Some(Answer::Report(report)) => Some(report),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn has_unpushed(&self) -> Result<bool> {
+        Ok(stranded::has_unpushed(&self.state())?)
+    }
+
+    /// Whether it has changes that only an admin may delete.
+    pub(crate) fn has_own_changes(&self) -> Result<bool> {
+        Ok(self.state().aside().exists() || self.has_unpushed()?)
+    }
+
+    /// Returns when the running mount has pushed everything. After a takeover it cannot, and metad is told so instead.
+    pub(crate) async fn push(&self) -> Result<()> {
+        let pushed = last_push::run(&self.client(), |_| {}).await;
+        // Whatever the mount gives as its reason, Kubernetes must take the call for half done, and repeat it.
+        match pushed
+            .map_err(|error| CommandError::new(ErrorKind::Other, qsfs_admin::message(&error)))?
+        {
+            PushOutcome::Pushed => Ok(()),
+            PushOutcome::Fenced => self.report_stranded().await,
+        }
+    }
+
+    pub(crate) async fn report_stranded(&self) -> Result<()> {
+        report_stranded(&self.state(), Some(&self.cluster_file())).await
+    }
+
+    /// Waits until no process has the state directory. Blocking.
+    pub(crate) fn wait_until_unused(&self) -> Result<StateLock> {
+        let begun = Instant::now();
+        loop {
+            match lock(&self.state()) {
+                Err(MountError::StateDirBusy(_)) if begun.elapsed() < END_MAX => {}
+                locked => return Ok(locked?),
+            }
+        }
+    }
+
+    /// Pushes what a former mount has left, and removes the directory. Changes that the volume went on without stay,
+    /// and are a finding.
+    pub(crate) async fn vacate(&self) -> Result<()> {
+        let _lock = self.lock()?;
+        drop(self.wait_until_unused()?);
+        if self.has_unpushed()? {
+            match self.push_unmounted().await {
+                Err(error)
+                    if matches!(
+                        qsfs_admin::kind_of(&error),
+                        ErrorKind::Held | ErrorKind::WrongKey
+                    ) =>
+                {
+                    self.keep_aside()?
+                }
+                // The volume may be brought back.
+                Err(error) if qsfs_admin::kind_of(&error) == ErrorKind::NoSuchVolume => {}
+                pushed => pushed?,
+            }
+        }
+        self.report_stranded().await?;
+        if self.has_own_changes()? {
+            let state = self.state().root().display().to_string();
+            tracing::warn!(
+                "{state} has changes that were not pushed, and stays until `qsfs cache discard` is run on it"
+            );
+            return Ok(());
+        }
+        Ok(fs::remove_dir_all(&self.0)?)
+    }
+
+    async fn push_unmounted(&self) -> Result<()> {
+        let (state, cluster) = (self.state(), self.cluster_file());
+        let (connection, kit) = connect(&state, Some(&cluster))?;
+        let name = connection.client().volume_by_id(kit.volume_id).await?.name;
+        let options = local_volume::unmounted_options(
+            name.as_str(),
+            None,
+            Some(state.root()),
+            Some(&cluster),
+            false,
+        )?;
+        Ok(Box::pin(run_unmounted(options, async |_| ())).await?)
+    }
+
+    fn keep_aside(&self) -> Result<()> {
+        let (state, lock) = (self.state(), self.wait_until_unused()?);
+        let epoch = ClientFile::load(&state)?.map(|file| file.epoch());
+        Ok(stranded::keep_aside(
+            &state,
+            epoch.unwrap_or_default(),
+            &lock,
+        )?)
+    }
+}

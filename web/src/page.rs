@@ -1,0 +1,178 @@
+//! The HTML of the web page. It has no scripts, and the templates escape every text.
+
+use crate::history::{ChartSample, DAY_MS, SAMPLE_INTERVAL};
+use maud::{DOCTYPE, Markup, html};
+use qsfs_admin::{status_text, units};
+use qsfs_proto::clock;
+use qsfs_proto::status::{BackendStatus, Status, StatusVerdict};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+fn document(title: &str, body: &Markup) -> String {
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta http-equiv="refresh" content="15";
+                link rel="stylesheet" href="/style.css";
+                title { (title) }
+            }
+            body {
+                header { b { "QSFS" } small { (clock::format_utc(clock::now_ms())) } }
+                main { (body) }
+            }
+        }
+    };
+    page.into_string()
+}
+
+/// A message in which commands stand between backticks.
+fn message(text: &str) -> Markup {
+    html! {
+        @for (position, part) in text.split('`').enumerate() {
+            @if position % 2 == 1 { code { (part) } } @else { (part) }
+        }
+    }
+}
+
+pub(crate) fn notice(text: &str) -> String {
+    document("QSFS", &html! { p.card { (message(text)) } })
+}
+
+pub(crate) fn overview(status: &Status, samples: &[ChartSample]) -> String {
+    let number = |count: u64| count.to_string();
+    let body = html! {
+        (health(status))
+        h2 { "Repairs" }
+        .card {
+            p { (status_text::resilver_line(&status.resilver)) }
+            small { (status_text::bad_shards_line(status)) }
+        }
+        h2 { "Volumes" }
+        .grid { (volumes(status)) }
+        h2 { "Storage" }
+        .grid { (storage(status)) }
+        h2 { "Last 24 hours" }
+        .grid {
+            (chart("Used space", samples, |sample| sample.used_bytes, units::bytes))
+            (chart("Not pushed yet", samples, |sample| sample.at_risk_bytes, units::bytes))
+            (chart("Shards to rebuild", samples, |sample| sample.shards_to_rebuild, number))
+            (chart("Backends up", samples, |sample| sample.backends_up, number))
+        }
+    };
+    document(&format!("QSFS: {}", status.verdict.as_str()), &body)
+}
+
+fn health(status: &Status) -> Markup {
+    html! {
+        h1.(status.verdict.as_str()) {
+            @match status.verdict {
+                StatusVerdict::Ok => "Healthy: nothing to do",
+                StatusVerdict::Warning => "Warning: something needs attention",
+                StatusVerdict::Critical => "Critical: act now",
+            }
+        }
+        p { small { (status_text::metadata_line(status)) } }
+        @for finding in &status.findings {
+            .card.finding {
+                h3 { span.(finding.severity.as_str()) { (finding.name) } small { (finding.subject) } }
+                p { (message(&finding.text)) }
+                @if let Some(kind) = finding.kind() {
+                    p { b { "What to do: " } (message(kind.advice())) }
+                }
+            }
+        }
+    }
+}
+
+fn volumes(status: &Status) -> Markup {
+    html! {
+        @if status.volumes.is_empty() { p.card { (message("None yet: `qsfs volume create` makes one.")) } }
+        @for volume in &status.volumes {
+            @let unfinished = volume.below_policy.max(volume.to_reencode);
+            .card {
+                h3 { (volume.name) small { (units::bytes(volume.bytes)) ", policy " (volume.policy) } }
+                dl {
+                    dt { "At risk" } dd { (status_text::at_risk(volume)) }
+                    @if let Some(upload) = volume.upload { dt { "Upload" } dd { (upload.to_string()) } }
+                    dt { "May still fail" } dd { (status_text::may_still_fail(volume)) }
+                    dt { "Writer" } dd { (volume.writer.as_deref().unwrap_or("none")) }
+                }
+                @if unfinished > 0 {
+                    @let done = volume.datafiles.saturating_sub(unfinished);
+                    label {
+                        small { (done) " of " (volume.datafiles) " datafiles are stored as the policy says" }
+                        progress value=(done) max=(volume.datafiles) {}
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn storage(status: &Status) -> Markup {
+    let mut locations = BTreeMap::<&str, BTreeMap<&str, Vec<&BackendStatus>>>::new();
+    for backend in status
+        .backends
+        .iter()
+        .filter(|backend| backend.state != "retired")
+    {
+        locations
+            .entry(&backend.location)
+            .or_default()
+            .entry(&backend.node)
+            .or_default()
+            .push(backend);
+    }
+    html! {
+        @if locations.is_empty() { p.card { (message("None yet: `qsfs agent join` adds disks.")) } }
+        @for (location, nodes) in &locations {
+            @let free_bytes = nodes.values().flatten().map(|backend| backend.free_bytes).sum();
+            .card {
+                h3 { (location) small { (units::bytes(free_bytes)) " free" } }
+                @for (node, backends) in nodes {
+                    h4 { (node) }
+                    @for backend in backends {
+                        label.row {
+                            span { "backend " (backend.id) " " b.(backend.state) { (backend.state) } }
+                            small { (units::bytes(backend.used_bytes)) " of " (units::bytes(backend.capacity_bytes)) }
+                            progress value=(backend.used_bytes) max=(backend.capacity_bytes) {}
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// A line over one day, with a gap wherever samples are missing.
+fn chart(
+    title: &str,
+    samples: &[ChartSample],
+    value: fn(&ChartSample) -> u64,
+    show: fn(u64) -> String,
+) -> Markup {
+    let (now_ms, now) = samples
+        .last()
+        .map_or((0, 0), |last| (last.at_ms, value(last)));
+    let highest = samples.iter().map(value).max().unwrap_or(0);
+    let (mut line, mut previous_ms) = (String::new(), 0);
+    for sample in samples {
+        let x = 100.0 - 100.0 * (now_ms - sample.at_ms) as f64 / DAY_MS as f64;
+        let y = 100.0 - 100.0 * value(sample) as f64 / highest.max(1) as f64;
+        let is_gap = sample.at_ms.abs_diff(previous_ms) > 2 * clock::millis(SAMPLE_INTERVAL);
+        // `h0` draws a sample without neighbours as a dot.
+        let _ = write!(line, "{}{x:.1} {y:.1}h0", if is_gap { 'M' } else { 'L' });
+        previous_ms = sample.at_ms;
+    }
+    html! {
+        .card {
+            h3 { (title) span { (show(now)) } }
+            small { "highest: " (show(highest)) }
+            svg viewBox="0 0 100 100" preserveAspectRatio="none" role="img" aria-label=(title) { path d=(line) {} }
+            .row { small { "24 h ago" } small { "12 h ago" } small { "now" } }
+        }
+    }
+}
