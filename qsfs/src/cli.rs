@@ -1,5 +1,8 @@
 //! The command tree: arguments and help texts of all commands.
 
+use crate::cache::CacheCommand;
+use crate::client::ClientCommand;
+use crate::kubernetes::KubernetesCommand;
 use crate::mount::helper::HelperArguments;
 use crate::umount::helper::UmountHelperArguments;
 use crate::{
@@ -87,7 +90,7 @@ pub(crate) enum QsfsCommand {
     Certificate(certificate::CertificateCommand),
     /// Join as a client; list and fence clients
     #[command(subcommand)]
-    Client(client::ClientCommand),
+    Client(ClientCommand),
     /// Create, list, change and delete volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
@@ -115,7 +118,7 @@ pub(crate) enum QsfsCommand {
     Csi(csi::CsiArguments),
     /// Set up the pods of a cluster in Kubernetes
     #[command(subcommand)]
-    Kubernetes(kubernetes::KubernetesCommand),
+    Kubernetes(KubernetesCommand),
     /// Rebuild the metadata service from the backends, after all its nodes were lost
     Recover(recover::RecoverArguments),
     /// Limit what a directory may hold
@@ -162,7 +165,7 @@ pub(crate) enum QsfsCommand {
     Scrub(scrub::ScrubCommand),
     /// Inspect, evict, export and discard the local data of a mount
     #[command(subcommand)]
-    Cache(cache::CacheCommand),
+    Cache(CacheCommand),
     /// Rotate keys; export, verify and split recovery kits
     #[command(subcommand)]
     Key(key::KeyCommand),
@@ -188,39 +191,87 @@ pub(crate) enum QsfsCommand {
     },
 }
 
-impl QsfsCommand {
-    /// Default log filter: `info` for daemons and `warn` for other commands; libraries log only problems.
-    pub(crate) fn log_level(&self) -> &'static str {
-        let daemon = match self {
-            Self::Metad(command) => command.is_daemon(),
-            Self::Agent(_) | Self::Mount(_) | Self::Zdb(_) => true,
-            _ => false,
-        };
-        if daemon {
-            "info,openraft=warn,openraft::replication=off,openraft::engine::handler::replication_handler=off,fjall=warn,lsm_tree=warn,sled=warn,h2=warn,hyper=warn"
-        } else {
-            "warn"
-        }
-    }
+/// What a command needs before it runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct CommandNeeds {
+    /// A daemon logs at `info` by default, and other commands log at `warn`.
+    is_daemon: bool,
+    /// A certificate that is due is renewed first. The daemons of a cluster and mounts do that while they run.
+    renews_certificate: bool,
 }
 
 impl QsfsCommand {
-    /// Whether the command connects to metad with the cluster file. Daemons and mounts renew their certificates
-    /// themselves.
-    fn uses_cluster_file(&self) -> bool {
+    /// Whether the command runs until it is stopped, and reports what it does in a log.
+    pub(crate) fn is_daemon(&self) -> bool {
+        self.needs().is_daemon
+    }
+
+    /// This match has no wildcard, so that the author of a new command has to decide.
+    fn needs(&self) -> CommandNeeds {
+        const DAEMON: CommandNeeds = CommandNeeds {
+            is_daemon: true,
+            renews_certificate: false,
+        };
+        const CLUSTER: CommandNeeds = CommandNeeds {
+            is_daemon: false,
+            renews_certificate: true,
+        };
+        const NOTHING: CommandNeeds = CommandNeeds {
+            is_daemon: false,
+            renews_certificate: false,
+        };
         match self {
-            Self::Metad(command) => !command.is_daemon(),
-            Self::Token(_)
+            Self::Metad(command) if command.is_daemon() => DAEMON,
+            Self::Agent(_)
+            | Self::Mount(_)
+            | Self::Zdb(_)
+            | Self::Kubernetes(KubernetesCommand::Secrets { .. }) => DAEMON,
+            Self::Csi(arguments) => CommandNeeds {
+                renews_certificate: arguments.controller,
+                ..DAEMON
+            },
+            Self::Metad(_)
+            | Self::Token(_)
+            | Self::Client(ClientCommand::List { .. } | ClientCommand::Fence { .. })
             | Self::Volume(_)
+            | Self::Snapshot(_)
+            | Self::Gc(_)
+            | Self::Fsck(_)
+            | Self::Drill(_)
+            | Self::Recover(_)
             | Self::Status(_)
             | Self::Health
             | Self::Top(_)
             | Self::Web { .. }
+            | Self::Doctor { .. }
+            | Self::SupportBundle(_)
             | Self::Backend(_)
             | Self::Location(_)
             | Self::Heal(_)
-            | Self::Scrub(_) => true,
-            _ => false,
+            | Self::Scrub(_)
+            | Self::Cache(CacheCommand::Export(_) | CacheCommand::Discard(_))
+            | Self::Key(_)
+            | Self::Version { all: true, .. } => CLUSTER,
+            // These commands write a cluster file, or show and renew its certificate as the user says. `dev` and
+            // `kubernetes join` leave the renewal to the commands that they start.
+            Self::Certificate(_)
+            | Self::Client(ClientCommand::Join { .. })
+            | Self::Kubernetes(
+                KubernetesCommand::Certificate { .. } | KubernetesCommand::Join(_),
+            )
+            | Self::Dev(_) => NOTHING,
+            // These commands talk to a mount, or to no other process.
+            Self::Umount(_)
+            | Self::UmountHelper(_)
+            | Self::Sync(_)
+            | Self::Limit(_)
+            | Self::Quota(_)
+            | Self::Info(_)
+            | Self::Cache(CacheCommand::Status { .. } | CacheCommand::Evict { .. })
+            | Self::Explain { .. }
+            | Self::Completions { .. }
+            | Self::ManPages { .. }
+            | Self::Version { all: false, .. } => NOTHING,
         }
     }
 }
@@ -228,7 +279,7 @@ impl QsfsCommand {
 /// Runs a command and returns its exit code.
 pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
     let (cluster, log_level) = (arguments.cluster.as_deref(), arguments.log_level.as_deref());
-    if arguments.command.uses_cluster_file() {
+    if arguments.command.needs().renews_certificate {
         qsfs_admin::connection::renew_if_due(cluster).await;
     }
     match arguments.command {
@@ -295,6 +346,50 @@ mod tests {
     #[test]
     fn the_command_tree_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    fn needs(line: &str) -> CommandNeeds {
+        let parsed = Cli::try_parse_from(["qsfs"].into_iter().chain(line.split(' ')));
+        parsed
+            .unwrap_or_else(|error| panic!("{line}: {error}"))
+            .command
+            .needs()
+    }
+
+    /// These commands once renewed no certificate, because they were missing from a list that ended in a wildcard.
+    #[test]
+    fn commands_that_use_the_cluster_file_renew_its_certificate() {
+        for line in [
+            "fsck photos",
+            "drill photos",
+            "snapshot list photos",
+            "gc photos",
+            "key reencrypt photos",
+            "client list",
+            "doctor",
+            "version --all",
+            "csi --controller --endpoint /csi.sock",
+        ] {
+            assert!(needs(line).renews_certificate, "{line}");
+        }
+        for line in ["certificate show", "sync", "version", "mount photos /mnt"] {
+            assert!(!needs(line).renews_certificate, "{line}");
+        }
+    }
+
+    #[test]
+    fn daemons_are_told_from_other_commands() {
+        for line in [
+            "metad serve --data /d",
+            "mount photos /mnt",
+            "csi --node --endpoint /csi.sock",
+            "kubernetes secrets --authority /d",
+        ] {
+            assert!(needs(line).is_daemon, "{line}");
+        }
+        for line in ["metad members", "status"] {
+            assert!(!needs(line).is_daemon, "{line}");
+        }
     }
 
     #[test]

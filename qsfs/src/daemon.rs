@@ -2,6 +2,7 @@
 //! the start succeeded.
 
 pub(crate) mod log_file;
+mod log_filter;
 
 use crate::cli::Cli;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -98,11 +99,12 @@ impl StartReport {
 /// Logs to standard error. The filter is `RUST_LOG`, else `--log-level`, else `info` for daemons and `warn` for
 /// commands.
 pub(crate) fn log_to_stderr(arguments: &Cli) {
-    let default = arguments
-        .log_level
-        .clone()
-        .unwrap_or_else(|| arguments.command.log_level().to_owned());
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
+    let default = log_filter::default(arguments.command.is_daemon());
+    let default = arguments.log_level.as_deref().unwrap_or(default);
+    let variable = std::env::var(EnvFilter::DEFAULT_ENV).ok();
+    let filter = variable
+        .and_then(|filter| EnvFilter::try_new(log_filter::with_libraries(&filter)).ok())
+        .unwrap_or_else(|| EnvFilter::new(log_filter::with_libraries(default)));
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     log_file::find();
     let lines = tracing_subscriber::fmt::layer()
