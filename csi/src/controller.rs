@@ -1,9 +1,9 @@
 //! The controller's calls on existing volumes. A volume exists for Kubernetes once the secret of its name has its kit.
 
-use crate::generated as csi;
 use crate::kit_files::{KIT, save_kit};
 use crate::kubernetes::api::{KubernetesApi, Secret};
 use crate::requests::{ParseParameters, class_parameters, name, page, quota_within, unsupported};
+use crate::v1 as csi;
 use anyhow::{Result, bail};
 use qsfs_admin::ClusterConnection;
 use qsfs_admin::{local_volume, policy};
@@ -43,13 +43,15 @@ pub(crate) fn kit_in(secret: &Secret) -> Result<Option<RecoveryKit>> {
         .transpose()?)
 }
 
-pub(crate) fn entry(id: String, volume: &Volume, source: Option<csi::Source>) -> csi::VolumeEntry {
-    csi::VolumeEntry {
-        volume: Some(csi::Volume {
-            id,
-            capacity_bytes: volume.settings.quota_bytes.cast_signed(),
-            source,
-        }),
+pub(crate) fn describe(
+    volume_id: String,
+    volume: &Volume,
+    content_source: Option<csi::VolumeContentSource>,
+) -> csi::Volume {
+    csi::Volume {
+        volume_id,
+        capacity_bytes: volume.settings.quota_bytes.cast_signed(),
+        content_source,
     }
 }
 
@@ -109,8 +111,8 @@ impl Provisioner {
         ))
     }
 
-    pub(crate) async fn delete(&self, request: &csi::Id) -> Result<()> {
-        let (name, connection) = (name(&request.id)?, self.connect()?);
+    pub(crate) async fn delete(&self, request: &csi::DeleteVolumeRequest) -> Result<()> {
+        let (name, connection) = (name(&request.volume_id)?, self.connect()?);
         let Some(mut secret) = self
             .api
             .get(&name)
@@ -124,11 +126,11 @@ impl Provisioner {
                 .snapshots()
                 .await?
                 .iter()
-                .find(|snapshot| snapshot.volume == name)
+                .find(|snapshot| snapshot.source_volume_id == name)
             {
                 bail!(Status::failed_precondition(format!(
                     "the volume holds snapshot {}; delete its snapshots first",
-                    snapshot.id
+                    snapshot.snapshot_id
                 )));
             }
             if !is_ours(&kit, &connection) {
@@ -154,19 +156,22 @@ impl Provisioner {
         self.api.delete(&secret).await
     }
 
-    pub(crate) async fn expand(&self, request: &csi::Expansion) -> Result<csi::Capacity> {
-        if request.capacity.is_none() {
+    pub(crate) async fn expand(
+        &self,
+        request: &csi::ControllerExpandVolumeRequest,
+    ) -> Result<csi::ControllerExpandVolumeResponse> {
+        if request.capacity_range.is_none() {
             bail!(Status::invalid_argument("the capacity is missing"));
         }
-        if let Ok(Some(why)) = unsupported(request.capability.as_slice()) {
+        if let Ok(Some(why)) = unsupported(request.volume_capability.as_slice()) {
             bail!(Status::invalid_argument(why));
         }
         let Volume {
             id: volume,
             mut settings,
             ..
-        } = self.find(&request.volume).await?.0;
-        let quota = quota_within(request.capacity, settings.quota_bytes)?;
+        } = self.find(&request.volume_id).await?.0;
+        let quota = quota_within(request.capacity_range, settings.quota_bytes)?;
         if quota < settings.quota_bytes {
             bail!(Status::out_of_range("a volume cannot shrink"));
         }
@@ -176,23 +181,31 @@ impl Provisioner {
                 .apply(Mutation::AlterVolume { volume, settings })
                 .await?;
         }
-        Ok(csi::Capacity {
-            bytes: quota.cast_signed(),
+        Ok(csi::ControllerExpandVolumeResponse {
+            capacity_bytes: quota.cast_signed(),
         })
     }
 
-    pub(crate) async fn validate(&self, request: &csi::Validation) -> Result<csi::Validated> {
-        let why = unsupported(&request.capabilities)?;
-        self.find(&request.volume).await?;
-        Ok(csi::Validated {
-            confirmed: why.is_none().then(|| csi::Confirmed {
-                capabilities: request.capabilities.clone(),
+    pub(crate) async fn validate(
+        &self,
+        request: &csi::ValidateVolumeCapabilitiesRequest,
+    ) -> Result<csi::ValidateVolumeCapabilitiesResponse> {
+        let why = unsupported(&request.volume_capabilities)?;
+        self.find(&request.volume_id).await?;
+        Ok(csi::ValidateVolumeCapabilitiesResponse {
+            confirmed: why.is_none().then(|| {
+                csi::validate_volume_capabilities_response::Confirmed {
+                    volume_capabilities: request.volume_capabilities.clone(),
+                }
             }),
             message: why.unwrap_or_default().to_owned(),
         })
     }
 
-    pub(crate) async fn list(&self, request: &csi::Listing) -> Result<csi::VolumePage> {
+    pub(crate) async fn list(
+        &self,
+        request: &csi::ListVolumesRequest,
+    ) -> Result<csi::ListVolumesResponse> {
         let volumes = self
             .connect()?
             .client()
@@ -200,32 +213,37 @@ impl Provisioner {
             .await?
             .into_iter()
             .filter(|volume| provisioner::owns(volume.id));
-        let (entries, token) = page(
-            volumes
-                .map(|volume| {
-                    (
-                        volume.name.to_string(),
-                        entry(volume.name.to_string(), &volume, None),
-                    )
-                })
-                .collect(),
-            request,
+        let entries = volumes.map(|volume| {
+            let name = volume.name.to_string();
+            let volume = Some(describe(name.clone(), &volume, None));
+            (name, csi::list_volumes_response::Entry { volume })
+        });
+        let (entries, next_token) = page(
+            entries.collect(),
+            &request.starting_token,
+            request.max_entries,
         )?;
-        Ok(csi::VolumePage { entries, token })
+        Ok(csi::ListVolumesResponse {
+            entries,
+            next_token,
+        })
     }
 
-    pub(crate) async fn capacity(&self, request: &csi::CapacityQuestion) -> Result<csi::Capacity> {
+    pub(crate) async fn capacity(
+        &self,
+        request: &csi::GetCapacityRequest,
+    ) -> Result<csi::GetCapacityResponse> {
         let (parameters, connection) = (
             class_parameters(&request.parameters, self.parse_parameters)?,
             self.connect()?,
         );
-        if let Ok(Some(_)) = unsupported(&request.capabilities) {
-            return Ok(csi::Capacity::default());
+        if let Ok(Some(_)) = unsupported(&request.volume_capabilities) {
+            return Ok(csi::GetCapacityResponse::default());
         }
         let geometry =
             match policy::choose(&connection, parameters.policy, parameters.survive).await {
                 Err(error) if qsfs_admin::kind_of(&error) == ErrorKind::PolicyUnmet => {
-                    return Ok(csi::Capacity::default());
+                    return Ok(csi::GetCapacityResponse::default());
                 }
                 chosen => chosen?.policy.geometry,
             };
@@ -234,8 +252,9 @@ impl Provisioner {
             .iter()
             .map(|backend| backend.free_bytes)
             .collect();
-        Ok(csi::Capacity {
-            bytes: (capacity_per_shard(&free, geometry) * geometry.data() as u64).cast_signed(),
+        Ok(csi::GetCapacityResponse {
+            available_capacity: (capacity_per_shard(&free, geometry) * geometry.data() as u64)
+                .cast_signed(),
         })
     }
 }

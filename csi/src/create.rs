@@ -6,14 +6,14 @@
 //!
 //! Nobody can mount a volume before the last step, so an interrupted attempt is deleted and begun again.
 
-use crate::controller::{Provisioner, VOLUME, apply_deletion, entry, kit_in, open};
-use crate::generated as csi;
+use crate::controller::{Provisioner, VOLUME, apply_deletion, describe, kit_in, open};
 use crate::kit_files::{KIT, create_private_dir};
 use crate::kubernetes::api::Secret;
 use crate::kubernetes::events::EventSubject;
 use crate::requests::{
     ClassParameters, class_options, class_parameters, name, quota_within, snapshot_id, unsupported,
 };
+use crate::v1 as csi;
 use anyhow::{Result, bail};
 use qsfs_admin::ClusterConnection;
 use qsfs_admin::policy::{self, ChosenPolicy};
@@ -38,23 +38,24 @@ const ATTEMPT: &str = "attempt";
 /// The name of a volume, and perhaps of a snapshot of it.
 type Source = (String, Option<String>);
 
-pub(crate) fn source_of(request: &csi::NewVolume) -> Result<Option<Source>, Status> {
-    match &request.source {
+pub(crate) fn source_of(request: &csi::CreateVolumeRequest) -> Result<Option<Source>, Status> {
+    match &request.volume_content_source {
         None => Ok(None),
-        Some(csi::Source {
+        Some(csi::VolumeContentSource {
             snapshot: Some(snapshot),
             ..
-        }) => snapshot_id(&snapshot.id).map(|[volume, snapshot]| Some((volume, Some(snapshot)))),
+        }) => snapshot_id(&snapshot.snapshot_id)
+            .map(|[volume, snapshot]| Some((volume, Some(snapshot)))),
         Some(source) => Ok(Some((
-            name(&source.volume.clone().unwrap_or_default().id)?,
+            name(&source.volume.clone().unwrap_or_default().volume_id)?,
             None,
         ))),
     }
 }
 
 impl Provisioner {
-    pub(crate) async fn create(&self, request: &csi::NewVolume) -> Result<csi::VolumeEntry> {
-        if let Some(why) = unsupported(&request.capabilities)? {
+    pub(crate) async fn create(&self, request: &csi::CreateVolumeRequest) -> Result<csi::Volume> {
+        if let Some(why) = unsupported(&request.volume_capabilities)? {
             bail!(Status::invalid_argument(why));
         }
         let (name, parameters, source) = (
@@ -77,17 +78,24 @@ impl Provisioner {
         if let Some(kit) = kit_in(&secret)? {
             let volume = connection.client().volume_by_id(kit.volume_id).await?;
             let quota = volume.settings.quota_bytes;
-            if secret.get(REQUEST) != wanted || quota_within(request.capacity, quota)? != quota {
+            if secret.get(REQUEST) != wanted
+                || quota_within(request.capacity_range, quota)? != quota
+            {
                 bail!(conflict("with another size, source or parameters"));
             }
-            return Ok(entry(name, &volume, request.source.clone()));
+            return Ok(describe(
+                name,
+                &volume,
+                request.volume_content_source.clone(),
+            ));
         }
         self.discard_attempt(&connection, &mut secret).await?;
         let (mut settings, least) = (
             parameters.settings.apply_to(VolumeSettings::default()),
             self.size_of(source.as_ref()).await?,
         );
-        settings.quota_bytes = quota_within(request.capacity, settings.quota_bytes.max(least))?;
+        settings.quota_bytes =
+            quota_within(request.capacity_range, settings.quota_bytes.max(least))?;
         if settings.quota_bytes < least {
             bail!(Status::out_of_range(format!(
                 "the source needs {least} bytes"
@@ -127,10 +135,14 @@ impl Provisioner {
         if let Some(warning) = warning {
             self.warn_claim(request, &warning).await;
         }
-        Ok(entry(name, &volume, request.source.clone()))
+        Ok(describe(
+            name,
+            &volume,
+            request.volume_content_source.clone(),
+        ))
     }
 
-    async fn warn_claim(&self, request: &csi::NewVolume, text: &str) {
+    async fn warn_claim(&self, request: &csi::CreateVolumeRequest, text: &str) {
         tracing::warn!(volume = request.name, "{text}");
         if let Some(claim) = EventSubject::claim(&request.parameters, &request.name) {
             self.api.post_warning(&claim, "PolicyReduced", text).await;
@@ -165,7 +177,7 @@ impl Provisioner {
             Some((volume, Some(snapshot))) => Ok(self
                 .ready_snapshot(volume, snapshot)
                 .await?
-                .bytes
+                .size_bytes
                 .unsigned_abs()),
         }
     }

@@ -1,12 +1,12 @@
 //! Starts the services of the driver on its socket, and the tasks that run beside them.
 
 use crate::calls::Calls;
-use crate::generated::{
-    controller_server::ControllerServer, identity_server::IdentityServer, node_server::NodeServer,
-};
 use crate::kit_files::create_private_dir;
 use crate::kubernetes::KubernetesApi;
 use crate::requests::ParseParameters;
+use crate::v1::{
+    controller_server::ControllerServer, identity_server::IdentityServer, node_server::NodeServer,
+};
 use crate::{controller, events, mount_metrics, mounts, node, services, upkeep};
 use anyhow::{Context as _, ensure};
 use qsfs_web::HttpAddress;

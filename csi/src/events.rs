@@ -26,18 +26,18 @@ pub(crate) async fn run(calls: Arc<Calls<NodeDriver>>, api: KubernetesApi) {
         posted.retain(|_, at| at.elapsed() < REPEAT_AFTER);
         asked.retain(|_, at| at.elapsed() < ASK_CLUSTER_EVERY);
         for volume in mounts.staged() {
-            let (name, pods) = (&volume.request.volume, mounts.published(&volume));
+            let (name, pods) = (&volume.request.volume_id, mounts.published(&volume));
             let mut findings = Vec::new();
             if !pods.is_empty() && !asked.contains_key(name) {
                 findings = problems::in_cluster(&volume).await;
                 asked.insert(name.clone(), Instant::now());
             }
             for pod in pods {
-                let Some(subject) = EventSubject::pod(&pod.context) else {
+                let Some(subject) = EventSubject::pod(&pod.volume_context) else {
                     continue;
                 };
                 // On a thread of its own, because even the look into the mount table resolves the path.
-                let (name, path) = (name.clone(), pod.path);
+                let (name, path) = (name.clone(), pod.target_path);
                 let look = async move |this: &NodeDriver| {
                     Ok(match this.mounts.find(&name)? {
                         Some(volume) if is_mounted(&path) => {
@@ -55,7 +55,7 @@ pub(crate) async fn run(calls: Arc<Calls<NodeDriver>>, api: KubernetesApi) {
                 for problem in own.iter().chain(&findings) {
                     let key = (
                         subject.clone(),
-                        volume.request.volume.clone(),
+                        volume.request.volume_id.clone(),
                         problem.reason.clone(),
                     );
                     let text = format!("volume {}: {}", key.1, problem.text);

@@ -4,11 +4,11 @@
 //! Kubernetes secrets, and the state of a node is in its mount table and its state directory.
 
 mod calls;
+mod compat;
 mod controller;
 mod create;
 mod driver;
 mod events;
-mod generated;
 mod kit_files;
 mod kits;
 pub mod kubernetes;
@@ -20,8 +20,10 @@ mod requests;
 mod services;
 mod snapshots;
 mod upkeep;
+pub mod v1;
 mod volume_dir;
 
+#[doc(hidden)]
+pub use compat::*;
 pub use driver::{DriverOptions, serve};
-pub use generated::*;
 pub use requests::{ClassParameters, ParseParameters};

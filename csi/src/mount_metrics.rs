@@ -19,7 +19,7 @@ pub(crate) async fn render(mounts: &Mounts) -> String {
     qsfs_metrics::refresh(|| {
         MOUNT_UP.clear();
         for (volume, answer) in staged.iter().zip(answers) {
-            let name = name(&volume.request.volume).unwrap_or_default();
+            let name = name(&volume.request.volume_id).unwrap_or_default();
             if let Ok(Some(Answer::Metrics { text })) = &answer {
                 page.add(text, &name);
             }

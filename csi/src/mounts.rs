@@ -6,9 +6,9 @@
 //! STATE/mounts/ID/     kit, cluster file and state directory of the mount
 //! ```
 
-use crate::generated as csi;
 use crate::kit_files::{KIT, create_private_dir, save_kit};
 use crate::requests::{is_read_only, name, path, unsupported};
+use crate::v1 as csi;
 use crate::volume_dir::VolumeDir;
 use anyhow::{Context as _, Result, bail};
 use nix::mount::{MntFlags, umount2};
@@ -29,7 +29,7 @@ pub(crate) struct Mounts {
 
 /// A volume that is or was staged.
 pub(crate) struct StagedVolume {
-    pub(crate) request: csi::Stage,
+    pub(crate) request: csi::NodeStageVolumeRequest,
     pub(crate) kit: RecoveryKit,
     pub(crate) dir: VolumeDir,
 }
@@ -50,16 +50,16 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 impl StagedVolume {
     /// The request that unstages it.
-    pub(crate) fn location(&self) -> csi::VolumePath {
-        csi::VolumePath {
-            volume: self.request.volume.clone(),
-            path: self.request.path.clone(),
+    pub(crate) fn location(&self) -> csi::NodeUnstageVolumeRequest {
+        csi::NodeUnstageVolumeRequest {
+            volume_id: self.request.volume_id.clone(),
+            staging_target_path: self.request.staging_target_path.clone(),
         }
     }
 
     /// Pushes everything and ends the mount. The mount stays if the push fails.
     async fn end(&self) -> Result<()> {
-        let (_lock, path) = (self.dir.lock()?, self.request.path.as_str());
+        let (_lock, path) = (self.dir.lock()?, self.request.staging_target_path.as_str());
         if self.dir.report().await?.is_some() {
             self.dir.push().await?;
         }
@@ -77,12 +77,12 @@ impl Mounts {
         Ok(self.dir.join("staged").join(name(volume)?))
     }
 
-    fn volume_of(&self, request: csi::Stage) -> Result<StagedVolume, Status> {
+    fn volume_of(&self, request: csi::NodeStageVolumeRequest) -> Result<StagedVolume, Status> {
         let text = request.secrets.get(KIT).ok_or_else(|| Status::invalid_argument("the recovery kit is missing; the storage class needs csi.storage.k8s.io/node-stage-secret-name"))?;
         let kit = RecoveryKit::parse(text, Path::new("in the secret"))
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         // A reader must neither show nor delete what a fenced writer has left here.
-        let suffix = if request.capability.as_ref().is_some_and(is_read_only) {
+        let suffix = if request.volume_capability.as_ref().is_some_and(is_read_only) {
             ".ro"
         } else {
             ""
@@ -97,7 +97,9 @@ impl Mounts {
     pub(crate) fn find(&self, volume: &str) -> Result<Option<StagedVolume>> {
         match fs::read(self.request_file(volume)?) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            bytes => Ok(Some(self.volume_of(csi::Stage::decode(&bytes?[..])?)?)),
+            bytes => Ok(Some(
+                self.volume_of(csi::NodeStageVolumeRequest::decode(&bytes?[..])?)?,
+            )),
         }
     }
 
@@ -121,9 +123,9 @@ impl Mounts {
             .join(format!("published/{}", blake3::hash(target.as_bytes())))
     }
 
-    pub(crate) fn note_published(&self, request: &csi::Publish) -> Result<()> {
+    pub(crate) fn note_published(&self, request: &csi::NodePublishVolumeRequest) -> Result<()> {
         create_private_dir(&self.dir.join("published"))?;
-        let file = self.publish_file(&request.path);
+        let file = self.publish_file(&request.target_path);
         Ok(atomic_file::replace(
             &file,
             &request.encode_to_vec(),
@@ -139,36 +141,36 @@ impl Mounts {
     }
 
     /// The requests of the pods that have a volume, or whose changes are still being pushed.
-    pub(crate) fn published(&self, volume: &StagedVolume) -> Vec<csi::Publish> {
-        let read = |file| csi::Publish::decode(&fs::read(file).ok()?[..]).ok();
+    pub(crate) fn published(&self, volume: &StagedVolume) -> Vec<csi::NodePublishVolumeRequest> {
+        let read = |file| csi::NodePublishVolumeRequest::decode(&fs::read(file).ok()?[..]).ok();
         let all = entries(&self.dir.join("published")).filter_map(read);
-        all.filter(|request| request.volume == volume.request.volume)
+        all.filter(|request| request.volume_id == volume.request.volume_id)
             .collect()
     }
 
     /// Whether the kubelet may still use the staging path. After a reboot nothing is mounted, and the kubelet stages
     /// again what it needs, but may never unstage the rest.
     pub(crate) fn is_wanted(&self, volume: &StagedVolume) -> bool {
-        is_mounted(&volume.request.path)
+        is_mounted(&volume.request.staging_target_path)
             || self
                 .published(volume)
                 .iter()
-                .any(|pod| is_mounted(&pod.path))
+                .any(|pod| is_mounted(&pod.target_path))
     }
 
     /// Never with `--takeover`: the lease of a dead node ends by itself, and a living writer must keep the volume.
     async fn mount(&self, volume: &StagedVolume) -> Result<()> {
-        let capability = volume.request.capability.clone().unwrap_or_default();
-        let mut options = capability.filesystem.clone().unwrap_or_default().options;
+        let capability = volume.request.volume_capability.clone().unwrap_or_default();
+        let mut options = capability.mount.clone().unwrap_or_default().mount_flags;
         options.push("allow_other".into());
         options.extend(is_read_only(&capability).then(|| "ro".into()));
         let name = volume
             .request
-            .volume
+            .volume_id
             .parse::<qsfs_zstor::id::VolumeName>()
             .map_err(|error| Status::not_found(error.to_string()))?;
-        fs::create_dir_all(&volume.request.path).or_else(|error| {
-            if is_mounted(&volume.request.path) {
+        fs::create_dir_all(&volume.request.staging_target_path).or_else(|error| {
+            if is_mounted(&volume.request.staging_target_path) {
                 Ok(())
             } else {
                 Err(error)
@@ -176,8 +178,10 @@ impl Mounts {
         })?;
         let lock = volume.dir.lock()?;
         let (kit, cluster) = save_kit(&volume.kit, &volume.dir.0)?;
-        let mut command =
-            program::with_cluster(&cluster, &["mount", name.as_str(), &volume.request.path])?;
+        let mut command = program::with_cluster(
+            &cluster,
+            &["mount", name.as_str(), &volume.request.staging_target_path],
+        )?;
         command
             .arg(format!("-o={}", options.join(",")))
             .arg(format!("--cache-limit={}", self.cache_bytes))
@@ -189,26 +193,28 @@ impl Mounts {
     }
 
     /// Also replaces a mount that is dead or fenced.
-    pub(crate) async fn stage(&self, request: &csi::Stage) -> Result<()> {
-        path(&request.path)?;
-        if let Some(why) = unsupported(request.capability.as_slice())? {
+    pub(crate) async fn stage(&self, request: &csi::NodeStageVolumeRequest) -> Result<()> {
+        path(&request.staging_target_path)?;
+        if let Some(why) = unsupported(request.volume_capability.as_slice())? {
             bail!(Status::failed_precondition(why));
         }
         let (volume, former) = (
             self.volume_of(request.clone())?,
-            self.find(&request.volume)?,
+            self.find(&request.volume_id)?,
         );
         if let Some(former) = &former {
             former.dir.lock()?;
             if let Some(report) = former.dir.report().await?
-                && is_mounted(&former.request.path)
+                && is_mounted(&former.request.staging_target_path)
             {
-                if (&former.request.path, &former.request.capability)
-                    != (&request.path, &request.capability)
+                if (
+                    &former.request.staging_target_path,
+                    &former.request.volume_capability,
+                ) != (&request.staging_target_path, &request.volume_capability)
                 {
                     bail!(Status::already_exists(format!(
                         "the volume is staged in another way, at {}",
-                        former.request.path
+                        former.request.staging_target_path
                     )));
                 }
                 if report.fenced_by.is_none() {
@@ -217,31 +223,34 @@ impl Mounts {
                 former.end().await?;
             }
         }
-        let (file, is_new) = (self.request_file(&request.volume)?, !volume.dir.0.exists());
+        let (file, is_new) = (
+            self.request_file(&request.volume_id)?,
+            !volume.dir.0.exists(),
+        );
         create_private_dir(&self.dir.join("staged"))?;
         atomic_file::replace(&file, &request.encode_to_vec(), FileMode::Private)?;
         let mounted = self.mount(&volume).await;
         // Kubernetes does not unstage after a refusal, so the key would stay here.
-        if mounted.is_err() && is_new && !is_mounted(&request.path) {
+        if mounted.is_err() && is_new && !is_mounted(&request.staging_target_path) {
             fs::remove_dir_all(&volume.dir.0)?;
             fs::remove_file(file)?;
         }
         mounted
     }
 
-    pub(crate) async fn unstage(&self, request: &csi::VolumePath) -> Result<()> {
-        path(&request.path)?;
+    pub(crate) async fn unstage(&self, request: &csi::NodeUnstageVolumeRequest) -> Result<()> {
+        path(&request.staging_target_path)?;
         let Some(volume) = self
-            .find(&request.volume)?
-            .filter(|volume| volume.request.path == request.path)
+            .find(&request.volume_id)?
+            .filter(|volume| volume.request.staging_target_path == request.staging_target_path)
         else {
             return Ok(());
         };
         volume.end().await?;
         volume.dir.vacate().await?;
         for pod in self.published(&volume) {
-            self.note_unpublished(&pod.path)?;
+            self.note_unpublished(&pod.target_path)?;
         }
-        Ok(fs::remove_file(self.request_file(&request.volume)?)?)
+        Ok(fs::remove_file(self.request_file(&request.volume_id)?)?)
     }
 }

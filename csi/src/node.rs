@@ -1,10 +1,12 @@
 //! The calls of a node. Each pod gets a bind mount of the staged volume.
 
 use crate::calls::is_refusal;
-use crate::generated::{self as csi, node_client::NodeClient};
 use crate::mounts::{Mounts, StagedVolume, is_mounted};
 use crate::problems::{self, Problem};
 use crate::requests::{is_read_only, mode, path, unsupported};
+use crate::v1::volume_capability::access_mode::Mode;
+use crate::v1::volume_usage::Unit;
+use crate::v1::{self as csi, node_client::NodeClient};
 use anyhow::{Context as _, Result, bail};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -53,7 +55,7 @@ fn read_only_step(target: &Path) -> PathBuf {
 }
 
 impl NodeDriver {
-    pub(crate) async fn stage(&self, request: &csi::Stage) -> Result<()> {
+    pub(crate) async fn stage(&self, request: &csi::NodeStageVolumeRequest) -> Result<()> {
         let Some(mounter) = &self.mounter else {
             return self.mounts.stage(request).await;
         };
@@ -64,7 +66,7 @@ impl NodeDriver {
             .map(drop)?)
     }
 
-    pub(crate) async fn unstage(&self, request: &csi::VolumePath) -> Result<()> {
+    pub(crate) async fn unstage(&self, request: &csi::NodeUnstageVolumeRequest) -> Result<()> {
         let Some(mounter) = &self.mounter else {
             return self.mounts.unstage(request).await;
         };
@@ -76,24 +78,29 @@ impl NodeDriver {
     }
 
     /// Kubernetes counts the pod as gone after this call, and waits for nothing else. So its changes must be pushed.
-    pub(crate) async fn unpublish(&self, request: &csi::VolumePath) -> Result<()> {
-        let target = path(&request.path)?;
+    pub(crate) async fn unpublish(&self, request: &csi::NodeUnpublishVolumeRequest) -> Result<()> {
+        let target = path(&request.target_path)?;
         for dir in [target, &read_only_step(target)] {
             detach(dir)?;
             if dir.exists() {
                 fs::remove_dir(dir).with_context(|| format!("removing {}", dir.display()))?;
             }
         }
-        if let Some(volume) = self.mounts.find(&request.volume)? {
+        if let Some(volume) = self.mounts.find(&request.volume_id)? {
             self.push(&volume)
                 .await
                 .context("pushing the changes of the pod")?;
         }
-        self.mounts.note_unpublished(&request.path)
+        self.mounts.note_unpublished(&request.target_path)
     }
 
     async fn push(&self, volume: &StagedVolume) -> Result<()> {
-        if volume.request.capability.as_ref().is_some_and(is_read_only) {
+        if volume
+            .request
+            .volume_capability
+            .as_ref()
+            .is_some_and(is_read_only)
+        {
             return Ok(());
         }
         if volume.dir.report().await?.is_none() {
@@ -111,15 +118,18 @@ impl NodeDriver {
         volume.dir.push().await
     }
 
-    pub(crate) async fn publish(&self, request: &csi::Publish) -> Result<()> {
-        let (staging, target) = (Path::new(&request.staging_path), path(&request.path)?);
-        if let Some(why) = unsupported(request.capability.as_slice())? {
+    pub(crate) async fn publish(&self, request: &csi::NodePublishVolumeRequest) -> Result<()> {
+        let (staging, target) = (
+            Path::new(&request.staging_target_path),
+            path(&request.target_path)?,
+        );
+        if let Some(why) = unsupported(request.volume_capability.as_slice())? {
             bail!(Status::failed_precondition(why));
         }
         let volume = self
             .mounts
-            .find(&request.volume)?
-            .filter(|volume| volume.request.path == request.staging_path);
+            .find(&request.volume_id)?
+            .filter(|volume| volume.request.staging_target_path == request.staging_target_path);
         let volume = volume.ok_or_else(|| {
             Status::failed_precondition(format!(
                 "the volume is not staged at {staging:?}; delete the pod"
@@ -128,10 +138,10 @@ impl NodeDriver {
         // Kubernetes does not stage again when a mount has died.
         self.stage(&volume.request).await?;
         let (capability, staged_flags) = (
-            request.capability.clone().unwrap_or_default(),
+            request.volume_capability.clone().unwrap_or_default(),
             statvfs(staging)?.flags(),
         );
-        let read_only = request.read_only
+        let read_only = request.readonly
             || is_read_only(&capability)
             || staged_flags.contains(FsFlags::ST_RDONLY);
         let step = read_only_step(target);
@@ -150,14 +160,14 @@ impl NodeDriver {
         }
         detach(target)?;
         let last_target = volume.dir.0.join("published");
-        if mode(&capability) == csi::Mode::SingleNodeSingleWriter
+        if mode(&capability) == Mode::SingleNodeSingleWriter
             && fs::read_to_string(&last_target).is_ok_and(is_mounted)
         {
             bail!(Status::failed_precondition(
                 "another pod has the volume, which is ReadWriteOncePod"
             ));
         }
-        fs::write(last_target, &request.path)?;
+        fs::write(last_target, &request.target_path)?;
         self.mounts.note_published(request)?;
         fs::create_dir_all(target)?;
         if !read_only {
@@ -188,25 +198,31 @@ impl NodeDriver {
         Ok(fs::remove_dir(step)?)
     }
 
-    pub(crate) async fn statistics(&self, request: &csi::VolumePath) -> Result<csi::Statistics> {
-        if request.path.is_empty() {
+    pub(crate) async fn statistics(
+        &self,
+        request: &csi::NodeGetVolumeStatsRequest,
+    ) -> Result<csi::NodeGetVolumeStatsResponse> {
+        if request.volume_path.is_empty() {
             bail!(Status::invalid_argument("the path is missing"));
         }
         let volume = self
             .mounts
-            .find(&request.volume)?
-            .filter(|_| is_mounted(&request.path));
+            .find(&request.volume_id)?
+            .filter(|_| is_mounted(&request.volume_path));
         let volume = volume.ok_or_else(|| {
-            Status::not_found(format!("the volume is not mounted at {}", request.path))
+            Status::not_found(format!(
+                "the volume is not mounted at {}",
+                request.volume_path
+            ))
         })?;
         let (mut usage, mut problems) = (Vec::new(), problems::in_cluster(&volume).await);
-        let (space, problem) = problems::at_path(&volume, &request.path).await;
+        let (space, problem) = problems::at_path(&volume, &request.volume_path).await;
         problems.extend(problem);
         if let Some(space) = space {
-            let of = |unit: csi::Unit, size: u64, counts: [u64; 3]| {
+            let of = |unit: Unit, size: u64, counts: [u64; 3]| {
                 let [total, free, available] = counts
                     .map(|count| i64::try_from(count.saturating_mul(size)).unwrap_or(i64::MAX));
-                csi::Usage {
+                csi::VolumeUsage {
                     available,
                     total,
                     used: total - free,
@@ -214,7 +230,7 @@ impl NodeDriver {
                 }
             };
             usage.push(of(
-                csi::Unit::Bytes,
+                Unit::Bytes,
                 space.fragment_size(),
                 [
                     space.blocks(),
@@ -223,16 +239,16 @@ impl NodeDriver {
                 ],
             ));
             usage.push(of(
-                csi::Unit::Inodes,
+                Unit::Inodes,
                 1,
                 [space.files(), space.files_free(), space.files_available()],
             ));
         }
         let problems: Vec<_> = problems.iter().map(Problem::to_string).collect();
         let abnormal = !problems.is_empty();
-        Ok(csi::Statistics {
+        Ok(csi::NodeGetVolumeStatsResponse {
             usage,
-            condition: Some(csi::Condition {
+            volume_condition: Some(csi::VolumeCondition {
                 abnormal,
                 message: if abnormal {
                     problems.join("; ")

@@ -41,7 +41,7 @@ pub(crate) async fn in_cluster(volume: &StagedVolume) -> Vec<Problem> {
             .findings
             .into_iter()
             .filter(|finding| {
-                finding.subject == volume.request.volume
+                finding.subject == volume.request.volume_id
                     || finding.severity == StatusVerdict::Critical
             })
             .map(|finding| Problem::new(&finding.name, finding.text))

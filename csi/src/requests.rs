@@ -1,6 +1,7 @@
 //! Checks and interprets the fields of requests. Pure.
 
-use crate::generated::{Capability, CapacityRange, Listing, Mode};
+use crate::v1::volume_capability::access_mode::Mode;
+use crate::v1::{CapacityRange, VolumeCapability};
 use qsfs_admin::volume::SettingsChange;
 use qsfs_fuse_client::namespace::KeepRule;
 use qsfs_zstor::placement::RequiredSurvival;
@@ -9,7 +10,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use tonic::Status;
 
-/// A name that fits volumes, secrets and files. Those that Kubernetes makes stay as they are; others are hashed.
+const ONE_WRITER: &str =
+    "one node writes a volume at a time; use ReadWriteOnce, ReadWriteOncePod or ReadOnlyMany";
+
+/// Returns a name that is valid for volumes, secrets and files. The names that Kubernetes makes stay as they are, and
+/// other names are hashed.
 pub(crate) fn name(text: &str) -> Result<String, Status> {
     if text.is_empty() {
         return Err(Status::invalid_argument("a name or an id is missing"));
@@ -38,11 +43,11 @@ pub(crate) fn path(text: &str) -> Result<&Path, Status> {
         .ok_or_else(|| Status::invalid_argument(format!("{text:?} is not an absolute path")))
 }
 
-pub(crate) fn mode(capability: &Capability) -> Mode {
-    capability.access.unwrap_or_default().mode()
+pub(crate) fn mode(capability: &VolumeCapability) -> Mode {
+    capability.access_mode.unwrap_or_default().mode()
 }
 
-pub(crate) fn is_read_only(capability: &Capability) -> bool {
+pub(crate) fn is_read_only(capability: &VolumeCapability) -> bool {
     matches!(
         mode(capability),
         Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly
@@ -50,18 +55,26 @@ pub(crate) fn is_read_only(capability: &Capability) -> bool {
 }
 
 /// Why one of them cannot be served. There must be at least one.
-pub(crate) fn unsupported(capabilities: &[Capability]) -> Result<Option<&'static str>, Status> {
+pub(crate) fn unsupported(
+    capabilities: &[VolumeCapability],
+) -> Result<Option<&'static str>, Status> {
     if capabilities.is_empty() {
         return Err(Status::invalid_argument(
             "the capability of the volume is missing",
         ));
     }
-    Ok(capabilities.iter().find_map(|capability| match (&capability.filesystem, mode(capability)) {
-(None, _) => Some("QSFS has no block devices; use volumeMode Filesystem"),
-(Some(filesystem), _) if !["", "qsfs"].contains(&filesystem.fs_type.as_str()) => Some("the fsType must be qsfs or empty"),
-(_, Mode::Unknown | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) => Some("one node writes a volume at a time; use ReadWriteOnce, ReadWriteOncePod or ReadOnlyMany"),
-_ => None,
-}))
+    Ok(capabilities
+        .iter()
+        .find_map(|capability| match (&capability.mount, mode(capability)) {
+            (None, _) => Some("QSFS has no block devices; use volumeMode Filesystem"),
+            (Some(mount), _) if !["", "qsfs"].contains(&mount.fs_type.as_str()) => {
+                Some("the fsType must be qsfs or empty")
+            }
+            (_, Mode::Unknown | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) => {
+                Some(ONE_WRITER)
+            }
+            _ => None,
+        }))
 }
 
 /// The quota in the range that is closest to `wanted`. 0 is no quota.
@@ -129,16 +142,16 @@ pub(crate) fn class_parameters(
 /// One page, and the token of the next. A token names its first entry, so changes between pages skip nothing.
 pub(crate) fn page<T>(
     mut all: BTreeMap<String, T>,
-    listing: &Listing,
+    starting_token: &str,
+    max_entries: i32,
 ) -> Result<(Vec<T>, String), Status> {
     const PREFIX: &str = "from:";
-    let first = listing
-        .token
+    let first = starting_token
         .strip_prefix(PREFIX)
-        .or(listing.token.is_empty().then_some(""));
+        .or(starting_token.is_empty().then_some(""));
     let first =
         first.ok_or_else(|| Status::aborted("the token is not valid; list from the beginning"))?;
-    let count = usize::try_from(listing.entries_max)
+    let count = usize::try_from(max_entries)
         .map_err(|_| Status::invalid_argument("max_entries is negative"))?;
     let mut rest = all.split_off(first).into_iter();
     let entries = rest

@@ -1,9 +1,9 @@
 //! The controller's snapshots. They are ordinary snapshots inside their volumes. Each has a secret, so that listing them opens no volume.
 
 use crate::controller::{Provisioner, open};
-use crate::generated as csi;
 use crate::kubernetes::api::Secret;
 use crate::requests::{name, page, snapshot_id};
+use crate::v1 as csi;
 use anyhow::{Result, bail};
 use qsfs_fuse_client::session::Session;
 use qsfs_proto::ErrorKind;
@@ -21,11 +21,11 @@ const WRITER_GONE_MS: u64 = 300_000;
 fn snapshot_in(secret: &Secret) -> csi::Snapshot {
     let (id, created) = (secret.get("id"), secret.get("created").parse().ok());
     csi::Snapshot {
-        volume: id.split('@').next().unwrap_or_default().to_owned(),
-        id,
-        bytes: secret.get("bytes").parse().unwrap_or(0),
-        ready: created.is_some(),
-        created: created.map(|seconds| csi::Time { seconds }),
+        source_volume_id: id.split('@').next().unwrap_or_default().to_owned(),
+        snapshot_id: id,
+        size_bytes: secret.get("bytes").parse().unwrap_or(0),
+        ready_to_use: created.is_some(),
+        creation_time: created.map(|seconds| csi::Timestamp { seconds }),
     }
 }
 
@@ -56,7 +56,7 @@ impl Provisioner {
         snapshot: &str,
     ) -> Result<csi::Snapshot> {
         let found = Some(snapshot_in(&self.snapshot_secret(snapshot).await?))
-            .filter(|found| found.ready && found.volume == volume);
+            .filter(|found| found.ready_to_use && found.source_volume_id == volume);
         Ok(found.ok_or_else(|| {
             Status::not_found(format!("volume {volume} has no snapshot {snapshot}"))
         })?)
@@ -64,18 +64,18 @@ impl Provisioner {
 
     pub(crate) async fn create_snapshot(
         &self,
-        request: &csi::NewSnapshot,
-    ) -> Result<csi::SnapshotEntry> {
-        let (volume, snapshot) = (name(&request.volume)?, name(&request.name)?);
+        request: &csi::CreateSnapshotRequest,
+    ) -> Result<csi::CreateSnapshotResponse> {
+        let (volume, snapshot) = (name(&request.source_volume_id)?, name(&request.name)?);
         let mut secret = self.snapshot_secret(&snapshot).await?;
         let known = snapshot_in(&secret);
-        if !known.id.is_empty() && known.volume != volume {
+        if !known.snapshot_id.is_empty() && known.source_volume_id != volume {
             bail!(Status::already_exists(format!(
                 "{snapshot} is a snapshot of {}",
-                known.volume
+                known.source_volume_id
             )));
         }
-        if !known.ready {
+        if !known.ready_to_use {
             secret.set("id", &format!("{volume}@{snapshot}"));
             secret.set(
                 "bytes",
@@ -86,15 +86,15 @@ impl Provisioner {
             secret.set("created", &(now_ms() / 1_000).to_string());
             self.api.save(&mut secret).await?;
         }
-        Ok(csi::SnapshotEntry {
+        Ok(csi::CreateSnapshotResponse {
             snapshot: Some(snapshot_in(&secret)),
         })
     }
 
-    pub(crate) async fn delete_snapshot(&self, request: &csi::Id) -> Result<()> {
-        let [volume, snapshot] = snapshot_id(&request.id)?;
+    pub(crate) async fn delete_snapshot(&self, request: &csi::DeleteSnapshotRequest) -> Result<()> {
+        let [volume, snapshot] = snapshot_id(&request.snapshot_id)?;
         let mut secret = self.snapshot_secret(&snapshot).await?;
-        if snapshot_in(&secret).volume != volume {
+        if snapshot_in(&secret).source_volume_id != volume {
             return Ok(());
         }
         secret.set("created", "");
@@ -105,27 +105,33 @@ impl Provisioner {
         }
     }
 
-    pub(crate) async fn list_snapshots(&self, request: &csi::Listing) -> Result<csi::SnapshotPage> {
+    pub(crate) async fn list_snapshots(
+        &self,
+        request: &csi::ListSnapshotsRequest,
+    ) -> Result<csi::ListSnapshotsResponse> {
         let fits = |wanted: &str, found: &str| wanted.is_empty() || wanted == found;
         let wanted = self.snapshots().await?.into_iter().filter(|found| {
-            found.ready
-                && fits(&request.volume, &found.volume)
-                && fits(&request.snapshot, &found.id)
+            found.ready_to_use
+                && fits(&request.source_volume_id, &found.source_volume_id)
+                && fits(&request.snapshot_id, &found.snapshot_id)
         });
-        let (entries, token) = page(
-            wanted
-                .map(|found| {
-                    (
-                        found.id.clone(),
-                        csi::SnapshotEntry {
-                            snapshot: Some(found),
-                        },
-                    )
-                })
-                .collect(),
-            request,
+        let entries = wanted.map(|found| {
+            (
+                found.snapshot_id.clone(),
+                csi::list_snapshots_response::Entry {
+                    snapshot: Some(found),
+                },
+            )
+        });
+        let (entries, next_token) = page(
+            entries.collect(),
+            &request.starting_token,
+            request.max_entries,
         )?;
-        Ok(csi::SnapshotPage { entries, token })
+        Ok(csi::ListSnapshotsResponse {
+            entries,
+            next_token,
+        })
     }
 
     /// Has the writer make or remove a snapshot, or does it if there is none. Returns when the change is committed.

@@ -38,7 +38,7 @@ async fn keep_mounted(calls: &Calls<NodeDriver>) {
         let mut dead = Vec::new();
         for volume in calls.service.mounts.staged() {
             if matches!(volume.dir.report().await, Ok(None)) {
-                dead.extend(name(&volume.request.volume));
+                dead.extend(name(&volume.request.volume_id));
             }
         }
         let restore = async |name: String| {

@@ -174,12 +174,12 @@ def main():
     if not IS_QUICK:
         upgrade()
     end_mounts_under_writer(volume)
-    snapshot = call_controller("CreateSnapshot", volume=volume, name="last")["snapshot"]
-    call_controller("DeleteSnapshot", id=snapshot["id"])
+    snapshot = call_controller("CreateSnapshot", source_volume_id=volume, name="last")["snapshot"]
+    call_controller("DeleteSnapshot", snapshot_id=snapshot["snapshotId"])
     sh("kubectl delete deployment writer --cascade=foreground")
     wait_for("all nodes to forget the volume", lambda: not any(map(files_of_volumes, NODES)))
     wait_until_healthy()
-    call_controller("DeleteVolume", id=volume)
+    call_controller("DeleteVolume", volume_id=volume)
     say("passed")
 
 

@@ -54,8 +54,8 @@ def provision(name):
     """Creates the volume and the PersistentVolume of a claim, and returns their name."""
     claim, storage_class = get(f"pvc {name}"), get("storageclass qsfs")
     volume, parameters = f"pvc-{claim['metadata']['uid']}", storage_class["parameters"]
-    capability = {"filesystem": {}, "access": {"mode": "SINGLE_NODE_MULTI_WRITER"}}
-    call_controller("CreateVolume", name=volume, capabilities=[capability], parameters=parameters)
+    capability = {"mount": {}, "access_mode": {"mode": "SINGLE_NODE_MULTI_WRITER"}}
+    call_controller("CreateVolume", name=volume, volume_capabilities=[capability], parameters=parameters)
     secret = {"name": volume, "namespace": parameters["csi.storage.k8s.io/node-stage-secret-namespace"]}
     apply("PersistentVolume", volume, spec={
         "storageClassName": "qsfs", "accessModes": claim["spec"]["accessModes"],

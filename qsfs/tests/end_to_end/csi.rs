@@ -8,7 +8,7 @@ mod secrets;
 use crate::filled_cluster::assert_has;
 use nix::sys::signal::Signal;
 use orchestrator::{Orchestrator, capability, claim, mebibytes, retried};
-use qsfs_csi::{self as csi, Mode};
+use qsfs_csi::v1::{self as csi, volume_capability::access_mode::Mode};
 use qsfs_jepsen_tests::process;
 use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::wait::{holds, wait_for};
@@ -39,7 +39,7 @@ fn the_controller_answers_as_specified() {
     let Some(mut k8s) = Orchestrator::start("the_controller_answers_as_specified") else {
         return;
     };
-    let with = |name, parameters: &[(&str, &str)]| csi::NewVolume {
+    let with = |name, parameters: &[(&str, &str)]| csi::CreateVolumeRequest {
         parameters: parameters
             .iter()
             .map(|&(key, value)| (key.into(), value.into()))
@@ -65,8 +65,8 @@ fn the_controller_answers_as_specified() {
         (Code::InvalidArgument, with("c", &[("colour", "red")])),
         (
             Code::InvalidArgument,
-            csi::NewVolume {
-                capabilities: vec![capability(Mode::MultiNodeMultiWriter)],
+            csi::CreateVolumeRequest {
+                volume_capabilities: vec![capability(Mode::MultiNodeMultiWriter)],
                 ..claim("c", "")
             },
         ),
@@ -75,15 +75,15 @@ fn the_controller_answers_as_specified() {
         (Code::AlreadyExists, claim("b", "a")),
         (
             Code::AlreadyExists,
-            csi::NewVolume {
-                capacity: mebibytes(30),
+            csi::CreateVolumeRequest {
+                capacity_range: mebibytes(30),
                 ..claim("b", "")
             },
         ),
         (
             Code::OutOfRange,
-            csi::NewVolume {
-                capacity: mebibytes(-1),
+            csi::CreateVolumeRequest {
+                capacity_range: mebibytes(-1),
                 ..claim("c", "")
             },
         ),
@@ -100,37 +100,39 @@ fn the_controller_answers_as_specified() {
 
 fn answers_questions(k8s: &Orchestrator) {
     let list = |token: &str| {
-        k8s.call(k8s.controller().list_volumes(csi::Listing {
-            entries_max: 2,
-            token: token.into(),
-            ..Default::default()
+        k8s.call(k8s.controller().list_volumes(csi::ListVolumesRequest {
+            max_entries: 2,
+            starting_token: token.into(),
         }))
     };
     let first = list("").unwrap();
-    let second = list(&first.token).unwrap();
+    let second = list(&first.next_token).unwrap();
     assert_eq!(
-        (first.entries.len(), second.entries.len(), &*second.token),
+        (
+            first.entries.len(),
+            second.entries.len(),
+            &*second.next_token
+        ),
         (2, 1, "")
     );
     refused(Code::Aborted, list("7"));
     let capacity = k8s
         .call(
             k8s.controller()
-                .get_capacity(csi::CapacityQuestion::default()),
+                .get_capacity(csi::GetCapacityRequest::default()),
         )
         .unwrap();
     assert!(
-        (8 << 30..17 << 30).contains(&capacity.bytes),
+        (8 << 30..17 << 30).contains(&capacity.available_capacity),
         "{capacity:?}"
     );
     let validate = |volume: &str, mode| {
-        k8s.call(
-            k8s.controller()
-                .validate_volume_capabilities(csi::Validation {
-                    volume: volume.into(),
-                    capabilities: vec![capability(mode)],
-                }),
-        )
+        k8s.call(k8s.controller().validate_volume_capabilities(
+            csi::ValidateVolumeCapabilitiesRequest {
+                volume_id: volume.into(),
+                volume_capabilities: vec![capability(mode)],
+            },
+        ))
     };
     assert!(validate("a", READER).unwrap().confirmed.is_some());
     assert!(
@@ -147,8 +149,8 @@ fn deletes_in_order(k8s: &mut Orchestrator) {
     refused(Code::AlreadyExists, k8s.snapshot("b", "s"));
     refused(Code::NotFound, k8s.snapshot("none", "t"));
     let snapshots = |volume: &str| {
-        k8s.call(k8s.controller().list_snapshots(csi::Listing {
-            volume: volume.into(),
+        k8s.call(k8s.controller().list_snapshots(csi::ListSnapshotsRequest {
+            source_volume_id: volume.into(),
             ..Default::default()
         }))
         .unwrap()
@@ -212,17 +214,20 @@ fn a_volume_in_use_is_expanded_and_copied() {
     k8s.cluster
         .shell("! touch viewer/x && ! head -c 25M /dev/urandom > pod/big");
     repeated(|| {
-        k8s.call(k8s.controller().controller_expand_volume(csi::Expansion {
-            volume: "a".into(),
-            capacity: mebibytes(40),
-            capability: None,
-        }))
+        k8s.call(
+            k8s.controller()
+                .controller_expand_volume(csi::ControllerExpandVolumeRequest {
+                    volume_id: "a".into(),
+                    capacity_range: mebibytes(40),
+                    volume_capability: None,
+                }),
+        )
         .map(drop)
     });
     wait_for("the new size", || {
         let found = k8s.statistics("n1", "a", "pod").unwrap();
         holds(
-            found.usage[0].total > 39 << 20 && !found.condition.as_ref().unwrap().abnormal,
+            found.usage[0].total > 39 << 20 && !found.volume_condition.as_ref().unwrap().abnormal,
             format!("{found:?}"),
         )
     });
@@ -283,7 +288,11 @@ fn a_volume_leaves_a_dead_node() {
     signal_mount(&k8s, "n1-a", Signal::SIGCONT);
     let wait_condition = |node, pod, part| {
         wait_for(part, || {
-            let found = k8s.statistics(node, "a", pod).unwrap().condition.unwrap();
+            let found = k8s
+                .statistics(node, "a", pod)
+                .unwrap()
+                .volume_condition
+                .unwrap();
             holds(
                 found.abnormal && found.message.contains(part),
                 &found.message,

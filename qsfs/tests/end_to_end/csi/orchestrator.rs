@@ -2,7 +2,9 @@
 
 use super::api::MockApi;
 use parking_lot::Mutex;
-use qsfs_csi::{self as csi, Mode, controller_client::ControllerClient, node_client::NodeClient};
+use qsfs_csi::v1::volume_capability::{AccessMode, MountVolume, access_mode::Mode};
+use qsfs_csi::v1::volume_content_source::{SnapshotSource, VolumeSource};
+use qsfs_csi::v1::{self as csi, controller_client::ControllerClient, node_client::NodeClient};
 use qsfs_jepsen_tests::losses::ThreeLocations;
 use qsfs_jepsen_tests::wait_for;
 use std::sync::Arc;
@@ -17,11 +19,11 @@ pub(super) struct Orchestrator {
     runtime: Runtime,
 }
 
-pub(super) fn capability(mode: Mode) -> csi::Capability {
-    csi::Capability {
+pub(super) fn capability(mode: Mode) -> csi::VolumeCapability {
+    csi::VolumeCapability {
         block: None,
-        filesystem: Some(csi::Filesystem::default()),
-        access: Some(csi::Access { mode: mode.into() }),
+        mount: Some(MountVolume::default()),
+        access_mode: Some(AccessMode { mode: mode.into() }),
     }
 }
 
@@ -32,23 +34,22 @@ pub(super) fn mebibytes(count: i64) -> Option<csi::CapacityRange> {
     })
 }
 
-pub(super) fn id(id: &str) -> csi::Id {
-    csi::Id { id: id.into() }
-}
-
 /// A request for 20 MiB. The source is the id of a volume or a snapshot, or empty.
-pub(super) fn claim(name: &str, source: &str) -> csi::NewVolume {
+pub(super) fn claim(name: &str, source: &str) -> csi::CreateVolumeRequest {
     let is_snapshot = source.contains('@');
-    let source = (!source.is_empty()).then(|| id(source));
-    let source = source.map(|id| csi::Source {
-        snapshot: is_snapshot.then(|| id.clone()),
-        volume: (!is_snapshot).then_some(id),
+    let source = (!source.is_empty()).then(|| csi::VolumeContentSource {
+        snapshot: is_snapshot.then(|| SnapshotSource {
+            snapshot_id: source.into(),
+        }),
+        volume: (!is_snapshot).then(|| VolumeSource {
+            volume_id: source.into(),
+        }),
     });
-    csi::NewVolume {
+    csi::CreateVolumeRequest {
         name: name.into(),
-        capacity: mebibytes(20),
-        capabilities: vec![capability(Mode::SingleNodeWriter)],
-        source,
+        capacity_range: mebibytes(20),
+        volume_capabilities: vec![capability(Mode::SingleNodeWriter)],
+        volume_content_source: source,
         ..Default::default()
     }
 }
@@ -102,7 +103,8 @@ impl Orchestrator {
         );
         retried(|| {
             self.call(
-                csi::identity_client::IdentityClient::new(self.channel(name)).probe(csi::Empty {}),
+                csi::identity_client::IdentityClient::new(self.channel(name))
+                    .probe(csi::ProbeRequest {}),
             )
         });
     }
@@ -138,27 +140,37 @@ impl Orchestrator {
         NodeClient::new(self.channel(name))
     }
 
-    pub(super) fn create(&self, request: csi::NewVolume) -> Result<(), Status> {
+    pub(super) fn create(&self, request: csi::CreateVolumeRequest) -> Result<(), Status> {
         self.call(self.controller().create_volume(request))
             .map(drop)
     }
 
     pub(super) fn delete(&self, volume: &str) -> Result<(), Status> {
-        self.call(self.controller().delete_volume(id(volume)))
-            .map(drop)
+        self.call(self.controller().delete_volume(csi::DeleteVolumeRequest {
+            volume_id: volume.into(),
+        }))
+        .map(drop)
     }
 
     pub(super) fn snapshot(&self, volume: &str, name: &str) -> Result<(), Status> {
-        self.call(self.controller().create_snapshot(csi::NewSnapshot {
-            volume: volume.into(),
-            name: name.into(),
-        }))
-        .map(|made| assert!(made.snapshot.unwrap().ready))
+        self.call(
+            self.controller()
+                .create_snapshot(csi::CreateSnapshotRequest {
+                    source_volume_id: volume.into(),
+                    name: name.into(),
+                }),
+        )
+        .map(|made| assert!(made.snapshot.unwrap().ready_to_use))
     }
 
     pub(super) fn delete_snapshot(&self, snapshot: &str) -> Result<(), Status> {
-        self.call(self.controller().delete_snapshot(id(snapshot)))
-            .map(drop)
+        self.call(
+            self.controller()
+                .delete_snapshot(csi::DeleteSnapshotRequest {
+                    snapshot_id: snapshot.into(),
+                }),
+        )
+        .map(drop)
     }
 
     pub(super) fn kit(&self, secret: &str) -> String {
@@ -177,10 +189,10 @@ impl Orchestrator {
 
     /// At `~/NODE-VOLUME`.
     pub(super) fn stage(&self, node: &str, volume: &str, mode: Mode) -> Result<(), Status> {
-        let request = csi::Stage {
-            volume: volume.into(),
-            path: self.path(&format!("{node}-{volume}")),
-            capability: Some(capability(mode)),
+        let request = csi::NodeStageVolumeRequest {
+            volume_id: volume.into(),
+            staging_target_path: self.path(&format!("{node}-{volume}")),
+            volume_capability: Some(capability(mode)),
             secrets: [("kit".into(), self.kit(volume))].into(),
         };
         self.call(self.node(node).node_stage_volume(request))
@@ -195,13 +207,13 @@ impl Orchestrator {
         pod: &str,
         mode: Mode,
     ) -> Result<(), Status> {
-        let request = csi::Publish {
-            volume: volume.into(),
-            staging_path: self.path(&format!("{node}-{volume}")),
-            path: self.path(pod),
-            capability: Some(capability(mode)),
-            read_only: false,
-            context: [("name", pod), ("namespace", "default"), ("uid", "1")]
+        let request = csi::NodePublishVolumeRequest {
+            volume_id: volume.into(),
+            staging_target_path: self.path(&format!("{node}-{volume}")),
+            target_path: self.path(pod),
+            volume_capability: Some(capability(mode)),
+            readonly: false,
+            volume_context: [("name", pod), ("namespace", "default"), ("uid", "1")]
                 .map(|(key, value)| (format!("csi.storage.k8s.io/pod.{key}"), value.to_owned()))
                 .into(),
         };
@@ -209,22 +221,24 @@ impl Orchestrator {
             .map(drop)
     }
 
-    fn at(&self, volume: &str, dir: &str) -> csi::VolumePath {
-        csi::VolumePath {
-            volume: volume.into(),
-            path: self.path(dir),
-        }
-    }
-
     pub(super) fn unpublish(&self, node: &str, volume: &str, pod: &str) -> Result<(), Status> {
-        self.call(self.node(node).node_unpublish_volume(self.at(volume, pod)))
-            .map(drop)
+        self.call(
+            self.node(node)
+                .node_unpublish_volume(csi::NodeUnpublishVolumeRequest {
+                    volume_id: volume.into(),
+                    target_path: self.path(pod),
+                }),
+        )
+        .map(drop)
     }
 
     pub(super) fn unstage(&self, node: &str, volume: &str) -> Result<(), Status> {
         self.call(
             self.node(node)
-                .node_unstage_volume(self.at(volume, &format!("{node}-{volume}"))),
+                .node_unstage_volume(csi::NodeUnstageVolumeRequest {
+                    volume_id: volume.into(),
+                    staging_target_path: self.path(&format!("{node}-{volume}")),
+                }),
         )
         .map(drop)
     }
@@ -234,7 +248,13 @@ impl Orchestrator {
         node: &str,
         volume: &str,
         pod: &str,
-    ) -> Result<csi::Statistics, Status> {
-        self.call(self.node(node).node_get_volume_stats(self.at(volume, pod)))
+    ) -> Result<csi::NodeGetVolumeStatsResponse, Status> {
+        self.call(
+            self.node(node)
+                .node_get_volume_stats(csi::NodeGetVolumeStatsRequest {
+                    volume_id: volume.into(),
+                    volume_path: self.path(pod),
+                }),
+        )
     }
 }
