@@ -1,7 +1,7 @@
 //! The controller's calls on existing volumes. A volume exists for Kubernetes once the secret of its name has its kit.
 
 use crate::kit_files::{KIT, save_kit};
-use crate::kubernetes::api::{KubernetesApi, Secret};
+use crate::kubernetes::{KubernetesApi, Secret};
 use crate::requests::{ParseParameters, class_parameters, name, page, quota_within, unsupported};
 use crate::v1 as csi;
 use anyhow::{Result, bail};

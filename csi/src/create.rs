@@ -8,8 +8,8 @@
 
 use crate::controller::{Provisioner, VOLUME, apply_deletion, describe, kit_in, open};
 use crate::kit_files::{KIT, create_private_dir};
-use crate::kubernetes::api::Secret;
-use crate::kubernetes::events::EventSubject;
+use crate::kubernetes::EventSubject;
+use crate::kubernetes::Secret;
 use crate::requests::{
     ClassParameters, class_options, class_parameters, name, quota_within, snapshot_id, unsupported,
 };

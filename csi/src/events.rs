@@ -1,8 +1,8 @@
 //! Posts the problems of volumes as events of their pods. The kubelet ignores the conditions of volumes by default.
 
 use crate::calls::Calls;
-use crate::kubernetes::api::KubernetesApi;
-use crate::kubernetes::events::EventSubject;
+use crate::kubernetes::EventSubject;
+use crate::kubernetes::KubernetesApi;
 use crate::mounts::is_mounted;
 use crate::node::NodeDriver;
 use crate::problems;

@@ -2,7 +2,7 @@
 
 use crate::controller::{DELETED, Provisioner, VOLUME, is_ours, kit_in};
 use crate::kit_files::KIT;
-use crate::kubernetes::{api::Secret, setup::is_due};
+use crate::kubernetes::{Secret, is_due};
 use anyhow::Result;
 use qsfs_admin::ClusterConnection;
 use qsfs_zstor::id::VolumeId;

@@ -1,8 +1,12 @@
 //! The client of the Kubernetes API, and the setup of a cluster whose daemons run in pods.
 
-pub(crate) mod api;
-pub(crate) mod events;
-pub(crate) mod setup;
+mod api;
+mod events;
+mod objects;
+mod setup;
 
 pub use api::KubernetesApi;
+pub(crate) use events::EventSubject;
+pub(crate) use objects::Secret;
+pub(crate) use setup::is_due;
 pub use setup::{JoiningPod, join, keep_secrets, write_provisioner_file};

@@ -1,7 +1,7 @@
 //! The controller's snapshots. They are ordinary snapshots inside their volumes. Each has a secret, so that listing them opens no volume.
 
 use crate::controller::{Provisioner, open};
-use crate::kubernetes::api::Secret;
+use crate::kubernetes::Secret;
 use crate::requests::{name, page, snapshot_id};
 use crate::v1 as csi;
 use anyhow::{Result, bail};

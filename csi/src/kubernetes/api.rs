@@ -1,12 +1,13 @@
 //! The few calls of the Kubernetes API that QSFS needs: secrets, and the labels of a node.
 
+use super::objects::{KIND_LABEL, Node, Secret, SecretList};
 use anyhow::{Context as _, ensure};
-use data_encoding::BASE64;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,8 +18,6 @@ use tokio_util::task::AbortOnDropHandle;
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Enough for a list of 100,000 snapshots.
 const ANSWER_BYTES_MAX: usize = 128 << 20;
-/// The label that says what a secret is for.
-const KIND_LABEL: &str = "qsfs-kind";
 
 /// A client of the Kubernetes API. It connects anew for each call.
 #[derive(Debug, Clone)]
@@ -33,89 +32,45 @@ pub struct KubernetesApi {
     pub service_account: PathBuf,
 }
 
-/// A secret as the API has it.
-pub(crate) struct Secret(Value);
-
-impl Secret {
-    pub(crate) fn new(name: &str, kind: &str) -> Self {
-        Self(
-            json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "labels": {KIND_LABEL: kind}}}),
-        )
-    }
-
-    pub(crate) fn name(&self) -> &str {
-        self.0["metadata"]["name"].as_str().unwrap_or_default()
-    }
-
-    pub(crate) fn is(&self, kind: &str) -> bool {
-        self.0["metadata"]["labels"][KIND_LABEL] == kind
-    }
-
-    /// A field; empty if it is missing.
-    pub(crate) fn get(&self, field: &str) -> String {
-        let encoded = self.0["data"][field].as_str().unwrap_or_default();
-        qsfs_proto::text::decode(&BASE64.decode(encoded.as_bytes()).unwrap_or_default()).to_string()
-    }
-
-    pub(crate) fn set(&mut self, field: &str, value: &str) {
-        self.0["data"][field] = BASE64.encode(value.as_bytes()).into();
-    }
-}
-
 impl KubernetesApi {
     fn secrets(&self) -> String {
         format!("namespaces/{}/secrets", self.namespace)
     }
 
+    /// Returns the secret of this name, if it exists.
     pub(crate) async fn get(&self, name: &str) -> anyhow::Result<Option<Secret>> {
-        Ok(self
-            .call(Method::GET, &format!("{}/{name}", self.secrets()), None)
-            .await?
-            .map(Secret))
+        self.call(Method::GET, &format!("{}/{name}", self.secrets()), None)
+            .await
     }
 
+    /// Returns all secrets of one kind.
     pub(crate) async fn list(&self, kind: &str) -> anyhow::Result<Vec<Secret>> {
-        let list = self
-            .call(
-                Method::GET,
-                &format!("{}?labelSelector={KIND_LABEL}%3D{kind}", self.secrets()),
-                None,
-            )
-            .await?
-            .unwrap_or_default();
-        Ok(list["items"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .cloned()
-            .map(Secret)
-            .collect())
+        let path = format!("{}?labelSelector={KIND_LABEL}%3D{kind}", self.secrets());
+        let list: Option<SecretList> = self.call(Method::GET, &path, None).await?;
+        Ok(list.and_then(|list| list.items).unwrap_or_default())
     }
 
-    /// Fails if somebody else has created or changed it since it was read.
+    /// Creates or updates a secret. Fails if somebody else has created or changed the secret since it was read.
     pub(crate) async fn save(&self, secret: &mut Secret) -> anyhow::Result<()> {
-        let (method, path) = match secret.0["metadata"]["resourceVersion"] {
-            Value::Null => (Method::POST, self.secrets()),
-            _ => (Method::PUT, format!("{}/{}", self.secrets(), secret.name())),
+        let (method, path) = match secret.metadata.resource_version {
+            None => (Method::POST, self.secrets()),
+            Some(_) => (Method::PUT, format!("{}/{}", self.secrets(), secret.name())),
         };
-        secret.0 = self
-            .call(method, &path, Some(&secret.0))
-            .await?
-            .with_context(|| format!("Kubernetes has no {path}"))?;
+        let saved = self
+            .call(method, &path, Some(&serde_json::to_value(&*secret)?))
+            .await?;
+        *secret = saved.with_context(|| format!("Kubernetes has no {path}"))?;
         Ok(())
     }
 
-    /// Fails if it was changed since it was read.
+    /// Deletes a secret. Fails if the secret was changed since it was read.
     pub(crate) async fn delete(&self, secret: &Secret) -> anyhow::Result<()> {
         let options =
-            json!({"preconditions": {"resourceVersion": secret.0["metadata"]["resourceVersion"]}});
-        self.call(
-            Method::DELETE,
-            &format!("{}/{}", self.secrets(), secret.name()),
-            Some(&options),
-        )
-        .await
-        .map(drop)
+            json!({"preconditions": {"resourceVersion": secret.metadata.resource_version}});
+        let path = format!("{}/{}", self.secrets(), secret.name());
+        self.call::<IgnoredAny>(Method::DELETE, &path, Some(&options))
+            .await
+            .map(drop)
     }
 
     pub(super) async fn node_label(
@@ -123,24 +78,24 @@ impl KubernetesApi {
         node: &str,
         label: &str,
     ) -> anyhow::Result<Option<String>> {
-        let node = self
+        let node: Option<Node> = self
             .call(Method::GET, &format!("nodes/{node}"), None)
-            .await?
-            .unwrap_or_default();
-        Ok(node["metadata"]["labels"][label]
-            .as_str()
-            .map(str::to_owned))
+            .await?;
+        Ok(node.and_then(|mut node| node.metadata.labels.remove(label)))
     }
 
-    /// `None` if the object does not exist.
-    pub(super) async fn call(
+    /// Returns the answer of the API, or `None` if the object does not exist.
+    pub(super) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> anyhow::Result<Option<Value>> {
-        let answer =
-            async { tokio::time::timeout(DEADLINE, self.exchange(&method, path, body)).await? };
+    ) -> anyhow::Result<Option<T>> {
+        let answer = async {
+            let answer =
+                tokio::time::timeout(DEADLINE, self.exchange(&method, path, body)).await??;
+            anyhow::Ok(answer.map(serde_json::from_value).transpose()?)
+        };
         answer
             .await
             .with_context(|| format!("asking Kubernetes to {method} {path}"))
@@ -156,7 +111,7 @@ impl KubernetesApi {
             .host
             .clone()
             .context("this is not a pod; give --api-host")?;
-        // For every call, because Kubernetes replaces these files.
+        // The files are read for every call, because Kubernetes replaces them.
         let read = |name| {
             let file = self.service_account.join(name);
             std::fs::read_to_string(&file).with_context(|| format!("reading {}", file.display()))

@@ -3,6 +3,7 @@
 use super::api::KubernetesApi;
 use hyper::Method;
 use qsfs_proto::clock;
+use serde::de::IgnoredAny;
 use serde_json::json;
 use std::collections::HashMap;
 
@@ -79,7 +80,9 @@ impl KubernetesApi {
             "count": 1,
         });
         let path = format!("namespaces/{namespace}/events");
-        let posted = self.call(Method::POST, &path, Some(&event)).await;
+        let posted = self
+            .call::<IgnoredAny>(Method::POST, &path, Some(&event))
+            .await;
         posted
             .inspect_err(|error| tracing::warn!("an event cannot be posted: {error:#}"))
             .is_ok()

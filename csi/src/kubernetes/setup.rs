@@ -1,6 +1,6 @@
 //! What the pods of the Helm chart do in the place of an admin: join the cluster, and keep cluster files in secrets.
 
-use super::api::{KubernetesApi, Secret};
+use super::{KubernetesApi, Secret};
 use anyhow::{Context as _, ensure};
 use qsfs_admin::cluster_file::{self, ADMIN};
 use qsfs_admin::program;
