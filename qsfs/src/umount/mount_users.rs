@@ -3,10 +3,9 @@
 //!
 //! This sends no requests to any filesystem, because a dead one elsewhere on the machine must not block it.
 
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::BTreeMap;
-use std::ffi::CString;
 use std::fmt;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// A process that uses a mount.
@@ -31,22 +30,8 @@ pub(crate) struct Device {
 
 impl Device {
     /// Device number of the filesystem that contains `path`, from the kernel's cached attributes.
-    #[expect(
-        unsafe_code,
-        reason = "neither std nor nix can read cached attributes only"
-    )]
     pub(crate) fn of(path: &Path) -> std::io::Result<Self> {
-        let path = CString::new(path.as_os_str().as_bytes())?;
-        let mut found = std::mem::MaybeUninit::<libc::statx>::zeroed();
-        // SAFETY: the path ends with NUL, and both pointers are valid for the call; a zeroed `statx` is a valid
-        // value.
-        let found = unsafe {
-            let flags = libc::AT_STATX_DONT_SYNC;
-            if libc::statx(libc::AT_FDCWD, path.as_ptr(), flags, 0, found.as_mut_ptr()) != 0 {
-                return Err(std::io::Error::last_os_error());
-            }
-            found.assume_init()
-        };
+        let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
         Ok(Self {
             major: found.stx_dev_major,
             minor: found.stx_dev_minor,
