@@ -2,11 +2,11 @@
 
 use crate::units;
 use anyhow::Context as _;
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_proto::api::Role;
 use qsfs_proto::context::{CONTEXT_VARIABLE, Context, ContextError};
 use qsfs_proto::identity::Identity;
+use qsfs_volume::kit::RecoveryKit;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -7,7 +7,9 @@ use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::{Identity, KeyRequest};
-use qsfs_proto::renewal::{ClusterFile, IdentityStore, RenewalState, RenewalStep, plan, request};
+use qsfs_proto::renewal::{
+    ClusterFile, IdentityStore as _, RenewalState, RenewalStep, plan, request,
+};
 use qsfs_zstor::id::{ClientId, VolumeId, VolumeName};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -185,14 +187,14 @@ pub async fn renew_if_due(cluster: Option<&Path>) {
     let Ok(validity) = identity.validity() else {
         return;
     };
-    let situation = RenewalState {
+    let state = RenewalState {
         validity,
         unkept: false,
         failures: 0,
         failed_ms: 0,
         spread: 1.0,
     };
-    if plan(situation, now_ms()) != Step::Renew || validity.ends_ms <= now_ms() {
+    if plan(state, now_ms()) != RenewalStep::Renew || validity.ends_ms <= now_ms() {
         return;
     }
     let Ok(client) = new_client(&context, reads_within(RENEWAL_DEADLINE)) else {

@@ -13,11 +13,11 @@
 
 use crate::connection::{self, ClusterConnection};
 use anyhow::Context as _;
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::write_private;
+use qsfs_volume::kit::RecoveryKit;
 
 use std::path::PathBuf;
 

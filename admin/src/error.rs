@@ -1,11 +1,11 @@
 //! The kind and the message of an error. Exit codes and gRPC codes follow from the kind.
 
 use anyhow::Error;
-use qsfs_fuse_client::control::ControlError;
-use qsfs_fuse_client::error::MountError;
 use qsfs_metad::NodeError;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
+use qsfs_volume::control::ControlError;
+use qsfs_volume::error::MountError;
 
 /// A message for the user, with the kind of the failure.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! The push before a pod, a mount or a machine ends. Somebody waits for it who cannot wait for ever.
 
 use crate::units;
-use qsfs_fuse_client::control::{Client, ControlError, Progress, Request};
+use qsfs_volume::control::{Client, ControlError, Progress, Request};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -1,11 +1,11 @@
 //! Finds what this machine needs to open a volume: an identity, the recovery kit and a state directory.
 
 use crate::{MountSource, cluster_file, connection, endpoints};
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_fuse_client::run::MountOptions;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::context::Context;
+use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::{ClientId, VolumeName};
 use std::path::{Path, PathBuf};
 

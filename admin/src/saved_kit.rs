@@ -2,8 +2,8 @@
 
 use crate::connection;
 use anyhow::Context as _;
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_proto::api::Volume;
+use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::{VolumeId, VolumeName};
 use std::path::{Path, PathBuf};
 

@@ -3,7 +3,8 @@
 use crate::{ClusterConnection, message, units};
 use qsfs_proto::api::{Freshness, MetadError};
 use qsfs_proto::status::{
-    Finding, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status, StatusVerdict,
+    Finding, FindingKind, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
+    StatusVerdict,
 };
 use std::fmt::Write as _;
 
@@ -62,7 +63,7 @@ fn no_quorum_finding(status: &Status, age_ms: Option<u64>, error: &MetadError) -
         None => "it has not been up to date since it was started".into(),
     };
     Finding {
-        name: "NO_QUORUM".into(),
+        name: FindingKind::NoQuorum.to_string(),
         subject: "metad".into(),
         text: format!(
             "no majority of the {} voters answers ({error}); this status is what one metadata node knows, and {age}",
@@ -75,7 +76,7 @@ fn no_quorum_finding(status: &Status, age_ms: Option<u64>, error: &MetadError) -
 /// Returns the status to show if no metadata node answers.
 pub fn unknown_status(error: &anyhow::Error) -> StatusAnswer {
     let finding = Finding {
-        name: "NO_QUORUM".into(),
+        name: FindingKind::NoQuorum.to_string(),
         subject: "metad".into(),
         text: format!(
             "no metadata node answers ({}), so the state of volumes and backends is unknown",

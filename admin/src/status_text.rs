@@ -8,12 +8,9 @@ use qsfs_proto::status::{QuorumStatus, ResilverStatus, Status, VolumeStatus};
 /// Describes the metadata nodes and their newest backup in one line.
 pub fn metadata_line(status: &Status) -> String {
     let QuorumStatus {
-        healthy,
-        voters,
-        leader,
-        ..
+        healthy, voters, ..
     } = &status.quorum;
-    let leader = if leader.is_empty() { "none" } else { leader };
+    let leader = status.quorum.leader().unwrap_or("none");
     let backup = match status.last_backup_ms {
         0 => "none known".to_owned(),
         at_ms => units::since(at_ms),

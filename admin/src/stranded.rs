@@ -1,12 +1,12 @@
 //! Reports stranded data to metad for a state directory whose mount cannot send the report.
 
 use crate::{ClusterConnection, cluster_file, endpoints};
-use qsfs_fuse_client::error::MountError;
-use qsfs_fuse_client::kit::RecoveryKit;
-use qsfs_fuse_client::state::ClientFile;
-use qsfs_fuse_client::store::layout::StateDir;
-use qsfs_fuse_client::stranded;
 use qsfs_proto::api::MetadError;
+use qsfs_volume::error::MountError;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::state::ClientFile;
+use qsfs_volume::store::layout::StateDir;
+use qsfs_volume::stranded;
 use std::path::Path;
 
 /// Connects with the kit of a state directory, and returns that kit.

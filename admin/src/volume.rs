@@ -3,9 +3,9 @@
 use crate::connection::{self, ClusterConnection};
 use crate::{endpoints, policy, saved_kit};
 use anyhow::{Context as _, bail};
-use qsfs_fuse_client::kit::create_kit;
 use qsfs_proto::api::{Applied, FsyncMode, Mutation, Volume, VolumeSettings};
 use qsfs_proto::clock::millis;
+use qsfs_volume::kit::create_kit;
 use qsfs_zstor::id::{KeyId, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::Survive;

@@ -7,12 +7,12 @@ use crate::v1 as csi;
 use anyhow::{Result, bail};
 use qsfs_admin::ClusterConnection;
 use qsfs_admin::{local_volume, policy};
-use qsfs_fuse_client::kit::RecoveryKit;
 use qsfs_fuse_client::run::run_unmounted;
-use qsfs_fuse_client::session::Session;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{MetadError, Mutation, Volume};
 use qsfs_proto::identity::provisioner;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::session::Session;
 
 use qsfs_zstor::placement::capacity_per_shard;
 use std::path::{Path, PathBuf};

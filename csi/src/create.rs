@@ -18,15 +18,15 @@ use anyhow::{Result, bail};
 use qsfs_admin::ClusterConnection;
 use qsfs_admin::policy::{self, ChosenPolicy};
 use qsfs_admin::volume;
-use qsfs_fuse_client::control::SnapshotAction;
-use qsfs_fuse_client::filesystem::AttributeChange;
-use qsfs_fuse_client::fuse::own_caller;
-use qsfs_fuse_client::kit::RecoveryKit;
-use qsfs_fuse_client::namespace::Ino;
-use qsfs_fuse_client::session::Session;
-use qsfs_fuse_client::tree_copy::copy_tree;
+use qsfs_fs::filesystem::{AttributeChange, Caller};
+use qsfs_volume::control::SnapshotAction;
+
+use qsfs_fs::namespace::Ino;
+use qsfs_fs::tree_copy::copy_tree;
 use qsfs_proto::api::{MetadError, Mutation, Volume, VolumeSettings};
 use qsfs_proto::identity::provisioner;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::session::Session;
 use qsfs_zstor::id::{KeyId, VolumeId};
 use tonic::Status;
 
@@ -207,7 +207,9 @@ impl Provisioner {
                 gid: Some(0),
                 ..AttributeChange::default()
             };
-            target.filesystem.setattr(Ino::ROOT, owner, own_caller())?;
+            target
+                .filesystem
+                .setattr(Ino::ROOT, owner, Caller::current())?;
             if let Some(rule) = parameters.snapshot_schedule {
                 target.snapshots(SnapshotAction::Keep { rule }).await?;
             }

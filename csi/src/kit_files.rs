@@ -18,7 +18,7 @@ pub(crate) fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
 
 /// Writes a kit, and a cluster file with its certificate, to a directory. Returns their paths.
 pub(crate) fn save_kit(
-    kit: &qsfs_fuse_client::kit::RecoveryKit,
+    kit: &qsfs_volume::kit::RecoveryKit,
     dir: &Path,
 ) -> anyhow::Result<(PathBuf, PathBuf)> {
     let files = (dir.join("volume.kit"), dir.join("cluster.toml"));

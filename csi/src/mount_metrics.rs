@@ -3,8 +3,8 @@
 use crate::mounts::Mounts;
 use crate::requests::name;
 use futures::future::join_all;
-use qsfs_fuse_client::control::{Answer, Request};
 use qsfs_metrics::gauges::MOUNT_UP;
+use qsfs_volume::control::{Answer, Request};
 use std::collections::BTreeMap;
 
 pub(crate) async fn render(mounts: &Mounts) -> String {

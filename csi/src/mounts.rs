@@ -16,7 +16,7 @@ use prost::Message as _;
 use qsfs_admin::program;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_fuse_client::fuse::MountedVolume;
-use qsfs_fuse_client::kit::RecoveryKit;
+use qsfs_volume::kit::RecoveryKit;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

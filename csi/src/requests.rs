@@ -3,8 +3,8 @@
 use crate::v1::volume_capability::access_mode::Mode;
 use crate::v1::{CapacityRange, VolumeCapability};
 use qsfs_admin::volume::SettingsChange;
-use qsfs_fuse_client::namespace::KeepRule;
-use qsfs_zstor::placement::RequiredSurvival;
+use qsfs_fs::namespace::KeepRule;
+use qsfs_zstor::placement::Survive;
 use qsfs_zstor::policy::Geometry;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;

@@ -5,10 +5,10 @@ use crate::kubernetes::Secret;
 use crate::requests::{name, page, snapshot_id};
 use crate::v1 as csi;
 use anyhow::{Result, bail};
-use qsfs_fuse_client::session::Session;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Mutation, SnapshotRequest};
 use qsfs_proto::clock::now_ms;
+use qsfs_volume::session::Session;
 use std::time::{Duration, Instant};
 use tonic::Status;
 

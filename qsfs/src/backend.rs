@@ -12,6 +12,7 @@ use qsfs_agent::options::parse_capacity;
 use qsfs_metad::placement::check_can_leave;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Intent, MetadError, Mutation};
+use qsfs_proto::status::BackendState;
 use qsfs_proto::status::{BackendStatus, Status, holds_tails};
 use qsfs_zstor::id::BackendId;
 use std::path::Path;
@@ -118,14 +119,18 @@ fn attach(disk: &BackendSpec, replaces: Option<BackendId>) -> std::io::Result<Ag
 
 async fn give_up(connection: &ClusterConnection, id: u64, apply: bool) -> anyhow::Result<()> {
     let status = connection.client().status().await?;
+    let backend = find(&status, id)?;
     let BackendStatus {
         state,
         shards,
         location,
         node,
         ..
-    } = find(&status, id)?;
-    if !matches!(state.as_str(), "down" | "lost") {
+    } = backend;
+    if !matches!(
+        backend.state(),
+        Some(BackendState::Down | BackendState::Lost)
+    ) {
         anyhow::bail!(
             "backend {id} is {state}, not down; to empty a working one, use `qsfs backend drain {id}`"
         );
@@ -268,7 +273,12 @@ async fn wait_empty(
 async fn retire(connection: &ClusterConnection, id: u64, apply: bool) -> anyhow::Result<()> {
     let status = connection.client().status().await?;
     let backend = find(&status, id)?;
-    if backend.shards > 0 && matches!(backend.state.as_str(), "lost" | "draining") {
+    if backend.shards > 0
+        && matches!(
+            backend.state(),
+            Some(BackendState::Lost | BackendState::Draining)
+        )
+    {
         anyhow::bail!(
             "backend {id} still holds {} shards, which are being rebuilt elsewhere; wait for that: `qsfs heal status`",
             backend.shards

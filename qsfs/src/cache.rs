@@ -9,7 +9,7 @@ use crate::units;
 use anyhow::bail;
 use clap::Subcommand;
 use qsfs_admin::status_text::tail;
-use qsfs_fuse_client::control::{Answer, Client, Evicted, Report, Request};
+use qsfs_volume::control::{Answer, Client, Evicted, Report, Request};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 

@@ -2,7 +2,7 @@
 
 use crate::progress;
 use qsfs_admin::last_push;
-use qsfs_fuse_client::control::{Answer, Client, ControlError, Progress, Request};
+use qsfs_volume::control::{Answer, Client, ControlError, Progress, Request};
 
 /// Sends a request, and shows the progress of the push meanwhile.
 pub(crate) async fn ask_with_progress(

@@ -5,7 +5,7 @@ use crate::shutdown_signals;
 use crate::volume::{self, VolumeSettingArguments};
 use clap::{Args, Parser};
 use qsfs_csi::{ClassParameters, DriverOptions};
-use qsfs_fuse_client::namespace::KeepRule;
+use qsfs_fs::namespace::KeepRule;
 use qsfs_web::HttpAddress;
 use qsfs_zstor::placement::Survive;
 use qsfs_zstor::policy::Geometry;

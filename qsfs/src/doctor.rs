@@ -10,6 +10,7 @@ use links::LocationLink;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::{Intent, ProcessReport};
 use qsfs_proto::dial::reach_agent;
+use qsfs_proto::status::FindingKind;
 use qsfs_proto::status::SCHEMA_VERSION;
 use qsfs_zstor::id::LocationName;
 use serde::Serialize;
@@ -112,13 +113,15 @@ async fn check_cluster(
     // Agents check each other's addresses all the time, and the leader those of the other metadata nodes.
     let findings = connection.client().status().await?.findings.into_iter();
     let silent = findings.filter(|finding| {
-        [
-            "AGENT_UNREACHABLE",
-            "METAD_DOWN",
-            "NODE_DOWN",
-            "LOCATION_DOWN",
-        ]
-        .contains(&finding.name.as_str())
+        matches!(
+            finding.kind(),
+            Some(
+                FindingKind::AgentUnreachable
+                    | FindingKind::MetadDown
+                    | FindingKind::NodeDown
+                    | FindingKind::LocationDown
+            )
+        )
     });
     checks.push(check(
         "network between the nodes",

@@ -5,8 +5,8 @@ use crate::output::{TextTable, print, print_json};
 use crate::snapshot::VolumeAccess;
 use crate::units;
 use clap::Args;
-use qsfs_fuse_client::control::{BackendSpace, SpaceReport};
 use qsfs_proto::ErrorKind;
+use qsfs_volume::control::{BackendSpace, SpaceReport};
 use std::path::Path;
 
 /// Arguments of `qsfs gc`.

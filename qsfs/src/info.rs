@@ -5,7 +5,7 @@ use crate::output::{TextTable, print, print_json};
 use crate::units;
 use anyhow::bail;
 use clap::Args;
-use qsfs_fuse_client::control::{Answer, Client, DatafileInfo, FileInfo, Request, find};
+use qsfs_volume::control::{Answer, Client, DatafileInfo, FileInfo, Request, find};
 use serde_json::json;
 use std::path::PathBuf;
 

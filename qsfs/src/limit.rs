@@ -5,11 +5,11 @@ use crate::parse_error::ParseError;
 use crate::units::{self, parse_duration, parse_size};
 use anyhow::bail;
 use clap::Args;
-use qsfs_fuse_client::backlog::LIMIT_BYTES_MIN;
-use qsfs_fuse_client::control::{
+use qsfs_link::{Limit, LimitError};
+use qsfs_volume::backlog::LIMIT_BYTES_MIN;
+use qsfs_volume::control::{
     Answer, BacklogStatus, Client, ControlError, Limits, LimitsChange, MaxAtRisk, Report, Request,
 };
-use qsfs_link::{Limit, LimitError};
 use std::fmt::Display;
 use std::path::PathBuf;
 

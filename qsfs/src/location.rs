@@ -4,7 +4,7 @@ use crate::output::{TextTable, print_json};
 use crate::units;
 use clap::Subcommand;
 use qsfs_admin::connection::ClusterConnection;
-use qsfs_proto::status::Status;
+use qsfs_proto::status::{BackendState, Status};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -64,10 +64,14 @@ pub(crate) async fn run(command: &LocationCommand, cluster: Option<&Path>) -> an
 /// Sums the backends of each location, without retired ones.
 pub(crate) fn sum(status: &Status) -> Vec<LocationRow> {
     let mut locations = BTreeMap::<&str, (LocationRow, Vec<&str>)>::new();
-    for backend in status.backends.iter().filter(|b| b.state != "retired") {
+    for backend in status
+        .backends
+        .iter()
+        .filter(|backend| !backend.is(BackendState::Retired))
+    {
         let (row, nodes) = locations.entry(&backend.location).or_default();
         row.backends += 1;
-        row.backends_up += usize::from(backend.state == "up");
+        row.backends_up += usize::from(backend.is(BackendState::Up));
         row.used_bytes += backend.used_bytes;
         row.capacity_bytes += backend.capacity_bytes;
         row.shards += backend.shards;

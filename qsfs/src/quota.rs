@@ -5,7 +5,7 @@ use crate::units;
 use crate::units::parse_size;
 use anyhow::bail;
 use clap::Subcommand;
-use qsfs_fuse_client::control::{Answer, Client, QuotaChange, QuotaStatus, Request, find};
+use qsfs_volume::control::{Answer, Client, QuotaChange, QuotaStatus, Request, find};
 use std::path::{Path, PathBuf};
 
 /// Subcommands of `qsfs quota`.

@@ -7,18 +7,18 @@ use crate::units;
 use crate::volume::rename;
 use anyhow::bail;
 use clap::{Args, Subcommand};
-use qsfs_fuse_client::control::{
+use qsfs_fs::filesystem::FsError;
+use qsfs_fs::filesystem::snapshots::SNAPSHOTS_NAME;
+use qsfs_fuse_client::fuse::mounts_of;
+use qsfs_fuse_client::run::run_unmounted;
+use qsfs_proto::context::Context;
+use qsfs_volume::control::{
     Answer, ChangeKind, ChangedPath, Client, KeepRule, Request, SnapshotAction, Snapshots,
     SpaceReport, find,
 };
-use qsfs_fuse_client::filesystem::FsError;
-use qsfs_fuse_client::filesystem::snapshots::SNAPSHOTS_NAME;
-use qsfs_fuse_client::fuse::mounts_of;
-use qsfs_fuse_client::run::run_unmounted;
-use qsfs_fuse_client::session::{Session, snapshot_error};
-use qsfs_fuse_client::state::ClientFile;
-use qsfs_fuse_client::store::layout::StateDir;
-use qsfs_proto::context::Context;
+use qsfs_volume::session::{Session, snapshot_error};
+use qsfs_volume::state::ClientFile;
+use qsfs_volume::store::layout::StateDir;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -4,7 +4,7 @@ pub(crate) mod write_back;
 
 use crate::control::ask_with_progress;
 use clap::Args;
-use qsfs_fuse_client::control::{Answer, Client, Request, find};
+use qsfs_volume::control::{Answer, Client, Request, find};
 use std::path::PathBuf;
 use std::time::Duration;
 use write_back::CommandDeadline;

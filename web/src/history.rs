@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::clock::now_ms;
-use qsfs_proto::status::Status;
+use qsfs_proto::status::{BackendState, Status};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -55,7 +55,7 @@ impl ChartHistory {
             shards_to_rebuild: status.resilver.pending_shards,
             backends_up: backends
                 .iter()
-                .filter(|backend| backend.state == "up")
+                .filter(|backend| backend.is(BackendState::Up))
                 .count() as u64,
         });
         samples

@@ -4,7 +4,7 @@ use crate::history::{ChartSample, DAY_MS, SAMPLE_INTERVAL};
 use maud::{DOCTYPE, Markup, html};
 use qsfs_admin::{status_text, units};
 use qsfs_proto::clock;
-use qsfs_proto::status::{BackendStatus, Status, StatusVerdict};
+use qsfs_proto::status::{BackendState, BackendStatus, Status, StatusVerdict};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -117,7 +117,7 @@ fn storage(status: &Status) -> Markup {
     for backend in status
         .backends
         .iter()
-        .filter(|backend| backend.state != "retired")
+        .filter(|backend| !backend.is(BackendState::Retired))
     {
         locations
             .entry(&backend.location)

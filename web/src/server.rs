@@ -146,7 +146,7 @@ impl WebSite {
         loop {
             // Without a leader, the numbers are not known.
             if let Ok(status) = self.status((Role::Client, "*"), METAD_CLIENT_NAME).await
-                && !status.quorum.leader.is_empty()
+                && status.quorum.leader().is_some()
             {
                 self.history.record(&status).await;
             }

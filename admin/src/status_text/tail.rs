@@ -29,11 +29,10 @@ pub fn at_risk_cell(volume: &VolumeStatus) -> String {
     }
 }
 
-fn with_problem(text: String, problem: &str) -> String {
-    if problem.is_empty() {
-        text
-    } else {
-        format!("{text}; {problem}")
+fn with_problem(text: String, problem: Option<&str>) -> String {
+    match problem {
+        Some(problem) => format!("{text}; {problem}"),
+        None => text,
     }
 }
 
@@ -56,7 +55,7 @@ pub fn tail_line(tail: &TailReport) -> String {
             units::bytes(tail.stored_bytes),
             tail.fsync
         ),
-        &tail.problem,
+        tail.problem(),
     )
 }
 
@@ -73,6 +72,6 @@ pub fn follower_line(follower: &FollowerReport) -> String {
             follower.holder,
             short_time(follower.age_ms)
         ),
-        &follower.problem,
+        follower.problem(),
     )
 }

@@ -7,14 +7,14 @@ use crate::units;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_disk::media::{DiskMedia, Media};
-use qsfs_fuse_client::control::{Answer, Client, Report, Request};
-use qsfs_fuse_client::error::MountError;
-use qsfs_fuse_client::state::{ClientFile, StateLock, lock};
-use qsfs_fuse_client::store::layout::StateDir;
-use qsfs_fuse_client::unpushed::{
+use qsfs_proto::ErrorKind;
+use qsfs_volume::control::{Answer, Client, Report, Request};
+use qsfs_volume::error::MountError;
+use qsfs_volume::state::{ClientFile, StateLock, lock};
+use qsfs_volume::store::layout::StateDir;
+use qsfs_volume::unpushed::{
     Changed, ExportConnection, Exported, Kept, Remote, Unpushed, kept_aside, kept_in_place,
 };
-use qsfs_proto::ErrorKind;
 use serde_json::{Value, json};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -103,7 +103,7 @@ async fn note_exported(
                 .as_ref()
                 .is_some_and(|done| done.problems.is_empty())
         {
-            qsfs_fuse_client::stranded::note_exported(state, unpushed.kept.epoch)?;
+            qsfs_volume::stranded::note_exported(state, unpushed.kept.epoch)?;
         }
     }
     match is_unmounted {
@@ -112,10 +112,10 @@ async fn note_exported(
     }
 }
 
-async fn report(client: &Client) -> Result<Report, qsfs_fuse_client::control::ControlError> {
+async fn report(client: &Client) -> Result<Report, qsfs_volume::control::ControlError> {
     match client.ask(&Request::Report, |_| {}).await? {
         Answer::Report(report) => Ok(*report),
-        other => Err(qsfs_fuse_client::control::ControlError::Answer(format!(
+        other => Err(qsfs_volume::control::ControlError::Answer(format!(
             "{other:?}"
         ))),
     }

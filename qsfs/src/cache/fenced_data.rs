@@ -4,7 +4,7 @@
 use crate::output::TextTable;
 use crate::units;
 use anyhow::Context as _;
-use qsfs_fuse_client::store::layout::{DatafileName, Stage, StateDir};
+use qsfs_volume::store::layout::{DatafileName, Stage, StateDir};
 use serde::Serialize;
 use std::fs;
 use std::io::ErrorKind;

@@ -6,11 +6,11 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::stranded::{connect, report};
-use qsfs_fuse_client::error::MountError;
-use qsfs_fuse_client::state::{ClientFile, lock};
-use qsfs_fuse_client::store::layout::StateDir;
-use qsfs_fuse_client::stranded;
 use qsfs_proto::api::{MetadError, Mutation};
+use qsfs_volume::error::MountError;
+use qsfs_volume::state::{ClientFile, lock};
+use qsfs_volume::store::layout::StateDir;
+use qsfs_volume::stranded;
 use qsfs_zstor::id::{ClientId, VolumeName};
 use std::path::{Path, PathBuf};
 

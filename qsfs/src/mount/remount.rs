@@ -6,8 +6,8 @@ use crate::limit;
 use anyhow::{Context as _, bail};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
-use qsfs_fuse_client::control::{Answer, Client, LimitsChange, Request, find};
 use qsfs_fuse_client::fuse::MountedVolume;
+use qsfs_volume::control::{Answer, Client, LimitsChange, Request, find};
 use std::time::Duration;
 
 /// Time limit for the mount to report whether it follows another writer.

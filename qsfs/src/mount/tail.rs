@@ -3,8 +3,8 @@
 use crate::parse_error::ParseError;
 use crate::units::{millis, parse_duration, parse_size};
 use clap::Args;
-use qsfs_fuse_client::tail::TailOptions;
 use qsfs_proto::api::FsyncMode;
+use qsfs_volume::tail::TailOptions;
 
 /// Lowest limit of the rate. With less, the first entry alone would take minutes.
 const RATE_MIN: u64 = 10_000;

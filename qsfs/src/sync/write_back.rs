@@ -10,7 +10,7 @@
 
 use crate::umount::mount_users::{Device, Mapping, mapped_files};
 use anyhow::{Context as _, bail};
-use qsfs_fuse_client::control::{Answer, Client, Found, Request};
+use qsfs_volume::control::{Answer, Client, MountLocation, Request};
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
@@ -51,7 +51,10 @@ impl CommandDeadline {
 }
 
 /// Writes back all cached data of the mount, until the deadline.
-pub(crate) async fn write_back(found: &Found, deadline: CommandDeadline) -> anyhow::Result<()> {
+pub(crate) async fn write_back(
+    found: &MountLocation,
+    deadline: CommandDeadline,
+) -> anyhow::Result<()> {
     let client = Client::new(found.socket.clone());
     // Check first that the mount answers: a process that waits for pages of a hanging mount cannot be
     // interrupted.

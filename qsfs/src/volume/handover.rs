@@ -84,7 +84,7 @@ async fn refusal(
         .map(|status| status.followers);
     match followers.map(|all| all.into_iter().find(|one| one.client == standby.client)) {
         Ok(None) => format!("the standby {holder} does not report any more"),
-        Ok(Some(now)) if !now.problem.is_empty() => {
+        Ok(Some(now)) if now.problem().is_some() => {
             format!("the standby {holder} is not ready: {}", now.problem)
         }
         _ => format!(
@@ -130,9 +130,9 @@ fn choose(
     let best = standbys
         .into_iter()
         .filter(is_wanted)
-        .min_by_key(|standby| (!standby.problem.is_empty(), standby.age_ms));
+        .min_by_key(|standby| (standby.problem().is_some(), standby.age_ms));
     let best = best.with_context(|| format!("{name} has no such standby; choose one of {all}"))?;
-    if !best.problem.is_empty() {
+    if best.problem().is_some() {
         bail!("the standby {} is not ready: {}", best.holder, best.problem);
     }
     Ok(best)

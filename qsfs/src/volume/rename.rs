@@ -3,11 +3,11 @@
 use crate::output::print_plan;
 use anyhow::{Context as _, bail};
 use qsfs_admin::connection::{self, ClusterConnection};
-use qsfs_fuse_client::kit::RecoveryKit;
-use qsfs_fuse_client::state::{self, ClientFile};
-use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_proto::context::Context;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::state::{self, ClientFile};
+use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::{ClientId, VolumeId, VolumeName};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
