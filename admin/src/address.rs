@@ -1,4 +1,4 @@
-//! Addresses that users give, and those that a daemon listens on and advertises if they give none.
+//! Addresses that users give, and the addresses that a daemon listens on and advertises by default.
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
@@ -28,7 +28,8 @@ pub fn complete(
     advertise: Option<String>,
     token: Option<&str>,
 ) -> DaemonAddresses {
-    let (ipv4, ipv6) = (ipv4_addresses(), lasting_ipv6_addresses());
+    let ipv4 = ipv4_addresses();
+    let ipv6 = lasting_ipv6_addresses();
     let on_all = listen.is_none_or(|listen| listen.ip().is_unspecified() && listen.port() != 0);
     let may_use_ipv6 = listen.is_none_or(|listen| listen.is_ipv6());
     let advertise = advertise.or_else(|| {
@@ -65,7 +66,8 @@ pub fn all_interfaces() -> IpAddr {
 /// Chooses the address to advertise: the `routed` one, or the only one. IPv4 comes first on a machine that has both.
 fn choose(routed: Option<IpAddr>, ipv4: &[Ipv4Addr], ipv6: &[Ipv6Addr]) -> Option<IpAddr> {
     match (routed, ipv4, ipv6) {
-        // The kernel prefers a temporary address as the source. A lasting one of the same network is reached as well.
+        // The kernel prefers a temporary address as the source. A lasting address of the same network is reached as
+        // well.
         (Some(IpAddr::V6(source)), _, _) if !ipv6.contains(&source) => {
             let same_network = |ip: &&Ipv6Addr| ip.segments()[..4] == source.segments()[..4];
             Some((*ipv6.iter().find(same_network).unwrap_or(&source)).into())

@@ -14,8 +14,9 @@ use std::time::Duration;
 pub const ADMIN: (Role, &str) = (Role::Admin, "admin");
 
 /// Advice for a cluster file whose certificate has expired.
-pub const EXPIRED_ADVICE: &str = "for a client, create a token (`qsfs token create --role client`) and run `qsfs certificate renew \
-                                 --token-file FILE`; for the admin, run `qsfs certificate renew --authority DATA` on the machine of a metadata node";
+pub const EXPIRED_ADVICE: &str = "for a client, create a token (`qsfs token create --role client`) and run `qsfs \
+                                  certificate renew --token-file FILE`; for the admin, run `qsfs certificate renew \
+                                  --authority DATA` on the machine of a metadata node";
 
 /// Returns the path of the user's own cluster file, usually `~/.config/qsfs/cluster.toml`.
 pub fn user_path() -> anyhow::Result<PathBuf> {
@@ -70,8 +71,8 @@ pub async fn certificate_lifetime(data: &Path, present: &Identity) -> anyhow::Re
     }
     let life_ms = present.validity()?.life_ms();
     tracing::warn!(
-        "the cluster does not answer: the new certificate is valid for {} like the current one, which may differ from the cluster's \
-         setting",
+        "the cluster does not answer: the new certificate is valid for {} like the current one, which may differ \
+         from the cluster's setting",
         units::seconds(life_ms / 1_000)
     );
     Ok(Duration::from_millis(life_ms))

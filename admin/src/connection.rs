@@ -82,7 +82,7 @@ impl ClusterConnection {
         })
     }
 
-    /// The same connection with one more address of a metadata node.
+    /// Adds the address of another metadata node to the connection.
     pub fn also_at(self, address: &str) -> anyhow::Result<Self> {
         let endpoints = [self.context.endpoints(), &[address.to_owned()]].concat();
         let client = self
@@ -93,7 +93,7 @@ impl ClusterConnection {
         Ok(Self { client, ..self })
     }
 
-    /// A new certificate for a recovery kit of a volume. Admins only.
+    /// Requests a new certificate for a recovery kit of a volume. Only an admin may do so.
     pub async fn kit_identity(&self, volume: VolumeId) -> anyhow::Result<Identity> {
         let request = KeyRequest::new()?;
         let certificate = self
@@ -108,12 +108,12 @@ impl ClusterConnection {
         Self::of(None, context, reads_within(STATUS_DEADLINE))
     }
 
-    /// The cluster file.
+    /// Returns the addresses and the identity with which the connection was made.
     pub fn context(&self) -> &Context {
         &self.context
     }
 
-    /// The metad client.
+    /// Returns the client, for the calls that have no method here.
     pub fn client(&self) -> &MetadClient {
         &self.client
     }
@@ -139,7 +139,7 @@ impl ClusterConnection {
         Ok(members)
     }
 
-    /// Asks each node separately, and returns those that do not answer. Used when there is no majority.
+    /// Asks each node separately, and returns the nodes that do not answer. Used when there is no majority.
     pub async fn unreachable_members<'a>(&self, members: &'a [Member]) -> Vec<&'a Member> {
         let asked = members.iter().map(|member| {
             let address = vec![member.address.clone()];
@@ -157,13 +157,13 @@ impl ClusterConnection {
         unreachable_members
     }
 
-    /// A mutation whose answer does not matter.
+    /// Applies a mutation whose answer does not matter.
     pub async fn apply(&self, mutation: Mutation) -> anyhow::Result<()> {
         self.client.mutate(mutation).await?;
         Ok(())
     }
 
-    /// A volume by name.
+    /// Looks up a volume by its name.
     pub async fn volume(&self, name: &VolumeName) -> anyhow::Result<Volume> {
         Ok(self.client.volume(name).await?)
     }

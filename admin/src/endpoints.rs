@@ -1,8 +1,8 @@
 //! Addresses of the metadata nodes that this machine knows.
 //!
-//! A kit names the metadata nodes that existed when it was written. Nodes are replaced over time, until none of
-//! those is left. Connections that start from a kit therefore also try all other known addresses, and save the
-//! current ones once a node has answered.
+//! A kit lists the metadata nodes that existed when it was written. Nodes are replaced over time, until none of
+//! the listed nodes is left. Connections that start from a kit therefore also try all other known addresses, and save
+//! the current ones once a node has answered.
 //!
 //! ```text
 //! cluster file + METADS + kit -> client -> current members -> METADS
@@ -40,7 +40,7 @@ pub fn with_known(context: Context, kit: Option<&RecoveryKit>) -> Context {
     context.with_endpoints(all)
 }
 
-/// Returns the current addresses of the metadata nodes, and saves them for when those in a kit or cluster file
+/// Returns the current addresses of the metadata nodes, and saves them for when the addresses in a kit or cluster file
 /// are outdated.
 pub async fn refresh(context: &Context, client: &MetadClient) -> Result<Vec<String>, MetadError> {
     let members = client.members().await?;
@@ -52,8 +52,8 @@ pub async fn refresh(context: &Context, client: &MetadClient) -> Result<Vec<Stri
     Ok(addresses)
 }
 
-/// Addresses for a new kit. If the cluster does not answer, the kit is still written, with the known addresses
-/// and a warning.
+/// Returns the addresses for a new kit. If the cluster does not answer, the kit is still written, with the known
+/// addresses and a warning.
 pub async fn for_kit(
     connection: &ClusterConnection,
     old: Option<&RecoveryKit>,
@@ -80,13 +80,13 @@ pub fn unreachable_advice(tried: &[String], cluster_file: Option<&PathBuf>) -> S
     let tried = tried.join(", ");
     let other = match cluster_file {
         Some(file) => format!("add the address of a current one to `endpoints` in {}", file.display()),
-        None => "make this machine a client (`qsfs token create --role client` there, `qsfs client join --token-file FILE` here) and use the \
-                 same kit again"
+        None => "make this machine a client (`qsfs token create --role client` there, `qsfs client join --token-file \
+                 FILE` here) and use the same kit again"
             .to_owned(),
     };
     format!(
-        "; tried {tried}. If the metadata nodes were replaced, use a newer kit (run `qsfs key export-kit VOLUME --kit FILE` on a machine \
-         that reaches them), or {other}"
+        "; tried {tried}. If the metadata nodes were replaced, use a newer kit (run `qsfs key export-kit VOLUME \
+         --kit FILE` on a machine that reaches them), or {other}"
     )
 }
 

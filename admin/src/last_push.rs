@@ -1,4 +1,4 @@
-//! The push before a pod, a mount or a machine ends. Somebody waits for it who cannot wait for ever.
+//! The push before a pod, a mount or a machine ends. The caller cannot wait for ever, so the push fails when it stalls.
 
 use crate::units;
 use qsfs_volume::control::{Client, ControlError, Progress, Request};
@@ -9,7 +9,7 @@ use tokio::time::timeout;
 /// Longest time in which the push moves nothing. systemd gives `umount` 90 seconds, and the kubelet gives a call 120.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// How a push has ended that has done all that it can.
+/// The outcome of a push that has done all that it can.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PushOutcome {
     /// Everything is committed, perhaps below policy, or the mount is read-only.
@@ -18,7 +18,7 @@ pub enum PushOutcome {
     Fenced,
 }
 
-/// What is left of a push, and what it waits for.
+/// Describes what is left of a push, and what the push waits for.
 pub fn describe(step: &Progress) -> String {
     let left_bytes = step.total_bytes.saturating_sub(step.done_bytes);
     let left = units::transfer_left(left_bytes, step.bytes_per_s, step.eta_s);

@@ -79,11 +79,12 @@ pub async fn choose_and_warn(
 }
 
 fn brief(policy: &Policy) -> String {
-    let (locations, nodes) = (policy.survive_locations, policy.survive_nodes);
+    let locations = policy.survive_locations;
+    let nodes = policy.survive_nodes;
     format!("{} (location={locations},node={nodes})", policy.geometry)
 }
 
-/// Backends that are not lost, so that they accept shards now or may soon do so again.
+/// Returns the backends that are not lost. They accept shards now, or may soon do so again.
 pub async fn candidates(connection: &ClusterConnection) -> anyhow::Result<Vec<Candidate>> {
     let all = in_service(connection).await?;
     Ok(with_verdict(&all, |verdict| verdict != Verdict::Lost))

@@ -12,7 +12,8 @@ fn set_aside_path(saved: &Path, id: VolumeId) -> PathBuf {
     saved.with_file_name(format!("{id}.kit"))
 }
 
-/// Keeps the kit of another volume that is saved at this path. That volume may be brought back.
+/// Moves away the kit of another volume that is saved at this path. The kit is kept, because that volume may be brought
+/// back.
 pub fn set_aside(saved: &Path) -> anyhow::Result<()> {
     if !saved.exists() {
         return Ok(());
@@ -25,7 +26,8 @@ pub fn set_aside(saved: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("renaming {} to {}", saved.display(), aside.display()))
 }
 
-/// Makes the saved kit of a volume that was renamed or brought back the one of its new name. Returns whether there is one.
+/// Moves the saved kit of a volume that was renamed or brought back to the path for its new name. Returns whether this
+/// machine has a kit of the volume.
 pub fn restore(state_dir: &Path, old: &Volume, name: &VolumeName) -> anyhow::Result<bool> {
     let wanted = connection::kit_path(state_dir, name);
     let former = connection::kit_path(state_dir, &old.name);

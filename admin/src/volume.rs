@@ -106,7 +106,10 @@ pub async fn create(
         let undone = connection.apply(Mutation::DeleteVolume { volume }).await;
         return Err(error.context(match undone {
             Ok(()) => "the volume was not created".to_owned(),
-            Err(also) => format!("deleting the new volume, which has no recovery kit, failed ({also:#}); run `qsfs volume rm`"),
+            Err(also) => format!(
+                "deleting the new volume, which has no recovery kit, failed ({also:#}); run `qsfs \
+                                  volume rm`"
+            ),
         }));
     }
 

@@ -1,4 +1,5 @@
-//! Runs calls to their end even if the caller gives up, one at a time for each volume or snapshot, and gives errors their codes.
+//! Runs each call to its end even if the caller gives up, and gives errors their gRPC codes. Only one call runs at a
+//! time for each volume or snapshot.
 
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -7,7 +8,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tonic::{Code, Response, Status};
 
-/// More than the pods of a node, and fewer than the blocking threads of the runtime.
+/// The limit of concurrent calls is above the number of pods on a node, and below the runtime's blocking threads.
 const RUNNING_MAX: usize = 256;
 
 pub(crate) type Reply<T> = Result<Response<T>, Status>;
@@ -20,11 +21,14 @@ pub(crate) struct Calls<S> {
 }
 
 /// Names that are busy until this is dropped.
-struct Claim(BusyNames, Vec<String>);
+struct Claim {
+    busy: BusyNames,
+    names: Vec<String>,
+}
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.0.lock().retain(|name| !self.1.contains(name));
+        self.busy.lock().retain(|name| !self.names.contains(name));
     }
 }
 
@@ -45,10 +49,13 @@ impl<S: Send + Sync + 'static> Calls<S> {
             )));
         }
         busy.extend(names.iter().cloned());
-        Ok(Claim(Arc::clone(&self.busy), names))
+        Ok(Claim {
+            busy: Arc::clone(&self.busy),
+            names,
+        })
     }
 
-    /// The work has a thread of its own and may block.
+    /// Runs `work` while `names` are busy. The work has a thread of its own and may block.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         names: Vec<String>,
@@ -57,10 +64,18 @@ impl<S: Send + Sync + 'static> Calls<S> {
         let permit = Arc::clone(&self.running)
             .try_acquire_owned()
             .map_err(|_| Status::unavailable("too many calls are running; try again"))?;
-        let (claim, service) = (self.claim(names)?, Arc::clone(&self.service));
+        let claim = self.claim(names)?;
+        let service = Arc::clone(&self.service);
         let running = tokio::task::spawn_blocking(move || {
-            let (claim, _permit) = (claim, permit);
-            Handle::current().block_on(work(&service)).map_err(status_of).inspect_err(|status| tracing::warn!(names = ?claim.1, code = ?status.code(), "{}", status.message()))
+            let _permit = permit;
+            let outcome = Handle::current()
+                .block_on(work(&service))
+                .map_err(status_of);
+            if let Err(status) = &outcome {
+                tracing::warn!(names = ?claim.names, code = ?status.code(), "{}", status.message());
+            }
+            drop(claim);
+            outcome
         });
         running
             .await

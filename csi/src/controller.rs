@@ -25,7 +25,7 @@ pub(crate) const VOLUME: &str = "volume";
 pub(crate) const DELETED: &str = "deleted";
 /// Cache of a volume that the controller opens.
 const CACHE_BYTES: u64 = 1 << 30;
-/// Time to push that much.
+/// Time limit for pushing a full cache.
 const LAST_PUSH_MAX: Duration = Duration::from_secs(1_800);
 
 #[derive(Clone)]
@@ -66,7 +66,8 @@ pub(crate) async fn apply_deletion(
     }
 }
 
-/// Opens `VOLUME` for writing, or `VOLUME@SNAPSHOT`, with the certificate of the kit. The directory is removed afterwards.
+/// Opens `VOLUME` for writing, or `VOLUME@SNAPSHOT`, with the certificate of the kit. The directory is removed
+/// afterwards.
 pub(crate) async fn open(
     source: &str,
     kit: &RecoveryKit,
@@ -81,7 +82,8 @@ pub(crate) async fn open(
         Some(&cluster),
         false,
     )?;
-    (options.cache_limit_bytes, options.shutdown_timeout) = (Some(CACHE_BYTES), LAST_PUSH_MAX);
+    options.cache_limit_bytes = Some(CACHE_BYTES);
+    options.shutdown_timeout = LAST_PUSH_MAX;
     let done = Box::pin(run_unmounted(options, work)).await;
     let _ = std::fs::remove_dir_all(dir);
     done?
@@ -112,7 +114,8 @@ impl Provisioner {
     }
 
     pub(crate) async fn delete(&self, request: &csi::DeleteVolumeRequest) -> Result<()> {
-        let (name, connection) = (name(&request.volume_id)?, self.connect()?);
+        let name = name(&request.volume_id)?;
+        let connection = self.connect()?;
         let Some(mut secret) = self
             .api
             .get(&name)
@@ -233,10 +236,8 @@ impl Provisioner {
         &self,
         request: &csi::GetCapacityRequest,
     ) -> Result<csi::GetCapacityResponse> {
-        let (parameters, connection) = (
-            class_parameters(&request.parameters, self.parse_parameters)?,
-            self.connect()?,
-        );
+        let parameters = class_parameters(&request.parameters, self.parse_parameters)?;
+        let connection = self.connect()?;
         if let Ok(Some(_)) = unsupported(&request.volume_capabilities) {
             return Ok(csi::GetCapacityResponse::default());
         }

@@ -35,7 +35,7 @@ const REQUEST: &str = "request";
 /// Field of the secret with the id of a volume that is not finished.
 const ATTEMPT: &str = "attempt";
 
-/// The name of a volume, and perhaps of a snapshot of it.
+/// What a new volume is copied from: the name of a volume, and optionally the name of a snapshot of that volume.
 type Source = (String, Option<String>);
 
 pub(crate) fn source_of(request: &csi::CreateVolumeRequest) -> Result<Option<Source>, Status> {
@@ -58,11 +58,9 @@ impl Provisioner {
         if let Some(why) = unsupported(&request.volume_capabilities)? {
             bail!(Status::invalid_argument(why));
         }
-        let (name, parameters, source) = (
-            name(&request.name)?,
-            class_parameters(&request.parameters, self.parse_parameters)?,
-            source_of(request)?,
-        );
+        let name = name(&request.name)?;
+        let parameters = class_parameters(&request.parameters, self.parse_parameters)?;
+        let source = source_of(request)?;
         let wanted =
             serde_json::to_string(&(class_options(&request.parameters).join(" "), &source))?;
         let conflict = |why| Status::already_exists(format!("{name} exists already, {why}"));
@@ -90,10 +88,8 @@ impl Provisioner {
             ));
         }
         self.discard_attempt(&connection, &mut secret).await?;
-        let (mut settings, least) = (
-            parameters.settings.apply_to(VolumeSettings::default()),
-            self.size_of(source.as_ref()).await?,
-        );
+        let mut settings = parameters.settings.apply_to(VolumeSettings::default());
+        let least = self.size_of(source.as_ref()).await?;
         settings.quota_bytes =
             quota_within(request.capacity_range, settings.quota_bytes.max(least))?;
         if settings.quota_bytes < least {
@@ -149,7 +145,7 @@ impl Provisioner {
         }
     }
 
-    /// Deletes the unfinished volume that a secret names, if any.
+    /// Deletes the unfinished volume that a secret refers to, if there is one.
     pub(crate) async fn discard_attempt(
         &self,
         connection: &ClusterConnection,
@@ -158,7 +154,7 @@ impl Provisioner {
         let Ok(volume) = secret.get(ATTEMPT).parse::<VolumeId>() else {
             return Ok(());
         };
-        // After this change, another controller that still works on it cannot add the kit.
+        // After this change of the secret, another controller that still fills the volume cannot add the kit.
         secret.set(REQUEST, "");
         self.api.save(secret).await?;
         let _ = std::fs::remove_dir_all(self.dir.join(volume.to_string()));
@@ -201,7 +197,7 @@ impl Provisioner {
             .set_others(connection, volume.id)
             .await?;
         let fill = async |target: &Session| {
-            // As on a new disk, whoever runs the controller.
+            // The root directory belongs to root, as on a new disk, whichever user runs the controller.
             let owner = AttributeChange {
                 uid: Some(0),
                 gid: Some(0),

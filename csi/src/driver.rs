@@ -68,7 +68,8 @@ async fn listen(socket: &Path) -> anyhow::Result<UnixListener> {
 
 /// Serves until `shutdown` is cancelled. A driver that runs mounts then pushes their changes.
 pub async fn serve(options: DriverOptions, shutdown: CancellationToken) -> anyhow::Result<()> {
-    let (dir, socket) = (std::path::absolute(&options.state_dir)?, &options.endpoint);
+    let dir = std::path::absolute(&options.state_dir)?;
+    let socket = &options.endpoint;
     create_private_dir(&dir)?;
     if options.controller {
         qsfs_proto::context::Context::find(options.cluster.as_deref())?;

@@ -26,7 +26,8 @@ pub(crate) async fn run(calls: Arc<Calls<NodeDriver>>, api: KubernetesApi) {
         posted.retain(|_, at| at.elapsed() < REPEAT_AFTER);
         asked.retain(|_, at| at.elapsed() < ASK_CLUSTER_EVERY);
         for volume in mounts.staged() {
-            let (name, pods) = (&volume.request.volume_id, mounts.published(&volume));
+            let name = &volume.request.volume_id;
+            let pods = mounts.published(&volume);
             let mut findings = Vec::new();
             if !pods.is_empty() && !asked.contains_key(name) {
                 findings = problems::in_cluster(&volume).await;
@@ -36,8 +37,10 @@ pub(crate) async fn run(calls: Arc<Calls<NodeDriver>>, api: KubernetesApi) {
                 let Some(subject) = EventSubject::pod(&pod.volume_context) else {
                     continue;
                 };
-                // On a thread of its own, because even the look into the mount table resolves the path.
-                let (name, path) = (name.clone(), pod.target_path);
+                // This runs on a thread of its own, because even the search in the mount table resolves the path, which
+                // may block.
+                let name = name.clone();
+                let path = pod.target_path;
                 let look = async move |this: &NodeDriver| {
                     Ok(match this.mounts.find(&name)? {
                         Some(volume) if is_mounted(&path) => {

@@ -1,4 +1,4 @@
-//! Looks after the kits in the secrets. Nodes have nothing else, so their certificates and addresses must stay valid.
+//! Renews the kits in the secrets. A node has only the kit, so the certificate and the addresses in it must stay valid.
 
 use crate::controller::{DELETED, Provisioner, VOLUME, is_ours, kit_in};
 use crate::kit_files::KIT;
@@ -49,10 +49,8 @@ impl Provisioner {
             && is_ours(&kit, connection)
             && is_due(&kit.context(), addresses)?
         {
-            (kit.identity, kit.endpoints) = (
-                connection.kit_identity(kit.volume_id).await?,
-                addresses.to_vec(),
-            );
+            kit.identity = connection.kit_identity(kit.volume_id).await?;
+            kit.endpoints = addresses.to_vec();
             secret.set(KIT, &kit.to_text());
             self.api.save(secret).await?;
         }
@@ -60,7 +58,7 @@ impl Provisioner {
     }
 
     async fn delete_unused_kits(&self, connection: &ClusterConnection) -> Result<()> {
-        // In this order, so that a volume that is brought back meanwhile is seen.
+        // Removed volumes are listed before the others, so that a volume that is brought back meanwhile is seen.
         let secrets = self.api.list(DELETED).await?;
         let removed = connection
             .client()

@@ -26,7 +26,7 @@ pub(crate) async fn render(mounts: &Mounts) -> String {
             MOUNT_UP.set([&name], u64::from(matches!(answer, Ok(Some(_)))));
         }
     });
-    // The driver has other metrics only from pushing what was left behind.
+    // The other metrics of this process come from pushing what mounts left behind, and belong to no staged volume.
     let own = qsfs_metrics::render();
     let up = own.lines().filter(|line| line.contains("qsfs_mount_up"));
     up.map(|line| format!("{line}\n"))
@@ -43,7 +43,8 @@ struct MetricsPage {
 impl MetricsPage {
     fn add(&mut self, text: &str, volume: &str) {
         for family in text.split("# HELP ").skip(1) {
-            let (name, mut lines) = (family.split(' ').next().unwrap_or_default(), family.lines());
+            let name = family.split(' ').next().unwrap_or_default();
+            let mut lines = family.lines();
             let description: Vec<_> = lines.by_ref().take(2).collect();
             let text = self.families.entry(name.to_owned());
             let text = text.or_insert_with(|| format!("# HELP {}\n", description.join("\n")));

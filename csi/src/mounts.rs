@@ -34,7 +34,7 @@ pub(crate) struct StagedVolume {
     pub(crate) dir: VolumeDir,
 }
 
-/// Also true if the process of the mount is dead.
+/// Whether a volume is mounted at this path, even if the process of the mount is dead.
 pub(crate) fn is_mounted(path: impl AsRef<Path>) -> bool {
     MountedVolume::find(path.as_ref()).is_some()
 }
@@ -42,14 +42,14 @@ pub(crate) fn is_mounted(path: impl AsRef<Path>) -> bool {
 /// The entries of a directory that may not exist yet.
 fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    // `atomic_file` writes to such a name first.
+    // A name that ends with `.new` is a temporary file of `atomic_file`.
     entries
         .map(|entry| entry.path())
         .filter(|path| path.extension().is_none_or(|end| end != "new"))
 }
 
 impl StagedVolume {
-    /// The request that unstages it.
+    /// Returns the request that unstages the volume.
     pub(crate) fn location(&self) -> csi::NodeUnstageVolumeRequest {
         csi::NodeUnstageVolumeRequest {
             volume_id: self.request.volume_id.clone(),
@@ -78,7 +78,8 @@ impl Mounts {
     }
 
     fn volume_of(&self, request: csi::NodeStageVolumeRequest) -> Result<StagedVolume, Status> {
-        let text = request.secrets.get(KIT).ok_or_else(|| Status::invalid_argument("the recovery kit is missing; the storage class needs csi.storage.k8s.io/node-stage-secret-name"))?;
+        let text = request.secrets.get(KIT).ok_or_else(|| Status::invalid_argument(
+                "the recovery kit is missing; the storage class needs csi.storage.k8s.io/node-stage-secret-name"))?;
         let kit = RecoveryKit::parse(text, Path::new("in the secret"))
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         // A reader must neither show nor delete what a fenced writer has left here.
@@ -111,7 +112,7 @@ impl Mounts {
 
     /// The directories of volumes that are no longer staged.
     pub(crate) fn left_behind(&self) -> Vec<VolumeDir> {
-        // In this order, because a request is written before its directory.
+        // The directories are listed first, because a request is written before its directory is created.
         let mut dirs: Vec<_> = entries(&self.dir.join("mounts")).map(VolumeDir).collect();
         let staged = self.staged();
         dirs.retain(|dir| staged.iter().all(|volume| volume.dir != *dir));
@@ -158,7 +159,8 @@ impl Mounts {
                 .any(|pod| is_mounted(&pod.target_path))
     }
 
-    /// Never with `--takeover`: the lease of a dead node ends by itself, and a living writer must keep the volume.
+    /// Starts the mount. It never gets `--takeover`: the lease of a dead node ends by itself, and a living writer must
+    /// keep the volume.
     async fn mount(&self, volume: &StagedVolume) -> Result<()> {
         let capability = volume.request.volume_capability.clone().unwrap_or_default();
         let mut options = capability.mount.clone().unwrap_or_default().mount_flags;
@@ -192,16 +194,14 @@ impl Mounts {
         program::run(command.stdin(lock)).await.map(drop)
     }
 
-    /// Also replaces a mount that is dead or fenced.
+    /// Mounts a volume at its staging path. A mount there that is dead or fenced is replaced.
     pub(crate) async fn stage(&self, request: &csi::NodeStageVolumeRequest) -> Result<()> {
         path(&request.staging_target_path)?;
         if let Some(why) = unsupported(request.volume_capability.as_slice())? {
             bail!(Status::failed_precondition(why));
         }
-        let (volume, former) = (
-            self.volume_of(request.clone())?,
-            self.find(&request.volume_id)?,
-        );
+        let volume = self.volume_of(request.clone())?;
+        let former = self.find(&request.volume_id)?;
         if let Some(former) = &former {
             former.dir.lock()?;
             if let Some(report) = former.dir.report().await?
@@ -223,10 +223,8 @@ impl Mounts {
                 former.end().await?;
             }
         }
-        let (file, is_new) = (
-            self.request_file(&request.volume_id)?,
-            !volume.dir.0.exists(),
-        );
+        let file = self.request_file(&request.volume_id)?;
+        let is_new = !volume.dir.0.exists();
         create_private_dir(&self.dir.join("staged"))?;
         atomic_file::replace(&file, &request.encode_to_vec(), FileMode::Private)?;
         let mounted = self.mount(&volume).await;

@@ -119,10 +119,8 @@ impl NodeDriver {
     }
 
     pub(crate) async fn publish(&self, request: &csi::NodePublishVolumeRequest) -> Result<()> {
-        let (staging, target) = (
-            Path::new(&request.staging_target_path),
-            path(&request.target_path)?,
-        );
+        let staging = Path::new(&request.staging_target_path);
+        let target = path(&request.target_path)?;
         if let Some(why) = unsupported(request.volume_capability.as_slice())? {
             bail!(Status::failed_precondition(why));
         }
@@ -137,10 +135,8 @@ impl NodeDriver {
         })?;
         // Kubernetes does not stage again when a mount has died.
         self.stage(&volume.request).await?;
-        let (capability, staged_flags) = (
-            request.volume_capability.clone().unwrap_or_default(),
-            statvfs(staging)?.flags(),
-        );
+        let capability = request.volume_capability.clone().unwrap_or_default();
+        let staged_flags = statvfs(staging)?.flags();
         let read_only = request.readonly
             || is_read_only(&capability)
             || staged_flags.contains(FsFlags::ST_RDONLY);
@@ -215,7 +211,8 @@ impl NodeDriver {
                 request.volume_path
             ))
         })?;
-        let (mut usage, mut problems) = (Vec::new(), problems::in_cluster(&volume).await);
+        let mut usage = Vec::new();
+        let mut problems = problems::in_cluster(&volume).await;
         let (space, problem) = problems::at_path(&volume, &request.volume_path).await;
         problems.extend(problem);
         if let Some(space) = space {

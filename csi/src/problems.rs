@@ -10,7 +10,7 @@ use std::fmt;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Problem {
-    /// The reason of its event: the name of a finding, or a word of the driver.
+    /// The `reason` of the Kubernetes event: the name of a finding, or a word of the driver.
     pub(crate) reason: String,
     pub(crate) text: String,
 }
@@ -53,7 +53,7 @@ pub(crate) async fn in_cluster(volume: &StagedVolume) -> Vec<Problem> {
     }
 }
 
-/// The space of the mount that a pod has at this path, if the mount answers, and its problem.
+/// Returns the space of the mount that a pod has at this path, if the mount answers, and the problem of that mount.
 pub(crate) async fn at_path(
     volume: &StagedVolume,
     path: &str,
@@ -72,7 +72,7 @@ pub(crate) async fn at_path(
     (None, Some(Problem::new("MountDead", text)))
 }
 
-/// Why a pod that has ended is still there.
+/// Returns the problem of a pod that has ended, but stays until its changes are pushed.
 pub(crate) async fn pending_push(volume: &StagedVolume) -> Option<Problem> {
     let report = volume.dir.report().await.ok()??;
     let mut text = format!(

@@ -54,7 +54,7 @@ pub(crate) fn is_read_only(capability: &VolumeCapability) -> bool {
     )
 }
 
-/// Why one of them cannot be served. There must be at least one.
+/// Returns why one of the capabilities cannot be served. An empty list is an error.
 pub(crate) fn unsupported(
     capabilities: &[VolumeCapability],
 ) -> Result<Option<&'static str>, Status> {
@@ -139,7 +139,8 @@ pub(crate) fn class_parameters(
     Ok(parameters)
 }
 
-/// One page, and the token of the next. A token names its first entry, so changes between pages skip nothing.
+/// Returns one page, and the token of the next page. A token holds the name of the first entry of its page, so changes
+/// between two calls skip no entry.
 pub(crate) fn page<T>(
     mut all: BTreeMap<String, T>,
     starting_token: &str,

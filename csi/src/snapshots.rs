@@ -1,4 +1,5 @@
-//! The controller's snapshots. They are ordinary snapshots inside their volumes. Each has a secret, so that listing them opens no volume.
+//! The controller's snapshots. They are ordinary snapshots inside their volumes. Each has a secret, so that listing
+//! them opens no volume.
 
 use crate::controller::{Provisioner, open};
 use crate::kubernetes::Secret;
@@ -15,11 +16,13 @@ use tonic::Status;
 const SNAPSHOT: &str = "snapshot";
 const WRITER_WAIT_MAX: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// A writer whose lease has ended may only be cut off. The controller does not fence it before Kubernetes would move its pods.
+/// A writer whose lease has ended may only be cut off. The controller does not fence it before Kubernetes would move
+/// its pods.
 const WRITER_GONE_MS: u64 = 300_000;
 
 fn snapshot_in(secret: &Secret) -> csi::Snapshot {
-    let (id, created) = (secret.get("id"), secret.get("created").parse().ok());
+    let id = secret.get("id");
+    let created = secret.get("created").parse().ok();
     csi::Snapshot {
         source_volume_id: id.split('@').next().unwrap_or_default().to_owned(),
         snapshot_id: id,
@@ -40,7 +43,7 @@ impl Provisioner {
             .collect())
     }
 
-    /// A new, empty one if it does not exist.
+    /// Returns the secret of a snapshot, or a new and empty secret if there is none.
     async fn snapshot_secret(&self, snapshot: &str) -> Result<Secret> {
         let name = format!("{SNAPSHOT}.{snapshot}");
         Ok(self
@@ -66,7 +69,8 @@ impl Provisioner {
         &self,
         request: &csi::CreateSnapshotRequest,
     ) -> Result<csi::CreateSnapshotResponse> {
-        let (volume, snapshot) = (name(&request.source_volume_id)?, name(&request.name)?);
+        let volume = name(&request.source_volume_id)?;
+        let snapshot = name(&request.name)?;
         let mut secret = self.snapshot_secret(&snapshot).await?;
         let known = snapshot_in(&secret);
         if !known.snapshot_id.is_empty() && known.source_volume_id != volume {
@@ -134,21 +138,21 @@ impl Provisioner {
         })
     }
 
-    /// Has the writer make or remove a snapshot, or does it if there is none. Returns when the change is committed.
+    /// Asks the writer to make or remove a snapshot. If the volume has no writer, the controller makes the change
+    /// itself. Returns when the change is committed.
     pub(crate) async fn change_snapshot(
         &self,
         volume: &str,
         snapshot: &str,
         remove: bool,
     ) -> Result<()> {
-        let (connection, (_, kit)) = (self.connect()?, self.find(volume).await?);
-        let (id, request) = (
-            kit.volume_id,
-            SnapshotRequest {
-                name: snapshot.parse()?,
-                remove,
-            },
-        );
+        let connection = self.connect()?;
+        let (_, kit) = self.find(volume).await?;
+        let id = kit.volume_id;
+        let request = SnapshotRequest {
+            name: snapshot.parse()?,
+            remove,
+        };
         connection
             .apply(Mutation::RequestSnapshot {
                 volume: id,
@@ -156,7 +160,8 @@ impl Provisioner {
                 done: false,
             })
             .await?;
-        let (dir, begun) = (self.dir.join(id.to_string()), Instant::now());
+        let dir = self.dir.join(id.to_string());
+        let begun = Instant::now();
         while let Some(waiting) = connection
             .client()
             .tail(id)

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Pushes before the end. The second one has what the pods wrote during the first.
+/// Pushes before the end. The second push has what the pods wrote during the first.
 const LAST_PUSHES: usize = 2;
 
 /// Mounts again what is staged, and pushes and removes what is left behind. Runs until it is dropped.
@@ -26,14 +26,16 @@ pub(crate) async fn run(calls: Arc<Calls<NodeDriver>>) {
 enum Remount {
     /// The volume was staged before this driver started.
     Always,
-    /// Without a pod and without changes, its lease would only hold up other nodes. The next pod here mounts it.
+    /// Only if the volume has a pod or unpushed changes. Otherwise its lease would just hold up other nodes, and the
+    /// next pod on this node mounts it.
     IfNeeded,
     /// Another node has taken the volume. Its pods here are dead, and must not get the lease when it is free.
     Never,
 }
 
 async fn keep_mounted(calls: &Calls<NodeDriver>) {
-    let (mut rules, mut usual) = (BTreeMap::new(), Remount::Always);
+    let mut rules = BTreeMap::new();
+    let mut usual = Remount::Always;
     loop {
         let mut dead = Vec::new();
         for volume in calls.service.mounts.staged() {
@@ -42,13 +44,15 @@ async fn keep_mounted(calls: &Calls<NodeDriver>) {
             }
         }
         let restore = async |name: String| {
-            let (own_name, rule) = (name.clone(), rules.get(&name).copied().unwrap_or(usual));
+            let own_name = name.clone();
+            let rule = rules.get(&name).copied().unwrap_or(usual);
             let work = async move |this: &NodeDriver| restore(&this.mounts, &own_name, rule).await;
             let outcome = calls.run(vec![name.clone()], work).await;
             (name, outcome.map_or(rule, tonic::Response::into_inner))
         };
         let next = join_all(dead.into_iter().map(restore)).await;
-        (rules, usual) = (next.into_iter().collect(), Remount::IfNeeded);
+        rules = next.into_iter().collect();
+        usual = Remount::IfNeeded;
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
@@ -83,14 +87,14 @@ async fn restore(mounts: &Mounts, name: &str, rule: Remount) -> Result<Remount> 
 }
 
 async fn keep_clean(calls: &Calls<NodeDriver>) {
-    // These have changes that cannot be pushed, and metad knows.
+    // These directories have changes that cannot be pushed, and metad has been told so.
     let mut kept = BTreeSet::<VolumeDir>::new();
     loop {
         kept.retain(|dir| dir.has_own_changes().unwrap_or(true));
         for dir in calls.service.mounts.left_behind() {
             let own_dir = dir.clone();
             let work = async move |this: &NodeDriver| {
-                // It may have been staged meanwhile.
+                // The volume may have been staged meanwhile.
                 let is_unused = this.mounts.left_behind().contains(&own_dir)
                     && own_dir.report().await?.is_none();
                 match is_unused {

@@ -1,5 +1,5 @@
-//! What a node has of one volume: its kit, and the state directory of its mount. It is removed only when it has no
-//! changes that exist nowhere else.
+//! The directory of one volume on a node, with the kit and the state directory of the mount. It is removed only when it
+//! has no changes that exist nowhere else.
 
 use crate::kit_files::create_private_dir;
 use anyhow::Result;
@@ -49,7 +49,7 @@ impl VolumeDir {
         Ok(lock)
     }
 
-    /// `None` if the mount does not run.
+    /// Asks the mount, and returns `None` if it does not run.
     pub(crate) async fn ask(&self, request: &Request) -> Result<Option<Answer>, Status> {
         let answer = tokio::time::timeout(ANSWER_MAX, self.client().ask(request, |_| {})).await;
         answer
@@ -57,7 +57,7 @@ impl VolumeDir {
             .map_err(|_| Status::unavailable("the process of the mount does not answer"))
     }
 
-    /// `None` if the mount does not run.
+    /// Asks the mount, and returns `None` if it does not run.
     pub(crate) async fn report(&self) -> Result<Option<Box<Report>>, Status> {
         Ok(match self.ask(&Request::Report).await? {
             Some(Answer::Report(report)) => Some(report),
@@ -69,12 +69,13 @@ impl VolumeDir {
         Ok(stranded::has_unpushed(&self.state())?)
     }
 
-    /// Whether it has changes that only an admin may delete.
+    /// Whether the directory has changes that only an admin may delete.
     pub(crate) fn has_own_changes(&self) -> Result<bool> {
         Ok(self.state().aside().exists() || self.has_unpushed()?)
     }
 
-    /// Returns when the running mount has pushed everything. After a takeover it cannot, and metad is told so instead.
+    /// Returns when the running mount has pushed everything. After a takeover the mount cannot push, and metad is told
+    /// of the stranded data instead.
     pub(crate) async fn push(&self) -> Result<()> {
         let pushed = last_push::run(&self.client(), |_| {}).await;
         // Whatever the mount gives as its reason, Kubernetes must take the call for half done, and repeat it.
@@ -101,8 +102,8 @@ impl VolumeDir {
         }
     }
 
-    /// Pushes what a former mount has left, and removes the directory. Changes that the volume went on without stay,
-    /// and are a finding.
+    /// Pushes what a former mount has left, and removes the directory. Changes that can no longer enter the volume
+    /// stay, and are a finding.
     pub(crate) async fn vacate(&self) -> Result<()> {
         let _lock = self.lock()?;
         drop(self.wait_until_unused()?);
@@ -133,7 +134,8 @@ impl VolumeDir {
     }
 
     async fn push_unmounted(&self) -> Result<()> {
-        let (state, cluster) = (self.state(), self.cluster_file());
+        let state = self.state();
+        let cluster = self.cluster_file();
         let (connection, kit) = connect(&state, Some(&cluster))?;
         let name = connection.client().volume_by_id(kit.volume_id).await?.name;
         let options = local_volume::unmounted_options(
@@ -147,7 +149,8 @@ impl VolumeDir {
     }
 
     fn keep_aside(&self) -> Result<()> {
-        let (state, lock) = (self.state(), self.wait_until_unused()?);
+        let state = self.state();
+        let lock = self.wait_until_unused()?;
         let epoch = ClientFile::load(&state)?.map(|file| file.epoch());
         Ok(stranded::keep_aside(
             &state,

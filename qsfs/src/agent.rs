@@ -109,7 +109,6 @@ impl RunningAgent {
     }
 }
 
-/// Runs a subcommand of `qsfs agent`.
 pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
     let (options, metrics) = match command {
         AgentCommand::SetAddress {

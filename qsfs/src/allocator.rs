@@ -1,7 +1,7 @@
 //! Settings of the C library's memory allocator.
 //!
-//! Pieces of 1 MiB are allocated and freed all the time. Returning each to the kernel costs a zeroed page fault per 4 KiB of the next
-//! one: a fifth of the CPU time of a push at 4+4. So the allocator keeps freed memory, up to a limit.
+//! Pieces of 1 MiB are allocated and freed all the time. Returning each to the kernel costs a zeroed page fault per 4
+//! KiB of the next one: a fifth of the CPU time of a push at 4+4. So the allocator keeps freed memory, up to a limit.
 
 /// Free memory at the top of an arena that is kept instead of being returned to the kernel.
 #[cfg(target_env = "gnu")]
@@ -9,7 +9,7 @@ const KEPT_BYTES: i32 = 64 << 20;
 /// Size from which an allocation has its own pages, which are returned to the kernel when it is freed.
 #[cfg(target_env = "gnu")]
 const OWN_PAGES_BYTES: i32 = 16 << 20;
-/// Arenas. Each keeps free memory.
+/// The number of arenas is limited, because each arena keeps free memory.
 #[cfg(target_env = "gnu")]
 const ARENAS: i32 = 2;
 

@@ -85,7 +85,6 @@ pub(crate) enum BackendCommand {
     },
 }
 
-/// Runs a subcommand of `qsfs backend`.
 pub(crate) async fn run(command: &BackendCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     // The machine of an agent needs no cluster file.
     let connect = || ClusterConnection::open(cluster);
@@ -215,7 +214,8 @@ async fn drain(
 ) -> anyhow::Result<()> {
     let status = connection.client().status().await?;
     let backend = find(&status, id)?;
-    let (shards, used) = (backend.shards, units::bytes(backend.used_bytes));
+    let shards = backend.shards;
+    let used = units::bytes(backend.used_bytes);
     let tails = match &backend.tails[..] {
         [] => String::new(),
         volumes => format!("{}\n", holds_tails(id, volumes)),
@@ -223,7 +223,8 @@ async fn drain(
     if !apply {
         check_policies_without(connection, id).await?;
         return print(&format!(
-            "{tails}would move {shards} shards ({used}) off backend {id} at {}/{}; run this again with --apply to carry it out\n",
+            "{tails}would move {shards} shards ({used}) off backend {id} at {}/{}; run this again with --apply to \
+             carry it out\n",
             backend.location, backend.node
         ));
     }
@@ -247,7 +248,8 @@ async fn wait_empty(
     loop {
         let status = connection.client().status().await?;
         let backend = find(&status, id)?;
-        let (left, tails) = (backend.shards, &backend.tails);
+        let left = backend.shards;
+        let tails = &backend.tails;
         bar.set_message(match left {
             0 => format!("draining: waiting for a push of {}", tails.join(", ")),
             _ => format!("draining: {left} of {shards} shards left"),

@@ -46,7 +46,6 @@ pub(crate) enum CacheCommand {
     },
 }
 
-/// Runs a subcommand of `qsfs cache`.
 pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
         CacheCommand::Export(arguments) => export::run(arguments, cluster).await,
@@ -105,7 +104,8 @@ fn status(report: Option<&Report>, state_dir: &Path, json: bool) -> anyhow::Resu
 fn describe(report: &Report) -> String {
     let cache = &report.cache;
     let mut text = format!(
-        "on the local disk: {} of at most {}\n  not pushed yet: {}\n  copies of pushed data, which can be evicted: {}\n  names and directories: {}\n",
+        "on the local disk: {} of at most {}\n  not pushed yet: {}\n  copies of pushed data, which can be evicted: \
+         {}\n  names and directories: {}\n",
         units::bytes(cache.local_bytes),
         units::bytes(cache.limit_bytes),
         units::bytes(cache.uncommitted_bytes),
@@ -124,7 +124,8 @@ fn describe(report: &Report) -> String {
         text.push_str(&format!("{}\n", tail::follower_line(follower)));
     }
     if report.fenced_by.is_some() {
-        text.push_str(&format!("another client took this volume over, and this mount is read-only. To get back what the tail did not have:\n  umount {}\n  qsfs cache export --state-dir {}\n", report.mountpoint.display(), report.state_dir.display()));
+        text.push_str(&format!("another client took this volume over, and this mount is read-only. To get back what \
+                                the tail did not have:\n  umount {}\n  qsfs cache export --state-dir {}\n", report.mountpoint.display(), report.state_dir.display()));
     }
     if cache.damaged_dropped > 0 {
         text.push_str(&format!(

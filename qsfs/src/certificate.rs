@@ -51,7 +51,6 @@ pub(crate) struct IdentityArguments {
     data: Option<PathBuf>,
 }
 
-/// Runs a subcommand of `qsfs certificate`.
 pub(crate) async fn run(
     command: &CertificateCommand,
     cluster: Option<&Path>,
@@ -149,8 +148,8 @@ async fn renew_cluster_file(
             let authority = qsfs_metad::authority(data)?;
             if authority.cluster() != current.cluster() {
                 bail!(
-                    "{} is for cluster {}, but the metadata node in {} belongs to cluster {}; give another file with --cluster FILE, which \
-                     is created if missing",
+                    "{} is for cluster {}, but the metadata node in {} belongs to cluster {}; give another file with \
+                     --cluster FILE, which is created if missing",
                     path.display(),
                     current.cluster(),
                     data.display(),

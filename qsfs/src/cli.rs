@@ -37,7 +37,7 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// The arguments of this process. mount(8) and `/etc/fstab` name a volume `qsfs:NAME`, like the mount
+    /// The arguments of this process. mount(8) and `/etc/fstab` write a volume as `qsfs:NAME`, like the mount
     /// table; the helper mount.fuse3 then runs `qsfs qsfs:NAME DIR -o OPTIONS`, which is parsed as `qsfs mount
     /// NAME DIR -o OPTIONS`.
     pub(crate) fn from_environment() -> Self {
@@ -278,7 +278,8 @@ impl QsfsCommand {
 
 /// Runs a command and returns its exit code.
 pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
-    let (cluster, log_level) = (arguments.cluster.as_deref(), arguments.log_level.as_deref());
+    let cluster = arguments.cluster.as_deref();
+    let log_level = arguments.log_level.as_deref();
     if arguments.command.needs().renews_certificate {
         qsfs_admin::connection::renew_if_due(cluster).await;
     }

@@ -44,7 +44,6 @@ pub(crate) enum ClientCommand {
     },
 }
 
-/// Runs a subcommand of `qsfs client`.
 pub(crate) async fn run(command: &ClientCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     let (token, name) = match command {
         ClientCommand::Join { token, name } => (token, name),

@@ -26,7 +26,8 @@ pub(crate) struct CsiArguments {
     /// Name of this node in Kubernetes [default: host name]
     #[arg(long, value_name = "NAME")]
     node_id: Option<String>,
-    /// Socket of another `qsfs csi --node` with the same state directory, which starts the mounts, so that they outlive this container
+    /// Socket of another `qsfs csi --node` with the same state directory, which starts the mounts, so that they outlive
+    /// this container
     #[arg(long, value_name = "SOCKET", value_parser = socket_path)]
     mounter: Option<PathBuf>,
     /// Directory for keys, caches, and data that is not pushed yet
@@ -77,7 +78,6 @@ fn parse_parameters(options: &[String]) -> anyhow::Result<ClassParameters> {
     })
 }
 
-/// Runs `qsfs csi`.
 pub(crate) async fn run(arguments: CsiArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let options = DriverOptions {
         controller: arguments.controller,

@@ -31,7 +31,8 @@ pub(crate) fn raise_open_file_limit(connections: u64) {
         tracing::warn!(
             limit,
             wanted,
-            "the limit of open files is low: connections may be refused and datafiles may fail to open; raise it with `ulimit -n`"
+            "the limit of open files is low: connections may be refused and datafiles may fail to open; raise it \
+             with `ulimit -n`"
         );
     }
 }

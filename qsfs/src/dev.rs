@@ -93,7 +93,8 @@ pub(crate) enum DevCommand {
 /// Selects a dev cluster.
 #[derive(Debug, Args)]
 pub(crate) struct DataDirectory {
-    /// Data directory of the cluster, as printed when it started [default: that of $QSFS_CLUSTER, or of the only running cluster]
+    /// Data directory of the cluster, as printed when it started [default: that of $QSFS_CLUSTER, or of the only
+    /// running cluster]
     #[arg(long, value_name = "D")]
     data_dir: Option<PathBuf>,
 }
@@ -175,7 +176,6 @@ impl DevClusterOptions {
     }
 }
 
-/// Runs a subcommand of `qsfs dev`.
 pub(crate) async fn run(arguments: DevArguments) -> anyhow::Result<()> {
     let command = arguments.command.unwrap_or(DevCommand::Up(arguments.up));
     match command {

@@ -23,7 +23,7 @@ use std::time::Duration;
 const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;
 /// Least free space on a disk that QSFS works on.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-/// It allows for a round trip of 600 ms and several lost packets.
+/// This time limit allows for a round trip of 600 ms and several lost packets.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 const CONNECTS_AT_ONCE: usize = 64;
 /// What to do about a node that does not answer.
@@ -33,7 +33,7 @@ const ADVICE: &str = "start it, or open that port";
 #[derive(Debug, Serialize)]
 struct DoctorCheck {
     name: &'static str,
-    /// Each with what to do. Empty if the check has passed.
+    /// Each problem says what to do. The list is empty if the check has passed.
     problems: Vec<String>,
 }
 
@@ -110,7 +110,8 @@ async fn check_cluster(
     problems.extend(silent_agents);
     checks.push(check("network from this machine to all nodes", problems));
     *links = links::measure(&answering, &tls).await;
-    // Agents check each other's addresses all the time, and the leader those of the other metadata nodes.
+    // Agents check each other's addresses all the time, and the leader checks the addresses of the other metadata
+    // nodes.
     let findings = connection.client().status().await?.findings.into_iter();
     let silent = findings.filter(|finding| {
         matches!(
@@ -156,7 +157,8 @@ async fn check_cluster(
 
 fn wrong_clock(process: &ProcessReport) -> Option<String> {
     let difference_ms = process.clock_ms.abs_diff(process.received_ms);
-    (difference_ms > CLOCK_DIFFERENCE_MAX_MS).then(|| format!("the clock of {} {} differs from that of the leader by {}; set the wrong one: timedatectl set-ntp true", process.role, process.name, units::seconds(difference_ms / 1_000)))
+    (difference_ms > CLOCK_DIFFERENCE_MAX_MS).then(|| format!(
+            "the clock of {} {} differs from that of the leader by {}; set the wrong one: timedatectl set-ntp true", process.role, process.name, units::seconds(difference_ms / 1_000)))
 }
 
 fn other_version(process: &ProcessReport) -> Option<String> {
@@ -207,7 +209,8 @@ async fn reach_agents(
         (place, address, reached)
     });
     let mut tried = std::pin::pin!(tried.buffered(CONNECTS_AT_ONCE));
-    let (mut problems, mut answering) = (Vec::new(), BTreeMap::new());
+    let mut problems = Vec::new();
+    let mut answering = BTreeMap::new();
     while let Some(((location, node), address, reached)) = tried.next().await {
         match reached {
             Ok(()) => {

@@ -19,7 +19,6 @@ pub(crate) struct GcArguments {
     json: bool,
 }
 
-/// Runs `qsfs gc`.
 pub(crate) async fn run(arguments: &GcArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let report = arguments.volume.space(cluster).await?;
     if arguments.json {

@@ -34,7 +34,6 @@ pub(crate) enum HealCommand {
     },
 }
 
-/// Runs a subcommand of `qsfs heal`.
 pub(crate) async fn run(command: &HealCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     let connection = ClusterConnection::open(cluster)?;
     match command {

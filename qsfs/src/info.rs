@@ -19,7 +19,6 @@ pub(crate) struct InfoArguments {
     json: bool,
 }
 
-/// Runs `qsfs info`.
 pub(crate) async fn run(arguments: &InfoArguments) -> anyhow::Result<()> {
     let found = find(&arguments.path)?;
     let request = Request::Info { path: found.below };

@@ -93,7 +93,6 @@ impl ApiArguments {
     }
 }
 
-/// Runs a subcommand of `qsfs kubernetes`.
 pub(crate) async fn run(command: KubernetesCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
         KubernetesCommand::Join(arguments) => {

@@ -82,7 +82,7 @@ impl LimitOptions {
         })
     }
 
-    /// The same as arguments, for the process in the background.
+    /// Returns these options as arguments, for the process in the background.
     pub(crate) fn command_line(&self) -> impl Iterator<Item = String> {
         let rate = |name, limit: &Option<Limit>| Some(format!("--{name}={}", limit.as_ref()?));
         let at_risk = self.max_at_risk.map(|limit| match limit {
@@ -144,7 +144,6 @@ fn parse_max_at_risk(text: &str) -> Result<MaxAtRisk, ParseError> {
     }
 }
 
-/// Runs `qsfs limit`.
 pub(crate) async fn run(arguments: &LimitArguments) -> anyhow::Result<()> {
     let client = Client::find(&arguments.dir)?;
     let wanted = arguments.limits.with_mount_options(&[]);

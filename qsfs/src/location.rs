@@ -32,7 +32,6 @@ pub(crate) struct LocationRow {
     pub(crate) free_bytes: u64,
 }
 
-/// Runs a subcommand of `qsfs location`.
 pub(crate) async fn run(command: &LocationCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     let LocationCommand::List { json } = command;
     let connection = ClusterConnection::open(cluster)?;

@@ -225,7 +225,6 @@ impl ClusterSettingArguments {
     }
 }
 
-/// Runs a subcommand of `qsfs metad`.
 pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
         MetadCommand::Bootstrap {
@@ -262,7 +261,8 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
             listen: Some(address),
             http,
         } => {
-            let (locked, listener) = (DataDir::lock_node(&data)?, listen(address).await?);
+            let locked = DataDir::lock_node(&data)?;
+            let listener = listen(address).await?;
             DataDir::set_addresses(&data, Some(address.to_string()), None)?;
             drop(locked);
             serve(data, Some(listener), http).await
@@ -416,13 +416,14 @@ fn bootstrap_summary(done: &Bootstrapped) -> String {
         text.push_str(&format!("{} {token}\n", token.role()));
     }
     text.push_str(
-        "the cluster file below is the admin's; if it is lost, create another with `qsfs certificate renew --authority DATA` on the \
-         machine of a metadata node\n",
+        "the cluster file below is the admin's; if it is lost, create another with `qsfs certificate renew \
+         --authority DATA` on the machine of a metadata node\n",
     );
     text
 }
 
-/// Saves a copy of the cluster file at the default path, unless that of another cluster is there. A failure is only logged.
+/// Saves a copy of the cluster file at the default path, unless that of another cluster is there. A failure is only
+/// logged.
 fn save_user_copy(context: &Context) -> String {
     let Ok(own) = qsfs_admin::cluster_file::user_path() else {
         return String::new();

@@ -7,8 +7,8 @@ use qsfs_web::HttpAddress;
 /// The option of all daemons for their metrics.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct MetricsArgument {
-    /// Address for Prometheus, or off; auto is 127.0.0.1 with the first free port from 17400 (metad), 17600 (agent), 17800 (mount) or
-    /// 18000 (zdb)
+    /// Address for Prometheus, or off; auto is 127.0.0.1 with the first free port from 17400 (metad), 17600 (agent),
+    /// 17800 (mount) or 18000 (zdb)
     #[arg(
         long,
         env = "QSFS_METRICS",

@@ -231,7 +231,8 @@ fn report_fenced_data(state_dir: &Path) {
                 // Standard error may be closed; the volume is mounted anyway.
                 let _ = writeln!(
                     std::io::stderr(),
-                    "qsfs: {summary}. `qsfs cache status --state-dir {}` lists them, `qsfs cache export` the files in them",
+                    "qsfs: {summary}. `qsfs cache status --state-dir {}` lists them, `qsfs cache export` the files \
+                     in them",
                     state_dir.display()
                 );
             }
@@ -398,7 +399,8 @@ mod tests {
             panic!("{cli:?}");
         };
         let level = cli.log_level.as_deref();
-        let (mount_point, state_dir) = (Path::new("/mnt"), Path::new("/state"));
+        let mount_point = Path::new("/mnt");
+        let state_dir = Path::new("/state");
         let command = foreground_command(arguments, None, level, mount_point, state_dir).unwrap();
         let line = std::iter::once(command.get_program()).chain(command.get_args());
         assert_eq!(Cli::parse_from(line).log_level, cli.log_level);

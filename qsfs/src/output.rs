@@ -19,7 +19,6 @@ impl TextTable {
         }
     }
 
-    /// Appends a row.
     pub(crate) fn row(&mut self, cells: Vec<String>) {
         self.rows
             .push(cells.into_iter().map(|cell| printable(&cell)).collect());

@@ -37,11 +37,11 @@ pub(crate) enum QuotaCommand {
     },
 }
 
-/// Runs a subcommand of `qsfs quota`.
 pub(crate) async fn run(command: &QuotaCommand) -> anyhow::Result<()> {
     match command {
         QuotaCommand::Set { dir, size, files } => {
-            let (bytes, files) = (*size, *files);
+            let bytes = *size;
+            let files = *files;
             let quota = ask(dir, QuotaChange::Set { bytes, files }).await?;
             show(quota)
         }

@@ -32,7 +32,6 @@ pub(crate) enum ScrubCommand {
     Resume,
 }
 
-/// Runs a subcommand of `qsfs scrub`.
 pub(crate) async fn run(command: &ScrubCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     let connection = ClusterConnection::open(cluster)?;
     match command {

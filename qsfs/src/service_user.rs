@@ -12,20 +12,20 @@ use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 const NAME: &str = "qsfs";
-/// Belongs to the filesystem of a disk.
+/// This directory belongs to the filesystem of a disk.
 const LOST_AND_FOUND: &str = "lost+found";
 
 pub(crate) struct ServiceUser(User);
 
 impl ServiceUser {
-    /// `None` unless root sets up the agent that systemd will run.
+    /// Returns the user of the service, or `None` unless root sets up the agent that systemd will run.
     pub(crate) fn for_new_agent(data: &Path) -> Option<Self> {
         let is_service = data == Path::new(DATA_DIR) && crate::daemon::has_systemd();
         let user = (is_service && geteuid().is_root()).then(|| User::from_name(NAME));
         user?.ok()?.map(Self)
     }
 
-    /// The same for an agent that is set up. That of an older installation belongs to root.
+    /// Returns the user of the service for an agent that is set up. The agent of an older installation belongs to root.
     pub(crate) fn owning(data: &Path) -> Option<Self> {
         Self::for_new_agent(data).filter(|user| {
             data.metadata()
@@ -91,7 +91,7 @@ impl ServiceUser {
         }
     }
 
-    /// Goes on as this user, so that an agent that root has started by hand leaves no files that the service cannot
+    /// Continues as this user, so that an agent that root has started by hand leaves no files that the service cannot
     /// use.
     pub(crate) fn become_user(&self) -> anyhow::Result<()> {
         setgroups(&[])

@@ -23,7 +23,7 @@ use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Longest wait for a mount to name its control socket.
+/// Longest wait for a mount to say where its control socket is.
 const FIND_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Subcommands of `qsfs snapshot`.
@@ -168,8 +168,8 @@ fn keep_text(rule: &KeepRule) -> String {
     }
 }
 
-/// The control socket of a volume's mount on this machine, if there is one. If it is mounted several times, that of the
-/// writer. A directory stands for the volume that it is in.
+/// The control socket of a volume's mount on this machine, if there is one. If the volume is mounted several times,
+/// this is the socket of the writer. A directory stands for the volume that it is in.
 pub(crate) async fn mount_of(
     volume: &Path,
     cluster: Option<&Path>,
@@ -192,7 +192,8 @@ pub(crate) async fn mount_of(
         (Some(context), Ok(name)) if !roots.is_empty() => rename::present_id(context, &name).await,
         _ => None,
     };
-    let (mut read_only, mut silent) = (None, None);
+    let mut read_only = None;
+    let mut silent = None;
     for root in roots {
         // The kernel waits for a stopped mount without a limit.
         let asked = root.clone();
@@ -221,7 +222,8 @@ pub(crate) async fn mount_of(
     }
     if let Some(root) = silent {
         bail!(
-            "the mount at {} does not answer, and may be the writer of {name}; continue or end its process, then try again",
+            "the mount at {} does not answer, and may be the writer of {name}; continue or end its process, then try \
+             again",
             root.display()
         );
     }
@@ -245,7 +247,8 @@ impl VolumeAccess {
         read_only: bool,
         command: impl AsyncFnOnce(&Session) -> T,
     ) -> anyhow::Result<T> {
-        let (kit, state_dir) = (self.kit.as_deref(), self.state_dir.as_deref());
+        let kit = self.kit.as_deref();
+        let state_dir = self.state_dir.as_deref();
         let options = |state_dir: Option<&Path>| {
             unmounted_options(&self.name(), kit, state_dir, cluster, read_only)
         };
@@ -319,15 +322,16 @@ impl VolumeAccess {
         let volume = self.name();
         if mount_of(&self.volume, cluster).await?.is_some() {
             bail!(
-                "volume {volume} is mounted here: unmount it first with `qsfs umount DIR`, so that no program uses it while its files change"
+                "volume {volume} is mounted here: unmount it first with `qsfs umount DIR`, so that no program uses \
+                 it while its files change"
             );
         }
         if !apply {
             let find = async |session: &Session| session.filesystem.snapshot(name.as_bytes());
             self.open(cluster, true, find).await?;
             return print(&format!(
-                "would return volume {volume} to snapshot {name} and keep its present state as another snapshot; run this again \
-                 with --apply to carry it out\n"
+                "would return volume {volume} to snapshot {name} and keep its present state as another snapshot; run \
+                 this again with --apply to carry it out\n"
             ));
         }
         let name = name.to_owned();
@@ -339,7 +343,6 @@ impl VolumeAccess {
     }
 }
 
-/// Runs a subcommand of `qsfs snapshot`.
 pub(crate) async fn run(command: &SnapshotCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
         SnapshotCommand::Create { volume, name } => {

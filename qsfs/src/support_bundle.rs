@@ -1,6 +1,7 @@
 //! `qsfs support-bundle`: collect logs and state in a tar archive.
 //!
-//! It takes only the output of listings and logs, never a file with keys. Join tokens, which a bootstrap prints, are removed from the logs.
+//! It takes only the output of listings and logs, never a file with keys. Join tokens, which a bootstrap prints, are
+//! removed from the logs.
 
 use crate::output::print;
 use crate::units;
@@ -120,7 +121,8 @@ fn mount_logs(cluster: Option<&Path>) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 fn end_of(log: &Path) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (File::open(log)?, Vec::new());
+    let mut file = File::open(log)?;
+    let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(
         file.metadata()?.len().saturating_sub(LOG_BYTES_MAX),
     ))?;

@@ -23,7 +23,6 @@ pub(crate) struct SyncArguments {
     timeout: Option<u64>,
 }
 
-/// Runs `qsfs sync`.
 pub(crate) async fn run(arguments: &SyncArguments) -> anyhow::Result<()> {
     let deadline = CommandDeadline::new(arguments.timeout.map(Duration::from_secs));
     let dir = arguments.dir.clone();

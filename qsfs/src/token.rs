@@ -123,7 +123,8 @@ pub(crate) async fn create(
     let members = connection.members().await?;
     let endpoints = members.into_iter().map(|member| member.address).collect();
     let identity = connection.context().identity();
-    let (cluster, ca) = (identity.cluster(), identity.ca_fingerprint()?);
+    let cluster = identity.cluster();
+    let ca = identity.ca_fingerprint()?;
     let token = JoinToken::new(role, cluster, ca, endpoints, &mut rand::rng())?;
     connection
         .apply(Mutation::CreateToken {

@@ -43,10 +43,8 @@ fn rates(before: &ProcessReport, now: &ProcessReport) -> Vec<OperationRate> {
             .find(|old| old.operation == total.operation)
             .cloned()
             .unwrap_or_default();
-        let (count, bytes) = (
-            total.count.saturating_sub(old.count),
-            total.bytes.saturating_sub(old.bytes),
-        );
+        let count = total.count.saturating_sub(old.count);
+        let bytes = total.bytes.saturating_sub(old.bytes);
         (count > 0 || bytes > 0).then(|| OperationRate {
             client: now.name.clone(),
             host: now.host.clone(),
@@ -60,7 +58,6 @@ fn rates(before: &ProcessReport, now: &ProcessReport) -> Vec<OperationRate> {
     rates.collect()
 }
 
-/// Runs `qsfs top`.
 pub(crate) async fn run(arguments: &TopArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let connection = ClusterConnection::open(cluster)?;
     let mounts = async || {

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 /// Time limit for the mount to end after everything is pushed.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of processes that an error names.
+/// Maximum number of processes that an error lists.
 const NAMED_PROCESSES_MAX: usize = 8;
 
 /// Arguments of `qsfs umount`.
@@ -32,7 +32,6 @@ pub(crate) struct UmountArguments {
     timeout: Option<u64>,
 }
 
-/// Runs `qsfs umount`.
 pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
     let deadline = CommandDeadline::new(arguments.timeout.map(Duration::from_secs));
     let dir = arguments.dir.clone();
@@ -42,8 +41,8 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
         Ok(found) => found,
         // A mount whose process is dead cannot push anything.
         Err(_) if detach_dead_mount(&arguments.dir)? => anyhow::bail!(
-            "the process of the mount had died; {} is now detached. Data at risk is still in its state directory: mount the volume again \
-             to push it",
+            "the process of the mount had died; {} is now detached. Data at risk is still in its state directory: \
+             mount the volume again to push it",
             arguments.dir.display()
         ),
         Err(error) => return Err(error.into()),
@@ -100,8 +99,8 @@ fn check_not_in_use(root: &Path) -> anyhow::Result<()> {
 
 fn in_use_error(root: &Path, by_whom: &str) -> anyhow::Error {
     let text = format!(
-        "{root} is busy, {by_whom}, and stays mounted. Stop these processes, or close their files there, and try again. `umount -l {root}` \
-         detaches the mount at once; it ends when the last open file is closed",
+        "{root} is busy, {by_whom}, and stays mounted. Stop these processes, or close their files there, and try \
+         again. `umount -l {root}` detaches the mount at once; it ends when the last open file is closed",
         root = root.display()
     );
     anyhow::Error::msg(text)
@@ -121,7 +120,8 @@ async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
         let then = match report.fenced_by {
             // The unpushed data is based on a head that the volume has moved past.
             Some(_) => {
-                "another client took over the volume, which has only what had reached the tail; `qsfs cache export` restores them as files"
+                "another client took over the volume, which has only what had reached the tail; `qsfs cache export` \
+                 restores them as files"
             }
             None => "the next mount with this state directory pushes them",
         };
@@ -154,8 +154,8 @@ async fn wait_until_ended(
         }
         if Instant::now() >= deadline {
             let text = format!(
-                "the mount at {0} has not ended: files may still be open there (`fuser -m {0}`), or the last push is waiting for the \
-                 cluster (`qsfs status`)",
+                "the mount at {0} has not ended: files may still be open there (`fuser -m {0}`), or the last push is \
+                 waiting for the cluster (`qsfs status`)",
                 mounted.path().display()
             );
             anyhow::bail!(text);

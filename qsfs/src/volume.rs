@@ -192,7 +192,6 @@ pub(crate) fn parse_survive(text: &str) -> Result<Survive, ParseError> {
     Ok(survive)
 }
 
-/// Runs a subcommand of `qsfs volume`.
 pub(crate) async fn run(command: &VolumeCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     let connection = ClusterConnection::open(cluster)?;
     match command {
@@ -219,7 +218,8 @@ pub(crate) async fn run(command: &VolumeCommand, cluster: Option<&Path>) -> anyh
             apply,
         } => rename::run(&connection, name, new_name, *apply).await,
         VolumeCommand::Rm { name, now, apply } => {
-            let (now, apply) = (*now, *apply);
+            let now = *now;
+            let apply = *apply;
             removed::remove(&connection, name, Removal { now, apply }).await
         }
         VolumeCommand::Undelete { name, new_name } => {
@@ -261,7 +261,8 @@ async fn create_and_report(
     print(&format!(
         "volume {} created: {}\n\
          recovery kit: {}\n\
-         Keep a copy of the kit elsewhere, neither on this machine nor on the backends. If this machine is lost, the volume\n\
+         Keep a copy of the kit elsewhere, neither on this machine nor on the backends. If this machine is lost, the \
+         volume\n\
          cannot be recovered without the kit. Everyone who has the kit can read the volume.\n",
         volume.name,
         policy_summary(&volume.policy),
@@ -276,7 +277,8 @@ async fn create_and_report(
 }
 
 fn policy_summary(policy: &Policy) -> String {
-    let (data, total) = (policy.geometry.data(), policy.geometry.total());
+    let data = policy.geometry.data();
+    let total = policy.geometry.total();
     format!(
         "policy {}, survives the loss of any {} locations and of any {} nodes; {:.2} bytes stored per byte",
         policy.geometry,
@@ -401,10 +403,8 @@ async fn set_policy(
     volume: &Volume,
     change: &PolicyChange,
 ) -> anyhow::Result<()> {
-    let (old, policy) = (
-        volume.policy,
-        policy::choose_and_warn(connection, change.policy, change.survive, notice).await?,
-    );
+    let old = volume.policy;
+    let policy = policy::choose_and_warn(connection, change.policy, change.survive, notice).await?;
     policy::check_space(connection, volume, policy).await?;
     let mut plan = format!(
         "change volume {}\nfrom {}\nto   {}",
@@ -422,7 +422,9 @@ async fn set_policy(
             .into_iter()
             .find(|stored| stored.name == volume.name.as_str())
             .unwrap_or_default();
-        plan.push_str(&format!("\nthe agents re-encode {} in {} datafiles in the background; `qsfs status` shows the progress\nbackups of the metadata from before its end do not find the re-encoded data: copy a new one then", units::bytes(stored.bytes), stored.datafiles));
+        plan.push_str(&format!("\nthe agents re-encode {} in {} datafiles in the background; `qsfs status` shows the \
+                                progress\nwhen re-encoding has finished, copy a new metadata backup: older backups \
+                                do not find the new shards", units::bytes(stored.bytes), stored.datafiles));
     }
     if change.apply {
         connection

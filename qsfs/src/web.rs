@@ -7,12 +7,12 @@ use serde_json::json;
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// Runs `qsfs web`.
 pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<()> {
     let connection = ClusterConnection::open(cluster)?;
     // The page is wanted most when there is no majority.
     let client = connection.client().stale();
-    let (members, processes) = (client.members().await?, client.processes().await?);
+    let members = client.members().await?;
+    let processes = client.processes().await?;
     let page = members
         .iter()
         .filter(|member| member.healthy)
@@ -37,7 +37,8 @@ pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<()
         return print_json("web", &json!({ "link": link, "fingerprint": fingerprint }));
     }
     print(&format!(
-        "{link}\n\nOpen this link within {} minutes. If the browser warns of the certificate, compare its SHA-256 fingerprint:\n{fingerprint}\n",
+        "{link}\n\nOpen this link within {} minutes. If the browser warns of the certificate, compare its SHA-256 \
+         fingerprint:\n{fingerprint}\n",
         LINK_LIFE_MS / 60_000
     ))
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Time after the start of a node in which the cluster usually has a leader and reports of all agents.
 pub(crate) const FIRST_SAMPLE_AFTER: Duration = Duration::from_secs(60);
-/// It does not divide the default push interval, so that data at risk is not always seen in the same phase.
+/// This interval does not divide the default push interval, so that data at risk is not always seen in the same phase.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(240);
 pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 
@@ -41,7 +41,8 @@ impl ChartHistory {
 
     /// The samples of the last day, followed by one of the present status.
     pub(crate) fn until(&self, status: &Status) -> Vec<ChartSample> {
-        let (at_ms, backends) = (now_ms(), &status.backends);
+        let at_ms = now_ms();
+        let backends = &status.backends;
         let mut samples = self.samples.lock().clone();
         samples.retain(|sample| (at_ms.saturating_sub(DAY_MS)..at_ms).contains(&sample.at_ms));
         samples.push(ChartSample {
@@ -63,10 +64,8 @@ impl ChartHistory {
 
     pub(crate) async fn record(&self, status: &Status) {
         let samples = self.until(status);
-        let (file, json) = (
-            self.file.clone(),
-            serde_json::to_vec(&samples).expect("plain numbers"),
-        );
+        let file = self.file.clone();
+        let json = serde_json::to_vec(&samples).expect("plain numbers");
         *self.samples.lock() = samples;
         let saving = tokio::task::spawn_blocking(move || {
             atomic_file::replace(&file, &json, FileMode::Private)

@@ -73,7 +73,8 @@ impl fmt::Display for HttpAddress {
 }
 
 impl HttpAddress {
-    /// Listens. Only an address that the user has given with `option` must be available.
+    /// Opens the listener, unless the address is `Off`. A failure is an error only for an address that the user has
+    /// given with `option`; for `Auto` it is logged.
     pub async fn bind(
         self,
         default: SocketAddr,

@@ -158,7 +158,8 @@ fn chart(
         .last()
         .map_or((0, 0), |last| (last.at_ms, value(last)));
     let highest = samples.iter().map(value).max().unwrap_or(0);
-    let (mut line, mut previous_ms) = (String::new(), 0);
+    let mut line = String::new();
+    let mut previous_ms = 0;
     for sample in samples {
         let x = 100.0 - 100.0 * (now_ms - sample.at_ms) as f64 / DAY_MS as f64;
         let y = 100.0 - 100.0 * value(sample) as f64 / highest.max(1) as f64;

@@ -1,7 +1,7 @@
 //! Serves the web page over HTTPS.
 //!
-//! A visitor is a client of the cluster, by a ticket or by a certificate. The page asks metad for the status under that client's identity
-//! and name. So it shows what `qsfs status` would show to that client, and nothing to a fenced one.
+//! A visitor is a client of the cluster, by a ticket or by a certificate. The page asks metad for the status under that
+//! client's identity and name. So it shows what `qsfs status` would show to that client, and nothing to a fenced one.
 
 use crate::history::{self, ChartHistory};
 use crate::http::{self, HttpAddress};
@@ -47,7 +47,7 @@ struct WebSite {
 
 /// Serves the page of the node in a data directory for as long as the process runs. The node itself works without it.
 pub async fn serve_page(data: &Path, address: HttpAddress) -> anyhow::Result<()> {
-    // The node reports what is wrong with its directory.
+    // If the directory cannot be read, the node itself reports why.
     let Ok((node, _, authority)) = DataDir::read(data) else {
         return Ok(());
     };
@@ -68,7 +68,8 @@ pub async fn serve_page(data: &Path, address: HttpAddress) -> anyhow::Result<()>
     };
     let address = listener.local_addr()?;
     qsfs_proto::process::describe(|own| {
-        (own.web_address, own.web_fingerprint) = (address.to_string(), fingerprint)
+        own.web_address = address.to_string();
+        own.web_fingerprint = fingerprint;
     });
     let site = Arc::new(WebSite {
         data: data.to_owned(),
@@ -83,7 +84,8 @@ pub async fn serve_page(data: &Path, address: HttpAddress) -> anyhow::Result<()>
     Ok(())
 }
 
-/// The TLS server, and the fingerprint of its certificate. Unlike the cluster it also allows classical key exchange, for older browsers.
+/// The TLS server, and the fingerprint of its certificate. Unlike the cluster it also allows classical key exchange,
+/// for older browsers.
 fn acceptor(
     file: &Path,
     node: &NodeFile,

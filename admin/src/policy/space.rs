@@ -53,10 +53,8 @@ pub async fn check_space(
             backend.free_bytes = backend.free_bytes.min(known.capacity_bytes);
         }
     }
-    let (needed, new_room) = (
-        stored.object_bytes + unpushed_bytes,
-        room(&backends, policy),
-    );
+    let needed = stored.object_bytes + unpushed_bytes;
+    let new_room = room(&backends, policy);
     let usable = new_room.saturating_sub(reserve_bytes(new_room));
     // A volume that is full may always change to a policy that leaves it as much room.
     if needed <= usable || new_room >= room(&backends, volume.policy).max(needed) {
@@ -76,7 +74,8 @@ async fn stored_data(
     connection: &ClusterConnection,
     volume: &Volume,
 ) -> anyhow::Result<StoredData> {
-    let (mut stored, mut after) = (StoredData::default(), DatafileId(0));
+    let mut stored = StoredData::default();
+    let mut after = DatafileId(0);
     loop {
         let page = connection
             .client()
@@ -95,8 +94,8 @@ async fn stored_data(
     }
 }
 
-/// Bytes of data that fit into the free space. Whatever the policy must survive the loss of takes at most the parity's
-/// number of shards of a stripe, so a large location cannot make up for a small one.
+/// Returns how many bytes of data fit into the free space. A location or node whose loss the policy must survive takes
+/// at most `m` shards of a stripe, so a large location cannot make up for a small one.
 fn room(backends: &[Candidate], policy: Policy) -> u64 {
     let mut by_backend = Vec::new();
     let (mut by_node, mut by_location) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());

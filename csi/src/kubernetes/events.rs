@@ -35,7 +35,8 @@ impl EventSubject {
         })
     }
 
-    /// The claim of a new volume. The provisioner adds it to the parameters, and names the volume after its uid.
+    /// The claim of a new volume. The provisioner adds the claim to the parameters, and the name of the volume holds
+    /// the uid of the claim.
     pub(crate) fn claim(parameters: &HashMap<String, String>, volume: &str) -> Option<Self> {
         let field = |name| {
             parameters

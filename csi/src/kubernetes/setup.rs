@@ -73,10 +73,8 @@ pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> an
     let location = location.with_context(|| {
         format!("node {node} has no location; run `kubectl label node {node} {label}=NAME`")
     })?;
-    let (mut command, token) = (
-        program::with_cluster(&data.join("cluster.toml"), &[role])?,
-        tempfile::NamedTempFile::new()?,
-    );
+    let mut command = program::with_cluster(&data.join("cluster.toml"), &[role])?;
+    let token = tempfile::NamedTempFile::new()?;
     if admin.exists() {
         fs::write(
             &token,
@@ -107,18 +105,19 @@ pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> an
         ])
         .arg(data)
         .args(options);
-    // Its output has tokens, which must not reach the log.
+    // The output of the command has tokens, which must not reach the log.
     program::run(&mut command).await.map(drop)
 }
 
-/// Creates the secret, or renews it.
+/// Creates the secret with the cluster file of `owner`, or renews that file if it is due.
 async fn keep_secret(
     api: &KubernetesApi,
     authority: &Path,
     owner: (Role, &str),
 ) -> anyhow::Result<()> {
     const FIELD: &str = "cluster.toml";
-    let (name, dir) = (format!("qsfs-{}", owner.1), tempfile::tempdir()?);
+    let name = format!("qsfs-{}", owner.1);
+    let dir = tempfile::tempdir()?;
     let file = dir.path().join(FIELD);
     let mut secret = api
         .get(&name)
@@ -142,7 +141,7 @@ async fn keep_secret(
     api.save(&mut secret).await
 }
 
-/// Whether half of the life of its certificate is over, or it lacks one of these addresses.
+/// Whether a cluster file needs renewal: half of its certificate's life is over, or the file lacks one of `addresses`.
 pub(crate) fn is_due(context: &Context, addresses: &[String]) -> anyhow::Result<bool> {
     let validity = context.identity().validity()?;
     Ok(now_ms() + validity.life_ms() / 2 > validity.ends_ms

@@ -46,7 +46,6 @@ struct EpochExport {
     _scratch: TempDir,
 }
 
-/// Runs `qsfs cache export`.
 pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let state = match &arguments.state_dir {
         Some(dir) => StateDir::new(std::path::absolute(dir)?),
@@ -60,7 +59,9 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
     let mut found = Vec::new();
     for kept in kept {
         let scratch = tempfile::tempdir().context("creating a temporary directory")?;
-        let (media, state, names) = (Arc::clone(&media), state.clone(), scratch.path().to_owned());
+        let media = Arc::clone(&media);
+        let state = state.clone();
+        let names = scratch.path().to_owned();
         let load = move || anyhow::Ok(Unpushed::load(&media, &state, kept, &names)?);
         found.push(EpochExport {
             unpushed: tokio::task::spawn_blocking(load).await??,
@@ -87,7 +88,7 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
     findings(&found)
 }
 
-/// Ends the finding about the epochs that were exported completely. A mount that runs tells metad by itself.
+/// Ends the finding about the epochs that were exported completely. A running mount tells metad itself.
 async fn note_exported(
     found: &[EpochExport],
     state: &StateDir,
@@ -304,7 +305,8 @@ fn list(changed: &[Changed]) -> anyhow::Result<()> {
 
 /// Reports what is missing, each with its reason, and fails if anything is.
 fn findings(found: &[EpochExport]) -> anyhow::Result<()> {
-    let (mut damage, mut problems) = (0, 0);
+    let mut damage = 0;
+    let mut problems = 0;
     for found in found {
         let epoch = found.unpushed.kept.epoch;
         for what in &found.unpushed.damage {
@@ -328,8 +330,8 @@ fn findings(found: &[EpochExport]) -> anyhow::Result<()> {
         return Ok(());
     }
     let text = format!(
-        "{problems} files or directories were not exported completely, and {damage} journals could not be read completely; the original \
-         data is kept, and the same command continues the export"
+        "{problems} files or directories were not exported completely, and {damage} journals could not be read \
+         completely; the original data is kept, and the same command continues the export"
     );
     Err(CommandError::new(ErrorKind::FindingsRemain, text).into())
 }

@@ -41,7 +41,6 @@ pub(crate) struct DiscardArguments {
     apply: bool,
 }
 
-/// Runs `qsfs cache discard`.
 pub(super) async fn discard(
     arguments: &DiscardArguments,
     cluster: Option<&Path>,

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Time in which all agents that run confirm a fence.
+/// Time limit for all running agents to confirm a fence.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -27,11 +27,9 @@ fn mounts(processes: &[ProcessReport], name: &str) -> Vec<String> {
 pub(super) async fn list(json: bool, cluster: Option<&Path>) -> anyhow::Result<()> {
     let connection = ClusterConnection::open(cluster)?;
     let metad = connection.client();
-    let (volumes, processes, clients) = (
-        metad.volumes().await?,
-        metad.processes().await?,
-        metad.clients().await?,
-    );
+    let volumes = metad.volumes().await?;
+    let processes = metad.processes().await?;
+    let clients = metad.clients().await?;
     if json {
         let rows = clients.iter().map(|client| {
             let mut row = json!(client);
@@ -59,10 +57,8 @@ pub(super) async fn list(json: bool, cluster: Option<&Path>) -> anyhow::Result<(
         } else {
             "valid"
         };
-        let (day, mounts) = (
-            units::date(client.since_ms)[..10].to_owned(),
-            mounts(&processes, &client.name).join(", "),
-        );
+        let day = units::date(client.since_ms)[..10].to_owned();
+        let mounts = mounts(&processes, &client.name).join(", ");
         table.row(vec![
             client.name,
             access.to_owned(),
@@ -104,14 +100,13 @@ pub(super) async fn run(
     cluster: Option<&Path>,
 ) -> anyhow::Result<()> {
     let connection = ClusterConnection::open(cluster)?;
-    let (clients, processes) = (
-        connection.client().clients().await?,
-        connection.client().processes().await?,
-    );
+    let clients = connection.client().clients().await?;
+    let processes = connection.client().processes().await?;
     let client = find(&clients, wanted)?;
     if connection.context().identity().client_name().as_ref() == Some(&client.name) {
         bail!(
-            "{} is your own certificate; get another one first, with `qsfs certificate renew --authority DATA` on the machine of a metadata node",
+            "{} is your own certificate; get another one first, with `qsfs certificate renew --authority DATA` on \
+             the machine of a metadata node",
             client.name
         );
     }
@@ -124,7 +119,10 @@ pub(super) async fn run(
         .collect();
     let mut plan = format!("refuse the certificate {} for good", client.name);
     for kit in &names[1..] {
-        plan.push_str(&format!("\nand {kit}, of a recovery kit that it has; other copies of that kit then need a cluster file"));
+        plan.push_str(&format!(
+            "\nand {kit}, of a recovery kit that it has; other copies of that kit then need a \
+                                cluster file"
+        ));
     }
     for mount in names.iter().flat_map(|name| mounts(&processes, name)) {
         plan.push_str(&format!(
@@ -161,7 +159,8 @@ async fn wait_for_agents(connection: &ClusterConnection) -> anyhow::Result<()> {
         }
         if begun.elapsed() > CONFIRM_DEADLINE {
             let text = format!(
-                "the client is fenced, but these agents have not confirmed it: {}; they refuse it once they run a current version and reach metad",
+                "the client is fenced, but these agents have not confirmed it: {}; they refuse it once they run a \
+                 current version and reach metad",
                 behind.join(", ")
             );
             return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());

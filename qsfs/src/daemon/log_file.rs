@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Log file of a mount in the background, in its state directory. No other program rotates it.
 const MOUNT_LOG: &str = "mount.log";
-/// Size at which it is renamed to `mount.log.1`, replacing an older one.
+/// Size at which the log file is renamed to `mount.log.1`, replacing an older one.
 const MOUNT_LOG_BYTES_MAX: u64 = 16 << 20;
 
 static LOG: Mutex<Option<LogFile>> = Mutex::new(None);
@@ -65,7 +65,8 @@ fn is_same(file: &fs::Metadata, stat: &FileStat) -> bool {
 fn redirect(path: &Path) -> io::Result<()> {
     let file = File::options().create(true).append(true).open(path)?;
     // With `>> log 2>&1`, standard output must be redirected too, or it keeps the old file open.
-    let (out, err) = (fstat(io::stdout())?, fstat(io::stderr())?);
+    let out = fstat(io::stdout())?;
+    let err = fstat(io::stderr())?;
     if (out.st_dev, out.st_ino) == (err.st_dev, err.st_ino) {
         dup2_stdout(&file)?;
     }

@@ -22,11 +22,8 @@ const AGENTS_PER_LOCATION: u32 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum MemberKind {
-    /// A metad node.
     Metad,
-    /// An agent.
     Agent,
-    /// The mount.
     Mount,
 }
 
@@ -35,7 +32,6 @@ pub(super) enum MemberKind {
 pub(super) struct DevMember {
     /// `metad-1`, `agent-loc1-2`, `mount`.
     pub(super) name: String,
-    /// Kind of the process.
     pub(super) kind: MemberKind,
     /// Simulated location.
     pub(super) location: String,
@@ -186,7 +182,6 @@ impl DevLayout {
         &self.plan.options
     }
 
-    /// All processes.
     pub(super) fn members(&self) -> &[DevMember] {
         &self.plan.members
     }

@@ -85,7 +85,8 @@ pub(super) fn command_at(
     let process = DevProcess::links(layout);
     let pid = process.pid().with_context(|| {
         format!(
-            "the links of the cluster are not running (see {}); stop the cluster with `qsfs dev down`, and start it again",
+            "the links of the cluster are not running (see {}); stop the cluster with `qsfs dev down`, and start it \
+             again",
             process.log().display()
         )
     })?;
@@ -128,7 +129,7 @@ fn open_network(dir: &Path) -> anyhow::Result<()> {
     let network = Arc::new(EmulatedNetwork::new(&links, AddressPlan::Loopback)?);
     for (location, host) in locations.iter().zip(network.hosts()) {
         let file = dir.join(location);
-        // An earlier start may have left one.
+        // An earlier start may have left a link at this path.
         let _ = std::fs::remove_file(&file);
         std::os::unix::fs::symlink(host.namespace_file(), &file)
             .with_context(|| format!("creating {}", file.display()))?;

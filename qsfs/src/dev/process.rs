@@ -61,7 +61,6 @@ impl DevProcess {
         &self.dir
     }
 
-    /// Name of the process.
     pub(super) fn name(&self) -> &str {
         &self.name
     }
@@ -256,7 +255,6 @@ impl ProcStat {
     }
 }
 
-/// Reads a pid file.
 pub(super) fn read_pid(file: &Path) -> Option<i32> {
     std::fs::read_to_string(file).ok()?.trim().parse().ok()
 }

@@ -9,7 +9,8 @@ pub(crate) fn check() -> anyhow::Result<()> {
     match File::options().read(true).write(true).open("/dev/fuse") {
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => bail!(
-            "/dev/fuse is missing: load the kernel module (`modprobe fuse`); in a container, start it with `--device /dev/fuse --cap-add SYS_ADMIN`"
+            "/dev/fuse is missing: load the kernel module (`modprobe fuse`); in a container, start it with `--device \
+             /dev/fuse --cap-add SYS_ADMIN`"
         ),
         Err(error) => bail!(
             "cannot open /dev/fuse: {error}; allow everyone to read and write it (`chmod 666 /dev/fuse`)"
@@ -24,7 +25,7 @@ pub(crate) fn check() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The same for `--link`. Whether namespaces are allowed shows only when they are made.
+/// Checks the requirements of `--link`. Whether namespaces are allowed shows only when they are made.
 pub(super) fn check_links() -> anyhow::Result<()> {
     if let Err(error) = File::options().write(true).open("/dev/net/tun") {
         bail!(

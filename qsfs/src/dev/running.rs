@@ -1,4 +1,4 @@
-//! Finds the dev cluster that a command without `--data-dir` means.
+//! Finds the dev cluster for a command that was given no `--data-dir`.
 
 use super::layout::DevLayout;
 use anyhow::bail;

@@ -208,7 +208,7 @@ async fn start_new(
         })
         .await?;
     }
-    // After the metadata nodes, so that the token of every agent names all three.
+    // After the metadata nodes, so that the token of every agent has the addresses of all three.
     for member in layout.of_kind(MemberKind::Agent) {
         let child = join(layout, member, &connection).await?;
         children.push((member.name.clone(), child));
@@ -434,7 +434,8 @@ fn print_usage(layout: &DevLayout) -> anyhow::Result<()> {
         Ok(relative) => format!("./{}", relative.display()),
         Err(_) => binary.display().to_string(),
     };
-    let (dir, mount) = (layout.dir().display(), layout.mount().display());
+    let dir = layout.dir().display();
+    let mount = layout.mount().display();
     let link = layout.options().link.as_ref();
     let link = link.map_or_else(String::new, |profile| {
         format!("links: {profile}; `{binary} doctor` measures them\n")
@@ -476,7 +477,8 @@ async fn report_exits(layout: &DevLayout, children: Children, signals: &mut Shut
                 let process = DevProcess::of(layout, member);
                 let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
                 if process.should_run() {
-                    eprintln!("{name} exited unexpectedly ({status}); see its log {}; to start it again: qsfs dev start {name} --data-dir {}", process.log().display(), layout.dir().display());
+                    eprintln!("{name} exited unexpectedly ({status}); see its log {}; to start it again: qsfs dev \
+                               start {name} --data-dir {}", process.log().display(), layout.dir().display());
                 } else {
                     eprintln!("{name} was stopped ({status})");
                 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// Time limit for pushing data at risk.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The same with `--link`: more than the 20 minutes of backlog that a mount allows.
+/// Time limit for pushing with `--link`, which is more than the 20 minutes of backlog that a mount allows.
 const PUSH_TIMEOUT_WITH_LINK: Duration = Duration::from_secs(30 * 60);
 
 /// Time limit for a process to exit after SIGTERM.
@@ -43,7 +43,8 @@ pub(super) async fn run(layout: &DevLayout, no_push: bool) -> anyhow::Result<()>
     while is_running_for(pid, Path::new("dev")) {
         if Instant::now() >= deadline {
             bail!(
-                "the foreground process (pid {pid}) does not exit; kill it with `kill -9 {pid}` and run this command again"
+                "the foreground process (pid {pid}) does not exit; kill it with `kill -9 {pid}` and run this command \
+                 again"
             );
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

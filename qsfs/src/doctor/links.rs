@@ -22,7 +22,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// Time limit for connecting and pinging. It allows for a round trip of 600 ms and several lost packets.
 const PINGS_DEADLINE: Duration = Duration::from_secs(15);
-/// The round trip is the shortest of this many.
+/// The round trip is the shortest of this many pings.
 const PINGS: usize = 3;
 /// A rate is measured for this many round trips, which TCP needs to reach it, but within the two limits below.
 const ROUND_TRIPS: u32 = 10;
@@ -154,7 +154,8 @@ async fn rate(
             writer.flush().await.ok()?;
         }
     };
-    let (start, mut progress) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut progress = Vec::new();
     let receive = async {
         let (mut buffer, mut received, mut carried) = (vec![0; 64 << 10], 0, 0);
         while carried < TRANSFER_BYTES_MAX {
@@ -213,7 +214,8 @@ pub(super) fn render(links: &[LocationLink]) -> String {
     }
     let mut round_trips_ms = links.iter().filter_map(|link| link.round_trip_ms);
     if round_trips_ms.any(|ms| ms > DISTANT_MS) {
-        text.push_str("Over a long round trip, transfers gather speed slowly. Long transfers may be much faster than this.\n");
+        text.push_str("Over a long round trip, transfers gather speed slowly. Long transfers may be much faster than \
+                       this.\n");
     }
     text
 }

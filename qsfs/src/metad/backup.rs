@@ -67,14 +67,14 @@ pub(crate) struct RestoreArguments {
     apply: bool,
 }
 
-/// Runs one of these subcommands.
 pub(crate) async fn run(command: BackupCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
         BackupCommand::Backup { data, to } => {
             let facts = backup::take(&data, &to).await?;
             let key = backup::key_path(&to);
             print(&format!(
-                "{}key of the certificate authority: {}\nkeep both files away from this machine, and let nobody else read them\n",
+                "{}key of the certificate authority: {}\nkeep both files away from this machine, and let nobody else \
+                 read them\n",
                 summary(&facts),
                 key.display()
             ))
@@ -117,23 +117,22 @@ fn entry_time(time_ms: u64) -> String {
 /// Describes what a restore or recovery loses: everything after the last entry.
 fn loss_warning(applied: u64, time_ms: u64) -> String {
     format!(
-        "everything committed after entry {applied}{} is lost: commits of datafiles (their data is unreachable until the clients that \
-         still have it push it again), leases, tokens, settings\n\
+        "everything committed after entry {applied}{} is lost: commits of datafiles (their data is unreachable until \
+         the clients that still have it push it again), leases, tokens, settings\n\
          never start the other nodes of the old cluster again: the new cluster cannot use their data directories\n",
         entry_time(time_ms)
     )
 }
 
 async fn restore(arguments: RestoreArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let (mut file, scratch) = (
-        arguments.file.unwrap_or_default(),
-        tempfile::Builder::new()
-            .permissions(PermissionsExt::from_mode(0o700))
-            .tempdir(),
-    );
+    let mut file = arguments.file.unwrap_or_default();
+    let scratch = tempfile::Builder::new()
+        .permissions(PermissionsExt::from_mode(0o700))
+        .tempdir();
     let _kept_until_the_end = match &arguments.from_backends {
         Some(source) => {
-            let (label, scratch) = (arguments.keys.open(source, cluster).await?, scratch?);
+            let label = arguments.keys.open(source, cluster).await?;
+            let scratch = scratch?;
             file = scratch.path().join("backup");
             fetch_backup(&label, &label.clients(&label.backends()?)?, &file).await?;
             warn_of_new_address(&label, &arguments.node)?;
@@ -145,8 +144,9 @@ async fn restore(arguments: RestoreArguments, cluster: Option<&Path>) -> anyhow:
     let living = match living.as_slice() {
         [] => String::new(),
         living => format!(
-            "WARNING: this cluster is running: its metadata nodes at {} answer and have a leader. A restore creates a second cluster with \
-             the same id: clients and agents that reach both may use either, and neither knows what the other commits\n",
+            "WARNING: this cluster is running: its metadata nodes at {} answer and have a leader. A restore creates \
+             a second cluster with the same id: clients and agents that reach both may use either, and neither knows \
+             what the other commits\n",
             living.join(", ")
         ),
     };
@@ -180,7 +180,8 @@ pub(crate) fn warn_of_new_address(
         return Ok(());
     }
     print(&format!(
-        "the agents look for metadata nodes at {}: use one of these addresses, or add {address} to `metad` in their agent.toml and restart them\n",
+        "the agents look for metadata nodes at {}: use one of these addresses, or add {address} to `metad` in their \
+         agent.toml and restart them\n",
         known.join(", ")
     ))
 }
@@ -191,7 +192,8 @@ pub(crate) async fn apply(
     node: &super::NodeArguments,
     cluster: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let (data, addresses) = (node.data(), node.addresses(None));
+    let data = node.data();
+    let addresses = node.addresses(None);
     let restored = qsfs_metad::restore(RestoreOptions {
         backup,
         name: node.name.clone(),
@@ -220,19 +222,20 @@ async fn recover(data: PathBuf, apply: bool, cluster: Option<&Path>) -> anyhow::
         } => {
             let begun = match interrupted {
                 true => {
-                    "a recovery was started here and interrupted: no metad runs on this directory until it is completed\n"
+                    "a recovery was started here and interrupted: no metad runs on this directory until it is \
+                     completed\n"
                 }
                 false => "",
             };
             let short = short.map_or_else(String::new, |short| {
                 format!(
-                    "WARNING: {short}. Another node or a backup may hold more: check with `qsfs metad inspect --data DIR` and `qsfs metad \
-                     verify FILE`, and use the one with the latest entry\n"
+                    "WARNING: {short}. Another node or a backup may hold more: check with `qsfs metad inspect --data \
+                     DIR` and `qsfs metad verify FILE`, and use the one with the latest entry\n"
                 )
             });
             print(&format!(
-                "{begun}{short}{name} holds everything up to entry {applied} of term {term}{}\n{}nothing was changed; run this again with \
-                 --apply to carry it out\n",
+                "{begun}{short}{name} holds everything up to entry {applied} of term {term}{}\n{}nothing was \
+                 changed; run this again with --apply to carry it out\n",
                 entry_time(time_ms),
                 loss_warning(applied, time_ms)
             ))

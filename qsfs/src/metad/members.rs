@@ -51,7 +51,6 @@ pub(crate) enum MembersCommand {
     },
 }
 
-/// Runs one of these subcommands.
 pub(super) async fn run(command: &MembersCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     let connection = match command {
         MembersCommand::Members { .. } => ClusterConnection::open_for_status(cluster)?,
@@ -83,8 +82,8 @@ async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> 
     };
     show(with_actual_health(connection, members).await, json)?;
     let text = format!(
-        "no majority of the metadata nodes answers ({error}); this list is what one of them knows; start the silent nodes (`qsfs metad \
-         serve`)"
+        "no majority of the metadata nodes answers ({error}); this list is what one of them knows; start the silent \
+         nodes (`qsfs metad serve`)"
     );
     Err(CommandError::new(ErrorKind::NoQuorum, text).into())
 }
@@ -226,8 +225,8 @@ async fn remove(
     if member.leader {
         if !left.have_quorum() {
             bail!(
-                "without metad {name}, only {} of {} voters would answer, and nothing could be committed; start the others again, or \
-                 remove them first",
+                "without metad {name}, only {} of {} voters would answer, and nothing could be committed; start the \
+                 others again, or remove them first",
                 left.answering,
                 left.voters
             );
@@ -249,8 +248,8 @@ fn removal_advice(left: VotersLeft) -> String {
     let silent = left.voters - left.answering;
     if !left.have_quorum() {
         return format!(
-            "WARNING: that is no majority ({} must answer), so the removal is refused; first start the nodes that do not answer, or remove \
-             them\n",
+            "WARNING: that is no majority ({} must answer), so the removal is refused; first start the nodes that do \
+             not answer, or remove them\n",
             left.majority()
         );
     }

@@ -25,14 +25,16 @@ pub(super) async fn run(
     }];
     if !connection.unreachable_members(&moved).await.is_empty() {
         bail!(
-            "no metadata node answers at {address}; give the machine that address first, and if {name} listens elsewhere, start it with `qsfs metad serve --listen {address}`"
+            "no metadata node answers at {address}; give the machine that address first, and if {name} listens \
+             elsewhere, start it with `qsfs metad serve --listen {address}`"
         );
     }
     // If the other nodes cannot reach the new address, they must be able to correct it.
     let voters = members.iter().filter(|member| member.voter).count();
     if !member.leader && VotersLeft::without(&members, member.id).answering <= voters / 2 {
         bail!(
-            "the cluster has no majority without {name}; start the other nodes first, or let it lead: qsfs metad transfer {name}"
+            "the cluster has no majority without {name}; start the other nodes first, or let it lead: qsfs metad \
+             transfer {name}"
         );
     }
     if apply {
@@ -46,7 +48,8 @@ pub(super) async fn run(
     }
     print_plan(
         &format!(
-            "change the address of {name} from {} to {address}\nrecovery kits keep the former one; `qsfs key export-kit` writes new ones",
+            "change the address of {name} from {} to {address}\nrecovery kits keep the former one; `qsfs key \
+             export-kit` writes new ones",
             member.address
         ),
         apply,

@@ -36,7 +36,6 @@ pub(crate) struct WatchArguments {
     json: bool,
 }
 
-/// Runs `qsfs metad watch`.
 pub(super) async fn run(
     connection: &ClusterConnection,
     arguments: &WatchArguments,

@@ -1,4 +1,5 @@
-//! `mount.qsfs`, which mount(8) runs for `mount -t qsfs` and for lines of `/etc/fstab`. It is this program under another name.
+//! `mount.qsfs`, which mount(8) runs for `mount -t qsfs` and for lines of `/etc/fstab`. It is this program under
+//! another name.
 
 use super::MountArguments;
 use crate::exit;
@@ -12,8 +13,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
 
-/// How long new attempts begin while the cluster does not answer. After a power failure all machines start at once. systemd gives a mount
-/// 90 seconds, and one attempt takes up to 30.
+/// How long new attempts begin while the cluster does not answer. After a power failure all machines start at once.
+/// systemd gives a mount 90 seconds, and one attempt takes up to 30.
 const CLUSTER_WAIT: Duration = Duration::from_secs(50);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -40,9 +41,9 @@ pub(crate) struct HelperArguments {
     volume: String,
     /// Directory to mount it at
     dir: OsString,
-    /// The options of `qsfs mount -o`, and cluster=FILE, kit=FILE, state_dir=DIR, cache_limit=SIZE, shutdown_timeout=S, log_level=LEVEL,
-    /// metrics=ADDRESS:PORT, takeover, standby, fsync=MODE, tail_rate=SIZE, upload_limit=RATE, download_limit=RATE,
-    /// max_at_risk=LIMIT
+    /// The options of `qsfs mount -o`, and cluster=FILE, kit=FILE, state_dir=DIR, cache_limit=SIZE, shutdown_timeout=S,
+    /// log_level=LEVEL, metrics=ADDRESS:PORT, takeover, standby, fsync=MODE, tail_rate=SIZE, upload_limit=RATE,
+    /// download_limit=RATE, max_at_risk=LIMIT
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',')]
     options: Vec<String>,
     /// Ignore unknown options
@@ -63,7 +64,7 @@ pub(crate) struct HelperArguments {
 }
 
 impl HelperArguments {
-    /// The same as a command line of `qsfs mount`.
+    /// Returns these arguments as a command line of `qsfs mount`.
     pub(crate) fn command_line(&self) -> Result<Vec<OsString>, clap::Error> {
         let mut line: Vec<OsString> = ["qsfs", "mount", "--as-helper"].map(OsString::from).into();
         for option in &self.options {

@@ -24,7 +24,7 @@ const HANDLED_ELSEWHERE: [&str; 11] = [
     "subtype=qsfs",
 ];
 
-/// The same for options with a value or a custom name.
+/// Prefixes of such options that have a value or a custom name.
 const PREFIXES_HANDLED_ELSEWHERE: [&str; 4] = ["x-", "X-", "comment=", "fsname=qsfs:"];
 
 /// Refuses an option that would be ignored.
@@ -33,7 +33,7 @@ pub(crate) fn check(option: &str) -> Result<String, ParseError> {
         || crate::limit::is_mount_option(option)
         || HANDLED_ELSEWHERE.contains(&option)
         || PREFIXES_HANDLED_ELSEWHERE.iter().any(|prefix| option.starts_with(prefix))
-        // A remount repeats these two from the mount table; `check_owner` checks those of a new mount.
+        // A remount repeats these two from the mount table; `check_owner` checks them for a new mount.
         || option.starts_with("user_id=")
         || option.starts_with("group_id=");
     match is_known {
@@ -83,9 +83,10 @@ impl ParsedOptions {
         self
     }
 
-    /// Returns whether the option is one of those with an effect here.
+    /// Applies an option, and returns whether it is an option with an effect here.
     fn apply(&mut self, option: &str) -> bool {
-        let (flags, more) = (&mut self.flags, &mut self.more_flags);
+        let flags = &mut self.flags;
+        let more = &mut self.more_flags;
         match option.split_once('=').unwrap_or((option, "")) {
             ("ro" | "rw", "") => self.read_only = Some(option == "ro"),
             ("remount", "") => self.remount = true,
@@ -105,7 +106,7 @@ impl ParsedOptions {
             ("exec" | "noexec", "") => flags.exec = option == "exec",
             ("sync" | "async", "") => flags.sync = option == "sync",
             ("dirsync", "") => flags.dirsync = true,
-            // These imply the same as in mount(8). `user=NAME` only records who has mounted.
+            // These options imply the same flags as in mount(8). `user=NAME` only records who has mounted.
             ("user" | "users", "") => (flags.dev, flags.suid, flags.exec) = (false, false, false),
             ("owner" | "group", "") => (flags.dev, flags.suid) = (false, false),
             ("user", _) => {}

@@ -29,10 +29,8 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
     // The mount table shows `strictatime` by naming neither `noatime` nor `relatime`.
     (present.flags.relatime, present.more_flags.strictatime) = (true, true);
     let shown = volume.options();
-    let (present, was_read_only) = (
-        present.with(&shown),
-        shown.iter().any(|option| option == "ro"),
-    );
+    let present = present.with(&shown);
+    let was_read_only = shown.iter().any(|option| option == "ro");
     let wanted = ParsedOptions {
         read_only: None,
         ..present
@@ -57,7 +55,8 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
     let read_only = wanted.read_only.unwrap_or(was_read_only);
     if !read_only && is_follower(&volume).await {
         bail!(
-            "{} was mounted read-only and follows the writer of the volume; to write, unmount it and mount it without `-o ro`",
+            "{} was mounted read-only and follows the writer of the volume; to write, unmount it and mount it \
+             without `-o ro`",
             dir.display()
         );
     }

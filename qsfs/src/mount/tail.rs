@@ -45,7 +45,7 @@ impl TailArguments {
         }
     }
 
-    /// The same as arguments, for the process in the background.
+    /// Returns these options as arguments, for the process in the background.
     pub(super) fn command_line(&self) -> impl Iterator<Item = String> {
         let rate = |rate| match rate {
             TailRate::Off => "--tail-rate=off".to_owned(),

@@ -33,7 +33,7 @@ fn coloured(line: &str, severity: StatusVerdict) -> String {
     .to_string()
 }
 
-/// Keeps at most so many lines. The last one then says how many are left out.
+/// Keeps at most `most` lines. The last line then says how many are left out.
 fn limit(mut lines: Vec<String>, most: usize) -> Vec<String> {
     if lines.len() > most {
         let more = lines.split_off(most - 1).len();
@@ -77,8 +77,9 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
     });
     summary.extend(limit(followers.collect(), FOLLOWER_LINES_MAX));
     summary.extend(stale.map(super::stale_line));
-    let (volumes, locations) = (volumes(status), locations(status));
-    // Without the verdict and two empty lines.
+    let volumes = volumes(status);
+    let locations = locations(status);
+    // The verdict and two empty lines take three lines.
     let mut room = LINES - summary.len() - 3;
     let findings = findings(
         &status.findings,

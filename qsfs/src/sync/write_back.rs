@@ -30,7 +30,7 @@ const NO_ANSWER: &str = "the thread ended without an answer";
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CommandDeadline {
     pub(crate) at: Instant,
-    /// Whether it holds even if the push moves bytes.
+    /// Whether the deadline holds even if the push moves bytes.
     is_total: bool,
 }
 
@@ -109,8 +109,8 @@ fn start_thread<T: Send + 'static>(
 
 fn timeout_error(root: &Path) -> anyhow::Error {
     anyhow::anyhow!(
-        "the mount at {} did not answer in time, or did not accept written data: it hangs, or its local disk is slow or full; see `qsfs \
-         status` and the log of the mount",
+        "the mount at {} did not answer in time, or did not accept written data: it hangs, or its local disk is slow \
+         or full; see `qsfs status` and the log of the mount",
         root.display()
     )
 }

@@ -91,7 +91,8 @@ impl UmountHelperArguments {
         }
         let dir = self.dir.clone();
         let find = move || {
-            let (volume, found) = (MountedVolume::find(&dir)?, control::find(&dir).ok()?);
+            let volume = MountedVolume::find(&dir)?;
+            let found = control::find(&dir).ok()?;
             (found.root == volume.path()).then_some((volume, found))
         };
         run_until(&self.dir, Instant::now() + ANSWER_MAX, find)
@@ -103,7 +104,7 @@ impl UmountHelperArguments {
 /// Returns the exit code.
 pub(crate) async fn run(arguments: &UmountHelperArguments) -> anyhow::Result<u8> {
     let mount = arguments.find_mount().await;
-    // First, so that nothing is written after the push.
+    // The unmount comes first, so that nothing is written after the push.
     let code = arguments.unmount().await?;
     let Some((volume, found)) = mount else {
         return Ok(code);
@@ -129,7 +130,8 @@ pub(crate) async fn run(arguments: &UmountHelperArguments) -> anyhow::Result<u8>
         }
         _ => return Ok(code),
     };
-    let (dir, state) = (arguments.dir.display(), state.root().display());
+    let dir = arguments.dir.display();
+    let state = state.root().display();
     let text = format!("changes to {dir} are not pushed, and remain in {state}: {error}");
     exit::print_error(&anyhow!(text));
     Ok(FAILURE)
@@ -141,7 +143,8 @@ async fn push(found: &MountLocation) -> anyhow::Result<PushOutcome> {
     last_push::run(&Client::new(&found.socket), |step| {
         if shown.elapsed() >= SHOW_EVERY {
             shown = Instant::now();
-            let (root, left) = (found.root.display(), last_push::describe(step));
+            let root = found.root.display();
+            let left = last_push::describe(step);
             // Standard error may be closed; the push goes on.
             let _ = writeln!(std::io::stderr(), "qsfs: pushing {root}: {left}");
         }

@@ -45,7 +45,6 @@ pub(crate) struct Mapping {
     /// Link in `/proc` that exists as long as the mapping. Privileged processes can open the file with it, even
     /// if it was renamed.
     pub(crate) link: PathBuf,
-    /// Path of the file.
     pub(crate) path: PathBuf,
 }
 
@@ -122,7 +121,8 @@ fn parse(pid: i32, line: &str) -> Option<MapsLine> {
     let path = fields.next()?.trim_start();
     // The names of the links have no leading zeroes.
     let number = |text| u64::from_str_radix(text, 16).ok();
-    let (start, end) = (number(start)?, number(end)?);
+    let start = number(start)?;
+    let end = number(end)?;
     Some(MapsLine {
         shared,
         device: Device {

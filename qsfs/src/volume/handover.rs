@@ -54,7 +54,8 @@ pub(super) async fn run(
         }
         request(None).await?;
         bail!(
-            "{name} was not handed over in time, and the request is withdrawn; see `qsfs status`, or give a longer --timeout"
+            "{name} was not handed over in time, and the request is withdrawn; see `qsfs status`, or give a longer \
+             --timeout"
         );
     };
     let is_new =

@@ -14,9 +14,8 @@ use serde_json::json;
 /// How `qsfs volume rm` deletes a volume.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Removal {
-    /// Without grace.
+    /// Delete the volume at once, without the time in which it can be brought back.
     pub(super) now: bool,
-    /// Carry out the plan.
     pub(super) apply: bool,
 }
 
@@ -90,7 +89,8 @@ pub(super) async fn undelete(
     };
     match connection.client().mutate(undelete).await {
         Err(MetadError::Exists(_)) => bail!(
-            "there is another volume {name}; bring the removed one back under a new name: qsfs volume undelete {} --as NEWNAME",
+            "there is another volume {name}; bring the removed one back under a new name: qsfs volume undelete {} \
+             --as NEWNAME",
             old.id
         ),
         undeleted => undeleted?,
@@ -134,7 +134,8 @@ async fn remove_existing(
     volume: &Volume,
     Removal { now, apply }: Removal,
 ) -> anyhow::Result<()> {
-    let (id, name) = (volume.id, &volume.name);
+    let id = volume.id;
+    let name = &volume.name;
     if let Some(lease) = &volume.lease
         && lease.expires_ms > units::now_ms()
     {
@@ -155,7 +156,8 @@ async fn remove_existing(
     if now {
         if !apply {
             return print(&format!(
-                "would delete volume {name} with {bytes} for good, at once; run this again with --apply to carry it out\n"
+                "would delete volume {name} with {bytes} for good, at once; run this again with --apply to carry it \
+                 out\n"
             ));
         }
         let delete = Mutation::DeleteVolume { volume: id };
@@ -193,7 +195,8 @@ async fn purge(
     }
     if !apply {
         return print(&format!(
-            "would delete volume {name} ({id}), removed on {when}, with {} for good; run this again with --apply to carry it out\n",
+            "would delete volume {name} ({id}), removed on {when}, with {} for good; run this again with --apply to \
+             carry it out\n",
             units::bytes(removed.bytes)
         ));
     }

@@ -36,13 +36,14 @@ pub(super) async fn run(
     }
     print_plan(
         &format!(
-            "rename volume {name} to {new_name}\nrunning mounts continue; new ones need the new name, also in /etc/fstab and services"
+            "rename volume {name} to {new_name}\nrunning mounts continue; new ones need the new name, also in \
+             /etc/fstab and services"
         ),
         apply,
     )
 }
 
-/// The entries of the directory that has this path in it.
+/// Lists the directory that contains `path`.
 fn beside(path: &Path) -> Vec<PathBuf> {
     let entries = path.parent().and_then(|dir| dir.read_dir().ok());
     let entries = entries.into_iter().flatten().flatten();
@@ -65,8 +66,8 @@ pub(crate) async fn follow(context: &Context, name: &VolumeName) -> anyhow::Resu
     follow_source(context, name, None).await
 }
 
-/// Returns the default state directory of a volume or of one of its snapshots, and gives it and the saved kit the
-/// present name of the volume. They hold its key, and perhaps data that is not pushed yet.
+/// Returns the default state directory of a volume or of one of its snapshots, and renames that directory and the saved
+/// kit to the present name of the volume. They hold its key, and perhaps data that is not pushed yet.
 ///
 /// The state directory of another volume is never moved, because it may be mounted. While it has the wanted name, the
 /// volume keeps the directory that it has, or gets one that is named after its id.
@@ -131,7 +132,7 @@ pub(crate) async fn follow_source(
     }
 }
 
-/// Makes the kit at this path that of the volume, if this machine has saved one.
+/// Moves the kit of the volume to this path, if this machine has saved the kit.
 fn follow_kit(saved: &Path, volume: VolumeId) -> anyhow::Result<()> {
     let volume_of = |path: &Path| RecoveryKit::load(path).ok().map(|kit| kit.volume_id);
     match volume_of(saved) {
