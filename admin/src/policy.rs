@@ -68,7 +68,7 @@ pub async fn choose(
 pub async fn choose_and_warn(
     connection: &ClusterConnection,
     geometry: Option<Geometry>,
-    survive: Option<Survive>,
+    survive: Option<RequiredSurvival>,
     warn: impl Fn(&str),
 ) -> anyhow::Result<Policy> {
     let chosen = choose(connection, geometry, survive).await?;

@@ -1,6 +1,6 @@
 //! What is mounted: a volume, or one of its snapshots.
 
-use qsfs_zstor::id::VolumeName;
+use qsfs_zstor::id::{IdError, VolumeName};
 use std::fmt;
 use std::str::FromStr;
 
@@ -22,7 +22,7 @@ pub enum InvalidSource {
     NoSnapshot,
     /// The part before the `@` is not a valid name of a volume.
     #[error(transparent)]
-    Volume(#[from] <VolumeName as FromStr>::Err),
+    Volume(#[from] IdError),
 }
 
 impl FromStr for MountSource {

@@ -8,7 +8,7 @@ use qsfs_proto::clock::millis;
 use qsfs_volume::kit::create_kit;
 use qsfs_zstor::id::{KeyId, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
-use qsfs_zstor::placement::Survive;
+use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -63,7 +63,7 @@ pub struct NewVolume {
     /// Number of data and parity shards; chosen automatically if `None`.
     pub geometry: Option<Geometry>,
     /// Failures that must be survivable; the most that the geometry allows if `None`.
-    pub survive: Option<Survive>,
+    pub survive: Option<RequiredSurvival>,
     /// The push interval, the size of datafiles and the quota.
     pub settings: VolumeSettings,
     /// Path of the recovery kit.

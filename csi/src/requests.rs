@@ -4,7 +4,7 @@ use crate::v1::volume_capability::access_mode::Mode;
 use crate::v1::{CapacityRange, VolumeCapability};
 use qsfs_admin::volume::SettingsChange;
 use qsfs_fs::namespace::KeepRule;
-use qsfs_zstor::placement::Survive;
+use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -99,7 +99,7 @@ pub struct ClassParameters {
     /// The number of data and parity shards.
     pub policy: Option<Geometry>,
     /// The failures that data must survive.
-    pub survive: Option<Survive>,
+    pub survive: Option<RequiredSurvival>,
     /// Which snapshots are made and kept automatically.
     pub snapshot_schedule: Option<KeepRule>,
     /// The settings that differ from those of a new volume.
@@ -131,7 +131,7 @@ pub(crate) fn class_parameters(
         Status::invalid_argument(format!("parameter of the storage class: {error}"))
     })?;
     if parameters.policy.is_none() {
-        parameters.survive.get_or_insert(Survive {
+        parameters.survive.get_or_insert(RequiredSurvival {
             locations: 1,
             nodes: 1,
         });

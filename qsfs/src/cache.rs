@@ -124,8 +124,9 @@ fn describe(report: &Report) -> String {
         text.push_str(&format!("{}\n", tail::follower_line(follower)));
     }
     if report.fenced_by.is_some() {
-        text.push_str(&format!("another client took this volume over, and this mount is read-only. To get back what \
-                                the tail did not have:\n  umount {}\n  qsfs cache export --state-dir {}\n", report.mountpoint.display(), report.state_dir.display()));
+        text.push_str(&format!(
+"another client took this volume over, and this mount is read-only. To get back what the tail did not have:\n  \
+ umount {}\n  qsfs cache export --state-dir {}\n", report.mountpoint.display(), report.state_dir.display()));
     }
     if cache.damaged_dropped > 0 {
         text.push_str(&format!(

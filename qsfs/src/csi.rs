@@ -7,7 +7,7 @@ use clap::{Args, Parser};
 use qsfs_csi::{ClassParameters, DriverOptions};
 use qsfs_fs::namespace::KeepRule;
 use qsfs_web::HttpAddress;
-use qsfs_zstor::placement::Survive;
+use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
 use std::path::{Path, PathBuf};
 
@@ -57,7 +57,7 @@ struct ClassArguments {
     #[arg(long)]
     policy: Option<Geometry>,
     #[arg(long, value_parser = volume::parse_survive)]
-    survive: Option<Survive>,
+    survive: Option<RequiredSurvival>,
     #[arg(long, value_parser = crate::snapshot::parse_keep)]
     snapshot_schedule: Option<KeepRule>,
     #[command(flatten)]

@@ -185,15 +185,17 @@ mod tests {
             .with(ReadTimeoutFilter)
             .with(lines);
         tracing::subscriber::with_default(subscriber, || {
+            const TARGET: &str = "openraft::core::raft_core";
+            const TEXT: &str = "timeout while confirming leadership for read request";
             for (target, error) in [(1, "the first"), (2, "the second")] {
-                tracing::error!(target: "openraft::core::raft_core", target, error, "timeout while confirming leadership for read request");
+                tracing::error!(target: TARGET, target, error, "{TEXT}");
             }
-            tracing::error!(target: "openraft::core::raft_core", target = 3, error = "third", "while requesting vote");
-            tracing::error!(target: "openraft::core::raft_core", error = "timeout while confirming leadership for read request", "fourth");
-            tracing::warn!(target: "openraft::core::raft_core", "timeout while confirming leadership for read request, fifth");
-            tracing::error!(target: "openraft::replication", "sixth: timeout while confirming leadership for read request");
-            tracing::error!("timeout while confirming leadership for read request: ours");
-            tracing::debug!(target: "openraft::core::raft_core", "nobody asked for it");
+            tracing::error!(target: TARGET, target = 3, error = "third", "while requesting vote");
+            tracing::error!(target: TARGET, error = TEXT, "fourth");
+            tracing::warn!(target: TARGET, "{TEXT}, fifth");
+            tracing::error!(target: "openraft::replication", "sixth: {TEXT}");
+            tracing::error!("{TEXT}: ours");
+            tracing::debug!(target: TARGET, "nobody asked for it");
         });
         let text = String::from_utf8(written.0.lock().expect("it ended").clone()).expect("text");
         let expected = ["third", "fourth", "fifth", "sixth", "ours"];

@@ -157,8 +157,15 @@ async fn check_cluster(
 
 fn wrong_clock(process: &ProcessReport) -> Option<String> {
     let difference_ms = process.clock_ms.abs_diff(process.received_ms);
-    (difference_ms > CLOCK_DIFFERENCE_MAX_MS).then(|| format!(
-            "the clock of {} {} differs from that of the leader by {}; set the wrong one: timedatectl set-ntp true", process.role, process.name, units::seconds(difference_ms / 1_000)))
+    (difference_ms > CLOCK_DIFFERENCE_MAX_MS).then(|| {
+        format!(
+            "the clock of {} {} differs from that of the leader by {}; set the wrong one: \
+             timedatectl set-ntp true",
+            process.role,
+            process.name,
+            units::seconds(difference_ms / 1_000)
+        )
+    })
 }
 
 fn other_version(process: &ProcessReport) -> Option<String> {

@@ -10,6 +10,7 @@ use crate::parse_error::ParseError;
 use crate::units;
 use crate::units::parse_size;
 use anyhow::Context as _;
+use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::policy;
@@ -17,7 +18,7 @@ pub(crate) use qsfs_admin::volume::NewVolume;
 use qsfs_admin::volume::SettingsChange;
 use qsfs_proto::api::{FsyncMode, Mutation, Volume, VolumeSettings};
 use qsfs_zstor::id::VolumeName;
-use qsfs_zstor::placement::Survive;
+use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::{Geometry, Policy};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -150,7 +151,7 @@ pub(crate) struct VolumeSettingArguments {
     #[arg(long, value_name = "MODE", value_parser = crate::mount::tail::parse_fsync)]
     fsync: Option<FsyncMode>,
     /// Whether the recovery kit, with the disk of any backend, can recover the whole cluster [new volume: yes]
-    #[arg(long, value_name = "yes|no", hide_possible_values = true, value_parser = clap::builder::BoolishValueParser::new())]
+    #[arg(long, value_name = "yes|no", hide_possible_values = true, value_parser = BoolishValueParser::new())]
     kit_recovers_cluster: Option<bool>,
 }
 
@@ -177,9 +178,9 @@ fn warn_of_push_interval(name: &VolumeName, settings: &VolumeSettings) {
     }
 }
 
-pub(crate) fn parse_survive(text: &str) -> Result<Survive, ParseError> {
+pub(crate) fn parse_survive(text: &str) -> Result<RequiredSurvival, ParseError> {
     let bad = || ParseError::new(format!("{text:?} is not of the form location=1,node=1"));
-    let mut survive = Survive::default();
+    let mut survive = RequiredSurvival::default();
     for part in text.split(',') {
         let (what, count) = part.split_once('=').ok_or_else(bad)?;
         let count: u32 = count.trim().parse().map_err(|_| bad())?;

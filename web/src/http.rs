@@ -91,7 +91,10 @@ impl HttpAddress {
                     .map(|port| SocketAddr::new(default.ip(), port))
                     .collect();
                 let bound = TcpListener::bind(&addresses[..]).await;
-                Ok(bound.inspect_err(|error| tracing::warn!(%error, "cannot listen on {default}; give another address with {option}")).ok())
+                if let Err(error) = &bound {
+                    tracing::warn!(%error, "cannot listen on {default}; give another address with {option}");
+                }
+                Ok(bound.ok())
             }
         }
     }

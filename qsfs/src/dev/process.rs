@@ -147,7 +147,11 @@ impl DevProcess {
             // Saved before the signal is sent: an exiting process loses its command line long before it closes
             // its files.
             if let Err(error) = std::fs::write(self.stopping_file(), running.to_string()) {
-                tracing::warn!(name = self.name, %error, "cannot note which process is ending, so its end is not waited for");
+                tracing::warn!(
+                    name = self.name,
+                    %error,
+                    "cannot note which process is ending, so its end is not waited for"
+                );
             }
         }
         // Remove a stale pid file as well.
