@@ -12,7 +12,6 @@ const PASSING_FLAGS: u32 = 0x29;
 
 /// Where a daemon listens, and where others reach it.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct DaemonAddresses {
     /// The address to bind.
     pub listen: SocketAddr,

@@ -61,9 +61,9 @@ fn kind_of_cause(cause: &(dyn std::error::Error + 'static)) -> ErrorKind {
         // This variant is transparent, so the error inside is not a separate cause.
         error.kind()
     } else if let Some(error) = cause.downcast_ref::<MountError>() {
-        ErrorKind::from_exit_code(error.exit_code())
+        error.kind()
     } else if let Some(error) = cause.downcast_ref::<ControlError>() {
-        ErrorKind::from_exit_code(error.exit_code())
+        error.kind()
     } else {
         ErrorKind::Other
     }

@@ -1,7 +1,7 @@
 //! The push before a pod, a mount or a machine ends. The caller cannot wait for ever, so the push fails when it stalls.
 
 use crate::units;
-use qsfs_volume::control::{Client, ControlError, Progress, Request};
+use qsfs_volume::control::{Client, ControlError, Progress, requests};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -30,13 +30,13 @@ pub fn describe(step: &Progress) -> String {
 
 /// Pushes everything that was written so far, for as long as bytes move.
 pub async fn run(client: &Client, mut show: impl FnMut(&Progress)) -> anyhow::Result<PushOutcome> {
-    let request = Request::Sync {
+    let request = requests::Sync {
         timeout_ms: None,
         allow_degraded: true,
     };
     let (newest, mut moves) = watch::channel(Progress::default());
     let position = |step: &Progress| (step.done_bytes, step.datafiles_waiting);
-    let asking = client.ask(&request, |step| {
+    let asking = client.call_with_progress(request, |step| {
         show(&step);
         newest
             .send_if_modified(|known| position(&std::mem::replace(known, step)) != position(known));

@@ -1,11 +1,12 @@
 //! Finds what this machine needs to open a volume: an identity, the recovery kit and a state directory.
 
 use crate::{MountSource, cluster_file, connection, endpoints};
-use qsfs_fuse_client::run::MountOptions;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::context::Context;
 use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::session::Session;
+use qsfs_volume::{Volume, VolumeOptions};
 use qsfs_zstor::id::{ClientId, VolumeName};
 use std::path::{Path, PathBuf};
 
@@ -21,11 +22,7 @@ pub struct VolumeFiles<'a> {
 }
 
 /// Returns the default options for opening `source` with these files. A snapshot is opened read-only.
-pub fn options(
-    source: &MountSource,
-    files: VolumeFiles<'_>,
-    mount_point: &Path,
-) -> anyhow::Result<MountOptions> {
+pub fn options(source: &MountSource, files: VolumeFiles<'_>) -> anyhow::Result<VolumeOptions> {
     let kit = files.kit.map(RecoveryKit::load).transpose()?;
     let (context, cluster_file) = cluster_file::resolve_identity(files.cluster, kit.as_ref())?;
     let context = endpoints::with_known(context, kit.as_ref());
@@ -37,32 +34,24 @@ pub fn options(
         .kit
         .map(Path::to_owned)
         .or_else(|| saved_kit(&context, &source.volume));
-    Ok(MountOptions {
-        context: Some(context),
-        cluster_file,
-        kit,
-        read_only: source.snapshot.is_some(),
-        snapshot: source.snapshot.clone(),
-        ..MountOptions::new(source.volume.clone(), mount_point, state_dir)
-    })
+    let mut options = VolumeOptions::new(source.volume.clone(), state_dir);
+    options.context = Some(context);
+    options.cluster_file = cluster_file;
+    options.kit = kit;
+    options.read_only = source.snapshot.is_some();
+    options.snapshot = source.snapshot.clone();
+    Ok(options)
 }
 
-/// Returns the options for opening `VOLUME` or `VOLUME@SNAPSHOT` without mounting it.
-pub fn unmounted_options(
-    volume: &str,
-    kit: Option<&Path>,
-    state_dir: Option<&Path>,
-    cluster: Option<&Path>,
-    read_only: bool,
-) -> anyhow::Result<MountOptions> {
-    let files = VolumeFiles {
-        kit,
-        state_dir,
-        cluster,
-    };
-    let mut options = options(&volume.parse()?, files, Path::new(""))?;
-    options.read_only |= read_only;
-    Ok(options)
+/// Opens a volume without mounting it, and runs `command`. What `command` changes is pushed before this returns.
+pub async fn with_session<T>(
+    options: VolumeOptions,
+    command: impl AsyncFnOnce(&Session) -> T,
+) -> anyhow::Result<T> {
+    let volume = Volume::open_for_command(options).await?;
+    let done = command(volume.session()).await;
+    volume.close().await?;
+    Ok(done)
 }
 
 /// Returns the path of the kit that `volume create` saved on this machine, if there is one.
@@ -73,7 +62,7 @@ fn saved_kit(context: &Context, volume: &VolumeName) -> Option<PathBuf> {
 
 /// Checks that the volume exists, so that a mistyped name is not reported as a missing key. Also saves the
 /// current addresses of the metadata nodes, because those in the kit become outdated.
-pub async fn check_volume(options: &MountOptions) -> anyhow::Result<()> {
+pub async fn check_volume(options: &VolumeOptions) -> anyhow::Result<()> {
     let Some(context) = &options.context else {
         return Ok(());
     };

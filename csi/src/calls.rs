@@ -2,6 +2,7 @@
 //! time for each volume or snapshot.
 
 use parking_lot::Mutex;
+use qsfs_proto::ErrorKind;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::runtime::Handle;

@@ -6,8 +6,8 @@ use crate::requests::{ParseParameters, class_parameters, name, page, quota_withi
 use crate::v1 as csi;
 use anyhow::{Result, bail};
 use qsfs_admin::ClusterConnection;
+use qsfs_admin::local_volume::VolumeFiles;
 use qsfs_admin::{local_volume, policy};
-use qsfs_fuse_client::run::run_unmounted;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{MetadError, Mutation, Volume};
 use qsfs_proto::identity::provisioner;
@@ -75,16 +75,16 @@ pub(crate) async fn open(
     work: impl AsyncFnOnce(&Session) -> Result<()>,
 ) -> Result<()> {
     let (kit, cluster) = save_kit(kit, dir)?;
-    let mut options = local_volume::unmounted_options(
-        source,
-        Some(&kit),
-        Some(&dir.join("state")),
-        Some(&cluster),
-        false,
-    )?;
+    let state_dir = dir.join("state");
+    let files = VolumeFiles {
+        kit: Some(&kit),
+        state_dir: Some(&state_dir),
+        cluster: Some(&cluster),
+    };
+    let mut options = local_volume::options(&source.parse()?, files)?;
     options.cache_limit_bytes = Some(CACHE_BYTES);
     options.shutdown_timeout = LAST_PUSH_MAX;
-    let done = Box::pin(run_unmounted(options, work)).await;
+    let done = Box::pin(local_volume::with_session(options, work)).await;
     let _ = std::fs::remove_dir_all(dir);
     done?
 }

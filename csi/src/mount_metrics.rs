@@ -4,7 +4,7 @@ use crate::mounts::Mounts;
 use crate::requests::name;
 use futures::future::join_all;
 use qsfs_metrics::gauges::MOUNT_UP;
-use qsfs_volume::control::{Answer, Request};
+use qsfs_volume::control::requests;
 use std::collections::BTreeMap;
 
 pub(crate) async fn render(mounts: &Mounts) -> String {
@@ -12,7 +12,7 @@ pub(crate) async fn render(mounts: &Mounts) -> String {
     let answers = join_all(
         staged
             .iter()
-            .map(|volume| volume.dir.ask(&Request::Metrics)),
+            .map(|volume| volume.dir.ask(requests::Metrics)),
     )
     .await;
     let mut page = MetricsPage::default();
@@ -20,7 +20,7 @@ pub(crate) async fn render(mounts: &Mounts) -> String {
         MOUNT_UP.clear();
         for (volume, answer) in staged.iter().zip(answers) {
             let name = name(&volume.request.volume_id).unwrap_or_default();
-            if let Ok(Some(Answer::Metrics { text })) = &answer {
+            if let Ok(Some(text)) = &answer {
                 page.add(text, &name);
             }
             MOUNT_UP.set([&name], u64::from(matches!(answer, Ok(Some(_)))));

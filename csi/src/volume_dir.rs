@@ -6,10 +6,11 @@ use anyhow::Result;
 use qsfs_admin::CommandError;
 use qsfs_admin::last_push::{self, PushOutcome};
 use qsfs_admin::local_volume;
+use qsfs_admin::local_volume::VolumeFiles;
 use qsfs_admin::stranded::{connect, report as report_stranded};
-use qsfs_fuse_client::run::run_unmounted;
 use qsfs_proto::ErrorKind;
-use qsfs_volume::control::{Answer, Client, Report, Request};
+use qsfs_volume::control::requests::Call;
+use qsfs_volume::control::{Client, Report, requests};
 use qsfs_volume::error::MountError;
 use qsfs_volume::state::{ClientFile, StateLock, lock};
 use qsfs_volume::store::layout::StateDir;
@@ -50,19 +51,16 @@ impl VolumeDir {
     }
 
     /// Asks the mount, and returns `None` if it does not run.
-    pub(crate) async fn ask(&self, request: &Request) -> Result<Option<Answer>, Status> {
-        let answer = tokio::time::timeout(ANSWER_MAX, self.client().ask(request, |_| {})).await;
+    pub(crate) async fn ask<C: Call>(&self, request: C) -> Result<Option<C::Output>, Status> {
+        let answer = tokio::time::timeout(ANSWER_MAX, self.client().call(request)).await;
         answer
             .map(Result::ok)
             .map_err(|_| Status::unavailable("the process of the mount does not answer"))
     }
 
-    /// Asks the mount, and returns `None` if it does not run.
-    pub(crate) async fn report(&self) -> Result<Option<Box<Report>>, Status> {
-        Ok(match self.ask(&Request::Report).await? {
-            Some(Answer::Report(report)) => Some(report),
-            _ => None,
-        })
+    /// Returns the state of the mount, or `None` if it does not run.
+    pub(crate) async fn report(&self) -> Result<Option<Report>, Status> {
+        self.ask(requests::Report).await
     }
 
     pub(crate) fn has_unpushed(&self) -> Result<bool> {
@@ -138,14 +136,13 @@ impl VolumeDir {
         let cluster = self.cluster_file();
         let (connection, kit) = connect(&state, Some(&cluster))?;
         let name = connection.client().volume_by_id(kit.volume_id).await?.name;
-        let options = local_volume::unmounted_options(
-            name.as_str(),
-            None,
-            Some(state.root()),
-            Some(&cluster),
-            false,
-        )?;
-        Ok(Box::pin(run_unmounted(options, async |_| ())).await?)
+        let files = VolumeFiles {
+            kit: None,
+            state_dir: Some(state.root()),
+            cluster: Some(&cluster),
+        };
+        let options = local_volume::options(&name.as_str().parse()?, files)?;
+        Box::pin(local_volume::with_session(options, async |_| ())).await
     }
 
     fn keep_aside(&self) -> Result<()> {

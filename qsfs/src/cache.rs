@@ -9,7 +9,7 @@ use crate::units;
 use anyhow::bail;
 use clap::Subcommand;
 use qsfs_admin::status_text::tail;
-use qsfs_volume::control::{Answer, Client, Evicted, Report, Request};
+use qsfs_volume::control::{Client, Evicted, Report, requests};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -62,23 +62,19 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
         }
         CacheCommand::Status { dir, json, .. } => {
             let client = Client::find(dir)?;
-            let answer = client.ask(&Request::Report, |_| {}).await;
-            match answer? {
-                Answer::Report(report) => status(Some(&report), &report.state_dir, *json),
-                _ => bail!("unexpected answer from the mount"),
-            }
+            let report = client.call(requests::Report).await?;
+            status(Some(&report), &report.state_dir, *json)
         }
         CacheCommand::Evict { all: false, .. } => {
             bail!("--all is required: everything that is committed is evicted")
         }
         CacheCommand::Evict { dir, json, .. } => {
             let client = Client::find(dir)?;
-            let answer = client.ask(&Request::Evict, |_| {}).await;
-            match answer? {
-                Answer::Evicted(evicted) if *json => print_json("evicted", &evicted),
-                Answer::Evicted(evicted) => print(&describe_eviction(&evicted)),
-                _ => bail!("unexpected answer from the mount"),
+            let evicted = client.call(requests::Evict).await?;
+            if *json {
+                return print_json("evicted", &evicted);
             }
+            print(&describe_eviction(&evicted))
         }
     }
 }

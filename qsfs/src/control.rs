@@ -1,23 +1,27 @@
 //! Requests of commands to the control socket of a mount.
 
 use crate::progress;
+use indicatif::ProgressBar;
 use qsfs_admin::last_push;
-use qsfs_volume::control::{Answer, Client, ControlError, Progress, Request};
+use qsfs_volume::control::requests::Call;
+use qsfs_volume::control::{Client, ControlError, Progress};
 
 /// Sends a request, and shows the progress of the push meanwhile.
-pub(crate) async fn ask_with_progress(
+pub(crate) async fn call_with_progress<C: Call>(
     verb: &str,
     client: &Client,
-    request: &Request,
-) -> Result<Answer, ControlError> {
+    request: C,
+) -> Result<C::Output, ControlError> {
     let bar = progress::push(verb);
     let answer = client
-        .ask(request, |step: Progress| {
-            bar.set_length(step.total_bytes);
-            bar.set_position(step.done_bytes);
-            bar.set_message(last_push::describe(&step));
-        })
+        .call_with_progress(request, |step| show(&bar, &step))
         .await;
     bar.finish_and_clear();
     answer
+}
+
+pub(crate) fn show(bar: &ProgressBar, step: &Progress) {
+    bar.set_length(step.total_bytes);
+    bar.set_position(step.done_bytes);
+    bar.set_message(last_push::describe(step));
 }

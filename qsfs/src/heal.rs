@@ -1,13 +1,11 @@
 //! `qsfs heal`: show, pause and limit re-silvering, which returns all datafiles to their policy.
 
 use crate::output::{print, print_json, printable};
-use crate::units;
 use clap::Subcommand;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::status_text::resilver_line;
 use qsfs_link::Limit;
 use qsfs_proto::api::{MetadError, Mutation, RepairChange, RepairLimit};
-use qsfs_proto::status::ResilverStatus;
 use qsfs_zstor::id::LocationName;
 use std::path::Path;
 

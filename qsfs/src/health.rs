@@ -1,8 +1,8 @@
 //! `qsfs health`: print the health of the cluster in one line, with an exit code for monitoring systems.
 
 use crate::output::print;
-use crate::status::{StatusAnswer, fetch};
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::status::{StatusAnswer, fetch};
 use qsfs_proto::status::StatusVerdict;
 use std::path::Path;
 

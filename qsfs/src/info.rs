@@ -3,9 +3,8 @@
 use crate::limit;
 use crate::output::{TextTable, print, print_json};
 use crate::units;
-use anyhow::bail;
 use clap::Args;
-use qsfs_volume::control::{Answer, Client, DatafileInfo, FileInfo, Request, find};
+use qsfs_volume::control::{Client, DatafileInfo, FileInfo, find, requests};
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -21,16 +20,9 @@ pub(crate) struct InfoArguments {
 
 pub(crate) async fn run(arguments: &InfoArguments) -> anyhow::Result<()> {
     let found = find(&arguments.path)?;
-    let request = Request::Info { path: found.below };
     let client = Client::new(found.socket);
-    let answer = client.ask(&request, |_| {}).await;
-    let Answer::Info(info) = answer? else {
-        bail!("unexpected answer from the mount");
-    };
-    let report = client.ask(&Request::Report, |_| {}).await;
-    let Answer::Report(report) = report? else {
-        bail!("unexpected answer from the mount");
-    };
+    let info = client.call(requests::Info { path: found.below }).await?;
+    let report = client.call(requests::Report).await?;
     if arguments.json {
         let mut file = serde_json::to_value(&info)?;
         file["mount"] = json!({"limits": report.limits, "backlog": report.backlog});

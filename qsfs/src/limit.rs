@@ -8,7 +8,7 @@ use clap::Args;
 use qsfs_link::{Limit, LimitError};
 use qsfs_volume::backlog::LIMIT_BYTES_MIN;
 use qsfs_volume::control::{
-    Answer, BacklogStatus, Client, ControlError, Limits, LimitsChange, MaxAtRisk, Report, Request,
+    BacklogStatus, Client, ControlError, Limits, LimitsChange, MaxAtRisk, Report, requests,
 };
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -155,13 +155,13 @@ pub(crate) async fn run(arguments: &LimitArguments) -> anyhow::Result<()> {
 }
 
 /// Changes the limits of a running mount, and returns its report.
-pub(crate) async fn change(client: &Client, change: LimitsChange) -> anyhow::Result<Box<Report>> {
-    let request = match change == LimitsChange::default() {
-        true => Request::Report,
-        false => Request::Limit { change },
+pub(crate) async fn change(client: &Client, change: LimitsChange) -> anyhow::Result<Report> {
+    let answer = match change == LimitsChange::default() {
+        true => client.call(requests::Report).await,
+        false => client.call(requests::Limit { change }).await,
     };
-    match client.ask(&request, |_| {}).await {
-        Ok(Answer::Report(report)) if report.limits.is_some() => Ok(report),
+    match answer {
+        Ok(report) if report.limits.is_some() => Ok(report),
         Err(error) if !matches!(&error, ControlError::Refused { code, .. } if code == "INVALID") => {
             Err(error.into())
         }

@@ -20,13 +20,13 @@ use clap::Args;
 use nix::unistd::{Pid, setpgid};
 use options::ParsedOptions;
 use qsfs_admin::local_volume::{self, VolumeFiles};
-pub(crate) use qsfs_admin::local_volume::{check_volume, unmounted_options};
 use qsfs_admin::{MountSource, endpoints};
 use qsfs_fuse_client::fuse::check_mount_point;
 use qsfs_fuse_client::run::{MountOptions, RunOptions, SHUTDOWN_TIMEOUT, run_with as serve};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::context::Context;
-use qsfs_volume::control::{Answer, Client, LimitsChange, Request};
+use qsfs_volume::VolumeOptions;
+use qsfs_volume::control::{Client, LimitsChange, requests};
 use qsfs_volume::error::MountError;
 use qsfs_volume::store::layout::StateDir;
 use std::fs::File;
@@ -147,7 +147,10 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
         state_dir: arguments.state_dir.as_deref(),
         cluster,
     };
-    let defaults = local_volume::options(&arguments.source, files, &arguments.dir)?;
+    let defaults = mount_options(
+        local_volume::options(&arguments.source, files)?,
+        &arguments.dir,
+    );
     let parsed = parsed_options(arguments);
     let read_only = parsed.read_only == Some(true) || arguments.source.snapshot.is_some();
     if read_only && arguments.tail.standby {
@@ -169,6 +172,47 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
             .map_or(SHUTDOWN_TIMEOUT, Duration::from_secs),
         ..defaults
     })
+}
+
+/// Returns the default options for mounting the volume that `found` describes.
+fn mount_options(found: VolumeOptions, mount_point: &Path) -> MountOptions {
+    MountOptions {
+        context: found.context,
+        cluster_file: found.cluster_file,
+        kit: found.kit,
+        read_only: found.read_only,
+        snapshot: found.snapshot,
+        ..MountOptions::new(found.volume, mount_point, found.state_dir)
+    }
+}
+
+/// Returns the options for `VOLUME` or `VOLUME@SNAPSHOT`, still without a mount point.
+#[allow(
+    dead_code,
+    reason = "for commands that do not use `local_volume::options`"
+)]
+pub(crate) fn unmounted_options(
+    volume: &str,
+    kit: Option<&Path>,
+    state_dir: Option<&Path>,
+    cluster: Option<&Path>,
+    read_only: bool,
+) -> anyhow::Result<MountOptions> {
+    let mut found = local_volume::options(
+        &volume.parse()?,
+        VolumeFiles {
+            kit,
+            state_dir,
+            cluster,
+        },
+    )?;
+    found.read_only |= read_only;
+    Ok(mount_options(found, Path::new("")))
+}
+
+/// Checks that the volume exists, so that a mistyped name is not reported as a missing key.
+pub(crate) async fn check_volume(options: &MountOptions) -> anyhow::Result<()> {
+    local_volume::check_volume(&options.volume_options()).await
 }
 
 async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
@@ -246,7 +290,7 @@ fn report_fenced_data(state_dir: &Path) {
 /// Warns if a part of the volume is missing, such as a gap in the journal or lost contents.
 async fn report_missing_data(state_dir: &Path) {
     let client = Client::new(StateDir::new(state_dir).control_socket());
-    if let Ok(Answer::Report(report)) = client.ask(&Request::Report, |_| {}).await
+    if let Ok(report) = client.call(requests::Report).await
         && !report.push_blocked.is_empty()
     {
         // Standard error may be closed; the volume is mounted anyway.

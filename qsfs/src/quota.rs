@@ -3,9 +3,8 @@
 use crate::output::{TextTable, print, print_json};
 use crate::units;
 use crate::units::parse_size;
-use anyhow::bail;
 use clap::Subcommand;
-use qsfs_volume::control::{Answer, Client, QuotaChange, QuotaStatus, Request, find};
+use qsfs_volume::control::{Client, QuotaChange, QuotaStatus, find, requests};
 use std::path::{Path, PathBuf};
 
 /// Subcommands of `qsfs quota`.
@@ -56,12 +55,9 @@ pub(crate) async fn run(command: &QuotaCommand) -> anyhow::Result<()> {
 async fn ask(dir: &Path, change: QuotaChange) -> anyhow::Result<Option<QuotaStatus>> {
     let found = find(dir)?;
     let path = found.below;
-    let request = Request::Quota { path, change };
-    let answer = Client::new(found.socket).ask(&request, |_| {}).await;
-    match answer? {
-        Answer::Quota { quota } => Ok(quota),
-        _ => bail!("unexpected answer from the mount"),
-    }
+    Ok(Client::new(found.socket)
+        .call(requests::Quota { path, change })
+        .await?)
 }
 
 fn show(quota: Option<QuotaStatus>) -> anyhow::Result<()> {

@@ -1,20 +1,19 @@
 //! `qsfs snapshot`: make, list, compare, hold, restore and remove snapshots.
 
-use crate::mount::unmounted_options;
 use crate::output::{TextTable, print, print_json};
 use crate::parse_error::ParseError;
 use crate::units;
 use crate::volume::rename;
 use anyhow::bail;
 use clap::{Args, Subcommand};
+use qsfs_admin::local_volume::{self, VolumeFiles};
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::filesystem::snapshots::SNAPSHOTS_NAME;
 use qsfs_fuse_client::fuse::mounts_of;
-use qsfs_fuse_client::run::run_unmounted;
 use qsfs_proto::context::Context;
 use qsfs_volume::control::{
-    Answer, ChangeKind, ChangedPath, Client, KeepRule, Request, SnapshotAction, Snapshots,
-    SpaceReport, find,
+    ChangeKind, ChangedPath, Client, KeepRule, SnapshotAction, Snapshots, SpaceReport, find,
+    requests,
 };
 use qsfs_volume::session::{Session, snapshot_error};
 use qsfs_volume::state::ClientFile;
@@ -204,7 +203,7 @@ pub(crate) async fn mount_of(
         };
         let Ok(found) = found? else { continue };
         let client = Client::new(found.socket);
-        let Ok(Answer::Report(report)) = client.ask(&Request::Report, |_| {}).await else {
+        let Ok(report) = client.call(requests::Report).await else {
             continue;
         };
         let known = ClientFile::load(&StateDir::new(&report.state_dir))
@@ -247,18 +246,26 @@ impl VolumeAccess {
         read_only: bool,
         command: impl AsyncFnOnce(&Session) -> T,
     ) -> anyhow::Result<T> {
-        let kit = self.kit.as_deref();
-        let state_dir = self.state_dir.as_deref();
-        let options = |state_dir: Option<&Path>| {
-            unmounted_options(&self.name(), kit, state_dir, cluster, read_only)
+        let files = VolumeFiles {
+            kit: self.kit.as_deref(),
+            state_dir: self.state_dir.as_deref(),
+            cluster,
         };
-        let mut found = options(state_dir)?;
-        if let (None, Some(context)) = (state_dir, &found.context) {
+        let mut found = local_volume::options(&self.name().parse()?, files)?;
+
+        if let (None, Some(context)) = (files.state_dir, &found.context) {
             let snapshot = found.snapshot.as_deref();
             let state_dir = rename::follow_source(context, &found.volume, snapshot).await?;
-            found = options(Some(&state_dir))?;
+            found = local_volume::options(
+                &self.name().parse()?,
+                VolumeFiles {
+                    state_dir: Some(&state_dir),
+                    ..files
+                },
+            )?;
         }
-        Ok(run_unmounted(found, command).await?)
+        found.read_only |= read_only;
+        local_volume::with_session(found, command).await
     }
 
     /// [`Self::session`] for a command on snapshots.
@@ -282,11 +289,7 @@ impl VolumeAccess {
             let command = async |session: &Session| session.snapshots(action).await;
             return self.open(cluster, read_only, command).await;
         };
-        let answer = client.ask(&Request::Snapshots { action }, |_| {}).await;
-        match answer? {
-            Answer::Snapshots(snapshots) => Ok(snapshots),
-            _ => bail!("unexpected answer from the mount"),
-        }
+        Ok(client.call(requests::Snapshots { action }).await?)
     }
 
     async fn changes(
@@ -299,11 +302,7 @@ impl VolumeAccess {
             let command = async |session: &Session| session.changes(from, to).await;
             return self.open(cluster, true, command).await;
         };
-        let answer = client.ask(&Request::Changes { from, to }, |_| {}).await;
-        match answer? {
-            Answer::Changes { changes } => Ok(changes),
-            _ => bail!("unexpected answer from the mount"),
-        }
+        Ok(client.call(requests::Changes { from, to }).await?)
     }
 
     /// Accounts for the data of the volume.
@@ -312,10 +311,7 @@ impl VolumeAccess {
             let command = async |session: &Session| Ok(session.space_report().await);
             return Ok(self.open(cluster, true, command).await??);
         };
-        match client.ask(&Request::Space, |_| {}).await? {
-            Answer::Space(report) => Ok(report),
-            _ => bail!("unexpected answer from the mount"),
-        }
+        Ok(client.call(requests::Space).await?)
     }
 
     async fn restore(&self, cluster: Option<&Path>, name: &str, apply: bool) -> anyhow::Result<()> {

@@ -2,9 +2,9 @@
 
 pub(crate) mod write_back;
 
-use crate::control::ask_with_progress;
+use crate::control::call_with_progress;
 use clap::Args;
-use qsfs_volume::control::{Answer, Client, Request, find};
+use qsfs_volume::control::{Client, find, requests};
 use std::path::PathBuf;
 use std::time::Duration;
 use write_back::CommandDeadline;
@@ -30,14 +30,12 @@ pub(crate) async fn run(arguments: &SyncArguments) -> anyhow::Result<()> {
     let found = found?;
     write_back::write_back(&found, deadline).await?;
     let client = Client::new(found.socket);
-    let request = Request::Sync {
+    let request = requests::Sync {
         timeout_ms: deadline.timeout_ms(),
         allow_degraded: arguments.allow_degraded,
     };
-    let answer = ask_with_progress("syncing", &client, &request).await?;
-    if let Answer::Synced(synced) = answer
-        && synced.below_policy > 0
-    {
+    let synced = call_with_progress("syncing", &client, request).await?;
+    if synced.below_policy > 0 {
         eprintln!(
             "{} datafiles are below policy: {}",
             synced.below_policy, synced.missing

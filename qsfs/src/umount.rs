@@ -3,7 +3,7 @@
 pub(crate) mod helper;
 pub(crate) mod mount_users;
 
-pub(crate) use crate::control::ask_with_progress;
+use crate::control::call_with_progress;
 use crate::exit::CommandError;
 use crate::sync::write_back::{self, CommandDeadline};
 use crate::units;
@@ -11,8 +11,7 @@ use anyhow::Context as _;
 use clap::Args;
 use mount_users::{Device, MountUser};
 use qsfs_fuse_client::fuse::{MountedVolume, detach_dead_mount};
-use qsfs_proto::ErrorKind;
-use qsfs_volume::control::{self, Answer, BUSY, Client, ControlError, Request};
+use qsfs_volume::control::{self, BUSY, Client, ControlError, requests};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -53,8 +52,8 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
     write_back::write_back(&found, deadline).await?;
     let client = Client::new(found.socket.clone());
     let timeout_ms = deadline.timeout_ms();
-    match ask_with_progress("pushing", &client, &Request::Unmount { timeout_ms }).await {
-        Ok(_) => wait_until_ended(&mounted, &found.socket, timeout_ms.is_none()).await,
+    match call_with_progress("pushing", &client, requests::Unmount { timeout_ms }).await {
+        Ok(()) => wait_until_ended(&mounted, &found.socket, timeout_ms.is_none()).await,
         // A process opened the mount during the push.
         Err(ControlError::Refused { code, .. }) if code == BUSY => {
             check_not_in_use(&found.root)?;
@@ -114,9 +113,9 @@ pub(crate) fn detach(root: &Path) -> anyhow::Result<()> {
 
 /// Adds to an error how much data remains at risk, and where.
 async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
-    let kind = ErrorKind::from_exit_code(error.exit_code());
+    let kind = error.kind();
     let mut text = format!("not everything could be pushed: {error}");
-    if let Ok(Answer::Report(report)) = client.ask(&Request::Report, |_| {}).await {
+    if let Ok(report) = client.call(requests::Report).await {
         let then = match report.fenced_by {
             // The unpushed data is based on a head that the volume has moved past.
             Some(_) => {
@@ -166,8 +165,8 @@ async fn wait_until_ended(
 }
 
 async fn is_pushing(client: &Client, deadline: Instant) -> bool {
-    let answer = tokio::time::timeout_at(deadline, client.ask(&Request::Report, |_| {})).await;
-    matches!(answer, Ok(Ok(Answer::Report(report))) if report.backlog.moving)
+    let answer = tokio::time::timeout_at(deadline, client.call(requests::Report)).await;
+    matches!(answer, Ok(Ok(report)) if report.backlog.moving)
 }
 
 /// Pushes data at risk, accepting datafiles below policy if the running backends allow no better.
@@ -176,11 +175,11 @@ pub(crate) async fn push_at_risk(dir: &Path, patience: Duration) -> anyhow::Resu
     let found = control::find(dir)?;
     let written = write_back::write_back(&found, deadline).await;
     let client = Client::new(found.socket);
-    let request = Request::Sync {
+    let request = requests::Sync {
         timeout_ms: deadline.timeout_ms(),
         allow_degraded: true,
     };
-    match ask_with_progress("pushing", &client, &request).await {
+    match call_with_progress("pushing", &client, request).await {
         Ok(_) => written,
         Err(error) => Err(unpushed_error(&client, error).await),
     }
@@ -189,4 +188,21 @@ pub(crate) async fn push_at_risk(dir: &Path, patience: Duration) -> anyhow::Resu
 #[allow(dead_code, reason = "for commands that do not use a plain `?`")]
 pub(crate) fn control_error(error: ControlError) -> anyhow::Error {
     error.into()
+}
+
+#[allow(
+    dead_code,
+    reason = "for commands that do not use `call_with_progress`"
+)]
+pub(crate) async fn ask_with_progress(
+    verb: &str,
+    client: &Client,
+    request: &control::Request,
+) -> Result<control::Answer, ControlError> {
+    let bar = crate::progress::push(verb);
+    let answer = client
+        .ask(request, |step| crate::control::show(&bar, &step))
+        .await;
+    bar.finish_and_clear();
+    answer
 }

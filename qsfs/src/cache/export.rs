@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_proto::ErrorKind;
-use qsfs_volume::control::{Answer, Client, Report, Request};
+use qsfs_volume::control::{Client, requests};
 use qsfs_volume::error::MountError;
 use qsfs_volume::state::{ClientFile, StateLock, lock};
 use qsfs_volume::store::layout::StateDir;
@@ -51,7 +51,7 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
         Some(dir) => StateDir::new(std::path::absolute(dir)?),
         None => {
             let client = Client::find(&arguments.dir)?;
-            StateDir::new(report(&client).await?.state_dir)
+            StateDir::new(client.call(requests::Report).await?.state_dir)
         }
     };
     let media: Arc<dyn Media> = Arc::new(DiskMedia);
@@ -108,17 +108,8 @@ async fn note_exported(
         }
     }
     match is_unmounted {
-        true => super::stranded::report(state, cluster).await,
+        true => qsfs_admin::stranded::report(state, cluster).await,
         false => Ok(()),
-    }
-}
-
-async fn report(client: &Client) -> Result<Report, qsfs_volume::control::ControlError> {
-    match client.ask(&Request::Report, |_| {}).await? {
-        Answer::Report(report) => Ok(*report),
-        other => Err(qsfs_volume::control::ControlError::Answer(format!(
-            "{other:?}"
-        ))),
     }
 }
 
@@ -136,7 +127,10 @@ async fn kept(
         );
     };
     let mut kept = kept_aside(media, state)?;
-    let (in_place, unmounted) = match report(&Client::new(state.control_socket())).await {
+    let (in_place, unmounted) = match Client::new(state.control_socket())
+        .call(requests::Report)
+        .await
+    {
         Ok(report) => (report.fenced_by.is_some(), None),
         Err(_) => match lock(state) {
             Ok(lock) => (true, Some(lock)),
@@ -188,7 +182,7 @@ async fn export(
 /// Connects to the backends to fetch data that is not stored locally. The key comes from the state directory,
 /// and so does the identity if there is no cluster file.
 async fn connect(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<ExportConnection> {
-    let (connection, kit) = super::stranded::connect(state, cluster)?;
+    let (connection, kit) = qsfs_admin::stranded::connect(state, cluster)?;
     Ok(ExportConnection::open(connection.context(), &kit).await?)
 }
 

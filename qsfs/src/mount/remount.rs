@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use qsfs_fuse_client::fuse::MountedVolume;
-use qsfs_volume::control::{Answer, Client, LimitsChange, Request, find};
+use qsfs_volume::control::{Client, LimitsChange, find, requests};
 use std::time::Duration;
 
 /// Time limit for the mount to report whether it follows another writer.
@@ -106,6 +106,6 @@ async fn is_follower(volume: &MountedVolume) -> bool {
         return false;
     };
     let client = Client::new(found.socket);
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.ask(&Request::Report, |_| {})).await;
-    matches!(answer, Ok(Ok(Answer::Report(report))) if report.read_only)
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.call(requests::Report)).await;
+    matches!(answer, Ok(Ok(report)) if report.read_only)
 }

@@ -10,7 +10,7 @@
 
 use crate::umount::mount_users::{Device, Mapping, mapped_files};
 use anyhow::{Context as _, bail};
-use qsfs_volume::control::{Answer, Client, MountLocation, Request};
+use qsfs_volume::control::{Client, MountLocation, requests};
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
@@ -58,11 +58,9 @@ pub(crate) async fn write_back(
     let client = Client::new(found.socket.clone());
     // Check first that the mount answers: a process that waits for pages of a hanging mount cannot be
     // interrupted.
-    let report = timeout_at(deadline.at, client.ask(&Request::Report, |_| {})).await;
+    let report = timeout_at(deadline.at, client.call(requests::Report)).await;
     let report = report.map_err(|_| timeout_error(&found.root))??;
-    if let Answer::Report(report) = report
-        && (report.read_only || report.fenced_by.is_some())
-    {
+    if report.read_only || report.fenced_by.is_some() {
         // The mount accepts no writes; the following request reports that.
         return Ok(());
     }
@@ -80,8 +78,8 @@ pub(crate) async fn write_back(
 }
 
 async fn push_moves(client: &Client) -> bool {
-    let answer = timeout(REPORT_WAIT_MAX, client.ask(&Request::Report, |_| {})).await;
-    matches!(answer, Ok(Ok(Answer::Report(report))) if report.backlog.moving)
+    let answer = timeout(REPORT_WAIT_MAX, client.call(requests::Report)).await;
+    matches!(answer, Ok(Ok(report)) if report.backlog.moving)
 }
 
 /// Runs a call that blocks in the kernel while the mount does not answer. The call is abandoned at the

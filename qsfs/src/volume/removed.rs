@@ -8,7 +8,7 @@ use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::saved_kit;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{MetadError, Mutation, RemovedVolume, Volume};
-use qsfs_zstor::id::{VolumeId, VolumeName};
+use qsfs_zstor::id::VolumeName;
 use serde_json::json;
 
 /// How `qsfs volume rm` deletes a volume.
