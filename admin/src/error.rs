@@ -57,8 +57,7 @@ fn kind_of_cause(cause: &(dyn std::error::Error + 'static)) -> ErrorKind {
         error.kind
     } else if let Some(error) = cause.downcast_ref::<MetadError>() {
         error.kind()
-    } else if let Some(NodeError::Metad(error)) = cause.downcast_ref() {
-        // This variant is transparent, so the error inside is not a separate cause.
+    } else if let Some(error) = cause.downcast_ref::<NodeError>() {
         error.kind()
     } else if let Some(error) = cause.downcast_ref::<MountError>() {
         error.kind()

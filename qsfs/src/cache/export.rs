@@ -8,13 +8,13 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_proto::ErrorKind;
+use qsfs_recovery::unpushed::{
+    Changed, ExportConnection, Exported, Kept, Remote, Unpushed, kept_aside, kept_in_place,
+};
 use qsfs_volume::control::{Client, requests};
 use qsfs_volume::error::MountError;
 use qsfs_volume::state::{ClientFile, StateLock, lock};
 use qsfs_volume::store::layout::StateDir;
-use qsfs_volume::unpushed::{
-    Changed, ExportConnection, Exported, Kept, Remote, Unpushed, kept_aside, kept_in_place,
-};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::path::{Path, PathBuf};
