@@ -22,6 +22,7 @@ mod fsck;
 mod full_cluster;
 mod hardship;
 mod harness;
+mod library;
 mod lifecycle;
 mod link_limits;
 mod linux_mount;
