@@ -38,6 +38,12 @@ pub(crate) mod compaction {
     pub use qsfs_fs::namespace::copies;
 }
 
+pub(crate) mod control {
+    /// The mount that a path is in.
+    #[deprecated = "use `MountLocation`"]
+    pub type Found = crate::control::MountLocation;
+}
+
 pub(crate) mod encode {
     use crate::push::encode::{EncodeError, encode_paced};
     use crate::push::spool::Spool;

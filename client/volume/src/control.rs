@@ -12,7 +12,9 @@ pub mod server;
 
 pub use crate::backlog::{BacklogStatus, MaxAtRisk};
 pub use crate::cache::{CacheStatus, Evicted};
-pub use client::{Client, ControlError, Found, MountLocation, find};
+#[doc(hidden)]
+pub use crate::compat::control::*;
+pub use client::{Client, ControlError, MountLocation, find};
 pub use limits::{Limits, LimitsChange};
 pub use qsfs_fs::namespace::KeepRule;
 use qsfs_proto::api::{FollowerReport, TailReport};

@@ -169,15 +169,7 @@ impl MountError {
             Self::Settle(SettleError::Fenced(_)) | Self::Store(StoreError::Fenced(_)) => {
                 ErrorKind::Held
             }
-            Self::Fetch { reason, .. } => match reason {
-                FetchError::TooFewShards(..) | FetchError::Deadline => ErrorKind::DataUnavailable,
-                FetchError::Metad(error) => kind_for_mount(error),
-                FetchError::Header(_) | FetchError::Chunk(_) => ErrorKind::WrongKey,
-                FetchError::NoRecord(_)
-                | FetchError::Stripe(_)
-                | FetchError::PastEnd(_)
-                | FetchError::Lost => ErrorKind::Other,
-            },
+            Self::Fetch { reason, .. } => reason.kind(),
             _ => ErrorKind::Other,
         }
     }

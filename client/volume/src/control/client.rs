@@ -1,5 +1,8 @@
 //! Client of the control socket, for commands.
 
+#[doc(hidden)]
+pub use crate::compat::control::*;
+
 use super::requests::Call;
 use super::{Answer, LINE_BYTES_MAX, Line, Progress, Request, short_path};
 use qsfs_fs::filesystem::CONTROL_XATTR;
@@ -67,9 +70,6 @@ pub struct MountLocation {
     /// The path, relative to the root.
     pub below: PathBuf,
 }
-
-/// Former name of [`MountLocation`].
-pub type Found = MountLocation;
 
 /// Finds the mount that a path is in.
 pub fn find(path: &Path) -> Result<MountLocation, ControlError> {

@@ -4,7 +4,6 @@ use super::Session;
 use crate::control::{DatafileInfo, ExtentInfo, FileInfo, ShardInfo};
 use crate::store::layout::Stage;
 use qsfs_fs::namespace::NamespaceError;
-use qsfs_proto::api::Verdict;
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,12 +82,7 @@ impl Session {
             let backend = self.context.backends.describe(shard.backend);
             let verdict = backend
                 .as_ref()
-                .map_or("unknown", |backend| match backend.verdict {
-                    Verdict::Up => "up",
-                    Verdict::Suspect => "suspect",
-                    Verdict::Down => "down",
-                    Verdict::Lost => "lost",
-                });
+                .map_or("unknown", |backend| backend.verdict.as_str());
             let state = match shard.state {
                 ShardState::Stored => "stored",
                 ShardState::Missing => "missing",

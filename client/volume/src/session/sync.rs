@@ -61,8 +61,8 @@ impl SyncError {
     pub const fn kind(&self) -> ErrorKind {
         match self {
             Self::ReadOnly => ErrorKind::ReadOnly,
-            Self::Settle(SettleError::Fenced(_)) => ErrorKind::Held,
-            Self::Seal(_) | Self::Settle(_) => ErrorKind::Other,
+            Self::Settle(error) => error.kind(),
+            Self::Seal(_) => ErrorKind::Other,
             Self::BelowPolicy { .. } => ErrorKind::PolicyUnmet,
             Self::Missing(_) => ErrorKind::DataUnavailable,
             Self::Policy(_) => ErrorKind::NoQuorum,
