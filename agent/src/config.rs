@@ -1,7 +1,8 @@
-//! The data directory of an agent and its configuration `agent.toml`. The file contains namespace passwords and has mode 0600.
+//! The data directory of an agent and its configuration `agent.toml`. The file contains namespace passwords and has
+//! mode 0600.
 //!
-//! Invariant: `join` saves the configuration before its first call to metad, and again with the assigned ids. An interrupted join therefore
-//! continues with the same namespaces and passwords, and registers nothing twice.
+//! Invariant: `join` saves the configuration before its first call to metad, and again with the assigned ids. An
+//! interrupted join therefore continues with the same namespaces and passwords, and registers nothing twice.
 
 use crate::AgentError;
 use nix::fcntl::{Flock, FlockArg};
@@ -214,7 +215,8 @@ pub(crate) struct AttachedConfig {
     pub(crate) password: Option<Secret>,
     /// Capacity in bytes.
     pub(crate) capacity_bytes: u64,
-    /// The operator stated that the server was started with `--sync`. Omitted when false, so that older versions can read the file.
+    /// The operator stated that the server was started with `--sync`. Omitted when false, so that older versions can
+    /// read the file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) synced: bool,
 }

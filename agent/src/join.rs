@@ -1,11 +1,12 @@
 //! `qsfs agent join`: uses a join token to register this node and its backends.
 //!
 //! ```text
-//! check options ─▶ agent.toml (incomplete) ─▶ token → identity ─▶ register agent ─▶ create backends ─▶ register them ─▶ agent.toml
+//! check options ─▶ agent.toml (incomplete) ─▶ token → identity ─▶ register agent
+//!   ─▶ create backends ─▶ register them ─▶ agent.toml
 //! ```
 //!
-//! Invariants: wrong options are refused before the token is used; existing data is never overwritten; the same command completes an
-//! interrupted join, because the identity was saved and registration is idempotent.
+//! Invariants: wrong options are refused before the token is used; existing data is never overwritten; the same command
+//! completes an interrupted join, because the identity was saved and registration is idempotent.
 
 use crate::backends::attached::inspect;
 use crate::backends::{attached, hosted};
@@ -37,8 +38,8 @@ pub struct JoinedAgent {
     pub endpoint: String,
 }
 
-/// Joins this node to the cluster of the token and registers its backends. [`serve`](fn@crate::serve) then runs the agent. After an
-/// interruption, call it again with the same options.
+/// Joins this node to the cluster of the token and registers its backends. [`serve`](fn@crate::serve) then runs the
+/// agent. After an interruption, call it again with the same options.
 pub async fn join(options: AgentJoinOptions) -> Result<JoinedAgent, AgentError> {
     let token = parse_token(&options.token)?;
     let data = AgentDir::create(&options.data)?;
@@ -136,7 +137,8 @@ async fn new_config(
 }
 
 pub(crate) fn absolute(dir: &Path) -> Result<PathBuf, AgentError> {
-    // Resolves links, so that a directory given by two names is recognized. `canonicalize` fails for a directory that does not exist yet.
+    // Resolves links, so that a directory given by two names is recognized. `canonicalize` fails for a directory that
+    // does not exist yet.
     dir.canonicalize()
         .or_else(|_| std::path::absolute(dir))
         .map_err(AgentError::io("find", dir))
@@ -168,7 +170,8 @@ pub(crate) fn check_bind(listen: SocketAddr) -> Result<SocketAddr, AgentError> {
         })
 }
 
-/// Continues an interrupted join with its namespaces and passwords. Refused when the options differ from those of that join.
+/// Continues an interrupted join with its namespaces and passwords. Refused when the options differ from those of that
+/// join.
 fn resume(
     data: &AgentDir,
     known: AgentConfig,

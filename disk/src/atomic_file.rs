@@ -1,7 +1,8 @@
 //! Atomic replacement of files: after a crash the old content is there or the new one, never a mix.
 //!
-//! The new content goes to a temporary file beside the old one (the same name with `.new` appended), which is synced and renamed over it;
-//! then the directory is synced. A temporary file that a crash left behind is removed by the next replacement.
+//! The new content goes to a temporary file beside the old one (the same name with `.new` appended), which is synced
+//! and renamed over it; then the directory is synced. A temporary file that a crash left behind is removed by the next
+//! replacement.
 //!
 //! | function | for |
 //! | --- | --- |
@@ -27,7 +28,8 @@ pub enum FileMode {
     Umask,
 }
 
-/// Why a file could not be replaced. The old content is still there, unless only the last step, syncing the directory, failed.
+/// Why a file could not be replaced. The old content is still there, unless only the last step, syncing the directory,
+/// failed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {step} {path}: {source}", path = path.display())]
 pub struct ReplaceError {
@@ -87,7 +89,8 @@ pub fn replace_on(media: &dyn Media, path: &Path, content: &[u8]) -> Result<(), 
     })
 }
 
-/// Replaces a file with what `write` stores under the temporary path it is given. `write` must create the file and sync it.
+/// Replaces a file with what `write` stores under the temporary path it is given. `write` must create the file and sync
+/// it.
 pub fn replace_with<E: From<ReplaceError>>(
     media: &dyn Media,
     path: &Path,

@@ -96,7 +96,8 @@ pub enum DatafileError {
         expected: DatafileHeader,
     },
     /// The file was written by a newer version of this software.
-    #[error("{path} has datafile format version {found}; this program reads version {known}: use a newer program", path = path.display())]
+    #[error("{path} has datafile format version {found}; this program reads version {known}: use a newer \
+        program", path = path.display())]
     Version {
         /// The file.
         path: PathBuf,
@@ -131,7 +132,8 @@ pub enum DatafileError {
     },
     /// An earlier sync failed, or a failed append could not be undone. The file rejects further
     /// writes.
-    #[error("{path} rejects writes because an earlier write or sync failed; check the disk, then close and reopen the file", path = path.display())]
+    #[error("{path} rejects writes because an earlier write or sync failed; check the disk, then close and reopen the \
+        file", path = path.display())]
     Stopped {
         /// The file.
         path: PathBuf,
@@ -456,7 +458,11 @@ impl Datafile {
         let undone = self.shared.file.truncate(self.length);
         self.allocated = self.length;
         if let Err(error) = undone {
-            tracing::error!(path = %self.shared.path.display(), %error, "cannot undo a failed append; the datafile rejects further writes");
+            tracing::error!(
+                path = %self.shared.path.display(),
+                %error,
+                "cannot undo a failed append; the datafile rejects further writes"
+            );
             self.shared.stop();
         }
     }

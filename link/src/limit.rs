@@ -214,7 +214,8 @@ mod tests {
 
         #[test]
         fn any_text_is_refused_or_is_shown_as_the_same_limit(
-            text in r"\PC{0,12}|([0-2]?[0-9]:[0-5][0-9]=(off|[0-9]{1,20}[kMG]?(B|iB|bit)?)[,;]?){1,3}|[0-9.]{1,7}[kMG]i?B",
+            text in
+                r"\PC{0,12}|([0-2]?[0-9]:[0-5][0-9]=(off|[0-9]{1,20}[kMG]?(B|iB|bit)?)[,;]?){1,3}|[0-9.]{1,7}[kMG]i?B",
         ) {
             if let Ok(parsed) = text.parse::<Limit>() {
                 assert_eq!(limit(&parsed.to_string()), parsed);

@@ -65,7 +65,8 @@ pub fn requests(service: &str, operation: &str) -> Histogram {
     REQUESTS.with_label_values(&[service, operation])
 }
 
-/// Counts bytes. `service` is `fuse`, `zdb`, or `shards` for what a mount pushes and fetches; `direction` is `read` or `write`.
+/// Counts bytes. `service` is `fuse`, `zdb`, or `shards` for what a mount pushes and fetches; `direction` is `read` or
+/// `write`.
 pub fn transferred(service: &str, direction: &str, bytes: usize) {
     BYTES
         .with_label_values(&[service, direction])

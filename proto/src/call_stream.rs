@@ -1,4 +1,5 @@
-//! Sends many concurrent calls to a node over one stream. Each call costs one frame in each direction; replies are matched by number.
+//! Sends many concurrent calls to a node over one stream. Each call costs one frame in each direction; replies are
+//! matched by number.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -55,8 +56,8 @@ fn connection_lost() -> Status {
 }
 
 impl<C: Send + 'static, R: NumberedReply> CallStream<C, R> {
-    /// Opens the stream: `begin` passes the frames to the RPC. At most `calls_max` frames wait to be sent. Returns `None` when the node
-    /// does not support the RPC.
+    /// Opens the stream: `begin` passes the frames to the RPC. At most `calls_max` frames wait to be sent. Returns
+    /// `None` when the node does not support the RPC.
     pub(crate) async fn open<F>(
         calls_max: usize,
         begin: impl FnOnce(ReceiverStream<C>) -> F,

@@ -36,7 +36,9 @@ pub const CONTEXT_BYTES_MAX: u64 = 1 << 20;
 pub enum ContextError {
     /// There is no file at any of the known paths.
     #[error(
-        "no cluster file: give --cluster FILE, set {CONTEXT_VARIABLE}, or put one at {}; `qsfs client join TOKEN` writes one for an existing cluster, `qsfs metad bootstrap` and `qsfs dev` for a new one. To mount a volume, its recovery kit is enough: --kit FILE",
+        "no cluster file: give --cluster FILE, set {CONTEXT_VARIABLE}, or put one at {}; `qsfs client join TOKEN` \
+         writes one for an existing cluster, `qsfs metad bootstrap` and `qsfs dev` for a new one. To mount a volume, \
+         its recovery kit is enough: --kit FILE",
         .0.join(" or ")
     )]
     NotFound(Vec<String>),
@@ -102,8 +104,8 @@ impl Context {
         }
     }
 
-    /// Reads the first of these files: `explicit`, `$QSFS_CLUSTER`, `~/.config/qsfs/cluster.toml`, `/etc/qsfs/cluster.toml`. If one of the
-    /// first two is given, the file must exist.
+    /// Reads the first of these files: `explicit`, `$QSFS_CLUSTER`, `~/.config/qsfs/cluster.toml`,
+    /// `/etc/qsfs/cluster.toml`. If one of the first two is given, the file must exist.
     pub fn find(explicit: Option<&Path>) -> Result<Self, ContextError> {
         Self::load(&Self::locate(explicit)?)
     }

@@ -47,8 +47,8 @@ pub trait Dial: Send + Sync + 'static {
         None
     }
 
-    /// Rises when the certificate of this process is renewed. Callers should then replace their connections; pending calls may finish on
-    /// the old ones.
+    /// Rises when the certificate of this process is renewed. Callers should then replace their connections; pending
+    /// calls may finish on the old ones.
     fn generation(&self) -> u64 {
         0
     }
@@ -121,7 +121,8 @@ impl Dial for TlsDial {
         let name = ServerName::try_from(METAD_SERVER_NAME).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.config.clone());
         let shake = |target: SocketAddr| {
-            let (connector, name) = (connector.clone(), name.clone());
+            let connector = connector.clone();
+            let name = name.clone();
             async move {
                 let stream = connect_tcp(target, round_trip).await?;
                 connector
@@ -147,8 +148,8 @@ impl Dial for TlsDial {
     }
 }
 
-/// Checks that the agent of `place` answers at `host:port`. It only connects over TCP and TLS, which agents of every version support. The
-/// caller sets the deadline.
+/// Checks that the agent of `place` answers at `host:port`. It only connects over TCP and TLS, which agents of every
+/// version support. The caller sets the deadline.
 pub async fn reach_agent(
     address: &str,
     config: &Arc<ClientConfig>,
@@ -169,7 +170,8 @@ pub(crate) async fn connect_agent(
 ) -> io::Result<Box<dyn ByteStream>> {
     let name = ServerName::try_from(AGENT_SERVER_NAME).map_err(io::Error::other)?;
     let shake = |target: SocketAddr| {
-        let (connector, name) = (TlsConnector::from(Arc::clone(config)), name.clone());
+        let connector = TlsConnector::from(Arc::clone(config));
+        let name = name.clone();
         async move {
             let stream = connect_tcp(target, round_trip).await?;
             let stream = connector.connect(name, stream).await.map_err(|error| {
@@ -190,8 +192,8 @@ pub(crate) async fn connect_agent(
     ))
 }
 
-/// Connects to several addresses of one name and returns the first connection. Attempts start one after another, after a failure or a short
-/// delay, so that an address that does not answer cannot block the others.
+/// Connects to several addresses of one name and returns the first connection. Attempts start one after another, after
+/// a failure or a short delay, so that an address that does not answer cannot block the others.
 async fn first_of<T, F: Future<Output = io::Result<T>>>(
     mut targets: impl Iterator<Item = SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
@@ -231,7 +233,8 @@ fn explain_certificate(error: io::Error) -> io::Error {
             time,
             not_after,
         })) => io::Error::other(format!(
-            "by the clock of this machine, the certificate of that node expired {} ago; set the clock if it is wrong, otherwise restart that node",
+            "by the clock of this machine, the certificate of that node expired {} ago; set the clock if it is wrong, \
+             otherwise restart that node",
             seconds(time.as_secs().saturating_sub(not_after.as_secs()))
         )),
         _ => error,
@@ -243,7 +246,8 @@ mod tests {
     use super::*;
     use std::future::pending;
 
-    /// When the first address of a name was dead, every attempt waited for it until the deadline and never tried the others.
+    /// When the first address of a name was dead, every attempt waited for it until the deadline and never tried the
+    /// others.
     #[tokio::test]
     async fn a_dead_address_of_a_name_does_not_hide_the_others() {
         let targets = |ports: &[u16]| {

@@ -362,7 +362,8 @@ mod tests {
             let issued_ms = 1_000_000_000_000;
             let validity = Validity::for_life(issued_ms, life_ms);
             let now_ms = validity.ends_ms - 1;
-            let of = RenewalState { failures, failed_ms: now_ms.saturating_add_signed(jump), ..state(validity, spread) };
+            let of = RenewalState { failures, failed_ms: now_ms.saturating_add_signed(jump),
+                ..state(validity, spread) };
             if let RenewalStep::Wait(wait) = plan(of, now_ms) {
                 // At least ten tries in the last third.
                 prop_assert!(clock::millis(wait) <= (life_ms / 30).max(100), "{:?}", wait);

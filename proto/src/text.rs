@@ -1,10 +1,11 @@
 //! Decodes text files that are copied by hand: recovery kits, cluster files, PEM files and join tokens.
 //!
-//! Editors, mail programs and Windows may change the encoding, line ends and white space of such files. These have no meaning there, so
-//! this module reverts the changes.
+//! Editors, mail programs and Windows may change the encoding, line ends and white space of such files. These have no
+//! meaning there, so this module reverts the changes.
 //!
-//! [`decode`] only removes a byte-order mark from valid UTF-8. [`tidy`] reverts all other changes. Use it for values that contain no white
-//! space, quotation marks or other characters that it replaces, or when the decoded text does not parse.
+//! [`decode`] only removes a byte-order mark from valid UTF-8. [`tidy`] reverts all other changes. Use it for values
+//! that contain no white space, quotation marks or other characters that it replaces, or when the decoded text does not
+//! parse.
 
 use zeroize::Zeroizing;
 
@@ -30,8 +31,8 @@ pub fn decode(bytes: &[u8]) -> Zeroizing<String> {
     })
 }
 
-/// Reverts changes by mail programs and editors: other line ends and spaces, invisible characters, trailing spaces, typographic quotation
-/// marks, `> ` at the start of quoted lines, Markdown fences, and quoted-printable encoding.
+/// Reverts changes by mail programs and editors: other line ends and spaces, invisible characters, trailing spaces,
+/// typographic quotation marks, `> ` at the start of quoted lines, Markdown fences, and quoted-printable encoding.
 pub fn tidy(text: &str) -> Zeroizing<String> {
     let text = Zeroizing::new(text.replace("\r\n", "\n"));
     let mut plain = Zeroizing::new(String::with_capacity(text.len()));
@@ -63,8 +64,8 @@ pub fn compact(value: &str) -> Zeroizing<String> {
     Zeroizing::new(value.chars().filter(is_meant).collect())
 }
 
-/// Extracts the PEM block of a text and wraps it at 64 characters, whatever the indentation and line breaks were. Returns `None` unless
-/// there is exactly one.
+/// Extracts the PEM block of a text and wraps it at 64 characters, whatever the indentation and line breaks were.
+/// Returns `None` unless there is exactly one.
 pub fn pem(text: &str) -> Option<Zeroizing<String>> {
     let (_, rest) = text.split_once("BEGIN ")?;
     let label = rest
@@ -88,8 +89,8 @@ pub fn pem(text: &str) -> Option<Zeroizing<String>> {
     Some(block)
 }
 
-/// Whether a character is invisible and may have been added by copying: control characters, zero-width characters, soft hyphens, direction
-/// marks.
+/// Whether a character is invisible and may have been added by copying: control characters, zero-width characters, soft
+/// hyphens, direction marks.
 fn is_invisible(char: char) -> bool {
     char.is_control()
         || matches!(char, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}' | '\u{feff}')
@@ -133,7 +134,8 @@ mod tests {
     #[test]
     fn every_encoding_is_read() {
         let text = "key = \"ab\" # für\n";
-        let (little, big) = (utf16(text, u16::to_le_bytes), utf16(text, u16::to_be_bytes));
+        let little = utf16(text, u16::to_le_bytes);
+        let big = utf16(text, u16::to_be_bytes);
         for bytes in [
             text.as_bytes().to_vec(),
             [&b"\xef\xbb\xbf"[..], text.as_bytes()].concat(),

@@ -1,7 +1,7 @@
 //! Tickets, with which a browser reads the web page in the name of a client.
 //!
-//! A ticket is authenticated with a key that is derived from that of the certificate authority. So every metadata node can check it, and
-//! none has to remember it.
+//! A ticket is authenticated with a key that is derived from that of the certificate authority. So every metadata node
+//! can check it, and none has to remember it.
 
 use crate::ca::CertificateAuthority;
 use crate::identity::PeerIdentity;

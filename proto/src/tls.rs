@@ -1,8 +1,9 @@
-//! TLS configurations of all connections: TLS 1.3 only, key exchange X25519MLKEM768 only, and certificates of the cluster's own CA on both
-//! sides.
+//! TLS configurations of all connections: TLS 1.3 only, key exchange X25519MLKEM768 only, and certificates of the
+//! cluster's own CA on both sides.
 //!
-//! Every configuration gets its crypto provider (aws-lc-rs) explicitly. The process default may be another one, because dependencies bring
-//! other providers. Session tickets are disabled, so that every connection does a full hybrid key exchange.
+//! Every configuration gets its crypto provider (aws-lc-rs) explicitly. The process default may be another one, because
+//! dependencies bring other providers. Session tickets are disabled, so that every connection does a full hybrid key
+//! exchange.
 
 use crate::api::Role;
 use crate::identity::{Identity, IdentityError, LiveIdentity, PeerIdentity, Validity};
@@ -48,7 +49,8 @@ pub enum ClientAuth {
     Required,
     /// Clients with a certificate of the cluster in one of these roles.
     RequiredRoles(&'static [Role]),
-    /// Clients with a certificate of the cluster, or without any. metad needs this, because a joining process has no certificate yet.
+    /// Clients with a certificate of the cluster, or without any. metad needs this, because a joining process has no
+    /// certificate yet.
     Optional,
 }
 
@@ -68,8 +70,8 @@ pub fn server_config(
     Ok(Arc::new(plain_server_config(&identity.into(), auth)?))
 }
 
-/// Configuration of a client, without ALPN. The server must have a certificate of the same CA with the expected DNS name. New connections
-/// use the newest certificate of `identity`.
+/// Configuration of a client, without ALPN. The server must have a certificate of the same CA with the expected DNS
+/// name. New connections use the newest certificate of `identity`.
 pub fn client_config(identity: impl Into<LiveIdentity>) -> Result<Arc<ClientConfig>, TlsError> {
     Ok(Arc::new(plain_client_config(&identity.into())?))
 }
@@ -117,7 +119,8 @@ pub(crate) fn grpc_client_config(
     Ok(Arc::new(config))
 }
 
-/// Configuration for joining: without a client certificate. It trusts servers whose CA certificate has this BLAKE3 hash.
+/// Configuration for joining: without a client certificate. It trusts servers whose CA certificate has this BLAKE3
+/// hash.
 pub(crate) fn grpc_join_config(ca_hash: [u8; 32]) -> Result<Arc<ClientConfig>, TlsError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -283,7 +286,8 @@ impl ClientCertVerifier for NamedClient {
     }
 }
 
-/// Trusts a metad node whose certificate was signed by the CA with this BLAKE3 hash. The server sends the CA certificate too.
+/// Trusts a metad node whose certificate was signed by the CA with this BLAKE3 hash. The server sends the CA
+/// certificate too.
 #[derive(Debug)]
 struct PinnedCa {
     ca_hash: [u8; 32],

@@ -3,8 +3,8 @@
 //! ```text
 //! qsfs1-BASE32( role:u8  cluster:16  BLAKE3(CA DER):32  secret:20  n:u8  n x (len:u8 endpoint)  check:4 )
 //! ```
-//! `check` is the start of the BLAKE3 hash of everything before it. It distinguishes a mistyped token from one that the cluster refuses.
-//! The cluster stores only the BLAKE3 hash of the secret.
+//! `check` is the start of the BLAKE3 hash of everything before it. It distinguishes a mistyped token from one that the
+//! cluster refuses. The cluster stores only the BLAKE3 hash of the secret.
 
 use crate::api::{Role, Secret};
 use crate::text;
@@ -207,8 +207,8 @@ impl FromStr for JoinToken {
 }
 
 impl JoinToken {
-    /// Parses the token at the start of `text`, which is what follows the prefix, in lower case. The next word may be a wrapped part of the
-    /// token or not, so the token ends where its checksum is correct.
+    /// Parses the token at the start of `text`, which is what follows the prefix, in lower case. The next word may be a
+    /// wrapped part of the token or not, so the token ends where its checksum is correct.
     fn at_start_of(text: &str) -> Result<Self, TokenError> {
         let mut encoded = Zeroizing::new(String::with_capacity(text.len().min(TOKEN_CHARS_MAX)));
         let mut result = Err(TokenError::Damaged("it is too short"));

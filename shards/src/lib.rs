@@ -1,5 +1,5 @@
-//! Reads, checks and stores stripes directly on the backends, for work that cannot rely on metad: backups of the metadata, their
-//! recovery, and `fsck`. Unlike a mount, it has no cache and reports nothing.
+//! Reads, checks and stores stripes directly on the backends, for work that cannot rely on metad: backups of the
+//! metadata, their recovery, and `fsck`. Unlike a mount, it has no cache and reports nothing.
 
 mod chunk_check;
 mod clients;

@@ -38,7 +38,8 @@ impl NewObject {
         geometry: Geometry,
         plain: &[u8],
     ) -> Result<Self, ShardsError> {
-        let (sealer, mut chunks) = (ChunkSealer::new(key, &ids, CHUNK_BYTES), Vec::new());
+        let sealer = ChunkSealer::new(key, &ids, CHUNK_BYTES);
+        let mut chunks = Vec::new();
         let entries = (0..)
             .zip(plain.chunks(CHUNK_BYTES as usize))
             .map(|(number, chunk)| sealer.seal(number, chunk, &mut chunks));
@@ -116,7 +117,8 @@ impl<'a> StoredObject<'a> {
         key: &VolumeKey,
     ) -> Result<Self, ShardsError> {
         let stripe = Stripe::of(record)?;
-        let (range, mut pieces) = (0..stripe.object_header_bytes() as u64, Pieces::new());
+        let range = 0..stripe.object_header_bytes() as u64;
+        let mut pieces = Pieces::new();
         let bytes = clients.read(record, range, &mut pieces).await?;
         let (header, key) = stripe.open_header(key, &bytes)?;
         Ok(Self {
@@ -186,9 +188,11 @@ impl ShardClients {
         }
     }
 
-    /// Deletes the pieces of a stripe as far as it can, and returns whether all are gone. It needs the rights of an admin.
+    /// Deletes the pieces of a stripe as far as it can, and returns whether all are gone. It needs the rights of an
+    /// admin.
     pub async fn delete(&self, record: &EncodingRecord) -> Result<bool, ShardsError> {
-        let (stripe, mut all_gone) = (Stripe::of(record)?, true);
+        let stripe = Stripe::of(record)?;
+        let mut all_gone = true;
         for (index, shard) in (0..).zip(&record.shards) {
             for key in stripe.shard_keys(index) {
                 if let Err(error) =

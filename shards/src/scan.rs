@@ -1,4 +1,5 @@
-//! Finds all shards of a backend from the headers of its pieces. Each page is saved, so that an interrupted scan continues.
+//! Finds all shards of a backend from the headers of its pieces. Each page is saved, so that an interrupted scan
+//! continues.
 
 use crate::{PieceFault, ShardClients, ShardsError};
 use bytes::Bytes;
@@ -96,7 +97,8 @@ pub(crate) fn open_progress(
     )
 }
 
-/// Scans a backend, and calls `progress` with numbers of pieces. A backend that fails counts as empty; see [`ShardClients::failed`].
+/// Scans a backend, and calls `progress` with numbers of pieces. A backend that fails counts as empty; see
+/// [`ShardClients::failed`].
 pub async fn scan(
     clients: &ShardClients,
     backend: BackendId,

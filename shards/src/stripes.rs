@@ -1,6 +1,7 @@
 //! Makes encoding records from the shards that a scan has found.
 //!
-//! A record needs the hashes of all shards. That of a missing shard comes from an earlier record, or else from reading the whole stripe.
+//! A record needs the hashes of all shards. That of a missing shard comes from an earlier record, or else from reading
+//! the whole stripe.
 
 use crate::scan::{FoundShard, KIND_PROGRESS, open_progress};
 use crate::{ShardClients, ShardsError};
@@ -31,7 +32,8 @@ pub struct FoundStripe {
     pub contradicting: Vec<FoundShard>,
 }
 
-/// Makes the records. `known` has earlier records by their salts. Missing shards are assigned to `backends`, to be rebuilt.
+/// Makes the records. `known` has earlier records by their salts. Missing shards are assigned to `backends`, to be
+/// rebuilt.
 pub async fn assemble(
     clients: &ShardClients,
     found: HashMap<Stripe, Vec<FoundShard>>,
@@ -61,7 +63,8 @@ pub async fn assemble(
         } else {
             None
         };
-        let (readable, is_new) = (!must_read || read.is_some(), hashes.is_none());
+        let readable = !must_read || read.is_some();
+        let is_new = hashes.is_none();
         let mut found = FoundStripe {
             stripe,
             record: None,
@@ -86,10 +89,8 @@ pub async fn assemble(
         }
         (found, is_new)
     };
-    let (mut stripes, mut all) = (
-        stream::iter(found).map(one).buffer_unordered(READS_MAX),
-        Vec::new(),
-    );
+    let mut stripes = stream::iter(found).map(one).buffer_unordered(READS_MAX);
+    let mut all = Vec::new();
     while let Some((found, is_new)) = stripes.next().await {
         if let (Some(record), true) = (&found.record, is_new) {
             saved.append(
@@ -133,9 +134,11 @@ async fn read_hashes(
         .collect();
     sources.sort_by_key(|copy| (copy.hash.is_none(), copy.shard));
     sources.dedup_by_key(|copy| copy.shard);
-    let (coder, mut hashes) = (StripeCoder::new(geometry), ShardHashes::new(stripe));
+    let coder = StripeCoder::new(geometry);
+    let mut hashes = ShardHashes::new(stripe);
     for row in 0..stripe.layout().pieces_per_shard() {
-        let (mut pieces, mut rest) = (Vec::new(), &sources[..]);
+        let mut pieces = Vec::new();
+        let mut rest = &sources[..];
         while pieces.len() < geometry.data() {
             let asked = rest.split_off(..geometry.data() - pieces.len())?.iter();
             pieces.extend(
@@ -170,7 +173,8 @@ async fn read_hashes(
     hashes.all()
 }
 
-/// A shard that was not found is put where it probably is: where it was before, or else on a backend that did not answer.
+/// A shard that was not found is put where it probably is: where it was before, or else on a backend that did not
+/// answer.
 fn place(
     stripe: &Stripe,
     hashes: &[ShardHash],

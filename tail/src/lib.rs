@@ -6,9 +6,10 @@
 //! ```
 //!
 //! The protocol is that of the ledgers of Apache BookKeeper, with every member in the quorum. Invariants:
-//! - An entry is acknowledged when it is durable on all members of a segment that metad lists. So one member is enough to read all
-//!   acknowledged entries, and fencing one member stops all further acknowledgements.
-//! - A segment is created on its members before metad lists it. A member that does not know it has lost it, and does not count.
+//! - An entry is acknowledged when it is durable on all members of a segment that metad lists. So one member is enough
+//!   to read all acknowledged entries, and fencing one member stops all further acknowledgements.
+//! - A segment is created on its members before metad lists it. A member that does not know it has lost it, and does
+//!   not count.
 //! - Only the writer with the volume's epoch changes the list.
 //! - The segments of each epoch begin at the head. Items may therefore be read more than once.
 //! - A follower sees only entries that all members have, which no takeover can undo.

@@ -94,8 +94,8 @@ impl TailReader {
         Ok(())
     }
 
-    /// Fences all segments and reads them to their ends. The log must have been read after the lease was acquired. Segments that are
-    /// discarded leave it. [`take_over`] must follow before anything is written.
+    /// Fences all segments and reads them to their ends. The log must have been read after the lease was acquired.
+    /// Segments that are discarded leave it. [`take_over`] must follow before anything is written.
     pub async fn recover(
         &mut self,
         log: &mut TailLog,
@@ -115,7 +115,8 @@ impl TailReader {
             match async { self.read(segment, ends?, sink).await }.await {
                 Ok(()) => kept.push(segment.clone()),
                 Err(error @ (TailError::Member(..) | TailError::Gap(_))) if is_optional => {
-                    tracing::warn!(%error, "a part of the tail cannot be read; the last changes of the former writer may be missing");
+                    tracing::warn!(%error, "a part of the tail cannot be read; the last changes of the former writer \
+                        may be missing");
                 }
                 Err(error) => return Err(error),
             }
@@ -129,7 +130,8 @@ impl TailReader {
         self.find_end(log).await.0
     }
 
-    /// Whether it is certain that nothing after this operation was acknowledged. One member of each segment is enough to tell.
+    /// Whether it is certain that nothing after this operation was acknowledged. One member of each segment is enough
+    /// to tell.
     pub async fn ends_by(self, log: &TailLog, sequence: u64) -> bool {
         let (last, all_read) = self.find_end(log).await;
         all_read && last <= sequence
@@ -211,7 +213,8 @@ impl TailReader {
         end: u64,
         sink: ItemSink<'_>,
     ) -> Result<(), TailError> {
-        let (volume, key) = (self.cluster.volume(), self.cluster.key());
+        let volume = self.cluster.volume();
+        let key = self.cluster.key();
         let bad = |text| TailError::Member(member, ReplicaError::failed(text));
         let position = self.positions.entry(segment.id).or_default();
         while *position < end {
@@ -250,7 +253,8 @@ impl TailReader {
     }
 }
 
-/// Makes the log that of a new writer, which continues after the operation `sequence`. A member that was not read may have later ones.
+/// Makes the log that of a new writer, which continues after the operation `sequence`. A member that was not read may
+/// have later ones.
 pub async fn take_over(
     cluster: &dyn TailCluster,
     mut log: TailLog,

@@ -93,8 +93,8 @@ impl TailWriter {
         self.uncommitted.values().map(|entries| entries.bytes).sum()
     }
 
-    /// Makes sure that a segment is open, on the best members that there are. Returns true if it is safer than the one before: then the
-    /// caller must begin again at the head, because an entry is of no use without those before it.
+    /// Makes sure that a segment is open, on the best members that there are. Returns true if it is safer than the one
+    /// before: then the caller must begin again at the head, because an entry is of no use without those before it.
     pub async fn open(&mut self, demand: TailDemand) -> Result<bool, TailError> {
         if self.open.as_ref().is_some_and(|open| open.demand != demand) {
             self.close();
@@ -162,7 +162,8 @@ impl TailWriter {
         }
     }
 
-    /// Stores items of a journal on all members, and returns the bytes that were sent. If a member fails, the segment is closed.
+    /// Stores items of a journal on all members, and returns the bytes that were sent. If a member fails, the segment
+    /// is closed.
     pub async fn append(
         &mut self,
         journal: DatafileId,
@@ -172,7 +173,8 @@ impl TailWriter {
             return Err(TailError::Limit);
         }
         let open = self.open.as_ref().ok_or(TailError::NoMembers)?;
-        let (segment, number) = (open.segment.clone(), open.next);
+        let segment = open.segment.clone();
+        let number = open.next;
         let id = EntryId {
             volume: self.cluster.volume(),
             segment: segment.id,
@@ -196,8 +198,8 @@ impl TailWriter {
         Ok(bytes)
     }
 
-    /// Frees the entries of the journals up to the head, and returns whether there were any. It does not wait: agents remove what is left
-    /// when its segment is dropped.
+    /// Frees the entries of the journals up to the head, and returns whether there were any. It does not wait: agents
+    /// remove what is left when its segment is dropped.
     pub fn trim(&mut self, head: DatafileId) -> bool {
         let committed = self
             .uncommitted
@@ -208,7 +210,8 @@ impl TailWriter {
         for TailSegment { id, members, .. } in &self.log.segments {
             let Some(&end) = ends.get(id) else { continue };
             for &member in members {
-                let (cluster, id) = (Arc::clone(&self.cluster), *id);
+                let cluster = Arc::clone(&self.cluster);
+                let id = *id;
                 tokio::spawn(async move {
                     ask(cluster.as_ref(), member, id, ReplicaAction::Trim(end)).await
                 });
@@ -217,7 +220,8 @@ impl TailWriter {
         !ends.is_empty()
     }
 
-    /// Takes closed segments off the list that [`Self::trim`] has emptied, so that a takeover does not need their members.
+    /// Takes closed segments off the list that [`Self::trim`] has emptied, so that a takeover does not need their
+    /// members.
     pub async fn drop_empty_segments(&mut self) -> Result<(), TailError> {
         let needed = self.needed_segments();
         if needed.len() == self.log.segments.len() {

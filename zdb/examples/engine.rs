@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | `speed` | concurrent SETs and GETs | large values, default 256 |
 //! | `small` | sequential SETs of 4 KiB, compared with the fdatasync rate | SETs, default 4000 |
-//! | `large` | SETs of 1 MiB at several depths, alternating with sequential writes to the disk | MiB per turn, default 64 |
+//! | `large` | SETs of 1 MiB at several depths, in turns with sequential disk writes | MiB per turn, default 64 |
 //! | `compact` | latency of SETs with and without compaction | rounds, default 20 |
 //! | `start`, `start-seq` | memory of N keys, and the time to open them again | keys, default 10,000,000 |
 #![expect(
@@ -63,7 +63,8 @@ async fn measure<F: Future<Output = ()> + Send + 'static>(
 fn disk_syncs(dir: &Path) -> f64 {
     let file = File::create(dir.join("syncs")).unwrap();
     let block = value(SMALL, 1);
-    let (began, count) = (Instant::now(), 4000);
+    let began = Instant::now();
+    let count = 4000;
     for number in 0..count {
         file.write_all_at(&block, number as u64 * SMALL as u64)
             .unwrap();
@@ -107,7 +108,8 @@ async fn set_all(namespace: &Arc<Namespace>, name: &str, values: &[Bytes], depth
     let began = Instant::now();
     // Each in its own task, like connections.
     let tasks = values.iter().enumerate().map(|(number, value)| {
-        let (namespace, value) = (Arc::clone(namespace), value.clone());
+        let namespace = Arc::clone(namespace);
+        let value = value.clone();
         let key = format!("{name}-{number}");
         tokio::spawn(async move {
             namespace.set(key.as_bytes(), value).await.unwrap().unwrap();

@@ -9,7 +9,7 @@
 //! | `ADDRESS read DIR` | only GETs of 1 MiB, like `all` |
 //! | `ADDRESS compact [ROUNDS]` | latency of SETs with and without compaction; serve with `--datasize 16MiB` |
 //! | `DIR fsync [BYTES [DEPTH]]` | speed of the disk: writes of BYTES, with one fdatasync per DEPTH |
-//! | `DIR serve [ADDRESS [MIB]]` | nothing: serves DIR until killed, by default at 127.0.0.1:9911 with datafiles of 256 MiB |
+//! | `DIR serve [ADDRESS [MIB]]` | nothing: serves DIR until killed; defaults: 127.0.0.1:9911, datafiles of 256 MiB |
 //!
 //! Client and server share the machine, so the client does little work: answers have a known length
 //! and are counted instead of parsed. The keys for GET are set before the measurement.
@@ -113,7 +113,8 @@ impl Client {
         value[8..16].copy_from_slice(&rand::random::<[u8; 8]>());
         let mut buffer = vec![0; (answer_bytes * load.depth).min(1 << 20)];
         let mut request = Vec::new();
-        let (mut sent, mut received) = (0, 0_usize);
+        let mut sent = 0;
+        let mut received = 0_usize;
         loop {
             let answered = received / answer_bytes;
             if answered == sent && !more(sent) {
@@ -154,7 +155,8 @@ fn syncs(dir: &Path, bytes: usize, time: Duration) -> f64 {
     let path = dir.join("load-fsync");
     let mut file = File::create(&path).unwrap();
     let block = vec![b'v'; bytes];
-    let (began, mut syncs) = (Instant::now(), 0_u32);
+    let began = Instant::now();
+    let mut syncs = 0_u32;
     while began.elapsed() < time {
         file.write_all(&block).unwrap();
         file.sync_data().unwrap();
@@ -262,11 +264,9 @@ fn megabytes(large: f64) -> f64 {
 
 /// SETs of large values, alternating with the disk.
 fn all_large(address: &str, dir: &Path) {
-    let (mut disk, mut synced, mut turns) = (
-        Vec::new(),
-        Vec::new(),
-        [1, 4, 16].map(|depth| (depth, Vec::new(), Vec::new())),
-    );
+    let mut disk = Vec::new();
+    let mut synced = Vec::new();
+    let mut turns = [1, 4, 16].map(|depth| (depth, Vec::new(), Vec::new()));
     let mut first = rand::random_range(FRESH_KEYS);
     // The first turn is a warm-up.
     stream(dir, STREAMED);
@@ -305,7 +305,9 @@ fn all_large(address: &str, dir: &Path) {
 fn all(address: &str, dir: &Path, seconds: f64) {
     let time = Duration::from_secs_f64(seconds);
     let timed = |_: usize, began: Instant| began.elapsed() < time;
-    let (mut disk, mut sets, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
+    let mut disk = Vec::new();
+    let mut sets = Vec::new();
+    let mut ratios = Vec::new();
     for _ in 0..ROUNDS {
         let before = syncs(dir, SMALL, time);
         let set = rate(address, load_of(true, SMALL, 1, 1), 1, timed);
@@ -356,7 +358,8 @@ fn get_large(address: &str, dir: &Path, time: Duration) {
     for ((depth, connections), gets, ratios) in turns {
         let bare = loops.iter().filter(|(of, _)| *of == connections);
         println!(
-            "GET 1 MiB, {connections} connections, {depth} under way each: {:.0} MB/s, {:.2} of a loop that only reads and sends ({:.0} MB/s)",
+            "GET 1 MiB, {connections} connections, {depth} under way each: {:.0} MB/s, {:.2} of a loop that only reads \
+             and sends ({:.0} MB/s)",
             median(gets),
             median(ratios),
             median(bare.map(|(_, rate)| *rate).collect())
@@ -442,7 +445,8 @@ fn compact(address: &str, rounds: usize) {
         taken.sort();
         taken[taken.len() * 99 / 100].as_secs_f64() * 1e6
     };
-    let (mut without, mut with) = (Vec::new(), Vec::new());
+    let mut without = Vec::new();
+    let mut with = Vec::new();
     for round in 0..rounds {
         // New keys create no garbage.
         let first = 1_000_000 + round * 5000;
@@ -460,7 +464,8 @@ fn compact(address: &str, rounds: usize) {
         .zip(&with)
         .map(|(without, with)| with / without);
     println!(
-        "SET 4 KiB, one under way, p99: {:.0} us without anything to compact, {:.0} us while compacting; {:.2} times (medians of {rounds} rounds)",
+        "SET 4 KiB, one under way, p99: {:.0} us without anything to compact, {:.0} us while compacting; {:.2} times \
+         (medians of {rounds} rounds)",
         median(without.clone()),
         median(with.clone()),
         median(ratios.collect())
@@ -511,7 +516,8 @@ fn main() {
     if what == "compact" {
         return compact(place, number(2, 7));
     }
-    let (bytes, depth) = (number(2, SMALL), number(3, 64));
+    let bytes = number(2, SMALL);
+    let depth = number(3, 64);
     if what == "fsync" {
         return measure_syncs(Path::new(place), bytes, depth);
     }

@@ -373,7 +373,8 @@ impl ZdbClient {
         }
     }
 
-    /// Get the first [`PEEK_BYTES`](crate::server::PEEK_BYTES) of up to 1,023 values from an agent, which does not verify them.
+    /// Get the first [`PEEK_BYTES`](crate::server::PEEK_BYTES) of up to 1,023 values from an agent, which does not
+    /// verify them.
     pub async fn peek(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, ClientError> {
         let request = Request::new(&[&[&b"PEEK"[..]], keys].concat());
         match self.send(request, Class::Read, Retry::Once).await? {

@@ -72,14 +72,16 @@ pub enum ImportError {
         names: Vec<String>,
     },
     /// Frozen namespaces cannot be read.
-    #[error("these namespaces are frozen and cannot be read: {}; unfreeze them at the source (NSSET NAME freeze 0)", names.join(", "))]
+    #[error("these namespaces are frozen and cannot be read: {}; unfreeze them at the source (NSSET NAME freeze \
+        0)", names.join(", "))]
     Frozen {
         /// The namespaces.
         names: Vec<String>,
     },
     /// The name of a namespace is not UTF-8.
     #[error(
-        "cannot import namespace {name}: its name is not UTF-8; copy its keys to another namespace of the source and remove it there"
+        "cannot import namespace {name}: its name is not UTF-8; copy its keys to another namespace of the source and \
+         remove it there"
     )]
     Name {
         /// The name, with special bytes escaped.
@@ -87,7 +89,8 @@ pub enum ImportError {
     },
     /// The source is older than version 2.0.
     #[error(
-        "this 0-db uses ids of {found} bytes in sequential namespaces, but 8 are required: upgrade it to version 2.0 or later first"
+        "this 0-db uses ids of {found} bytes in sequential namespaces, but 8 are required: upgrade it to version 2.0 \
+         or later first"
     )]
     IdSize {
         /// Length of its ids.
@@ -220,7 +223,8 @@ fn target(
     engine: &Engine,
     described: &source::SourceNamespace,
 ) -> Result<Arc<Namespace>, EngineError> {
-    let (name, mode) = (&described.name, described.settings.mode);
+    let name = &described.name;
+    let mode = described.settings.mode;
     if let Some(old) = engine.namespace(name) {
         let is_other_mode = old.settings().mode != mode && !old.is_unused();
         // Ids at the source never decrease, so it was created again since the last import.

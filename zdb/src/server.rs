@@ -162,7 +162,8 @@ impl Default for ServerConfig {
 pub enum ModeError {
     /// A namespace has entries and is in the other mode.
     #[error(
-        "namespace {name} is in {found} mode, but the server is configured for {wanted} mode only: start it in mixed mode or with another data directory"
+        "namespace {name} is in {found} mode, but the server is configured for {wanted} mode only: start it in mixed \
+         mode or with another data directory"
     )]
     Used {
         /// The namespace.
@@ -351,7 +352,8 @@ async fn accept_all(
         }
         let with_tls = server.config.tls.clone();
         let with_tls = with_tls.map(|tls| (tls, server.pending_handshakes.enter(client)));
-        let (server, abort) = (Arc::clone(server), abort.clone());
+        let server = Arc::clone(server);
+        let abort = abort.clone();
         tasks.spawn(async move {
             let slot = match taken {
                 Some(slot) => slot.ok(),

@@ -1,8 +1,9 @@
 //! How fast the codec is on this machine: `cargo run --release -p qsfs-zstor --example codec_speed [MIB] [THREADS]`.
 //!
-//! Prints MB of plaintext per second of processor time (so other load on the machine matters little; a core's throughput), and for the
-//! whole push also by wall clock, for a datafile of MIB mebibytes (64): seal (compress, encrypt), encode (parity, hashes,
-//! headers), both together, fetch (assemble, verify, decrypt, decompress) when all is well and with shards gone, rebuild.
+//! Prints MB of plaintext per second of processor time (so other load on the machine matters little; a core's
+//! throughput), and for the whole push also by wall clock, for a datafile of MIB mebibytes (64): seal (compress,
+//! encrypt), encode (parity, hashes, headers), both together, fetch (assemble, verify, decrypt, decompress) when all is
+//! well and with shards gone, rebuild.
 #![expect(
     clippy::unwrap_used,
     clippy::print_stdout,
@@ -99,7 +100,8 @@ fn text(mib: usize) -> Vec<u8> {
 }
 
 fn mixed(mib: usize) -> Vec<u8> {
-    let (random, text) = (random(mib), text(mib));
+    let random = random(mib);
+    let text = text(mib);
     random
         .chunks(1 << 17)
         .zip(text.chunks(1 << 17))
@@ -155,7 +157,8 @@ fn measure(name: &str, plain: &[u8], geometry: Geometry, threads: usize) {
         };
         encoder.encode_row(row, read).unwrap()
     });
-    let (encode_rate, push_rate) = (rate(encode_start), rate(begin));
+    let encode_rate = rate(encode_start);
+    let push_rate = rate(begin);
     let wall_rate = plain.len() as f64 / 1e6 / wall.elapsed().as_secs_f64();
     let mut hashes = ShardHashes::new(&stripe);
     let mut pieces = BTreeMap::new();
@@ -180,13 +183,15 @@ fn measure(name: &str, plain: &[u8], geometry: Geometry, threads: usize) {
         fetch(&key, &header, &stripe, &pieces, missing, plain, threads);
         rate(start)
     };
-    let (fetch_all, fetch_missing) = (fetch_rate(0), fetch_rate(2.min(geometry.parity())));
+    let fetch_all = fetch_rate(0);
+    let fetch_missing = fetch_rate(2.min(geometry.parity()));
     let start = cpu_time();
     rebuild(&record, &pieces);
     let rebuild_rate = rate(start) / geometry.data() as f64;
     let ratio = object.len() as f64 / plain.len() as f64;
     println!(
-        "{name:<14} {:>6} {ratio:>6.2} {seal_rate:>7.0} {encode_rate:>7.0} {push_rate:>6.0} {wall_rate:>6.0} {fetch_all:>6.0} {fetch_missing:>9.0} {rebuild_rate:>8.0}",
+        "{name:<14} {:>6} {ratio:>6.2} {seal_rate:>7.0} {encode_rate:>7.0} {push_rate:>6.0} {wall_rate:>6.0} \
+         {fetch_all:>6.0} {fetch_missing:>9.0} {rebuild_rate:>8.0}",
         geometry.to_string()
     );
 }

@@ -192,7 +192,8 @@ bytes_id!(
     KeyId, 16, "key id"
 );
 bytes_id!(
-    /// Identity of a client's state directory, drawn when the directory is created. It holds leases and numbers requests.
+    /// Identity of a client's state directory, drawn when the directory is created. It holds leases and numbers
+    /// requests.
     ClientId, 16, "client id"
 );
 bytes_id!(
@@ -200,7 +201,8 @@ bytes_id!(
     Salt, 16, "salt"
 );
 bytes_id!(
-    /// Hash of a shard: BLAKE3 over the BLAKE3 hashes of its pieces' payloads, in order. Piece headers suffice to compute it.
+    /// Hash of a shard: BLAKE3 over the BLAKE3 hashes of its pieces' payloads, in order. Piece headers suffice to
+    /// compute it.
     ShardHash, 32, "shard hash"
 );
 

@@ -1,10 +1,10 @@
 //! The volume key and the keys derived from it.
 //!
-//! A volume has one 32-byte secret. Every other key is derived with BLAKE3 `derive_key` from that secret, a context string per
-//! use, and all ids of one encoding attempt.
+//! A volume has one 32-byte secret. Every other key is derived with BLAKE3 `derive_key` from that secret, a context
+//! string per use, and all ids of one encoding attempt.
 //!
-//! Invariants: [`VolumeKey`] implements neither `Debug` nor `Display` nor `Serialize`; keys are zeroized when dropped, and
-//! so is the expanded AES key inside AWS-LC.
+//! Invariants: [`VolumeKey`] implements neither `Debug` nor `Display` nor `Serialize`; keys are zeroized when dropped,
+//! and so is the expanded AES key inside AWS-LC.
 
 use crate::id::{DatafileId, Epoch, KeyId, Salt, Stream, VolumeId};
 use zeroize::Zeroizing;
@@ -70,15 +70,16 @@ impl VolumeKey {
         secrets.map(|secret| Self::from_bytes(*secret))
     }
 
-    /// The id of this key if it replaces the key with the id `former`. Because ids form a chain, a kit need not list the former ones.
+    /// The id of this key if it replaces the key with the id `former`. Because ids form a chain, a kit need not list
+    /// the former ones.
     pub fn id_after(&self, former: KeyId) -> KeyId {
         let mut hasher = blake3::Hasher::new_derive_key(KEY_ID_CONTEXT);
         hasher.update(self.expose()).update(former.as_bytes());
         KeyId::from_bytes(crate::piece::array(hasher.finalize().as_bytes(), 0))
     }
 
-    /// A secret that is given to metad, so that the recovery kit can open the label of the cluster. It tells nothing about the key, and opens
-    /// nothing in the volume.
+    /// A secret that is given to metad, so that the recovery kit can open the label of the cluster. It tells nothing
+    /// about the key, and opens nothing in the volume.
     pub fn label_secret(&self) -> String {
         blake3::Hash::from(blake3::derive_key(LABEL_SECRET_CONTEXT, self.expose())).to_string()
     }

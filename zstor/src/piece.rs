@@ -4,8 +4,8 @@
 //! value = header (160 bytes) | payload (1 byte to 1 MiB of one shard)
 //! ```
 //!
-//! Every piece describes its whole stripe, so encoding records can be rebuilt from pieces alone. `docs/format.md` has the byte
-//! ruler; golden files test that it does not change.
+//! Every piece describes its whole stripe, so encoding records can be rebuilt from pieces alone. `docs/format.md` has
+//! the byte ruler; golden files test that it does not change.
 //!
 //! Invariants: decoding never panics, never allocates, and accepts exactly what encoding produces.
 
@@ -97,8 +97,8 @@ impl PieceKey {
     pub const BYTES: usize = 48;
     const PREFIX: [u8; 2] = *b"q1";
 
-    /// The 0-db key: `"q1" | volume 16 | datafile 8 | salt 16 | shard 2 | piece 4`. Numbers are big-endian, so that keys sort by
-    /// datafile, shard and piece.
+    /// The 0-db key: `"q1" | volume 16 | datafile 8 | salt 16 | shard 2 | piece 4`. Numbers are big-endian, so that
+    /// keys sort by datafile, shard and piece.
     pub fn to_bytes(&self) -> [u8; Self::BYTES] {
         let shard = u16::try_from(self.shard).expect("shards are below SHARDS_MAX");
         let mut out = [0; Self::BYTES];
@@ -254,7 +254,8 @@ impl PieceHeader {
     }
 
     fn encode_into(&self, head: &mut [u8; PIECE_HEADER_BYTES]) {
-        let (ids, layout) = (self.stripe.ids(), self.stripe.layout());
+        let ids = self.stripe.ids();
+        let layout = self.stripe.layout();
         let geometry = layout.geometry();
         let byte = |count: usize| u8::try_from(count).expect("at most SHARDS_MAX");
         let shard = u16::try_from(self.shard).expect("below SHARDS_MAX");

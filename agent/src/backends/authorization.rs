@@ -1,8 +1,9 @@
 //! Authorization of connections to this agent's backends.
 //!
-//! A backend stores the pieces of all volumes in one namespace, and every client and agent knows its password. The certificate of a
-//! connection therefore decides what is allowed: clients read and write the pieces of their volume, other agents only read, and admins may
-//! do everything that the password permits. Only the agent itself deletes pieces, when metad orders it.
+//! A backend stores the pieces of all volumes in one namespace, and every client and agent knows its password. The
+//! certificate of a connection therefore decides what is allowed: clients read and write the pieces of their volume,
+//! other agents only read, and admins may do everything that the password permits. Only the agent itself deletes
+//! pieces, when metad orders it.
 
 use qsfs_proto::api::Role;
 use qsfs_proto::identity::{PeerIdentity, VolumeScope};

@@ -1,4 +1,5 @@
-//! Finds backends that do not fit their disks. They are allowed, because that is how a cluster is tried out on one machine.
+//! Finds backends that do not fit their disks. They are allowed, because that is how a cluster is tried out on one
+//! machine.
 
 use crate::config::HostedConfig;
 use nix::sys::statvfs::statvfs;
@@ -19,7 +20,9 @@ fn disk_of(dir: &Path) -> Option<(u64, u64)> {
 
 /// Describes backends that are larger than their disk or share one. Blocking.
 pub(crate) fn warnings(backends: &[HostedConfig]) -> Vec<String> {
-    let (mut dirs, mut disks, mut found) = (BTreeSet::new(), BTreeMap::new(), Vec::new());
+    let mut dirs = BTreeSet::new();
+    let mut disks = BTreeMap::new();
+    let mut found = Vec::new();
     // Of two backends with one directory, the later one has replaced the other.
     for backend in backends
         .iter()
@@ -32,10 +35,12 @@ pub(crate) fn warnings(backends: &[HostedConfig]) -> Vec<String> {
         let dir = backend.dir.display();
         // Some filesystems report a size of 0.
         if (1..backend.capacity_bytes).contains(&disk_bytes) {
-            found.push(format!("{dir} has a size of {}, but its disk has only {}; mount the right disk, or use `qsfs backend resize`", units::bytes(backend.capacity_bytes), units::bytes(disk_bytes)));
+            found.push(format!(
+"{dir} has a size of {}, but its disk has only {}; mount the right disk, or use `qsfs backend resize`", units::bytes(backend.capacity_bytes), units::bytes(disk_bytes)));
         }
         if let Some(other) = disks.insert(device, &backend.dir) {
-            found.push(format!("{dir} and {} are on one disk and will fail together; give each backend a disk of its own", other.display()));
+            found.push(format!("{dir} and {} are on one disk and will fail together; give each backend a disk of its \
+                own", other.display()));
         }
     }
     found

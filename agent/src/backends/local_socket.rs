@@ -1,4 +1,5 @@
-//! Unix socket for 0-db programs on this machine, which support neither TLS nor the cluster's certificates. It serves the hosted backends.
+//! Unix socket for 0-db programs on this machine, which support neither TLS nor the cluster's certificates. It serves
+//! the hosted backends.
 //!
 //! The socket is in the agent's data directory. Whoever can open it can also read the backends' passwords there.
 
@@ -19,8 +20,8 @@ const CONNECTIONS_MAX: usize = 16;
 /// Maximum bytes of requests and answers in memory.
 const INFLIGHT_BYTES: usize = 24 << 20;
 
-/// Serves until `stop`. The caller must have locked the data directory. If the socket cannot be created, for example because its path is
-/// longer than about 100 bytes, this logs a warning, and the agent works without it.
+/// Serves until `stop`. The caller must have locked the data directory. If the socket cannot be created, for example
+/// because its path is longer than about 100 bytes, this logs a warning, and the agent works without it.
 pub(crate) async fn serve(dir: &Path, engine: Arc<Engine>, stop: CancellationToken) {
     let path = dir.join(SOCKET_FILE);
     let listener = match bind(&path) {

@@ -1,7 +1,7 @@
 //! Checks a change of a running agent, and carries it out on the disks and in metad.
 //!
-//! The caller saves the new configuration afterwards, and opens a new backend only then. So a backend that a crash leaves behind is
-//! empty, and the same command completes it.
+//! The caller saves the new configuration afterwards, and opens a new backend only then. So a backend that a crash
+//! leaves behind is empty, and the same command completes it.
 
 use super::AgentChange;
 use crate::backends::{disks, hosted};
@@ -140,7 +140,8 @@ impl PlannedChange {
             let old = self.hosted(id)?.dir.display();
             let _ = write!(
                 text,
-                "\nmove or rebuild all shards of backend {id} ({old}); when it is empty, remove it with `qsfs backend retire {id}`"
+                "\nmove or rebuild all shards of backend {id} ({old}); when it is empty, remove it with `qsfs backend \
+                 retire {id}`"
             );
         }
         let mut new = new_backend(spec, spec.dir.clone());
@@ -154,7 +155,8 @@ impl PlannedChange {
             .filter(|own| own.id != replaces);
         if let Some(id) = in_use.or(former).and_then(|own| own.id) {
             return refuse(format!(
-                "{dir} is the directory of backend {id}; once a new disk is mounted there, use `qsfs backend replace {id}`"
+                "{dir} is the directory of backend {id}; once a new disk is mounted there, use `qsfs backend replace \
+                 {id}`"
             ));
         }
         hosted::check_dir(&self.config, &new)?;

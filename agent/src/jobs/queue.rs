@@ -1,4 +1,5 @@
-//! Queue of the rebuilds and deletions that metad orders. Pure: [`JobQueue::step`] takes an event and returns what to do.
+//! Queue of the rebuilds and deletions that metad orders. Pure: [`JobQueue::step`] takes an event and returns what to
+//! do.
 //!
 //! ```text
 //! Ordered ──▶ queue (FIFO, one entry per shard and kind) ──Start──▶ running ──Ended──▶ Answer
@@ -7,11 +8,15 @@
 //! Invariants:
 //!
 //! - Jobs of one shard never run at the same time: a deletion could race with a rebuild that stores the same keys.
-//! - Running jobs stay within the limits. A rebuild that needs more memory than allowed runs while no other rebuild does.
-//! - The newest order for a shard replaces older ones. A repeated order, for example from a new leader, is not run twice.
-//! - During a session, the last rebuild ordered for a shard is always answered, because metad counts it as running until then.
+//! - Running jobs stay within the limits. A rebuild that needs more memory than allowed runs while no other rebuild
+//!   does.
+//! - The newest order for a shard replaces older ones. A repeated order, for example from a new leader, is not run
+//!   twice.
+//! - During a session, the last rebuild ordered for a shard is always answered, because metad counts it as running
+//!   until then.
 //!
-//! The queue is not persistent: metad orders jobs again, and every job reads the record again before it changes anything.
+//! The queue is not persistent: metad orders jobs again, and every job reads the record again before it changes
+//! anything.
 
 use qsfs_proto::api::{AgentReport, RebuildJob};
 use qsfs_zstor::id::{BackendId, DatafileId, Salt, VolumeId};

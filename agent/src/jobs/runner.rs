@@ -23,7 +23,8 @@ pub(crate) struct JobRunner {
     pub(crate) events: mpsc::Receiver<SessionEvent>,
     pub(crate) reports: mpsc::Sender<AgentReport>,
     pub(crate) settings: watch::Sender<Option<ClusterSettings>>,
-    /// Starts the scrub of a backend. Each channel holds one order, because several pending orders would have the effect of one.
+    /// Starts the scrub of a backend. Each channel holds one order, because several pending orders would have the
+    /// effect of one.
     pub(crate) scrub_orders: BTreeMap<BackendId, mpsc::Sender<()>>,
     /// Directory for temporary files.
     pub(crate) spool_dir: PathBuf,
@@ -42,8 +43,8 @@ impl JobRunner {
         let reencoder = Arc::new(ObjectReencoder::new(stores, self.spool_dir.clone()));
         let mut tidying =
             std::pin::pin!(tidy_up(Arc::clone(&self.rebuilder), Arc::clone(&reencoder)));
-        // Unsent answers. None may be lost when the channel is full, because metad waits for it. There are at most as many as orders in a
-        // session.
+        // Unsent answers. None may be lost when the channel is full, because metad waits for it. There are at most as
+        // many as orders in a session.
         let mut answers = VecDeque::new();
         loop {
             let event = tokio::select! {
@@ -123,7 +124,13 @@ impl JobRunner {
                 None
             }
             AgentOrder::Rebuild(job) => {
-                tracing::debug!(volume = %job.record.volume, datafile = %job.record.datafile, shard = job.shard, backend = %job.to, "received a rebuild order");
+                tracing::debug!(
+                    volume = %job.record.volume,
+                    datafile = %job.record.datafile,
+                    shard = job.shard,
+                    backend = %job.to,
+                    "received a rebuild order"
+                );
                 Some(ShardJob::Rebuild(job))
             }
             AgentOrder::DeleteShard {
@@ -139,7 +146,8 @@ impl JobRunner {
                 match self.scrub_orders.get(&backend) {
                     Some(scrubber) => drop(scrubber.try_send(())),
                     None => {
-                        tracing::warn!(%backend, "ignored an order to scrub a backend that does not belong to this agent")
+                        tracing::warn!(%backend, "ignored an order to scrub a backend that does not belong to this \
+                            agent")
                     }
                 }
                 None

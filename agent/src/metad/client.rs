@@ -7,8 +7,8 @@ use qsfs_proto::client::MetadClient;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 
-/// Turns "no such volume" into an empty list. The answer is linearizable and therefore final; as an error it would be retried forever
-/// for a volume that was removed.
+/// Turns "no such volume" into an empty list. The answer is linearizable and therefore final; as an error it would be
+/// retried forever for a volume that was removed.
 fn empty_if_no_volume(
     answer: Result<Vec<EncodingRecord>, MetadError>,
 ) -> Result<Vec<EncodingRecord>, MetadError> {

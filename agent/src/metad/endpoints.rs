@@ -1,5 +1,5 @@
-//! Keeps the list of metad nodes in the agent's configuration up to date. An agent joins through one node, and must find the others when
-//! that node is gone, also after a restart.
+//! Keeps the list of metad nodes in the agent's configuration up to date. An agent joins through one node, and must
+//! find the others when that node is gone, also after a restart.
 
 use crate::config::{AgentConfig, AgentDir};
 use qsfs_proto::client::MetadClient;

@@ -1,5 +1,5 @@
-//! Reports this process to metad, whose answer names the fenced clients. They are saved, so that an agent also refuses them when it starts
-//! while metad cannot be reached.
+//! Reports this process to metad, whose answer names the fenced clients. They are saved, so that an agent also refuses
+//! them when it starts while metad cannot be reached.
 
 use crate::AgentError;
 use qsfs_disk::atomic_file::{self, FileMode};

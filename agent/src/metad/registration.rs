@@ -1,5 +1,6 @@
-//! Registration with metad: the agent, its backends, and the address at which others reach them. It happens when the agent joins, and again
-//! when the agent is started with another address, or when the cluster was restored from a backup that is older than the agent.
+//! Registration with metad: the agent, its backends, and the address at which others reach them. It happens when the
+//! agent joins, and again when the agent is started with another address, or when the cluster was restored from a
+//! backup that is older than the agent.
 
 use crate::config::AgentConfig;
 use crate::join::{register_agent, register_backends};
@@ -39,8 +40,8 @@ pub(crate) fn apply_options(
     Ok(before != (config.listen, config.endpoint.clone()))
 }
 
-/// Keeps the agent registered with its current addresses. Returns when metad assigned new ids, with the configuration that has them; `None`
-/// at shutdown.
+/// Keeps the agent registered with its current addresses. Returns when metad assigned new ids, with the configuration
+/// that has them; `None` at shutdown.
 pub(crate) async fn keep_registered(
     client: MetadClient,
     mut config: AgentConfig,
@@ -100,7 +101,12 @@ async fn update_address(
         let Some(elsewhere) = own.find(|own| own.address.endpoint != config.endpoint) else {
             continue;
         };
-        tracing::info!(backend = %elsewhere.id, from = elsewhere.address.endpoint, to = config.endpoint, "address of the backend changed");
+        tracing::info!(
+            backend = %elsewhere.id,
+            from = elsewhere.address.endpoint,
+            to = config.endpoint,
+            "address of the backend changed"
+        );
         let mutation = Mutation::RegisterBackend {
             agent: elsewhere.agent,
             address: hosted.address(&config.endpoint),

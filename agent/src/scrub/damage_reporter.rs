@@ -1,7 +1,7 @@
 //! Reports damage to metad that the storage engine found by itself, without waiting for the next scrub.
 //!
-//! Invariants: a piece is read again before it is reported, because the damaged value may be an old one that is not in use; the same damage
-//! is reported once; a report that fails is repeated later.
+//! Invariants: a piece is read again before it is reported, because the damaged value may be an old one that is not in
+//! use; the same damage is reported once; a report that fails is repeated later.
 
 use crate::backends::store::{BackendStore, DamagedPiece};
 use crate::jobs::ShardKey;
@@ -101,7 +101,14 @@ impl DamageReporter {
         let Some(state) = read.err().and_then(|problem| problem.finding()) else {
             return Ok(());
         };
-        tracing::warn!(%backend, volume = %piece.volume, datafile = %piece.datafile, shard = piece.shard, place = damaged.place, "backend found a damaged piece");
+        tracing::warn!(
+            %backend,
+            volume = %piece.volume,
+            datafile = %piece.datafile,
+            shard = piece.shard,
+            place = damaged.place,
+            "backend found a damaged piece"
+        );
         let report = ShardReport {
             volume: piece.volume,
             datafile: piece.datafile,

@@ -1,4 +1,5 @@
-//! Runs the tasks that depend on the configuration, and starts them anew when a command changes it. The backends are served meanwhile.
+//! Runs the tasks that depend on the configuration, and starts them anew when a command changes it. The backends are
+//! served meanwhile.
 
 use super::{open_backends, spawn_tasks};
 use crate::AgentError;
@@ -69,7 +70,8 @@ impl Supervisor {
                 Interruption::Registered(None) => return None,
                 Interruption::Registered(Some(registered)) => {
                     tracing::warn!(
-                        "metad did not know this agent, probably because the cluster was restored from an older backup; the agent was registered again and has new ids"
+                        "metad did not know this agent, probably because the cluster was restored from an older \
+                         backup; the agent was registered again and has new ids"
                     );
                     return Some(*registered);
                 }
@@ -112,7 +114,8 @@ impl Supervisor {
                 request = control.next() => request,
                 id = self.next_retired() => return Interruption::Retired(id),
             };
-            let (wanted, own) = ((&request.change, request.apply), (self.agent, &self.config));
+            let wanted = (&request.change, request.apply);
+            let own = (self.agent, &self.config);
             match change::prepare(wanted, own, &self.engine, &self.client).await {
                 Ok(planned) if request.apply => {
                     return Interruption::Change(request, Box::new(planned));
@@ -143,7 +146,8 @@ impl Supervisor {
         crate::backends::clear_gauges();
         let listed = self.stores.listed();
         if let Some(backend) = listed.iter().find(|backend| backend.id == id) {
-            let (engine, namespace) = (Arc::clone(&self.engine), backend.address.namespace.clone());
+            let engine = Arc::clone(&self.engine);
+            let namespace = backend.address.namespace.clone();
             // Its disk may hang, and that of a dead one is closed already.
             tokio::task::spawn_blocking(move || engine.close_namespace(&namespace));
         }

@@ -1,4 +1,5 @@
-//! A fake metad node without Raft, served over real connections. It signs certificates, stores records and sends orders.
+//! A fake metad node without Raft, served over real connections. It signs certificates, stores records and sends
+//! orders.
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -79,7 +80,8 @@ impl FakeNode {
             sessions: Mutex::default(),
         });
         let stop = CancellationToken::new();
-        let (service, ending) = (Service(Arc::clone(&fake_metad)), stop.clone());
+        let service = Service(Arc::clone(&fake_metad));
+        let ending = stop.clone();
         let task = tokio::spawn(async move {
             serve(
                 listener,

@@ -221,15 +221,16 @@ async fn lose_piece(fake: &FakeMetad, record: &EncodingRecord, shard: u32) {
     assert!(admin.delete(&key.unwrap().to_bytes()).await.unwrap());
 }
 
-/// After `qsfs volume rm` of a volume with data, scrubs waited forever for the records of that volume. They found no damage in other
-/// volumes, and the shards of the removed volume were never deleted.
+/// After `qsfs volume rm` of a volume with data, scrubs waited forever for the records of that volume. They found no
+/// damage in other volumes, and the shards of the removed volume were never deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_volume_is_deleted_and_blocks_no_scrub() {
     let home = tempfile::tempdir().unwrap();
     let node = FakeNode::start().await;
     let fake = &node.fake_metad;
     let agent = Agent::start(home.path(), fake, "n1", 6).await;
-    let (id, backend) = (agent.joined.agent, BackendId(2));
+    let id = agent.joined.agent;
+    let backend = BackendId(2);
     let client = client(fake, backend);
     let removed = push(fake, VOLUME, 1).await;
     let kept = push(fake, VolumeId::from_bytes([2; 16]), 1).await;
@@ -261,7 +262,10 @@ async fn a_removed_volume_is_deleted_and_blocks_no_scrub() {
     };
     fake.order(id, order).await;
     eventually("the end of a deletion", || {
-        let of_it = |report: &AgentReport| matches!(report, AgentReport::ShardDeleted { volume, .. } if *volume == VOLUME);
+        let of_it = |report: &AgentReport| {
+            matches!(report, AgentReport::ShardDeleted { volume, .. }
+            if *volume == VOLUME)
+        };
         let said = fake.said.lock();
         said.iter().any(|(_, report)| of_it(report)).then_some(())
     })
@@ -274,8 +278,8 @@ async fn a_removed_volume_is_deleted_and_blocks_no_scrub() {
     node.stop().await;
 }
 
-/// Every mount gets the passwords of all backends from metad. The recovery kit of one volume, or the certificate of one agent, was
-/// therefore enough to delete the shards of all volumes (FLUSH).
+/// Every mount gets the passwords of all backends from metad. The recovery kit of one volume, or the certificate of one
+/// agent, was therefore enough to delete the shards of all volumes (FLUSH).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_to_a_backend_reaches_only_its_own_pieces_and_deletes_none() {
     let home = tempfile::tempdir().unwrap();
@@ -288,7 +292,8 @@ async fn a_connection_to_a_backend_reaches_only_its_own_pieces_and_deletes_none(
         let keys = Stripe::of(record).unwrap().shard_keys(0).next();
         keys.unwrap().to_bytes()
     };
-    let (own, other) = (key(&own), key(&other));
+    let own = key(&own);
+    let other = key(&other);
     let mount = client_of(fake, BackendId(0), Role::Client, &VOLUME.to_string());
     let every = client_of(fake, BackendId(0), Role::Client, "*");
     let agents = client_of(fake, BackendId(0), Role::Agent, "loc1/n9");
@@ -325,8 +330,8 @@ async fn a_connection_to_a_backend_reaches_only_its_own_pieces_and_deletes_none(
     node.stop().await;
 }
 
-/// Two agents could attach the same namespace, which then counted as two backends. A stripe on both did not survive the losses that its
-/// policy required, and a day later each agent deleted the other's shards as orphans.
+/// Two agents could attach the same namespace, which then counted as two backends. A stripe on both did not survive the
+/// losses that its policy required, and a day later each agent deleted the other's shards as orphans.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_namespace_can_be_attached_to_one_agent_only() {
     let home = tempfile::tempdir().unwrap();
@@ -336,7 +341,8 @@ async fn a_namespace_can_be_attached_to_one_agent_only() {
     engine.add_namespace(space).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (stop, config) = (CancellationToken::new(), ServerConfig::default());
+    let stop = CancellationToken::new();
+    let config = ServerConfig::default();
     let served = tokio::spawn(server::serve(listener, engine, config, stop.clone()));
     let attach = |host: &str, name: &str, data: &str| {
         let address = format!("zdb://{host}:{port}/shards");
@@ -366,7 +372,8 @@ async fn a_namespace_can_be_attached_to_one_agent_only() {
     node.stop().await;
 }
 
-/// Programs that only support the 0-db protocol could not reach the backends of an agent, which require TLS and a certificate.
+/// Programs that only support the 0-db protocol could not reach the backends of an agent, which require TLS and a
+/// certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_0_db_program_on_the_machine_reaches_the_backends() {
     use std::io::{Read, Write};
@@ -376,7 +383,8 @@ async fn a_0_db_program_on_the_machine_reaches_the_backends() {
     let address = node.fake_metad.backends.lock()[0].address.clone();
     let socket = home.path().join("n1/zdb.sock");
     let talk = |socket: std::path::PathBuf| {
-        let (name, secret) = (address.namespace.clone(), address.password.clone().unwrap());
+        let name = address.namespace.clone();
+        let secret = address.password.clone().unwrap();
         let requests: [&[&str]; 4] = [
             &["SELECT", &name],
             &["SELECT", &name, &secret.0],
@@ -410,7 +418,8 @@ async fn a_0_db_program_on_the_machine_reaches_the_backends() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_another_cluster_is_refused() {
     let home = tempfile::tempdir().unwrap();
-    let (node, stranger) = (FakeNode::start().await, FakeNode::start().await);
+    let node = FakeNode::start().await;
+    let stranger = FakeNode::start().await;
     let agent = Agent::start(home.path(), &node.fake_metad, "n1", 1).await;
     assert!(client(&node.fake_metad, BackendId(0)).ping().await.is_ok());
     *stranger.fake_metad.backends.lock() = node.fake_metad.backends.lock().clone();
@@ -428,7 +437,8 @@ async fn a_client_of_another_cluster_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_join_names_the_reason_and_uses_no_token() {
     let home = tempfile::tempdir().unwrap();
-    let (node, other) = (FakeNode::start().await, FakeNode::start().await);
+    let node = FakeNode::start().await;
+    let other = FakeNode::start().await;
     let fake = &node.fake_metad;
     let token = || fake.token(Role::Agent).to_string();
     let with = |token: String| options(home.path(), token, "n1", 1);

@@ -155,7 +155,8 @@ impl RecoveryKit {
                 path = %path.display(),
                 volume = %kit.volume,
                 fields = damaged.join(", "),
-                "the recovery kit is damaged and could be restored; replace it with `qsfs key export-kit VOLUME --kit FILE`"
+                "the recovery kit is damaged and could be restored; replace it with `qsfs key export-kit VOLUME --kit \
+                 FILE`"
             );
         }
         Ok(kit)

@@ -48,7 +48,7 @@ use parking_lot::{Mutex, RwLock};
 use qsfs_disk::datafile::DatafileError;
 use qsfs_disk::media::{Media, is_disk_full};
 use qsfs_fs::store_api::StoreError;
-pub(crate) use qsfs_proto::clock::now_ms;
+use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use sealer::Sealer;
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
 //! Decides where appended frames are placed and how they are written.
 //!
 //! ```text
-//! | ... frame | void | header, prefix, first bytes of the value | whole pages of the value | last bytes, padding | frame ...
-//!               through the page cache                            direct I/O                 through the page cache
+//! | ... frame | void | header, prefix, start of the value | whole pages of it | last bytes, padding | frame ...
+//!               through the page cache                      direct I/O          through the page cache
 //! ```
 //!
 //! Large values are written with direct I/O. Writing through the page cache copies them, uses a
@@ -58,7 +58,8 @@ impl DirectIo {
             match direct.write_all_at(pages, at) {
                 // The filesystem requires a larger alignment than pages.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                    tracing::debug!(%error, "writing large values through the page cache: the filesystem rejected direct I/O");
+                    tracing::debug!(%error, "writing large values through the page cache: the filesystem rejected \
+                        direct I/O");
                     *self = Self::Missing;
                 }
                 written => return written,

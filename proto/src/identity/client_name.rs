@@ -1,7 +1,7 @@
 //! The name under which the certificate of a client, an admin or a recovery kit is listed and fenced.
 //!
-//! A certificate carries its name as organizational unit. One without it is named after its public key, so that those of all versions have a
-//! name. A renewal writes the name into the new certificate.
+//! A certificate carries its name as organizational unit. One without it is named after its public key, so that those
+//! of all versions have a name. A renewal writes the name into the new certificate.
 
 use super::{Identity, PeerIdentity, VolumeScope, certificate_from_pem};
 use crate::api::Role;

@@ -1,11 +1,12 @@
 //! Saves an identity in a directory, as the files `cert.pem`, `key.pem` and `ca.pem`, readable by their owner only.
 //!
 //! ```text
-//! save:  ca.pem (if it differs) -> key.pem.next -> cert.pem (now the new identity is valid) -> rename key.pem.next to key.pem
+//! save:  ca.pem (if it differs) -> key.pem.next -> cert.pem (now the new identity is valid)
+//!        -> rename key.pem.next to key.pem
 //! ```
-//! The key and the certificate cannot be replaced in one step. After a crash in between, the key of the certificate is in `key.pem.next`;
-//! [`Identity::load`] uses it when `key.pem` does not belong to the certificate, and ignores it otherwise. A directory that has a
-//! certificate is complete.
+//! The key and the certificate cannot be replaced in one step. After a crash in between, the key of the certificate is
+//! in `key.pem.next`; [`Identity::load`] uses it when `key.pem` does not belong to the certificate, and ignores it
+//! otherwise. A directory that has a certificate is complete.
 
 use super::{Identity, IdentityError, IdentityPem, PEM_BYTES_MAX};
 use crate::api::Secret;
@@ -53,14 +54,16 @@ impl Identity {
         Err(refused)
     }
 
-    /// Saves the identity durably and replaces an old one. After a crash, the directory has the old identity or the new one.
+    /// Saves the identity durably and replaces an old one. After a crash, the directory has the old identity or the new
+    /// one.
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         fs::create_dir_all(dir).map_err(io_error("creating", dir))?;
         let _locked = DirectoryLock::dir(dir).map_err(io_error("locking", dir))?;
         self.save_locked(dir)
     }
 
-    /// Saves the identity unless the directory has a newer certificate of it. Returns the identity that the directory has afterwards.
+    /// Saves the identity unless the directory has a newer certificate of it. Returns the identity that the directory
+    /// has afterwards.
     pub(crate) fn save_newer(&self, dir: &Path) -> Result<Self, IdentityError> {
         let _locked = DirectoryLock::dir(dir).map_err(io_error("locking", dir))?;
         if let Ok(kept) = Self::load(dir)
@@ -73,8 +76,10 @@ impl Identity {
     }
 
     fn save_locked(&self, dir: &Path) -> Result<(), IdentityError> {
-        let (key, next) = (dir.join(KEY_FILE), dir.join(NEXT_KEY_FILE));
-        // Completes an interrupted save first. Otherwise the key that the present certificate needs would be overwritten.
+        let key = dir.join(KEY_FILE);
+        let next = dir.join(NEXT_KEY_FILE);
+        // Completes an interrupted save first. Otherwise the key that the present certificate needs would be
+        // overwritten.
         if next.exists() && Self::load(dir).is_ok_and(|kept| is_key_in(&next, &kept)) {
             rename_durably(&next, &key)?;
         }
@@ -114,7 +119,8 @@ fn read_pem(path: &Path) -> Result<String, IdentityError> {
     Ok(super::tidy_pem(&text))
 }
 
-/// Locks a directory against other processes that save an identity there. It is held only while files are read and written.
+/// Locks a directory against other processes that save an identity there. It is held only while files are read and
+/// written.
 pub(crate) struct DirectoryLock {
     _dir: fs::File,
 }

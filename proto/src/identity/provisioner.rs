@@ -1,7 +1,7 @@
 //! The certificate of a program that creates volumes for others, such as the controller for Kubernetes.
 //!
-//! It manages only the volumes of provisioners, and backends refuse it. The ids of these volumes end with a mark, so that no state is needed
-//! to check a request.
+//! It manages only the volumes of provisioners, and backends refuse it. The ids of these volumes end with a mark, so
+//! that no state is needed to check a request.
 
 use super::{PeerIdentity, Role};
 use qsfs_zstor::id::VolumeId;

@@ -1,8 +1,8 @@
-//! Decides which role may make which request. Every match is exhaustive, so that a new kind of request does not compile without a rule
-//! here.
+//! Decides which role may make which request. Every match is exhaustive, so that a new kind of request does not compile
+//! without a rule here.
 //!
-//! A client certificate for one volume gives access to that volume only. metad nodes may not make any of these requests; they use Raft
-//! calls.
+//! A client certificate for one volume gives access to that volume only. metad nodes may not make any of these
+//! requests; they use Raft calls.
 
 use crate::api::{MetadError, Mutation, Role};
 use crate::identity::provisioner;

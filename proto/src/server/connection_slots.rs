@@ -1,5 +1,5 @@
-//! Slots for unauthenticated connections. When all are taken, a new connection evicts the oldest one. A legitimate client needs its slot
-//! only for a moment, so an attacker that takes all slots cannot lock others out.
+//! Slots for unauthenticated connections. When all are taken, a new connection evicts the oldest one. A legitimate
+//! client needs its slot only for a moment, so an attacker that takes all slots cannot lock others out.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,11 +1,14 @@
-//! Limits on the memory, streams and reads of one connection. They protect the node from authenticated clients that are faulty or hostile.
+//! Limits on the memory, streams and reads of one connection. They protect the node from authenticated clients that are
+//! faulty or hostile.
 //!
 //! ```text
-//! request frames --count--> Account of the call --> of its connection (PENDING_BYTES_MAX) --> of all (PENDING_BYTES_MAX_ALL)
+//! request frames --count--> Account of the call --> of its connection (PENDING_BYTES_MAX)
+//!                                               --> of all (PENDING_BYTES_MAX_ALL)
 //! ```
 //!
-//! Bytes of a request count from their arrival until the call ends; in a stream of mutations, until the mutation is answered. A request
-//! that exceeds a limit fails with `Busy` and the name of the limit; earlier requests are not affected. metad nodes have no limits.
+//! Bytes of a request count from their arrival until the call ends; in a stream of mutations, until the mutation is
+//! answered. A request that exceeds a limit fails with `Busy` and the name of the limit; earlier requests are not
+//! affected. metad nodes have no limits.
 
 use crate::api::MetadError;
 use crate::wire::status_of;
@@ -31,7 +34,8 @@ pub const PENDING_BYTES_MAX_ALL: usize = 512 << 20;
 pub const MUTATION_STREAMS_MAX: usize = 4;
 /// Maximum number of agent sessions of one connection. An agent needs one.
 pub const SESSIONS_MAX: usize = 4;
-/// Maximum number of reads of one connection that are being answered or whose answers the client has not received yet. Further ones wait.
+/// Maximum number of reads of one connection that are being answered or whose answers the client has not received yet.
+/// Further ones wait.
 pub const READS_MAX: usize = 32;
 /// Maximum size in bytes of a report of an agent.
 pub const REPORT_BYTES_MAX: usize = 1 << 20;
@@ -227,8 +231,8 @@ where
     }
 }
 
-/// Body of an answer. It keeps the call's account until the client has received the answer. It is passed on in small parts, because HTTP/2
-/// takes a whole part as soon as the client accepts any of it.
+/// Body of an answer. It keeps the call's account until the client has received the answer. It is passed on in small
+/// parts, because HTTP/2 takes a whole part as soon as the client accepts any of it.
 struct HeldResponse {
     inner: Body,
     rest: Bytes,

@@ -39,7 +39,8 @@ async fn the_leader_is_found_by_hint_and_again_after_it_changed() {
     third.stop().await;
 }
 
-/// After a restore, nodes of the old cluster started again and elected a leader. A client that knew both clusters wrote to either.
+/// After a restore, nodes of the old cluster started again and elected a leader. A client that knew both clusters wrote
+/// to either.
 #[tokio::test]
 async fn nodes_from_before_a_restore_are_ignored() {
     let cluster = TestCluster::new();
@@ -166,10 +167,8 @@ async fn an_absent_or_silent_node_is_unreachable() {
 #[tokio::test]
 async fn a_hint_at_a_dead_leader_does_not_hide_the_current_one() {
     let cluster = TestCluster::new();
-    let (follower, leader) = (
-        TestNode::start(&cluster, 1).await,
-        TestNode::start(&cluster, 2).await,
-    );
+    let follower = TestNode::start(&cluster, 1).await;
+    let leader = TestNode::start(&cluster, 2).await;
     // The follower's view is outdated: it names a leader that is gone.
     let gone = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dead = gone.local_addr().unwrap().to_string();
@@ -292,7 +291,8 @@ async fn joining_gives_an_identity_that_works() {
 /// A server of another cluster must never get the secret of a token.
 #[tokio::test]
 async fn a_server_of_another_ca_is_not_joined() {
-    let (cluster, other) = (TestCluster::new(), TestCluster::new());
+    let cluster = TestCluster::new();
+    let other = TestCluster::new();
     let node = TestNode::start(&other, 1).await;
     other.lead(Some(&node));
     let token = token(&cluster, cluster.ca.fingerprint(), &[&node]);

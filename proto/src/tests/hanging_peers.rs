@@ -31,7 +31,8 @@ fn client(address: &str, identity: &Identity) -> MetadClient {
     MetadClient::with_timing(vec![address.to_owned()], identity, client, timing).unwrap()
 }
 
-/// A proxy that forwards `bytes` from the server, then nothing more in either direction. It keeps every connection open.
+/// A proxy that forwards `bytes` from the server, then nothing more in either direction. It keeps every connection
+/// open.
 async fn stalling_proxy(server: String, bytes: usize) -> (String, JoinSet<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -71,7 +72,8 @@ async fn stalling_proxy(server: String, bytes: usize) -> (String, JoinSet<()>) {
 
 /// Makes one call of every kind. Returns the error of the mutation.
 async fn call_everything(address: &str, admin: &Identity, agent: &Identity) -> Option<MetadError> {
-    let (admin, agent) = (client(address, admin), client(address, agent));
+    let admin = client(address, admin);
+    let agent = client(address, agent);
     let read = admin.volumes();
     let stale = admin.stale();
     let stale = stale.status();
@@ -104,7 +106,9 @@ async fn calls_to_a_peer_that_stops_responding_end_at_their_deadline() {
     for bytes in [
         1, 5, 600, 1_200, 1_800, 2_400, 2_700, 2_900, 3_000, 3_050, 3_100, 3_200,
     ] {
-        let (server, admin, agent) = (node.address.clone(), admin.clone(), agent.clone());
+        let server = node.address.clone();
+        let admin = admin.clone();
+        let agent = agent.clone();
         runs.spawn(async move {
             let (address, proxy) = stalling_proxy(server, bytes).await;
             let ended = call_everything(&address, &admin, &agent).await;
@@ -142,7 +146,8 @@ async fn a_peer_that_answers_garbage_or_nothing_is_unreachable() {
     ];
     let mut runs = JoinSet::new();
     for answer in answers {
-        let (admin, agent) = (admin.clone(), agent.clone());
+        let admin = admin.clone();
+        let agent = agent.clone();
         runs.spawn(async move {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
@@ -168,7 +173,8 @@ async fn a_peer_that_answers_garbage_or_nothing_is_unreachable() {
 /// Joins through `address`, with short deadlines, so that a hanging call is detected soon.
 async fn join_through(cluster: &TestCluster, address: &str) -> Result<(), MetadError> {
     let endpoints = vec![address.to_owned()];
-    let (id, ca) = (cluster.ca.cluster(), cluster.ca.fingerprint());
+    let id = cluster.ca.cluster();
+    let ca = cluster.ca.fingerprint();
     let token = JoinToken::new(Role::Agent, id, ca, endpoints, &mut rand::rng()).unwrap();
     let joiner = Joiner {
         role: Role::Agent,
@@ -192,7 +198,8 @@ async fn a_join_through_a_silent_peer_ends_with_a_precise_error() {
     let mut runs = JoinSet::new();
     // These stop within the TLS handshake, the HTTP/2 preface, or the grant.
     for bytes in [1, 5, 600, 1_200, 1_800, 2_400, 2_700, 3_000, 3_400, 4_000] {
-        let (server, cluster) = (node.address.clone(), cluster.clone());
+        let server = node.address.clone();
+        let cluster = cluster.clone();
         runs.spawn(async move {
             let (address, proxy) = stalling_proxy(server, bytes).await;
             let ended = join_through(&cluster, &address).await;
@@ -225,7 +232,8 @@ async fn a_join_through_a_silent_peer_ends_with_a_precise_error() {
 
 #[tokio::test]
 async fn invalid_answers_to_a_join_are_refused() {
-    let (cluster, other) = (TestCluster::new(), TestCluster::new());
+    let cluster = TestCluster::new();
+    let other = TestCluster::new();
     for answer in [&b""[..], b"HTTP/1.1 200 OK\r\n\r\n", &[0xff; 4_096]] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -258,7 +266,8 @@ async fn invalid_answers_to_a_join_are_refused() {
     let node = TestNode::start(&cluster, 1).await;
     cluster.lead(Some(&node));
     let another_key = cluster.ca.issue(Role::Agent, "loc1/n1").unwrap().to_pem();
-    let (other_ca, other_cluster) = (other.ca.ca_pem().to_owned(), other.ca.cluster());
+    let other_ca = other.ca.ca_pem().to_owned();
+    let other_cluster = other.ca.cluster();
     let tampers: [Tamper; 5] = [
         Box::new(|grant| grant.cert_pem.clear()),
         Box::new(|grant| grant.cert_pem = "x".repeat(100_000)),
@@ -290,7 +299,8 @@ async fn a_watch_reports_a_silent_node_and_continues_at_another() {
     cluster.history.send_replace((0, told));
     let mut runs = JoinSet::new();
     for bytes in [1, 600, 1_800, 2_700, 3_000, 3_200, 4_000, 6_000] {
-        let (server, admin) = (node.address.clone(), admin.clone());
+        let server = node.address.clone();
+        let admin = admin.clone();
         runs.spawn(async move {
             let (address, proxy) = stalling_proxy(server.clone(), bytes).await;
             // With the silent node alone, the watch reports the node and the problem.

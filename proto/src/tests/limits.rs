@@ -1,4 +1,5 @@
-//! Limits of a node on its clients. Each test reaches a limit with a hostile client over TLS, while another client is still served.
+//! Limits of a node on its clients. Each test reaches a limit with a hostile client over TLS, while another client is
+//! still served.
 
 use super::fake_metad::{TestCluster, TestNode, admin, client_as, revoke};
 use crate::api::{MetadError, Mutation, Role};
@@ -469,8 +470,8 @@ async fn stalled_handshakes_are_closed() {
     node.stop().await;
 }
 
-/// Silent connections took all slots for handshakes, and later connections were closed. Anyone who could reach the port could lock out
-/// everybody, also other metad nodes.
+/// Silent connections took all slots for handshakes, and later connections were closed. Anyone who could reach the port
+/// could lock out everybody, also other metad nodes.
 #[tokio::test]
 async fn silent_connections_do_not_lock_others_out() {
     let cluster = TestCluster::new();

@@ -1,5 +1,5 @@
-//! Makes every request with every role over TLS. A new kind of request does not compile without an entry here, and a new RPC fails the
-//! test.
+//! Makes every request with every role over TLS. A new kind of request does not compile without an entry here, and a
+//! new RPC fails the test.
 
 use super::fake_metad::{TestCluster, TestNode, volume};
 use crate::api::{
@@ -167,7 +167,8 @@ table!(mutations: Mutation;
     Mutation::SetKitRecovery { .. } => ADMIN, Mutation::SetKitRecovery { volume: own(), allowed: true };
     Mutation::ScheduleDrills { .. } => VOLUME, Mutation::ScheduleDrills { volume: own(), every_ms: 0 };
     Mutation::RequestSnapshot { .. } => VOLUME, Mutation::RequestSnapshot {
-        volume: own(), request: crate::api::SnapshotRequest { name: "s".parse().unwrap(), remove: false }, done: false };
+        volume: own(), request: crate::api::SnapshotRequest { name: "s".parse().unwrap(), remove: false },
+            done: false };
     Mutation::RecordDrill { .. } => VOLUME, Mutation::RecordDrill { volume: own(), result: Default::default() };
     Mutation::RotateKey { .. } => VOLUME,
         Mutation::RotateKey { volume: own(), epoch: Epoch(1), key_id: KeyId::from_bytes([2; 16]) };

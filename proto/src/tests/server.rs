@@ -67,7 +67,8 @@ async fn a_certificate_for_one_volume_gives_no_access_to_others() {
     let cluster = TestCluster::new();
     let node = TestNode::start(&cluster, 1).await;
     cluster.lead(Some(&node));
-    let (own, foreign) = (volume(1), volume(2));
+    let own = volume(1);
+    let foreign = volume(2);
     let bound = cluster.ca.issue(Role::Client, &own.id.to_string()).unwrap();
     let bound = client_as(&bound, &[&node]);
     assert_eq!(bound.volumes().await.unwrap(), std::slice::from_ref(&own));
@@ -200,7 +201,8 @@ async fn garbage_and_silent_connections_do_not_disturb_others() {
 
 #[tokio::test]
 async fn clients_and_servers_of_another_ca_or_role_are_refused() {
-    let (cluster, other) = (TestCluster::new(), TestCluster::new());
+    let cluster = TestCluster::new();
+    let other = TestCluster::new();
     let node = TestNode::start(&cluster, 1).await;
     cluster.lead(Some(&node));
     let foreign = other.ca.issue(Role::Admin, "root").unwrap();
@@ -228,7 +230,8 @@ async fn clients_and_servers_of_another_ca_or_role_are_refused() {
 
 #[tokio::test]
 async fn single_calls_and_those_in_a_stream_are_handled_in_a_span() {
-    // Global, because tracing caches for all threads whether a span is wanted, and asks only the thread that enters it first.
+    // Global, because tracing caches for all threads whether a span is wanted, and asks only the thread that enters it
+    // first.
     tracing::subscriber::set_global_default(tracing_subscriber::registry()).unwrap();
     tracing::callsite::rebuild_interest_cache();
     let cluster = TestCluster::new();

@@ -23,8 +23,8 @@ struct Seen {
     subject: Option<String>,
 }
 
-/// Makes a handshake and sends a byte to the client, because a TLS 1.3 client detects a refusal only when it reads. Returns the results of
-/// the server and the client.
+/// Makes a handshake and sends a byte to the client, because a TLS 1.3 client detects a refusal only when it reads.
+/// Returns the results of the server and the client.
 async fn shake(
     server: Arc<rustls::ServerConfig>,
     client: Arc<ClientConfig>,

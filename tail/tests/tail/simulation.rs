@@ -1,5 +1,5 @@
-//! Writers take the volume from each other while a follower reads. The checker compares what was acknowledged and shown with what the
-//! last takeover recovers. `QSFS_TAIL_SEEDS` sets the number of seeds.
+//! Writers take the volume from each other while a follower reads. The checker compares what was acknowledged and shown
+//! with what the last takeover recovers. `QSFS_TAIL_SEEDS` sets the number of seeds.
 
 use crate::world::{Journal, SeededBug, SimulatedCluster};
 use parking_lot::Mutex;
@@ -110,7 +110,8 @@ async fn write(world: SimulatedCluster, may_discard: MayDiscard, promises: Promi
 }
 
 async fn follow(world: SimulatedCluster, promises: Promises) {
-    let (mut reader, mut journal) = (TailReader::new(Arc::new(world.clone())), Journal::new());
+    let mut reader = TailReader::new(Arc::new(world.clone()));
+    let mut journal = Journal::new();
     loop {
         let log = world.0.lock().log.clone();
         world.delay().await;
@@ -128,11 +129,9 @@ async fn follow(world: SimulatedCluster, promises: Promises) {
 /// Returns the number of promises, or the first one that is broken.
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn run(seed: u64, bug: Option<SeededBug>) -> Result<usize, String> {
-    let (world, promises, mut clients) = (
-        SimulatedCluster::new(seed, bug),
-        Promises::default(),
-        Vec::new(),
-    );
+    let world = SimulatedCluster::new(seed, bug);
+    let promises = Promises::default();
+    let mut clients = Vec::new();
     // With the disks of a location, entries may be lost on which no fsync has relied, but which a follower has seen.
     let lost_in_round = seed.is_multiple_of(2).then(|| world.random(8));
     let may_discard = lost_in_round.map_or(MayDiscard::Nothing, |_| MayDiscard::NotRequired);

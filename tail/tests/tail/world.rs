@@ -1,4 +1,5 @@
-//! A cluster in virtual time: the real replica store on simulated disks, a model of metad, and a network that fails at any step.
+//! A cluster in virtual time: the real replica store on simulated disks, a model of metad, and a network that fails at
+//! any step.
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -90,7 +91,8 @@ impl WorldState {
             }
             _ => {}
         }
-        let (power_fails, seed) = (self.strikes(), self.rng.random::<u64>());
+        let power_fails = self.strikes();
+        let seed = self.rng.random::<u64>();
         let (media, store) = &self.backends[&id];
         if power_fails {
             media.inject(DiskFault::CrashAfter(seed % 6));

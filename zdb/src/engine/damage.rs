@@ -29,7 +29,12 @@ impl DatafileStore {
             .iter()
             .any(|old| old.path == report.path && old.offset == report.offset);
         if !known {
-            tracing::warn!(path = %report.path.display(), offset = report.offset, bytes = report.bytes, "a datafile is damaged");
+            tracing::warn!(
+                path = %report.path.display(),
+                offset = report.offset,
+                bytes = report.bytes,
+                "a datafile is damaged"
+            );
             if damaged.len() < DAMAGE_REPORTS_MAX {
                 damaged.push(report);
             }

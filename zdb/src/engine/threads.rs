@@ -259,7 +259,11 @@ impl NamespaceInner {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => {
-                    tracing::warn!(dir = %self.store.dir.display(), %error, "compaction failed; it will be retried after the next writes");
+                    tracing::warn!(
+                        dir = %self.store.dir.display(),
+                        %error,
+                        "compaction failed; it will be retried after the next writes"
+                    );
                     return Err(error);
                 }
             }

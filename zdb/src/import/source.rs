@@ -248,8 +248,8 @@ mod tests {
 
     #[test]
     fn settings_are_read() {
-        let text = "# namespace\nname: a\nentries: 7\npublic: no\nworm: yes\nlocked: no\npassword: yes\ndata_size_bytes: 12\n\
-            data_limits_bytes: 99\nnext_internal_id: 0x400000000000000\nmode: sequential\n";
+        let text = "# namespace\nname: a\nentries: 7\npublic: no\nworm: yes\nlocked: no\npassword: \
+            yes\ndata_size_bytes: 12\ndata_limits_bytes: 99\nnext_internal_id: 0x400000000000000\nmode: sequential\n";
         let found = describe("a", text);
         assert_eq!((found.keys, found.bytes, found.next_id), (7, 12, 4));
         let settings = found.settings;

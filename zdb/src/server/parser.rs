@@ -240,7 +240,8 @@ mod tests {
 
         #[test]
         fn requests_are_parsed_however_the_bytes_are_split(
-            requests in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..5), 0..6),
+            requests in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..5),
+                0..6),
             step in 1..50_usize,
         ) {
             let mut bytes = Vec::new();

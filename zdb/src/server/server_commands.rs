@@ -34,13 +34,12 @@ pub(super) fn info(session: &ClientSession) -> RespValue {
     let mut text = String::new();
     let _ = write!(
         text,
-        "# server\nserver_name: 0-db (zdb)\nserver_revision: qsfs-{version}{unsynced}\nengine_revision: qsfs-{version}\n\
-         instance_id: {pid}\nboot_time: {boot}\nuptime: {uptime}\n\n\
-         # clients\nclients_lifetime: {clients}\n\n\
-         # internals\nsequential_key_size: 8\ndata_version: {DATA_VERSION}\nindex_version: {INDEX_VERSION}\n\n\
-         # stats\ncommands_executed: {executed}\ncommands_failed: {failed}\ncommands_unauthorized: {unauthorized}\n\
-         index_disk_read_failed: 0\nindex_disk_write_failed: 0\n\
-         data_disk_read_failed: {read_failed}\ndata_disk_write_failed: {write_failed}\n",
+        "# server\nserver_name: 0-db (zdb)\nserver_revision: qsfs-{version}{unsynced}\nengine_revision: \
+         qsfs-{version}\ninstance_id: {pid}\nboot_time: {boot}\nuptime: {uptime}\n\n# clients\nclients_lifetime: \
+         {clients}\n\n# internals\nsequential_key_size: 8\ndata_version: {DATA_VERSION}\nindex_version: \
+         {INDEX_VERSION}\n\n# stats\ncommands_executed: {executed}\ncommands_failed: {failed}\ncommands_unauthorized: \
+         {unauthorized}\nindex_disk_read_failed: 0\nindex_disk_write_failed: 0\ndata_disk_read_failed: \
+         {read_failed}\ndata_disk_write_failed: {write_failed}\n",
         version = env!("CARGO_PKG_VERSION"),
         unsynced = match server.engine.sync_policy() {
             SyncPolicy::Always => "",

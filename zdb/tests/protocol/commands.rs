@@ -348,11 +348,12 @@ fn info_has_the_fields_of_the_original_in_order() {
     let mut raw = Raw::connect(&running);
     raw.table(&[("SET a 1", "\"a\""), ("NOPE", "-Command not supported")]);
     let info = raw.say("INFO");
-    let wanted = "server_name server_revision engine_revision instance_id boot_time uptime clients_lifetime sequential_key_size data_version index_version \
-        commands_executed commands_failed commands_unauthorized index_disk_read_failed index_disk_write_failed \
-        data_disk_read_failed data_disk_write_failed index_disk_read_bytes index_disk_read_mb index_disk_write_bytes \
-        index_disk_write_mb data_disk_read_bytes data_disk_read_mb data_disk_write_bytes data_disk_write_mb network_rx_bytes \
-        network_rx_mb network_tx_bytes network_tx_mb";
+    let wanted = "server_name server_revision engine_revision instance_id boot_time uptime clients_lifetime \
+        sequential_key_size data_version index_version commands_executed commands_failed commands_unauthorized \
+        index_disk_read_failed index_disk_write_failed data_disk_read_failed data_disk_write_failed \
+        index_disk_read_bytes index_disk_read_mb index_disk_write_bytes index_disk_write_mb data_disk_read_bytes \
+        data_disk_read_mb data_disk_write_bytes data_disk_write_mb network_rx_bytes network_rx_mb network_tx_bytes \
+        network_tx_mb";
     assert_eq!(fields(&info).join(" "), wanted);
     for (name, value) in [
         // Clients recognize a 0-db by these fields.

@@ -359,11 +359,11 @@ fn nsinfo_has_the_fields_of_the_original_in_order() {
         ("SET b 12", "\"b\""),
     ]);
     let info = raw.say("NSINFO one");
-    let wanted = "name entries public worm locked password data_size_bytes data_size_mb data_limits_bytes index_size_bytes \
-        index_size_kb next_internal_id mode stats_index_io_errors stats_index_io_error_last stats_index_faults \
-        stats_data_io_errors stats_data_io_error_last stats_data_faults space_available index_disk_freespace_bytes \
-        index_disk_freespace_mb data_disk_freespace_bytes data_disk_freespace_mb data_path data_active index_path index_active data_current_id \
-        data_current_offset";
+    let wanted = "name entries public worm locked password data_size_bytes data_size_mb data_limits_bytes \
+        index_size_bytes index_size_kb next_internal_id mode stats_index_io_errors stats_index_io_error_last \
+        stats_index_faults stats_data_io_errors stats_data_io_error_last stats_data_faults space_available \
+        index_disk_freespace_bytes index_disk_freespace_mb data_disk_freespace_bytes data_disk_freespace_mb data_path \
+        data_active index_path index_active data_current_id data_current_offset";
     assert_eq!(fields(&info).join(" "), wanted);
     for (name, value) in [
         ("name", "one"),

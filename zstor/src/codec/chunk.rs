@@ -1,8 +1,8 @@
 //! Compresses and encrypts chunks, and reverses both.
 //!
-//! The cipher is AES-256-GCM. Its key is derived from the volume key and all ids of the encoding attempt, including a random salt.
-//! The nonce is the chunk number, and each number is sealed once, so that no (key, nonce) pair is used twice. The additional data
-//! authenticates chunk number, plaintext length and whether the chunk is compressed.
+//! The cipher is AES-256-GCM. Its key is derived from the volume key and all ids of the encoding attempt, including a
+//! random salt. The nonce is the chunk number, and each number is sealed once, so that no (key, nonce) pair is used
+//! twice. The additional data authenticates chunk number, plaintext length and whether the chunk is compressed.
 //!
 //! The lengths of compressed chunks are visible to whoever sees the chunk boundaries; their contents are not.
 
@@ -122,7 +122,8 @@ pub struct ChunkSealer {
 }
 
 impl ChunkSealer {
-    /// The salt in `ids` must have been drawn for this attempt. Panics if `chunk_bytes` is 0 or above [`CHUNK_BYTES_MAX`].
+    /// The salt in `ids` must have been drawn for this attempt. Panics if `chunk_bytes` is 0 or above
+    /// [`CHUNK_BYTES_MAX`].
     pub fn new(key: &VolumeKey, ids: &ObjectIds, chunk_bytes: u32) -> Self {
         assert!(
             (1..=CHUNK_BYTES_MAX).contains(&chunk_bytes),
@@ -135,8 +136,8 @@ impl ChunkSealer {
         }
     }
 
-    /// Appends the sealed chunk to `out`. The result is deterministic. Never seal two plaintexts under the same number and salt:
-    /// that would break the cipher.
+    /// Appends the sealed chunk to `out`. The result is deterministic. Never seal two plaintexts under the same number
+    /// and salt: that would break the cipher.
     pub fn seal(
         &self,
         chunk: u32,
@@ -173,7 +174,8 @@ impl ChunkSealer {
         })
     }
 
-    /// Appends the compressed chunk and returns true if it is small enough. Otherwise `out` may contain garbage at its end.
+    /// Appends the compressed chunk and returns true if it is small enough. Otherwise `out` may contain garbage at its
+    /// end.
     fn compress(&self, chunk: u32, plain: &[u8], out: &mut Vec<u8>) -> Result<bool, ChunkError> {
         let room = plain.len() - plain.len().div_ceil(MIN_SAVING);
         if room == 0 {
@@ -213,8 +215,8 @@ impl ChunkOpener {
         }
     }
 
-    /// Opens a chunk whose plaintext has exactly `plain_bytes`. `cipher` is the stored chunk including its tag. Only authentic
-    /// data is decompressed or returned.
+    /// Opens a chunk whose plaintext has exactly `plain_bytes`. `cipher` is the stored chunk including its tag. Only
+    /// authentic data is decompressed or returned.
     pub fn open(
         &self,
         chunk: u32,

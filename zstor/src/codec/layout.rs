@@ -6,8 +6,8 @@
 //! row p    = piece p of every shard; reconstruction works on one row at a time
 //! ```
 //!
-//! Invariants: `k * S >= object bytes`; every piece except the last of a shard has exactly `piece_bytes`; a [`Layout`] is always
-//! consistent.
+//! Invariants: `k * S >= object bytes`; every piece except the last of a shard has exactly `piece_bytes`; a [`Layout`]
+//! is always consistent.
 
 use crate::piece::PIECE_BYTES_MAX;
 use crate::policy::Geometry;
@@ -19,9 +19,9 @@ pub const SHARD_ALIGN_BYTES: u64 = 64;
 
 /// Default shard bytes under one 0-db key.
 ///
-/// With 512 KiB, an incompressible chunk of 1 MiB lies in 3 pieces, so that 1.5 MiB are fetched for it instead of the 2 MiB that
-/// pieces of 1 MiB would need, and a backend needs only 2 index entries per stored MiB. Every record and every piece contains the
-/// size, so it can change without a new format.
+/// With 512 KiB, an incompressible chunk of 1 MiB lies in 3 pieces, so that 1.5 MiB are fetched for it instead of the 2
+/// MiB that pieces of 1 MiB would need, and a backend needs only 2 index entries per stored MiB. Every record and every
+/// piece contains the size, so it can change without a new format.
 pub const PIECE_BYTES: u32 = 512 << 10;
 
 /// Maximum size of an object. It keeps all products of sizes far from overflow.
@@ -180,15 +180,18 @@ impl Layout {
             + u64::from(self.pieces_per_shard()) * crate::piece::PIECE_HEADER_BYTES as u64
     }
 
-    /// The parts of pieces that contain an object range, in the order of the object. A range past the object's end is cut.
+    /// The parts of pieces that contain an object range, in the order of the object. A range past the object's end is
+    /// cut.
     pub fn locate(&self, range: Range<u64>) -> Vec<PieceSlice> {
         let end = range.end.min(self.object_bytes);
         let mut slices = Vec::new();
         let mut at = range.start;
         while at < end {
-            let (shard, in_shard) = (at / self.shard_bytes, at % self.shard_bytes);
+            let shard = at / self.shard_bytes;
+            let in_shard = at % self.shard_bytes;
             let piece_bytes = u64::from(self.piece_bytes);
-            let (piece, in_piece) = (in_shard / piece_bytes, in_shard % piece_bytes);
+            let piece = in_shard / piece_bytes;
+            let in_piece = in_shard % piece_bytes;
             let run = (piece_bytes - in_piece)
                 .min(self.shard_bytes - in_shard)
                 .min(end - at);

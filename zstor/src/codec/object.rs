@@ -4,11 +4,12 @@
 //! object = fixed part (88) | chunk table (4 per chunk) | MAC (32) | chunk 0 | chunk 1 | ...
 //! ```
 //!
-//! The size of the header follows from plaintext size and chunk size, which are both in the record. So a writer can reserve the
-//! space and write the header last, and a reader knows how much to fetch first. The header does not contain the geometry: agents
-//! can re-encode a stripe to another geometry, but they have no key to make the MAC.
+//! The size of the header follows from plaintext size and chunk size, which are both in the record. So a writer can
+//! reserve the space and write the header last, and a reader knows how much to fetch first. The header does not contain
+//! the geometry: agents can re-encode a stripe to another geometry, but they have no key to make the MAC.
 //!
-//! Invariants: limits are checked before anything is allocated; no field of a header is used before its MAC is verified.
+//! Invariants: limits are checked before anything is allocated; no field of a header is used before its MAC is
+//! verified.
 
 use crate::codec::chunk::{CHUNK_BYTES_MAX, ChunkEntry, TAG_BYTES};
 use crate::id::{Salt, VolumeId};
@@ -35,7 +36,8 @@ const COMPRESSED: u32 = 1 << 31;
 pub enum ObjectError {
     /// The chunk size is 0 or above the limit, or there are too many chunks.
     #[error(
-        "{plain_bytes} bytes in chunks of {chunk_bytes} are out of range: at most {CHUNKS_MAX} chunks of 1 to {CHUNK_BYTES_MAX} bytes"
+        "{plain_bytes} bytes in chunks of {chunk_bytes} are out of range: at most {CHUNKS_MAX} chunks of 1 to \
+         {CHUNK_BYTES_MAX} bytes"
     )]
     Size {
         /// Plaintext bytes.
@@ -216,8 +218,8 @@ impl ObjectHeader {
         out
     }
 
-    /// The ids under which the object of a stripe was encrypted, for [`Self::decode`], which authenticates them. A stripe that was
-    /// re-encoded has a new salt, and its object keeps the first one.
+    /// The ids under which the object of a stripe was encrypted, for [`Self::decode`], which authenticates them. A
+    /// stripe that was re-encoded has a new salt, and its object keeps the first one.
     pub fn encryption_ids(stripe: &ObjectIds, bytes: &[u8]) -> ObjectIds {
         let salt = bytes.get(SALT_AT..SALT_AT + Salt::LEN);
         ObjectIds {
@@ -226,8 +228,8 @@ impl ObjectHeader {
         }
     }
 
-    /// Decodes and authenticates a header. `ids`, `chunk_bytes` and `plain_bytes` come from the record or from a piece. `bytes` may
-    /// continue after the header.
+    /// Decodes and authenticates a header. `ids`, `chunk_bytes` and `plain_bytes` come from the record or from a piece.
+    /// `bytes` may continue after the header.
     pub fn decode(
         key: &VolumeKey,
         ids: &ObjectIds,

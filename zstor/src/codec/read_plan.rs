@@ -4,8 +4,8 @@
 //! needed() -> fetch -> supply(piece) | fail(piece) | fail_shard(shard) -> needed() ... empty -> assemble()
 //! ```
 //!
-//! The plan is pure: the caller fetches and verifies the pieces. Normally only the pieces of data shards that contain the range are
-//! needed. When one fails, its row needs as many others as reconstruction takes.
+//! The plan is pure: the caller fetches and verifies the pieces. Normally only the pieces of data shards that contain
+//! the range are needed. When one fails, its row needs as many others as reconstruction takes.
 
 use crate::codec::layout::{Layout, PieceSlice};
 use crate::codec::reed_solomon::StripeCoder;
@@ -64,8 +64,8 @@ impl ReadPlan {
         }
     }
 
-    /// Prefers shards with a low cost (a near location, a fast backend) as replacements, then those with a low index. Shards whose
-    /// piece of the row is present or needed anyway always come first.
+    /// Prefers shards with a low cost (a near location, a fast backend) as replacements, then those with a low index.
+    /// Shards whose piece of the row is present or needed anyway always come first.
     pub fn prefer(&mut self, cost: impl Fn(usize) -> u64) {
         self.order.sort_by_key(|shard| (cost(*shard), *shard));
     }
@@ -214,7 +214,8 @@ impl ReadPlan {
             .slices
             .iter()
             .filter(|slice| slice.piece == row && lost.contains(&slice.shard));
-        let (mut start, mut end) = (usize::MAX, 0);
+        let mut start = usize::MAX;
+        let mut end = 0;
         for slice in slices {
             start = start.min(slice.range.start);
             end = end.max(slice.range.end);

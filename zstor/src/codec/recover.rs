@@ -45,8 +45,8 @@ impl RecoveredStripe {
     }
 }
 
-/// Collects the verified pieces of one encoding attempt, each with the backend that stores it. When a shard is complete on several
-/// backends, the one with the lowest id counts.
+/// Collects the verified pieces of one encoding attempt, each with the backend that stores it. When a shard is complete
+/// on several backends, the one with the lowest id counts.
 pub fn record_from_pieces(
     pieces: impl IntoIterator<Item = (BackendId, PieceHeader)>,
 ) -> Result<RecoveredStripe, RecoverError> {

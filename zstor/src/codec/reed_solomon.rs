@@ -1,10 +1,11 @@
 //! Reed-Solomon erasure code over GF(2^8): computes parity shards, and any shard from any `k` others.
 //!
-//! The code is systematic: shards 0 to `k - 1` are the data itself. The coefficients of the parity shards come from a Vandermonde
-//! matrix (polynomial 0x11d), the same that the crate `reed-solomon-erasure` uses. Slices are processed in strips that fit into the
-//! processor's cache.
+//! The code is systematic: shards 0 to `k - 1` are the data itself. The coefficients of the parity shards come from a
+//! Vandermonde matrix (polynomial 0x11d), the same that the crate `reed-solomon-erasure` uses. Slices are processed in
+//! strips that fit into the processor's cache.
 //!
-//! Source: J. S. Plank, "A Tutorial on Reed-Solomon Coding for Fault-Tolerance in RAID-like Systems", with its 2003 correction.
+//! Source: J. S. Plank, "A Tutorial on Reed-Solomon Coding for Fault-Tolerance in RAID-like Systems", with its 2003
+//! correction.
 
 use crate::policy::Geometry;
 use reed_solomon_erasure::galois_8::{self, ReedSolomon};
@@ -41,7 +42,8 @@ pub enum CoderError {
 /// The processor lacks instructions for which the Reed-Solomon code was compiled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this processor has no AVX2, which the erasure code of this build needs; build with RUST_REED_SOLOMON_ERASURE_ARCH=x86-64"
+    "this processor has no AVX2, which the erasure code of this build needs; build with \
+     RUST_REED_SOLOMON_ERASURE_ARCH=x86-64"
 )]
 pub struct UnsupportedCpu;
 
@@ -65,7 +67,8 @@ pub struct StripeCoder {
 impl StripeCoder {
     /// Computes the coefficients.
     pub fn new(geometry: Geometry) -> Self {
-        let (k, m) = (geometry.data(), geometry.parity());
+        let k = geometry.data();
+        let m = geometry.parity();
         let code = ReedSolomon::new(k, m).expect("geometry is valid by construction");
         let mut matrix = vec![vec![0; k]; k + m];
         // The library does not expose its matrix. The parity of unit vectors reveals it.
@@ -100,8 +103,8 @@ impl StripeCoder {
         multiply(&rows, &inputs, &mut outputs);
     }
 
-    /// Returns the wanted shards in the given order. `present` holds index and bytes of at least `k` shards of the same length;
-    /// wanted shards that are among them are copied.
+    /// Returns the wanted shards in the given order. `present` holds index and bytes of at least `k` shards of the same
+    /// length; wanted shards that are among them are copied.
     pub fn reconstruct(
         &self,
         present: &[(usize, &[u8])],
@@ -218,7 +221,8 @@ fn row_times(row: &[u8], matrix: &[Vec<u8>]) -> Vec<u8> {
     (0..row.len()).map(cell).collect()
 }
 
-/// Inverts a matrix by Gauss-Jordan elimination. Any `k` rows of the code's matrix are independent, so an inverse exists.
+/// Inverts a matrix by Gauss-Jordan elimination. Any `k` rows of the code's matrix are independent, so an inverse
+/// exists.
 fn invert(mut matrix: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let size = matrix.len();
     let mut inverse: Vec<Vec<u8>> = (0..size)
@@ -234,7 +238,8 @@ fn invert(mut matrix: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
         for cell in matrix[pivot].iter_mut().chain(inverse[pivot].iter_mut()) {
             *cell = galois_8::mul(*cell, scale);
         }
-        let (pivot_row, pivot_inverse) = (matrix[pivot].clone(), inverse[pivot].clone());
+        let pivot_row = matrix[pivot].clone();
+        let pivot_inverse = inverse[pivot].clone();
         for row in (0..size).filter(|row| *row != pivot) {
             let factor = matrix[row][pivot];
             for column in 0..size {

@@ -4,8 +4,8 @@
 //! object --read--> row p: [header room | payload] x k --parity--> x (k + m) --hash, header--> values to store
 //! ```
 //!
-//! Invariants: [`ShardRebuilder`] produces the same bytes as [`StripeEncoder`] did. A shard's hash is the BLAKE3 hash of the BLAKE3
-//! hashes of its pieces' payloads, in order, so that piece headers suffice to compute it.
+//! Invariants: [`ShardRebuilder`] produces the same bytes as [`StripeEncoder`] did. A shard's hash is the BLAKE3 hash
+//! of the BLAKE3 hashes of its pieces' payloads, in order, so that piece headers suffice to compute it.
 
 use crate::codec::layout::{Layout, LayoutError};
 use crate::codec::object::{ObjectError, ObjectHeader};
@@ -279,8 +279,8 @@ impl StripeEncoder {
         self.stripe.layout.pieces_per_shard()
     }
 
-    /// Returns piece `row` of all `k + m` shards, in shard order. `read(offset, buffer)` fills the buffer with bytes of the object. It
-    /// is never called for bytes past the object's end; the padding is added here.
+    /// Returns piece `row` of all `k + m` shards, in shard order. `read(offset, buffer)` fills the buffer with bytes of
+    /// the object. It is never called for bytes past the object's end; the padding is added here.
     pub fn encode_row<E>(
         &self,
         row: u32,
@@ -416,8 +416,8 @@ impl ShardRebuilder {
         self.stripe.layout.pieces_per_shard()
     }
 
-    /// Rebuilds the shard's piece of this row from the verified payloads (index, payload) of any `k` shards, or from the shard's own
-    /// payload if that is still readable. The result equals the original piece, including its header.
+    /// Rebuilds the shard's piece of this row from the verified payloads (index, payload) of any `k` shards, or from
+    /// the shard's own payload if that is still readable. The result equals the original piece, including its header.
     pub fn rebuild_row(
         &mut self,
         row: u32,
@@ -442,7 +442,8 @@ impl ShardRebuilder {
         Ok(piece)
     }
 
-    /// Checks after the last row that the rebuilt shard is the committed one. Call this before the shard's new place is recorded.
+    /// Checks after the last row that the rebuilt shard is the committed one. Call this before the shard's new place is
+    /// recorded.
     pub fn verify(&self) -> Result<(), RebuildError> {
         match self.hashes.shard(self.shard as usize) {
             None => Err(RebuildError::Incomplete(self.shard)),

@@ -17,10 +17,11 @@ pub struct Moves {
     pub missing: String,
 }
 
-/// The fewest moves that bring a stripe to its policy, or as close to it as the candidates allow. No moves: nothing can be improved.
+/// The fewest moves that bring a stripe to its policy, or as close to it as the candidates allow. No moves: nothing can
+/// be improved.
 ///
-/// `current` has one entry per shard: its backend, which must be among the candidates, or `None` when the shard is missing or has to
-/// leave its backend. `shard_bytes` is the same as for [`super::choose`].
+/// `current` has one entry per shard: its backend, which must be among the candidates, or `None` when the shard is
+/// missing or has to leave its backend. `shard_bytes` is the same as for [`super::choose`].
 pub fn moves(
     policy: &Policy,
     geometry: Geometry,
@@ -55,8 +56,8 @@ pub fn moves(
     })
 }
 
-/// Marks the shards that stay: the largest set found over all thresholds. The search is greedy. It is not proven to be optimal, but the
-/// comparison with brute force in the tests never found a larger set.
+/// Marks the shards that stay: the largest set found over all thresholds. The search is greedy. It is not proven to be
+/// optimal, but the comparison with brute force in the tests never found a larger set.
 fn most_kept(tree: &Tree, rules: &Rules, places: &[Option<usize>]) -> Vec<bool> {
     let mut best: Vec<bool> = Vec::new();
     let mut best_count = 0;

@@ -332,7 +332,8 @@ proptest! {
         match choose(&policy, geometry, 100, &candidates, &keep) {
             Err(_) => prop_assert_eq!(best, None),
             Ok(placement) => {
-                let stays = keep.iter().zip(&placement.backends).all(|(kept, got)| kept.is_none_or(|kept| kept == *got));
+                let stays = keep.iter().zip(&placement.backends)
+                    .all(|(kept, got)| kept.is_none_or(|kept| kept == *got));
                 prop_assert!(stays);
                 let counts = counts_of(&candidates, &placement.backends);
                 prop_assert!((0..counts.len()).all(|at| counts[at] <= held[at] + room[at]));

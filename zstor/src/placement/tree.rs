@@ -1,10 +1,10 @@
 //! Counts shards per location, node and backend, and computes whether a partial placement can still be completed.
 //!
-//! A stripe survives the loss of any `L` domains if the `L` largest shard counts sum to at most `m`. That sum equals the minimum over
-//! integers `t` of `L * t + sum of max(0, count - t)`. So the rule holds exactly if there is a threshold `t` for which all shards above
-//! `t` per domain fit into the budget `m - L * t`. With fixed thresholds for locations and nodes, the next shard in a domain costs
-//! nothing up to the threshold and one unit of the budget above it. Taking the cheapest shards first is therefore optimal, and four
-//! sums tell whether a placement can be completed.
+//! A stripe survives the loss of any `L` domains if the `L` largest shard counts sum to at most `m`. That sum equals
+//! the minimum over integers `t` of `L * t + sum of max(0, count - t)`. So the rule holds exactly if there is a
+//! threshold `t` for which all shards above `t` per domain fit into the budget `m - L * t`. With fixed thresholds for
+//! locations and nodes, the next shard in a domain costs nothing up to the threshold and one unit of the budget above
+//! it. Taking the cheapest shards first is therefore optimal, and four sums tell whether a placement can be completed.
 
 use super::Candidate;
 use crate::id::{BackendId, LocationName, NodeName};
@@ -57,7 +57,8 @@ pub(super) struct Tree {
 }
 
 impl Tree {
-    /// A tree without shards. Every candidate has space for its free bytes and for the `held` shards that it stores already.
+    /// A tree without shards. Every candidate has space for its free bytes and for the `held` shards that it stores
+    /// already.
     pub(super) fn new(
         geometry: Geometry,
         shard_bytes: u64,
@@ -170,7 +171,10 @@ impl Tree {
         }
         let mut location_spent = 0;
         // Numbers of shards that need no budget, the location budget, the node budget, or both.
-        let (mut nothing, mut location_only, mut node_only, mut both) = (0, 0, 0, 0);
+        let mut nothing = 0;
+        let mut location_only = 0;
+        let mut node_only = 0;
+        let mut both = 0;
         for ((count, room), node_free) in locations.iter().zip(node_free) {
             location_spent += count.saturating_sub(choice.location_free);
             let location_free = choice.location_free.saturating_sub(*count).min(*room);
@@ -193,9 +197,9 @@ impl Tree {
         nothing + location_only + node_only + both >= left
     }
 
-    /// Adds a shard to the best backend: the one with the fewest shards in its location, node and on itself, then with the most free
-    /// bytes, then with the lowest id, such that `left - 1` more shards can still be placed. Panics when there is none: check
-    /// [`Tree::completable`] first.
+    /// Adds a shard to the best backend: the one with the fewest shards in its location, node and on itself, then with
+    /// the most free bytes, then with the lowest id, such that `left - 1` more shards can still be placed. Panics when
+    /// there is none: check [`Tree::completable`] first.
     pub(super) fn add_best(
         &mut self,
         per_backend: usize,
@@ -272,7 +276,8 @@ impl Tree {
     /// The strictest rules, up to the given ones, under which `left` more shards can be placed.
     pub(super) fn strictest(&self, locations: usize, nodes: usize, left: usize) -> Option<Rules> {
         // No stripe survives the loss of more domains than it has parity shards.
-        let (locations, nodes) = (locations.min(self.parity), nodes.min(self.parity));
+        let locations = locations.min(self.parity);
+        let nodes = nodes.min(self.parity);
         for per_backend in 1..=self.parity {
             for nodes in (0..=nodes).rev() {
                 for locations in (0..=locations).rev() {

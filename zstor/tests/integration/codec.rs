@@ -249,7 +249,8 @@ proptest! {
 
     #[test]
     fn parity_is_that_of_the_library(geometry in geometry(), seed in vec(any::<u8>(), 1..200)) {
-        let shard = |index: usize| -> Vec<u8> { seed.iter().map(|byte| byte.rotate_left(u32::try_from(index).unwrap())).collect() };
+        let shard = |index: usize| -> Vec<u8> { seed.iter().map(|byte| byte.rotate_left(u32::try_from(index).unwrap()))
+            .collect() };
         let data: Vec<Vec<u8>> = (0..geometry.data()).map(shard).collect();
         let mut parity = vec![vec![0; seed.len()]; geometry.parity()];
         StripeCoder::new(geometry).parity(&data, &mut parity);

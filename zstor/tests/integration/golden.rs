@@ -1,7 +1,8 @@
 //! Golden files: data written by earlier versions stays readable, and the current version writes the same bytes.
 //!
-//! Changed bytes need a new format version (`docs/format.md`). `QSFS_WRITE_GOLDEN=1 cargo test -p qsfs-zstor --test integration golden`
-//! writes missing files and never overwrites an existing one.
+//! Changed bytes need a new format version (`docs/format.md`).
+//! `QSFS_WRITE_GOLDEN=1 cargo test -p qsfs-zstor --test integration golden` writes missing files and never overwrites
+//! an existing one.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use qsfs_zstor::codec::{
@@ -67,7 +68,8 @@ fn the_object_header_of_version_1_stays_as_it_is() {
     );
 }
 
-/// An object as it was once written, zstd frame included: it must open for ever, though a later zstd may write other frames.
+/// An object as it was once written, zstd frame included: it must open for ever, though a later zstd may write other
+/// frames.
 #[test]
 fn an_object_of_version_1_opens() {
     let file = golden("object-v1.bin", &seal());

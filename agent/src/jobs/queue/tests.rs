@@ -66,7 +66,8 @@ fn a_rebuild_that_is_replaced_by_a_deletion_is_answered() {
     let mut queue = JobQueue::new(limits);
     let refused = |actions: &[JobAction], datafile| {
         actions.iter().any(|action| {
-            matches!(action, JobAction::Answer(AgentReport::RebuildDone { datafile: of, error: Some(_), .. }) if *of == DatafileId(datafile))
+            matches!(action, JobAction::Answer(AgentReport::RebuildDone { datafile: of, error: Some(_), .. })
+                if *of == DatafileId(datafile))
         })
     };
     let (ticket, _) = started(&queue.step(JobEvent::Ordered(rebuild(1, 0, 9, 4))))[0].clone();
@@ -97,9 +98,10 @@ fn a_rebuild_that_is_too_large_for_the_limit_runs_alone() {
         ticket: first[0].0,
         outcome,
     });
-    assert!(
-        matches!(&actions[0], JobAction::Answer(AgentReport::RebuildDone { error: Some(error), .. }) if error == "disk full")
-    );
+    assert!(matches!(
+        &actions[0],
+        JobAction::Answer(AgentReport::RebuildDone { error: Some(error), .. }) if error == "disk full"
+    ));
     assert_eq!(started(&actions).len(), 1);
 }
 
@@ -217,7 +219,8 @@ proptest! {
                         prop_assert!(window_rows >= 1);
                         let place = model.orders.iter().position(|order| *order == job);
                         prop_assert!(place.is_some(), "started a job that was not ordered: {job:?}");
-                        let before = model.orders.iter().take(place.unwrap()).filter(|order| order.key() == job.key()).count();
+                        let before = model.orders.iter().take(place.unwrap()).filter(|order| order.key() == job.key())
+                            .count();
                         prop_assert_eq!(before, 0, "an older order about the shard waits");
                         model.orders.remove(place.unwrap());
                         prop_assert!(model.running.values().all(|(running, _)| running.key() != job.key()));
@@ -230,7 +233,8 @@ proptest! {
                     JobAction::Answer(_) => {}
                 }
             }
-            let rebuilds: Vec<&ShardJob> = model.running.values().map(|(job, _)| job).filter(|job| job.is_rebuild()).collect();
+            let rebuilds: Vec<&ShardJob> = model.running.values().map(|(job, _)| job).filter(|job| job.is_rebuild())
+                .collect();
             prop_assert!(rebuilds.len() <= 2);
             prop_assert!(model.running.len() - rebuilds.len() <= 1);
             let bytes: u64 = rebuilds.iter().map(|job| queue.window(job).1).sum();

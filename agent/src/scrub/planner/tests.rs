@@ -150,19 +150,23 @@ proptest! {
                 actions = planner.step(now, settings(0, bytes_per_s));
                 restarted = true;
             }
-            let event = match actions.iter().rev().find(|action| !matches!(action, ScrubAction::Save(_) | ScrubAction::Report(_))).unwrap() {
-                ScrubAction::FetchPage { .. } | ScrubAction::Check { .. } | ScrubAction::Sweep if failures.next() == Some(true) => ScrubEvent::Unavailable,
+            let event = match actions.iter().rev()
+                .find(|action| !matches!(action, ScrubAction::Save(_) | ScrubAction::Report(_))).unwrap() {
+                ScrubAction::FetchPage { .. } | ScrubAction::Check { .. } | ScrubAction::Sweep
+                    if failures.next() == Some(true) => ScrubEvent::Unavailable,
                 ScrubAction::FetchPage { after } => {
                     let mut datafiles: Vec<u64> = shards.iter().map(|(datafile, _)| *datafile)
                         .filter(|datafile| planner.cursor().volume.is_none() || *datafile > after.1.0).collect();
                     datafiles.dedup();
                     datafiles.truncate(page_datafiles);
-                    ScrubEvent::Page(shards.iter().filter(|(datafile, _)| datafiles.contains(datafile)).map(|(datafile, shard)| (record(*datafile, 4), *shard)).collect())
+                    ScrubEvent::Page(shards.iter().filter(|(datafile, _)| datafiles.contains(datafile))
+                        .map(|(datafile, shard)| (record(*datafile, 4), *shard)).collect())
                 }
                 ScrubAction::Check { record, shard } => {
                     let place = (record.datafile.0, *shard);
                     if bytes_per_s > 0 && !restarted && failures.len() == 0 {
-                        prop_assert!((now - began) * bytes_per_s / 1_000 + 1 >= read_bytes.saturating_sub(1_000) || read_bytes <= 1_000);
+                        prop_assert!((now - began) * bytes_per_s / 1_000 + 1 >= read_bytes.saturating_sub(1_000)
+                            || read_bytes <= 1_000);
                     }
                     read_bytes += 1_000;
                     checked.push(place);

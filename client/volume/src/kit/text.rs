@@ -109,7 +109,8 @@ pub(super) fn read(bytes: &[u8]) -> Result<(Fields, Vec<&'static str>), String> 
         false => format!(" ({} cannot be read)", missing.join(", ")),
     };
     Err(format!(
-        "its content does not match its checksum{missing}, so that its key may be wrong: use another copy, or compare this one with it"
+        "its content does not match its checksum{missing}, so that its key may be wrong: use another copy, or compare \
+         this one with it"
     ))
 }
 

@@ -5,9 +5,9 @@
 use super::mount::Mount;
 use crate::error::MountError;
 use crate::push::transfer::TransferContext;
-use crate::store::now_ms;
 use crate::stranded::{self, describe, is_exported};
 use qsfs_proto::api::{MetadError, StrandedData};
+use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::ClientId;
 use std::sync::Arc;
 use std::time::Duration;
