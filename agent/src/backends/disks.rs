@@ -36,7 +36,10 @@ pub(crate) fn warnings(backends: &[HostedConfig]) -> Vec<String> {
         // Some filesystems report a size of 0.
         if (1..backend.capacity_bytes).contains(&disk_bytes) {
             found.push(format!(
-"{dir} has a size of {}, but its disk has only {}; mount the right disk, or use `qsfs backend resize`", units::bytes(backend.capacity_bytes), units::bytes(disk_bytes)));
+                "{dir} has a size of {}, but its disk has only {}; mount the right disk, or use `qsfs backend resize`",
+                units::bytes(backend.capacity_bytes),
+                units::bytes(disk_bytes)
+            ));
         }
         if let Some(other) = disks.insert(device, &backend.dir) {
             found.push(format!("{dir} and {} are on one disk and will fail together; give each backend a disk of its \

@@ -2,8 +2,10 @@
 //! can read.
 //!
 //! ```text
-//! {"process":3,"type":"invoke","f":"acquire_lease","value":{"client":3,"takeover":true,"epoch":null},"key":"v1","time":1200}
-//! {"process":3,"type":"ok","f":"acquire_lease","value":{"client":3,"takeover":true,"epoch":7},"key":"v1","time":5200}
+//! {"process":3,"type":"invoke","f":"acquire_lease","value":{"client":3,"takeover":true,"epoch":null},
+//!  "key":"v1","time":1200}
+//! {"process":3,"type":"ok","f":"acquire_lease","value":{"client":3,"takeover":true,"epoch":7},
+//!  "key":"v1","time":5200}
 //! ```
 //!
 //! The format follows Jepsen. A process performs one operation at a time. `ok` took effect; `fail` certainly
@@ -518,7 +520,10 @@ mod tests {
         let text = String::from_utf8(file).unwrap();
         assert_eq!(
             text.lines().next().unwrap(),
-            r#"{"process":0,"type":"invoke","f":"acquire_lease","value":{"client":3,"takeover":true,"epoch":null},"key":"v1","time":0}"#
+            concat!(
+                r#"{"process":0,"type":"invoke","f":"acquire_lease","#,
+                r#""value":{"client":3,"takeover":true,"epoch":null},"key":"v1","time":0}"#
+            )
         );
     }
 
