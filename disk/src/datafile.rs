@@ -6,7 +6,7 @@
 //! frame = 32-byte header, payload, zeros to the next multiple of 8
 //! ```
 //!
-//! Byte layout: `docs/format.md`, section "zdb datafile".
+//! Byte layout: `docs/internals/format.md`, section "zdb datafile".
 //!
 //! [`Datafile`] is the writer, [`DatafileReader`] reads concurrently, and [`SyncHandle`] syncs
 //! without blocking the writer.

@@ -1,5 +1,5 @@
 //! Datafiles of every format version must stay readable. The files are in `tests/golden`; their
-//! layout is described in `docs/format.md`.
+//! layout is described in `docs/internals/format.md`.
 //!
 //! A new format version adds files; existing ones are never changed. `QSFS_WRITE_GOLDEN=1` writes
 //! missing files.

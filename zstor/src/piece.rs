@@ -4,8 +4,8 @@
 //! value = header (160 bytes) | payload (1 byte to 1 MiB of one shard)
 //! ```
 //!
-//! Every piece describes its whole stripe, so encoding records can be rebuilt from pieces alone. `docs/format.md` has
-//! the byte ruler; golden files test that it does not change.
+//! Every piece describes its whole stripe, so encoding records can be rebuilt from pieces alone.
+//! `docs/internals/format.md` has the byte ruler; golden files test that it does not change.
 //!
 //! Invariants: decoding never panics, never allocates, and accepts exactly what encoding produces.
 

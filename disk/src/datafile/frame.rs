@@ -1,4 +1,4 @@
-//! The encoding of file and frame headers. Byte layout: `docs/format.md`, section "zdb datafile".
+//! The encoding of file and frame headers. Byte layout: `docs/internals/format.md`, section "zdb datafile".
 
 use super::{DatafileError, DatafileHeader, FrameParts};
 

@@ -1,5 +1,5 @@
 //! Histories: the operations of all clients with their results, as one JSON object per line that other checkers
-//! can read.
+//! can read. The example breaks each line in two.
 //!
 //! ```text
 //! {"process":3,"type":"invoke","f":"acquire_lease","value":{"client":3,"takeover":true,"epoch":null},

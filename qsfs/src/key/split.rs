@@ -1,6 +1,7 @@
-//! `qsfs key split` and `qsfs key combine`: Shamir's secret sharing of a recovery kit. Fewer parts than needed reveal only its length.
+//! `qsfs key split` and `qsfs key combine`: Shamir's secret sharing of a recovery kit. Fewer parts than needed reveal
+//! only its length.
 //!
-//! `docs/format.md` describes the file of a part.
+//! `docs/internals/format.md` describes the file of a part.
 
 use super::check_new;
 use crate::table::print;
@@ -205,7 +206,8 @@ mod tests {
 
     #[test]
     fn any_three_different_parts_of_one_split_restore_the_secret() {
-        let (parts, others) = (texts(), texts());
+        let parts = texts();
+        let others = texts();
         for subset in 0..32_u8 {
             let chosen: Vec<_> = (0..5)
                 .filter(|bit| subset >> bit & 1 == 1)

@@ -1,4 +1,4 @@
-//! The encoding of an entry in a frame of a datafile. Byte layout: `docs/format.md`, section "zdb
+//! The encoding of an entry in a frame of a datafile. Byte layout: `docs/internals/format.md`, section "zdb
 //! datafile".
 
 use bytes::Bytes;

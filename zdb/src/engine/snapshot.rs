@@ -1,5 +1,5 @@
 //! Snapshots of datafiles: the metadata of all entries in a datafile, stored next to it, so that
-//! opening a namespace need not read the datafile itself. Byte layout: `docs/format.md`, section
+//! opening a namespace need not read the datafile itself. Byte layout: `docs/internals/format.md`, section
 //! "zdb datafile".
 //!
 //! A snapshot has no information of its own. It is bound to its datafile by the salt and the

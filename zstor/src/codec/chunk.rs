@@ -18,7 +18,7 @@ pub const CHUNK_BYTES_MAX: u32 = 16 << 20;
 /// Bytes that the cipher adds to a chunk.
 pub const TAG_BYTES: usize = 16;
 
-/// zstd level of new chunks; `docs/format.md` has the measurements. Chunks of every level can be read.
+/// zstd level of new chunks; `docs/internals/format.md` has the measurements. Chunks of every level can be read.
 const ZSTD_LEVEL: i32 = 1;
 /// A chunk is stored compressed only if that saves at least 1/64 of it: less is not worth the time to decompress it.
 const MIN_SAVING: usize = 64;

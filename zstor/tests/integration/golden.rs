@@ -1,6 +1,6 @@
 //! Golden files: data written by earlier versions stays readable, and the current version writes the same bytes.
 //!
-//! Changed bytes need a new format version (`docs/format.md`).
+//! Changed bytes need a new format version (`docs/internals/format.md`).
 //! `QSFS_WRITE_GOLDEN=1 cargo test -p qsfs-zstor --test integration golden` writes missing files and never overwrites
 //! an existing one.
 #![expect(clippy::unwrap_used, reason = "tests")]
