@@ -44,7 +44,7 @@ impl csi::identity_server::Identity for PluginIdentity {
     ) -> Reply<csi::GetPluginInfoResponse> {
         Ok(Response::new(csi::GetPluginInfoResponse {
             name: "csi.qsfs".into(),
-            vendor_version: env!("CARGO_PKG_VERSION").into(),
+            vendor_version: qsfs_proto::process::version().into(),
         }))
     }
 

@@ -1,7 +1,7 @@
 //! What this process tells the cluster and its service manager about itself.
 
 use crate::api::ProcessReport;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// Time between two reports of a mount that is in use.
@@ -10,6 +10,18 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 pub const AGENT_REPORT_INTERVAL: Duration = Duration::from_secs(3);
 
 static OWN: LazyLock<Mutex<ProcessReport>> = LazyLock::new(Mutex::default);
+static VERSION: OnceLock<&'static str> = OnceLock::new();
+
+/// Sets the version of the program. Only the first call has an effect. The program adds its commit to the version in
+/// this way, because cargo would rebuild a library after each commit if the library knew the commit.
+pub fn set_version(version: &'static str) {
+    VERSION.get_or_init(|| version);
+}
+
+/// The version that this process reports: the one given to [`set_version`], or else the version of the libraries.
+pub fn version() -> &'static str {
+    VERSION.get().copied().unwrap_or(env!("CARGO_PKG_VERSION"))
+}
 
 /// Sets facts that all further reports contain.
 pub fn describe(change: impl FnOnce(&mut ProcessReport)) {
@@ -20,7 +32,7 @@ pub fn describe(change: impl FnOnce(&mut ProcessReport)) {
 pub fn report() -> ProcessReport {
     ProcessReport {
         pid: std::process::id(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: version().to_owned(),
         clock_ms: crate::clock::now_ms(),
         ..OWN.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

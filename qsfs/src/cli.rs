@@ -20,7 +20,7 @@ use std::path::PathBuf;
 #[derive(Debug, Parser)]
 #[command(
     name = "qsfs",
-    version,
+    version = version::VERSION,
     max_term_width = 100,
     arg_required_else_help = true
 )]
@@ -334,7 +334,7 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         }
         QsfsCommand::Version { all: true, json } => version::list(json, cluster).await?,
         QsfsCommand::Version { .. } => {
-            output::print(concat!("qsfs ", env!("CARGO_PKG_VERSION"), "\n"))?
+            output::print(concat!("qsfs ", env!("QSFS_VERSION"), "\n"))?
         }
     }
     Ok(exit::OK)

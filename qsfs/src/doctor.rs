@@ -176,13 +176,13 @@ fn other_version(process: &ProcessReport) -> Option<String> {
         ..
     } = process;
     match version.as_str() {
-        env!("CARGO_PKG_VERSION") => None,
+        crate::version::VERSION => None,
         "" => Some(format!(
             "{role} {name} does not report its version; start or upgrade it"
         )),
         _ => Some(format!(
             "{role} {name} has version {version}, this machine {}; finish the upgrade",
-            env!("CARGO_PKG_VERSION")
+            crate::version::VERSION
         )),
     }
 }

@@ -56,6 +56,7 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     allocator::tune();
+    qsfs_proto::process::set_version(version::VERSION);
     let arguments = cli::Cli::from_environment();
     daemon::log_to_stderr(&arguments);
     let runtime = match tokio::runtime::Builder::new_multi_thread()

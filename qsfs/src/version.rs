@@ -1,4 +1,4 @@
-//! `qsfs version --all`: the versions of all processes of the cluster.
+//! The version of this program, and `qsfs version --all`, which lists the versions of all processes of the cluster.
 
 use crate::connection::ClusterConnection;
 use crate::table::{TextTable, print_json};
@@ -6,7 +6,11 @@ use qsfs_proto::api::{Intent, ProcessReport};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// The reports of all processes. Metadata nodes and agents that are silent or too old to report are listed without a version.
+/// The version with the commit, such as `0.3.0+g1234abc`. It is set by `build.rs`.
+pub(crate) const VERSION: &str = env!("QSFS_VERSION");
+
+/// Returns the reports of all processes. Metadata nodes and agents that are silent or too old to report are listed
+/// without a version.
 pub(crate) async fn processes(
     connection: &ClusterConnection,
 ) -> anyhow::Result<Vec<ProcessReport>> {

@@ -36,13 +36,8 @@ pub async fn serve_metrics(address: HttpAddress, role: DaemonRole) -> anyhow::Re
     };
     let address = listener.local_addr()?;
     process::describe(|own| own.metrics_address = address.to_string());
-    qsfs_metrics::gauges::BUILD_INFO.set(
-        [
-            &format!("{role:?}").to_lowercase(),
-            env!("CARGO_PKG_VERSION"),
-        ],
-        1,
-    );
+    qsfs_metrics::gauges::BUILD_INFO
+        .set([&format!("{role:?}").to_lowercase(), process::version()], 1);
     tracing::info!("metrics are at http://{address}/metrics");
     tokio::spawn(answer_scrapes(listener, || async {
         qsfs_metrics::render()

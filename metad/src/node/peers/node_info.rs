@@ -41,7 +41,7 @@ impl NodeInfo {
     /// A report with the version and feature level of a program.
     pub fn of(program: CommandSet, started_ms: u64) -> Self {
         Self {
-            program: env!("CARGO_PKG_VERSION").to_owned(),
+            program: qsfs_proto::process::version().to_owned(),
             feature_level: program.level,
             started_ms,
             ..Self::default()
