@@ -1,0 +1,21 @@
+"""The released commits, and their sources from the project's history."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+# Oldest first.
+RELEASES = ["1bb4389", "11cf0ff"]
+ROOT = Path(__file__).resolve().parents[1]
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
+
+
+def extract(commit, directory):
+    """Replaces the directory with the files of the commit."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE)
+    if archive.returncode != 0:
+        raise SystemExit(f"release {commit} is not in the history of this clone; run `git fetch --unshallow`")
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(parents=True)
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
