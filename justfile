@@ -14,6 +14,14 @@ nextest *ARGS:
 audit:
     cargo deny check advisories
 
+# Compare the public Rust API with that of the releases; --all also lists the accepted differences
+check-api *ARGS:
+    tools/check-api {{ARGS}}
+
+# Upgrade a running cluster of the last release under load, one process at a time; --help lists ARGS
+test-upgrade *ARGS:
+    cargo build -p qsfs && tools/test-upgrade target/debug/qsfs {{ARGS}}
+
 # Run the benchmarks, and update the table in docs/reference/benchmarks.md
 bench *ARGS:
     cargo bench -p qsfs --bench whole -- {{ARGS}} --write "{{justfile_directory()}}/docs/reference/benchmarks.md"
