@@ -1,18 +1,17 @@
 //! `qsfs key`: rotate keys; export, verify and split recovery kits.
 
-pub(crate) mod endpoints;
 mod rotate;
 mod split;
 
-use crate::connection::{self, ClusterConnection};
-use crate::exit::{self, CommandError};
-use crate::table::print;
+use crate::output::{notice, print};
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
-use qsfs_fuse_client::kit::RecoveryKit;
-use qsfs_fuse_client::store::layout::StateDir;
+use qsfs_admin::{ClusterConnection, CommandError, connection, endpoints};
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::context::Context;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::VolumeName;
 use std::path::{Path, PathBuf};
 
@@ -75,7 +74,7 @@ async fn export(volume: &VolumeName, path: &Path, cluster: Option<&Path>) -> any
     let state_dir = crate::volume::rename::follow(connection.context(), volume).await;
     let state_dir = state_dir.unwrap_or_else(|_| connection::mount_state_dir(&base, volume));
     let kept = saved_kit(&base, &StateDir::new(state_dir), volume)?;
-    let endpoints = endpoints::for_kit(&connection, Some(&kept)).await;
+    let endpoints = endpoints::for_kit(&connection, Some(&kept), notice).await;
     RecoveryKit { endpoints, ..kept }.save(path)?;
     print(&format!("recovery kit: {}\n", path.display()))
 }
@@ -88,42 +87,21 @@ fn saved_kit(
 ) -> anyhow::Result<RecoveryKit> {
     let created = connection::kit_path(base, volume);
     let mounted = state_dir.kit();
-    let (mut newest, mut refused): (Option<RecoveryKit>, _) = (None, None);
-    for path in [&created, &mounted]
-        .into_iter()
-        .filter(|path| path.exists())
-    {
-        match RecoveryKit::load(path) {
-            Ok(kit)
-                if newest
-                    .as_ref()
-                    .is_none_or(|first| kit.key_id != first.key_id && kit.has_key_of(first)) =>
-            {
-                newest = Some(kit)
-            }
-            Ok(_) => {}
-            Err(error) => refused = refused.or(Some(error)),
-        }
-    }
-    if let Some(kit) = newest {
-        return Ok(kit);
-    }
-    match refused {
-        Some(error) => Err(error.into()),
-        None => bail!(
-            "this machine has no recovery kit of volume {volume}, neither {} nor {}; run this command where the volume was created or is \
-             mounted",
+    RecoveryKit::load_newest(&[&created, &mounted])?.with_context(|| {
+        format!(
+            "this machine has no recovery kit of volume {volume}, neither {} nor {}; run this command where the volume \
+             was created or is mounted",
             created.display(),
             mounted.display()
-        ),
-    }
+        )
+    })
 }
 
 /// Checks a kit, using its own certificate to prove that the kit suffices. If that certificate has expired, the
 /// one of the cluster file is used.
 async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     let (kit, damaged) = RecoveryKit::load_checked(path)?;
-    let ended = kit.identity.expires_ms()? <= crate::units::now_ms();
+    let ended = kit.identity.expires_ms()? <= qsfs_proto::clock::now_ms();
     let file = matching_cluster_file(&kit, cluster);
     let context = if ended {
         let connection = ClusterConnection::open(cluster).context(
@@ -143,19 +121,19 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     let volume = volume
         .map_err(|error| lookup_error(&error, &context, file.as_ref().map(|(path, _)| path)))?;
     if let Err(error) = kit.verify(&volume) {
-        return Err(CommandError::new(exit::WRONG_KEY, error.to_string()).into());
+        return Err(CommandError::new(error.kind(), error.to_string()).into());
     }
     let today = endpoints::refresh(&context, &client).await?;
     let outdated = check_endpoints(path, &kit, &today)?;
     if !damaged.is_empty() {
         let text = format!(
-            "{} has the right key, but is damaged ({}); the rest of the kit still suffices. Replace it with `qsfs key export-kit {} --kit \
-             FILE`",
+            "{} has the right key, but is damaged ({}); the rest of the kit still suffices. Replace it with \
+             `qsfs key export-kit {} --kit FILE`",
             path.display(),
             damaged.join(", "),
             kit.volume
         );
-        return Err(CommandError::new(exit::FINDINGS, text).into());
+        return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
     }
     let note = if ended {
         "; its certificate has expired: run `qsfs client join` before you mount with it"
@@ -169,25 +147,25 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     ))
 }
 
-/// Error for a failed lookup of the volume, with advice if the cluster did not answer.
+/// Returns the error for a failed lookup of the volume, with advice if the cluster did not answer.
 fn lookup_error(error: &MetadError, context: &Context, file: Option<&PathBuf>) -> CommandError {
-    let code = exit::of_metad(error);
-    let advice = match code {
-        exit::NO_QUORUM => endpoints::unreachable_advice(context.endpoints(), file),
+    let kind = error.kind();
+    let advice = match kind {
+        ErrorKind::NoQuorum => endpoints::unreachable_advice(context.endpoints(), file),
         _ => String::new(),
     };
     let text = format!("looking up the volume of the kit: {error}{advice}");
-    CommandError::new(code, text)
+    CommandError::new(kind, text)
 }
 
-/// The cluster file, if it exists and belongs to the cluster of the kit.
+/// Returns the cluster file, if it exists and belongs to the cluster of the kit.
 fn matching_cluster_file(kit: &RecoveryKit, cluster: Option<&Path>) -> Option<(PathBuf, Context)> {
     let path = Context::locate(cluster).ok()?;
     let context = Context::load(&path).ok()?;
     (context.cluster() == kit.cluster).then_some((path, context))
 }
 
-/// Returns a note if the kit does not name all current metadata nodes. A kit that names none of them is a
+/// Returns a note if the kit does not list all current metadata nodes. A kit that lists none of them is a
 /// failure: it cannot find the cluster from a machine that has nothing else, which is its purpose.
 fn check_endpoints(
     path: &Path,
@@ -204,10 +182,10 @@ fn check_endpoints(
     );
     match named {
         0 => Err(CommandError::new(
-            exit::FINDINGS,
+            ErrorKind::FindingsRemain,
             format!(
-                "{} has the right key, but all metadata nodes it names ({}) were replaced, so it cannot find the cluster by itself; \
-                 {refresh}",
+                "{} has the right key, but all metadata nodes it names ({}) were replaced, so it cannot find the \
+                 cluster by itself; {refresh}",
                 path.display(),
                 kit.endpoints.join(", ")
             ),

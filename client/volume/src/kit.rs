@@ -3,8 +3,11 @@
 //! It is a text file of mode 0600; `kit/text.rs` describes its format. It contains the volume key, which is never sent
 //! anywhere, logged or printed.
 
+pub mod parts;
+mod rotation;
 mod text;
 
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Secret, Volume};
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::{Identity, IdentityError, IdentityPem, write_private};
@@ -12,7 +15,7 @@ use qsfs_zstor::id::{ClusterId, KeyId, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use text::{Fields, ROTATED_KIT_VERSION};
+use text::{Fields, ROTATED_KIT_VERSION, TextError};
 use zeroize::Zeroizing;
 
 /// Version of the format that is written.
@@ -66,20 +69,30 @@ pub enum KitError {
     },
 }
 
+impl KitError {
+    /// Returns the kind of this error.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::FormerKey | Self::OtherVolume { .. } => ErrorKind::WrongKey,
+            Self::Io { .. } | Self::Malformed { .. } | Self::Identity { .. } => ErrorKind::Other,
+        }
+    }
+}
+
 /// Contents of a recovery kit. `Debug` shows only names and ids.
 #[derive(Clone)]
 pub struct RecoveryKit {
     /// Name of the volume when the kit was written.
     pub volume: VolumeName,
-    /// Volume id.
+    /// The id of the volume, which stays the same when the volume is renamed.
     pub volume_id: VolumeId,
-    /// Id of the key.
+    /// The id by which metad knows the newest key.
     pub key_id: KeyId,
-    /// The volume key.
+    /// The newest key of the volume, with all former keys.
     pub key: VolumeKey,
-    /// Cluster id.
+    /// The cluster that stores the volume.
     pub cluster: ClusterId,
-    /// metad endpoints when the kit was written.
+    /// The addresses of the metadata nodes when the kit was written.
     pub endpoints: Vec<String>,
     /// A client identity that may use the volume.
     pub identity: Identity,
@@ -114,7 +127,7 @@ pub fn create_kit(
 }
 
 impl RecoveryKit {
-    /// The contents as text, without the second copy that [`Self::save`] adds. All versions can read it.
+    /// Returns the contents as text, without the second copy that [`Self::save`] adds. All versions can read it.
     pub fn to_text(&self) -> Zeroizing<String> {
         self.fields().to_text()
     }
@@ -155,14 +168,14 @@ impl RecoveryKit {
                 path = %path.display(),
                 volume = %kit.volume,
                 fields = damaged.join(", "),
-                "the recovery kit is damaged and could be restored; replace it with `qsfs key export-kit VOLUME --kit \
-                 FILE`"
+                "the recovery kit is damaged and could be restored; replace it with \
+                 `qsfs key export-kit VOLUME --kit FILE`"
             );
         }
         Ok(kit)
     }
 
-    /// Reads a kit file and names the fields that were damaged. The returned contents are correct.
+    /// Reads a kit file, and also returns the names of the fields that were damaged. The returned contents are correct.
     pub fn load_checked(path: &Path) -> Result<(Self, Vec<&'static str>), KitError> {
         let io = |reason| KitError::Io {
             step: "read",
@@ -181,12 +194,12 @@ impl RecoveryKit {
             path: path.to_owned(),
             reason,
         };
-        let (mut fields, damaged) = text::read(bytes).map_err(malformed)?;
+        let (mut fields, damaged) =
+            text::read(bytes).map_err(|error| malformed(error.to_string()))?;
         if !(KIT_VERSION..=ROTATED_KIT_VERSION).contains(&fields.version) {
-            return Err(malformed(format!(
-                "version {} is not known; use a newer qsfs",
-                fields.version
-            )));
+            return Err(malformed(
+                TextError::UnknownVersion(fields.version).to_string(),
+            ));
         }
         let secrets = fields
             .former_keys
@@ -252,23 +265,7 @@ impl RecoveryKit {
         })
     }
 
-    /// The same kit with a new key. It keeps the former keys.
-    #[must_use]
-    pub fn rotated(&self) -> Self {
-        let key = self.key.rotated(&VolumeKey::generate(&mut rand::rng()));
-        Self {
-            key_id: key.id_after(self.key_id),
-            key,
-            ..self.clone()
-        }
-    }
-
-    /// Whether this kit has the key of the other one, or a later rotation of it.
-    pub fn has_key_of(&self, other: &Self) -> bool {
-        self.volume_id == other.volume_id && self.key.includes(self.key_id, other.key_id)
-    }
-
-    /// Cluster and identity from the kit, for a machine without a cluster file.
+    /// Returns the cluster and the identity of the kit, for a machine without a cluster file.
     pub fn context(&self) -> Context {
         Context::new(self.endpoints.clone(), self.identity.clone(), None)
     }
@@ -307,7 +304,7 @@ mod tests {
     use qsfs_proto::api::Role;
     use qsfs_proto::ca::CertificateAuthority;
 
-    fn kit() -> RecoveryKit {
+    pub(super) fn kit() -> RecoveryKit {
         let cluster = ClusterId::from_bytes([7; 16]);
         let ca = CertificateAuthority::create(cluster).unwrap();
         RecoveryKit {

@@ -1,18 +1,18 @@
 //! `qsfs key rotate` and `qsfs key reencrypt`.
 
-use super::{check_new, endpoints};
-use crate::connection::{self, ClusterConnection};
+use super::check_new;
+use crate::control::call_with_progress;
+use crate::output::{notice, print, print_plan};
 use crate::snapshot::VolumeAccess;
-use crate::table::{print, print_plan};
-use crate::umount::{ask_with_progress, control_error};
 use crate::{progress, units};
 use anyhow::{Context as _, bail};
 use clap::Args;
-use qsfs_fuse_client::control::{Answer, Progress, Request};
-use qsfs_fuse_client::kit::RecoveryKit;
-use qsfs_fuse_client::session::Session;
-use qsfs_fuse_client::store::layout::StateDir;
+use qsfs_admin::{ClusterConnection, connection, endpoints};
 use qsfs_proto::api::Role;
+use qsfs_volume::control::{Progress, requests};
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::session::Session;
+use qsfs_volume::store::layout::StateDir;
 use std::path::{Path, PathBuf};
 
 /// Arguments of `qsfs key rotate`.
@@ -41,26 +41,14 @@ pub(super) async fn run(arguments: &RotateArguments, cluster: Option<&Path>) -> 
             .session(cluster, !arguments.apply, command)
             .await?;
     };
-    let Answer::Report(report) = mount
-        .ask(&Request::Report, |_| {})
-        .await
-        .map_err(control_error)?
-    else {
-        bail!("unexpected answer from the mount")
-    };
+    let report = mount.call(requests::Report).await?;
     if report.read_only {
         bail!(
             "{} is mounted read-only here; run this on the machine of its writer",
             report.volume
         );
     }
-    let use_kit = async |path| {
-        mount
-            .ask(&Request::UseKit { path }, |_| {})
-            .await
-            .map_err(control_error)?;
-        Ok(())
-    };
+    let use_kit = async |path| Ok(mount.call(requests::UseKit { path }).await?);
     rotate(
         arguments,
         &StateDir::new(report.state_dir),
@@ -84,23 +72,27 @@ async fn rotate(
         .filter(|connection| connection.context().cluster() == kit.cluster);
     if let Some(connection) = &connection {
         kit.volume = connection.client().volume_by_id(kit.volume_id).await?.name;
-        kit.endpoints = endpoints::for_kit(connection, Some(&kit)).await;
+        kit.endpoints = endpoints::for_kit(connection, Some(&kit), notice).await;
         // The certificate of the old kit may be fenced.
         if arguments.apply && connection.context().identity().role() == Role::Admin {
             kit.identity = connection.kit_identity(kit.volume_id).await?;
         }
     }
-    let default = format!("{}-{}.kit", kit.volume, kit.key.generations().count());
+    let default = kit.numbered_file_name();
     let path = std::path::absolute(arguments.new_kit.as_deref().unwrap_or(default.as_ref()))?;
     check_new(&path, "--new-kit")?;
     if arguments.apply {
         kit.save(&path)?;
-        use_kit(path.clone()).await.with_context(|| format!("the rotation may or may not take effect; keep {}, which opens the volume in both cases", path.display()))?;
+        use_kit(path.clone()).await.with_context(|| {
+            format!(
+                "the rotation may or may not take effect; keep {}, \
+                 which opens the volume in both cases",
+                path.display()
+            )
+        })?;
         if let Some(connection) = &connection {
             let copy = connection::kit_path(&connection.state_dir()?, &kit.volume);
-            if RecoveryKit::load(&copy).is_ok_and(|old| kit.has_key_of(&old)) {
-                kit.save(&copy)?;
-            }
+            kit.update_copy(&copy)?;
         }
     }
     let plan = format!(
@@ -116,13 +108,7 @@ async fn rotate(
 pub(super) async fn reencrypt(volume: &VolumeAccess, cluster: Option<&Path>) -> anyhow::Result<()> {
     const VERB: &str = "re-encrypting";
     let bytes = if let Some(mount) = volume.mount(cluster).await? {
-        match ask_with_progress(VERB, &mount, &Request::Reencrypt)
-            .await
-            .map_err(control_error)?
-        {
-            Answer::Reencrypted { bytes } => bytes,
-            _ => bail!("unexpected answer from the mount"),
-        }
+        call_with_progress(VERB, &mount, requests::Reencrypt).await?
     } else {
         let bar = progress::bytes(VERB);
         let show = |step: Progress| {
@@ -138,7 +124,8 @@ pub(super) async fn reencrypt(volume: &VolumeAccess, cluster: Option<&Path>) -> 
         done??
     };
     print(&format!(
-        "re-encrypted {}; all data has the newest key, and the former shards are deleted after the tombstone grace\n",
+        "re-encrypted {}; all data has the newest key, and the former shards are deleted after the tombstone \
+         grace\n",
         units::bytes(bytes)
     ))
 }

@@ -61,15 +61,39 @@ impl Drop for Fields {
     }
 }
 
-/// Reads a kit and names the fields that were damaged and restored. Errors never quote the text, which contains the
-/// key.
-pub(super) fn read(bytes: &[u8]) -> Result<(Fields, Vec<&'static str>), String> {
+/// Why a text is not a usable kit. The messages never quote the text, which contains the key.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TextError {
+    #[error("version {0} is not known; use a newer qsfs")]
+    UnknownVersion(u32),
+    #[error(
+        "its last line, the checksum, is missing: this is no recovery kit, or its end was cut off"
+    )]
+    NoChecksum,
+    #[error(
+        "its content does not match its checksum{}, so that its key may be wrong: use another copy, or compare this \
+         one with it",
+        unreadable_note(unreadable)
+    )]
+    Mismatch { unreadable: Vec<&'static str> },
+}
+
+fn unreadable_note(fields: &[&str]) -> String {
+    match fields {
+        [] => String::new(),
+        fields => format!(" ({} cannot be read)", fields.join(", ")),
+    }
+}
+
+/// Reads a kit. Also returns the names of the fields that were damaged and restored.
+pub(super) fn read(bytes: &[u8]) -> Result<(Fields, Vec<&'static str>), TextError> {
     let raw = text::decode(bytes);
     let tidy = text::tidy(&raw);
     let fields = Fields::read(&tidy);
     let stated = stated_checksum(&tidy);
     if let Some(stated) = &stated {
-        // With the second copy, without it, and as found, in case another version arranges the text differently.
+        // The checksum may cover the text with the second copy or without it. The text as it was found is tried too,
+        // in case another version arranges it differently.
         let checksums = [
             stated_checksum(&fields.to_file()),
             Some(fields.checksum()),
@@ -88,30 +112,16 @@ pub(super) fn read(bytes: &[u8]) -> Result<(Fields, Vec<&'static str>), String> 
         return Ok((copy, damaged));
     }
     if fields.version > ROTATED_KIT_VERSION {
-        return Err(format!(
-            "version {} is not known; use a newer qsfs",
-            fields.version
-        ));
+        return Err(TextError::UnknownVersion(fields.version));
     }
-    let Some(stated) = stated else {
-        return Err(
-            "its last line, the checksum, is missing: this is no recovery kit, or its end was cut off"
-                .to_owned(),
-        );
-    };
+    let stated = stated.ok_or(TextError::NoChecksum)?;
     if let Some(mended) = fields.with_one_character_changed(&stated) {
         let damaged = fields.differences(&mended);
         return Ok((mended, damaged));
     }
-    let missing = fields.missing();
-    let missing = match missing.is_empty() {
-        true => String::new(),
-        false => format!(" ({} cannot be read)", missing.join(", ")),
-    };
-    Err(format!(
-        "its content does not match its checksum{missing}, so that its key may be wrong: use another copy, or compare \
-         this one with it"
-    ))
+    Err(TextError::Mismatch {
+        unreadable: fields.missing(),
+    })
 }
 
 impl Fields {

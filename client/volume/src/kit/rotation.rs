@@ -1,0 +1,102 @@
+//! Rotation of the key in a recovery kit, and the choice between kits from before and after a rotation.
+//!
+//! A rotated kit must be saved before anything is encrypted with its key. The writer then takes it over with
+//! [`crate::session::Session::use_kit`].
+
+use super::{KitError, RecoveryKit};
+use qsfs_zstor::key::VolumeKey;
+use std::path::Path;
+
+impl RecoveryKit {
+    /// Returns the same kit with a new key. The former keys stay in it, because old data still needs them.
+    #[must_use]
+    pub fn rotated(&self) -> Self {
+        let key = self.key.rotated(&VolumeKey::generate(&mut rand::rng()));
+        Self {
+            key_id: key.id_after(self.key_id),
+            key,
+            ..self.clone()
+        }
+    }
+
+    /// Whether this kit has the key of the other one, or a later rotation of it.
+    pub fn has_key_of(&self, other: &Self) -> bool {
+        self.volume_id == other.volume_id && self.key.includes(self.key_id, other.key_id)
+    }
+
+    /// Returns the default file name of a rotated kit, such as `photos-2.kit` for the second key.
+    pub fn numbered_file_name(&self) -> String {
+        format!("{}-{}.kit", self.volume, self.key.generations().count())
+    }
+
+    /// Replaces a saved copy with this kit, but only if this kit has all keys of the copy, so that no key is lost. A
+    /// copy that is missing or unreadable is left as it is.
+    pub fn update_copy(&self, copy: &Path) -> Result<(), KitError> {
+        if Self::load(copy).is_ok_and(|old| self.has_key_of(&old)) {
+            self.save(copy)?;
+        }
+        Ok(())
+    }
+
+    /// Loads the first readable kit of these files, or a later file if it has a rotation of that kit's key. Returns
+    /// `None` if no file exists, and the first error if no file can be read.
+    pub fn load_newest(paths: &[&Path]) -> Result<Option<Self>, KitError> {
+        let mut newest: Option<Self> = None;
+        let mut first_error = None;
+        for path in paths.iter().filter(|path| path.exists()) {
+            match Self::load(path) {
+                Ok(kit) => {
+                    if newest
+                        .as_ref()
+                        .is_none_or(|old| kit.key_id != old.key_id && kit.has_key_of(old))
+                    {
+                        newest = Some(kit);
+                    }
+                }
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        match (newest, first_error) {
+            (None, Some(error)) => Err(error),
+            (newest, _) => Ok(newest),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+
+    use super::*;
+    use crate::kit::tests::kit;
+
+    #[test]
+    fn a_copy_is_never_replaced_by_a_kit_without_its_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let copy = dir.path().join("copy");
+        let first = kit();
+        let second = first.rotated();
+        first.save(&copy).unwrap();
+        for kit in [&second, &first, &first.rotated()] {
+            kit.update_copy(&copy).unwrap();
+            assert_eq!(RecoveryKit::load(&copy).unwrap().key_id, second.key_id);
+        }
+    }
+
+    #[test]
+    fn the_newest_readable_kit_is_loaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new, damaged, absent] =
+            ["old", "new", "damaged", "absent"].map(|name| dir.path().join(name));
+        let rotated = kit().rotated();
+        kit().save(&old).unwrap();
+        rotated.save(&new).unwrap();
+        std::fs::write(&damaged, "no kit").unwrap();
+        for [one, other] in [[&old, &new], [&new, &old], [&damaged, &new]] {
+            let loaded = RecoveryKit::load_newest(&[one, other]).unwrap();
+            assert_eq!(loaded.unwrap().key_id, rotated.key_id);
+        }
+        assert!(RecoveryKit::load_newest(&[&absent]).unwrap().is_none());
+        assert!(RecoveryKit::load_newest(&[&absent, &damaged]).is_err());
+    }
+}
