@@ -3,6 +3,7 @@
 //! | module | command | purpose |
 //! | --- | --- | --- |
 //! | [`fsck`] | `qsfs fsck` | checks the shards, journals and namespace of a volume |
+//! | [`plan`] | `qsfs recover` | decides with which records the metadata service is rebuilt, and what is missing |
 //! | [`salvage`] | `qsfs recover` | finds the newest complete state of one volume on the backends |
 //! | [`unpushed`] | `qsfs cache export` | copies the files that a client has not pushed out of its state directory |
 //!
@@ -14,5 +15,6 @@
 )]
 
 pub mod fsck;
+pub mod plan;
 pub mod salvage;
 pub mod unpushed;

@@ -1,18 +1,19 @@
 //! Finds and opens the label of the cluster, and fetches the newest stored backup.
 
-use crate::exit::{self, CommandError};
-use crate::units;
 use anyhow::{Context as _, bail};
 use clap::Args;
-use qsfs_fuse_client::kit::RecoveryKit;
+use qsfs_admin::CommandError;
 use qsfs_metad::label::{ClusterLabel, key_of};
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::LABEL_FILE;
+use qsfs_proto::clock::format_utc;
 use qsfs_proto::context::Context;
 use qsfs_shards::{ShardClients, agent_client};
+use qsfs_volume::kit::RecoveryKit;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What opens the label.
+/// The options that give the keys for the label.
 #[derive(Debug, Args)]
 pub(crate) struct LabelKeys {
     /// Recovery kits of the volumes
@@ -51,11 +52,12 @@ impl LabelKeys {
         let sealed = read_label(source.trim(), cluster).await?;
         let Some(mut label) = keys.iter().find_map(|key| ClusterLabel::open(&sealed, key)) else {
             let text = format!(
-                "the label of the cluster at {source} does not open; give the current recovery kit of a volume with --kit, or --authority-key. If it is damaged, use another backend"
+                "the label of the cluster at {source} does not open; give the current recovery kit of a volume with \
+                 --kit, or --authority-key. If it is damaged, use another backend"
             );
-            return Err(CommandError::new(exit::WRONG_KEY, text).into());
+            return Err(CommandError::new(ErrorKind::WrongKey, text).into());
         };
-        // A newer label may name further agents.
+        // A newer label may list further agents, which may have a still newer label.
         loop {
             let newest = label.newest(&label.backends()?).await?;
             if newest.time_ms == label.time_ms {
@@ -87,7 +89,13 @@ async fn read_label(source: &str, cluster: Option<&Path>) -> anyhow::Result<Vec<
             .await?;
         label.context("it has none")
     };
-    Ok(ask.await.with_context(|| format!("asking the agent at {source} for the label of the cluster, which needs an admin's cluster file; without one, give the directory of a backend or a copy of its file {LABEL_FILE}"))?.into())
+    let label = ask.await.with_context(|| {
+        format!(
+            "asking the agent at {source} for the label of the cluster, which needs an admin's cluster file; without \
+             one, give the directory of a backend or a copy of its file {LABEL_FILE}"
+        )
+    })?;
+    Ok(label.into())
 }
 
 /// Fetches the newest backup that can be read.
@@ -101,7 +109,7 @@ pub(crate) async fn fetch_backup(
             Ok(()) => return Ok(()),
             Err(error) => tracing::warn!(
                 "the backup of {} cannot be read: {error}",
-                units::date(backup.time_ms)
+                format_utc(backup.time_ms)
             ),
         }
     }

@@ -1,0 +1,131 @@
+//! Finds the stripes of all volumes on the backends, without metad.
+
+use super::WorkDir;
+use futures::future::try_join_all;
+use qsfs_proto::api::{Backend, Intent, Volume};
+use qsfs_shards::scan::{FoundShard, scan};
+use qsfs_shards::stripes::{FoundStripe, assemble};
+use qsfs_shards::{ShardClients, ShardsError};
+use qsfs_zstor::codec::Stripe;
+use qsfs_zstor::id::{BackendId, ClusterId, VolumeId};
+use qsfs_zstor::record::EncodingRecord;
+use std::collections::{BTreeMap, HashMap};
+
+/// A scan of all backends in two steps. Both steps continue from the progress in the work directory.
+pub struct BackendScan<'a> {
+    /// The backends that are not retired.
+    pub backends: &'a [Backend],
+    /// The connections to these backends.
+    pub clients: &'a ShardClients,
+    /// Where the progress is saved.
+    pub work_dir: &'a WorkDir,
+}
+
+/// The result of the first step of a scan.
+#[derive(Debug, Default)]
+pub struct FoundPieces {
+    /// The backends that have pieces with a damaged header, with the number of these pieces.
+    pub damaged: Vec<(BackendId, u64)>,
+    shards: HashMap<Stripe, Vec<FoundShard>>,
+}
+
+impl FoundPieces {
+    /// Returns the number of stripes that the pieces belong to.
+    pub fn stripes(&self) -> usize {
+        self.shards.len()
+    }
+}
+
+/// The result of a scan: the stripes of each volume.
+#[derive(Debug)]
+pub struct FoundStripes(BTreeMap<VolumeId, Vec<FoundStripe>>);
+
+impl BackendScan<'_> {
+    /// Reads the headers of all pieces. `expect` gets the number of pieces of each backend, and `progress` the number
+    /// of pieces that were read since its last call.
+    pub async fn find_pieces(
+        &self,
+        expect: &dyn Fn(u64),
+        progress: &dyn Fn(u64),
+    ) -> Result<FoundPieces, ShardsError> {
+        let scan_one = async |id| {
+            let info = async { self.clients.client(id)?.nsinfo().await }.await;
+            expect(info.map_or(0, |info| info.entries));
+            scan(self.clients, id, self.work_dir.path(), progress).await
+        };
+        let scanned =
+            try_join_all(self.backends.iter().map(|backend| scan_one(backend.id))).await?;
+        let mut found = FoundPieces::default();
+        for (backend, contents) in self.backends.iter().zip(scanned) {
+            if contents.damaged > 0 {
+                found.damaged.push((backend.id, contents.damaged));
+            }
+            for (stripe, shard) in contents.shards {
+                found.shards.entry(stripe).or_default().push(shard);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Makes a record for each stripe. The records of a backup in `known` supply the hashes of missing shards.
+    /// `progress` gets the number of stripes that were finished since its last call.
+    pub async fn make_records(
+        &self,
+        pieces: FoundPieces,
+        known: &[EncodingRecord],
+        progress: &dyn Fn(u64),
+    ) -> Result<FoundStripes, ShardsError> {
+        let serving: Vec<_> = self
+            .backends
+            .iter()
+            .filter(|backend| backend.intent == Intent::Serve)
+            .map(|backend| backend.id)
+            .collect();
+        let known = known
+            .iter()
+            .map(|record| (record.salt, record.clone()))
+            .collect();
+        let stripes = assemble(
+            self.clients,
+            pieces.shards,
+            known,
+            &serving,
+            self.work_dir.path(),
+            progress,
+        );
+        Ok(FoundStripes::new(stripes.await?))
+    }
+}
+
+impl FoundStripes {
+    pub(super) fn new(stripes: Vec<FoundStripe>) -> Self {
+        let mut by_volume = BTreeMap::<_, Vec<_>>::new();
+        for found in stripes {
+            by_volume
+                .entry(found.stripe.ids().volume)
+                .or_default()
+                .push(found);
+        }
+        Self(by_volume)
+    }
+
+    /// Returns the stripes of one volume.
+    pub fn of(&self, volume: VolumeId) -> Vec<&FoundStripe> {
+        self.0.get(&volume).into_iter().flatten().collect()
+    }
+
+    /// Returns the volumes that have stripes but are not among `volumes`, with the number of their stripes.
+    pub fn unknown_volumes(
+        &self,
+        volumes: &[Volume],
+        cluster: ClusterId,
+    ) -> Vec<(VolumeId, usize)> {
+        self.0
+            .iter()
+            .filter(|(id, _)| volumes.iter().all(|volume| volume.id != **id))
+            // Backups of the metadata are stored like a volume with the id of the cluster.
+            .filter(|(id, _)| id.as_bytes() != cluster.as_bytes())
+            .map(|(id, stripes)| (*id, stripes.len()))
+            .collect()
+    }
+}
