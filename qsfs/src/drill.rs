@@ -1,28 +1,23 @@
-//! `qsfs drill`: mounts a volume from its recovery kit alone, as after the loss of its client, and compares it with the live volume.
+//! `qsfs drill`: mounts a volume from its recovery kit alone, as after the loss of its client, and compares it with the
+//! live volume.
 
-mod compare;
+mod kit_mount;
 pub(crate) mod schedule;
 
-use crate::connection::ClusterConnection;
-use crate::daemon::StartReport;
-use crate::exit::{self, CommandError};
+use crate::output::{print, print_json, printable};
+use crate::progress;
 use crate::scratch::{KitArguments, ScratchVolume, until_interrupted};
-use crate::table::{print, print_json, printable};
-use crate::{progress, units};
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::Args;
-use compare::TreeComparison;
-use qsfs_fuse_client::control::Request;
-use qsfs_fuse_client::fuse::MountedVolume;
-use qsfs_fuse_client::kit::RecoveryKit;
+use kit_mount::KitMount;
+use qsfs_admin::{ClusterConnection, CommandError};
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{DrillResult, Mutation};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use qsfs_proto::clock::now_ms;
+use qsfs_recovery::drill::{TreeComparison, settle};
+use std::path::Path;
+use std::time::{Instant, SystemTime};
 use tokio::task::spawn_blocking;
-
-/// How much older than its mount the state of a follower may be.
-const FOLLOWER_DELAY: Duration = Duration::from_secs(5);
 
 /// Arguments of `qsfs drill`.
 #[derive(Debug, Args)]
@@ -59,16 +54,16 @@ pub(crate) async fn run(arguments: &DrillArguments, cluster: Option<&Path>) -> a
     }
     let outcome = until_interrupted(rehearse(&scratch, arguments.sample)).await?;
     let mut result = outcome.unwrap_or_else(|error| DrillResult {
-        problem: exit::message(&error),
+        problem: qsfs_admin::message(&error),
         ..DrillResult::default()
     });
-    result.ended_ms = units::now_ms();
+    result.ended_ms = now_ms();
     if arguments.json {
         print_json("drill", &result)?
     } else {
         print(&format!("drill {}\n", describe(&result)))?
     }
-    let passed = result.problem.is_empty();
+    let passed = result.problem().is_none();
     connection
         .apply(Mutation::RecordDrill { volume, result })
         .await
@@ -77,17 +72,17 @@ pub(crate) async fn run(arguments: &DrillArguments, cluster: Option<&Path>) -> a
         Ok(())
     } else {
         Err(CommandError::new(
-            exit::FINDINGS,
+            ErrorKind::FindingsRemain,
             "check the kit with `qsfs key verify-kit`, and the volume with `qsfs fsck`",
         )
         .into())
     }
 }
 
-/// The result for people.
+/// Describes the result of a drill in one line.
 pub(crate) fn describe(result: &DrillResult) -> String {
-    if !result.problem.is_empty() {
-        return format!("failed: {}", printable(&result.problem));
+    if let Some(problem) = result.problem() {
+        return format!("failed: {}", printable(problem));
     }
     let how = if result.compared {
         "match the live volume"
@@ -102,92 +97,25 @@ pub(crate) fn describe(result: &DrillResult) -> String {
     )
 }
 
-/// The process of the second mount, which ends with this.
-struct DrillMount(Child, PathBuf);
-
-impl Drop for DrillMount {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-        let _ = MountedVolume::find(&self.1).map(|mounted| mounted.unmount(true));
-    }
-}
-
 async fn rehearse(scratch: &ScratchVolume, sample: usize) -> anyhow::Result<DrillResult> {
-    let (spinner, mut since) = (
-        progress::spinner("mounting from the kit"),
-        SystemTime::now(),
-    );
-    match &scratch.live {
-        Some((_, report)) if report.read_only => since -= FOLLOWER_DELAY,
-        Some((writer, _)) => drop(
-            writer
-                .ask(
-                    &Request::Sync {
-                        timeout_ms: None,
-                        allow_degraded: true,
-                    },
-                    |_| {},
-                )
-                .await
-                .context("pushing the live volume")?,
-        ),
-        None => {}
-    }
-    let (begun, options) = (Instant::now(), &scratch.options);
-    // Neither the cluster file of this machine nor the addresses that it remembers may help.
-    let (home, cluster_file) = (scratch.dir.path(), scratch.dir.path().join("cluster.toml"));
-    RecoveryKit::load(&scratch.kit)?
-        .context()
-        .save(&cluster_file)?;
-    std::fs::create_dir(&options.mountpoint)?;
-    let mut command = Command::new(std::env::current_exe()?);
-    command
-        .env_clear()
-        .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
-        .env("HOME", home)
-        .arg("--cluster")
-        .arg(cluster_file);
-    command
-        .args([
-            "mount",
-            "--foreground",
-            "--report-start",
-            "--metrics=off",
-            "-o",
-            "ro,nosuid,nodev",
-            options.volume.as_str(),
-        ])
-        .arg(&options.mountpoint);
-    command
-        .arg("--kit")
-        .arg(&scratch.kit)
-        .arg("--state-dir")
-        .arg(&options.state_dir);
-    let mut mount = DrillMount(
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()?,
-        options.mountpoint.clone(),
-    );
-    let output = mount.0.stdout.take().context("its output is piped")?;
-    if let StartReport::Failed { error, .. } =
-        spawn_blocking(|| StartReport::receive(output)).await?
-    {
-        bail!("the kit does not mount the volume: {error}");
-    }
+    let spinner = progress::spinner("mounting from the kit");
+    let since = match &scratch.live {
+        Some(live) => settle(&live.client, &live.report)
+            .await
+            .context("pushing the live volume")?,
+        None => SystemTime::now(),
+    };
+    let begun = Instant::now();
+    let mount = KitMount::start(scratch).await?;
     spinner.set_message("comparing");
-    let live = scratch
-        .live
-        .as_ref()
-        .map(|(_, report)| report.mountpoint.clone());
     let comparison = TreeComparison {
-        copy: mount.1.clone(),
-        live,
+        copy: mount.mountpoint.clone(),
+        live: scratch
+            .live
+            .as_ref()
+            .map(|live| live.report.mountpoint.clone()),
         since,
         sample,
     };
-    spawn_blocking(move || comparison.run(begun)).await?
+    Ok(spawn_blocking(move || comparison.run(begun)).await??)
 }

@@ -1,12 +1,14 @@
 //! `qsfs fsck`: verify a whole volume.
 
-use crate::exit::{self, CommandError};
+use crate::output::{print, print_json, printable};
+use crate::parse_error::ParseError;
 use crate::scratch::{KitArguments, ScratchVolume, until_interrupted};
-use crate::table::{print, print_json, printable};
 use crate::{progress, units};
 use clap::Args;
-use qsfs_fuse_client::fsck::{FsckOptions, FsckReport, check};
-use qsfs_fuse_client::run::run_unmounted;
+use qsfs_admin::CommandError;
+use qsfs_admin::local_volume::with_session;
+use qsfs_proto::ErrorKind;
+use qsfs_recovery::fsck::{FsckOptions, FsckReport, check};
 use std::path::Path;
 
 /// Arguments of `qsfs fsck`.
@@ -15,7 +17,8 @@ pub(crate) struct FsckArguments {
     #[command(flatten)]
     volume: KitArguments,
     /// Also read and decrypt the data, or this percentage of the datafiles
-    #[arg(long, value_name = "PERCENT", num_args = 0..=1, require_equals = true, default_missing_value = "100", value_parser = parse_percent)]
+    #[arg(long, value_name = "PERCENT", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "100", value_parser = parse_percent)]
     read_data: Option<f64>,
     /// Rebuild missing and corrupt shards, and wait for it
     #[arg(long)]
@@ -25,11 +28,11 @@ pub(crate) struct FsckArguments {
     json: bool,
 }
 
-fn parse_percent(text: &str) -> Result<f64, String> {
+fn parse_percent(text: &str) -> Result<f64, ParseError> {
     let number = text.trim().trim_end_matches('%').trim().parse().ok();
     number
         .filter(|percent| (0.0..=100.0).contains(percent))
-        .ok_or("write a number from 0 to 100".to_owned())
+        .ok_or_else(|| ParseError::new("write a number from 0 to 100"))
 }
 
 /// Runs `qsfs fsck`.
@@ -47,40 +50,43 @@ pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> an
         repair: arguments.repair,
         progress: &progress,
     };
-    let checked = until_interrupted(run_unmounted(scratch.options.clone(), async |session| {
+    let checked = until_interrupted(with_session(scratch.options.clone(), async |session| {
         check(session, &options).await
     }))
     .await?;
     bar.finish_and_clear();
-    let report = checked
-        .flatten()
-        .map_err(|error| CommandError::new(error.exit_code(), error.to_string()))?;
+    let report = checked??;
     if arguments.json {
         print_json("fsck", &report)?
     } else {
         print(&render(&report))?
     }
-    let (code, text) = if !(report.unreadable_files.is_empty()
+    Ok(verdict(&report, arguments.repair)?)
+}
+
+/// Returns the error with which the command ends if the report has problems.
+fn verdict(report: &FsckReport, repair: bool) -> Result<(), CommandError> {
+    let (kind, text) = if !(report.unreadable_files.is_empty()
         && report.unreadable_snapshots.is_empty())
     {
         (
-            exit::TOO_FEW_SHARDS,
+            ErrorKind::DataUnavailable,
             "some data cannot be read; bring backends back, or restore or remove what is listed",
         )
     } else if report.problems.is_empty() {
         return Ok(());
-    } else if arguments.repair {
+    } else if repair {
         (
-            exit::FINDINGS,
+            ErrorKind::FindingsRemain,
             "problems remain, but all files can be read; see `qsfs status`",
         )
     } else {
         (
-            exit::FINDINGS,
+            ErrorKind::FindingsRemain,
             "there are problems, but all files can be read; run this again with --repair",
         )
     };
-    Err(CommandError::new(code, text).into())
+    Err(CommandError::new(kind, text))
 }
 
 fn render(report: &FsckReport) -> String {
@@ -102,6 +108,11 @@ fn render(report: &FsckReport) -> String {
         repaired,
         ..
     } = report;
-    lines.push(format!("checked {inodes} files and directories in {datafiles} datafiles, decrypted {}; repaired {repaired}, problems {}", units::bytes(report.read_bytes), report.problems.len()));
+    lines.push(format!(
+        "checked {inodes} files and directories in {datafiles} datafiles, decrypted {}; \
+         repaired {repaired}, problems {}",
+        units::bytes(report.read_bytes),
+        report.problems.len()
+    ));
     lines.iter().map(|line| printable(line) + "\n").collect()
 }

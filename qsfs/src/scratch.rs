@@ -1,18 +1,23 @@
 //! Opens a volume from its recovery kit in a temporary directory, apart from every mount.
 
-use crate::{connection, mount, shutdown_signals, snapshot};
+use crate::{mount, shutdown_signals, snapshot};
 use anyhow::Context as _;
 use clap::Args;
-use qsfs_fuse_client::control::{Answer, Client, Report, Request};
+use qsfs_admin::connection;
+use qsfs_admin::local_volume::{self, VolumeFiles};
 use qsfs_fuse_client::fuse::detach_dead_mount;
-use qsfs_fuse_client::run::MountOptions;
-use qsfs_fuse_client::store::layout::StateDir;
 use qsfs_proto::context::Context;
+use qsfs_volume::VolumeOptions;
+use qsfs_volume::control::{Client, Report, requests};
+use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::VolumeName;
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
+
+/// Name of the directory at which a drill mounts the volume.
+const MOUNT_POINT: &str = "mnt";
 
 #[derive(Debug, Args)]
 pub(crate) struct KitArguments {
@@ -23,35 +28,52 @@ pub(crate) struct KitArguments {
     kit: Option<PathBuf>,
 }
 
-/// The directory is removed when this is dropped.
+/// A mount of the volume on this machine.
+pub(crate) struct LiveMount {
+    pub(crate) client: Client,
+    pub(crate) report: Report,
+}
+
+/// All that is needed to open a volume in a temporary directory. The directory is removed when this value is dropped.
 pub(crate) struct ScratchVolume {
-    /// For a read-only session there, with a mount point that does not exist yet.
-    pub(crate) options: MountOptions,
+    /// The options of a read-only session in `dir`.
+    pub(crate) options: VolumeOptions,
     pub(crate) context: Context,
     pub(crate) kit: PathBuf,
-    /// A mount of the volume on this machine.
-    pub(crate) live: Option<(Client, Box<Report>)>,
+    pub(crate) live: Option<LiveMount>,
     pub(crate) dir: TempDir,
     _in_use: File,
 }
 
 impl ScratchVolume {
+    /// Returns the path for a mount of the volume. It does not exist yet.
+    pub(crate) fn mountpoint(&self) -> PathBuf {
+        self.dir.path().join(MOUNT_POINT)
+    }
+
     pub(crate) async fn prepare(
         arguments: &KitArguments,
         cluster: Option<&Path>,
     ) -> anyhow::Result<Self> {
-        let (name, mut live) = (arguments.volume.as_str(), None);
+        let name = arguments.volume.as_str();
+        let mut live = None;
         if let Some(client) = snapshot::mount_of(Path::new(name), cluster).await?
-            && let Ok(Answer::Report(report)) = client.ask(&Request::Report, |_| {}).await
+            && let Ok(report) = client.call(requests::Report).await
         {
-            live = Some((client, report));
+            live = Some(LiveMount { client, report });
         }
         let kit = arguments
             .kit
             .clone()
-            .or_else(|| Some(StateDir::new(&live.as_ref()?.1.state_dir).kit()));
-        let mut options = mount::unmounted_options(name, kit.as_deref(), None, cluster, true)?;
-        mount::check_volume(&options).await?;
+            .or_else(|| Some(StateDir::new(&live.as_ref()?.report.state_dir).kit()));
+        let files = VolumeFiles {
+            kit: kit.as_deref(),
+            state_dir: None,
+            cluster,
+        };
+        let mut options = local_volume::options(&name.parse()?, files)?;
+        options.read_only = true;
+        local_volume::check_volume(&options).await?;
         let context = options.context.clone().context("no cluster is known")?;
         if kit.is_none() {
             options.state_dir = crate::volume::rename::follow(&context, &arguments.volume).await?;
@@ -73,11 +95,8 @@ impl ScratchVolume {
         let parent = connection::state_dir(&context)?.join("scratch");
         let (dir, _in_use) = private_dir(&parent)
             .with_context(|| format!("creating a directory in {}", parent.display()))?;
-        (options.kit, options.state_dir, options.mountpoint) = (
-            Some(kit.clone()),
-            dir.path().join("state"),
-            dir.path().join("mnt"),
-        );
+        options.kit = Some(kit.clone());
+        options.state_dir = dir.path().join("state");
         Ok(Self {
             options,
             context,
@@ -89,15 +108,15 @@ impl ScratchVolume {
     }
 }
 
-/// Creates a locked directory, and removes those that killed commands have left.
+/// Creates a locked directory, and removes the directories that killed commands have left.
 fn private_dir(parent: &Path) -> std::io::Result<(TempDir, File)> {
     fs::create_dir_all(parent)?;
     let one_at_a_time = File::open(parent)?;
     one_at_a_time.lock()?;
     for old in parent.read_dir()?.flatten().map(|entry| entry.path()) {
         if File::open(&old).is_ok_and(|dir| dir.try_lock().is_ok())
-            && detach_dead_mount(&old.join("mnt")).is_ok()
-            && !mount::is_mounted(&old.join("mnt"))
+            && detach_dead_mount(&old.join(MOUNT_POINT)).is_ok()
+            && !mount::is_mounted(&old.join(MOUNT_POINT))
         {
             let _ = fs::remove_dir_all(old);
         }
@@ -110,7 +129,7 @@ fn private_dir(parent: &Path) -> std::io::Result<(TempDir, File)> {
     Ok((dir, lock))
 }
 
-/// Drops the work at a signal, so that it cleans up.
+/// Runs `work` until a signal arrives. The future is then dropped, which removes its temporary files and mounts.
 pub(crate) async fn until_interrupted<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
     shutdown_signals::token()?
         .run_until_cancelled(work)

@@ -2,6 +2,7 @@
 //!
 //! | module | command | purpose |
 //! | --- | --- | --- |
+//! | [`drill`] | `qsfs drill` | compares a volume that was mounted from its kit with the live one, on a schedule |
 //! | [`fsck`] | `qsfs fsck` | checks the shards, journals and namespace of a volume |
 //! | [`plan`] | `qsfs recover` | decides with which records the metadata service is rebuilt, and what is missing |
 //! | [`salvage`] | `qsfs recover` | finds the newest complete state of one volume on the backends |
@@ -14,6 +15,7 @@
     reason = "`MountError` is a released type, and each tool fails at most once"
 )]
 
+pub mod drill;
 pub mod fsck;
 pub mod plan;
 pub mod salvage;

@@ -1,8 +1,7 @@
 //! Compares a recovered tree with the live one, which may change meanwhile.
 
-use crate::units::millis;
-use anyhow::Context as _;
 use qsfs_proto::api::DrillResult;
+use qsfs_proto::clock::millis;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::File;
@@ -11,26 +10,63 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+/// Most bytes that are read of each file in the sample.
 const SAMPLE_BYTES: u64 = 1 << 20;
 
-pub(super) struct TreeComparison {
-    pub(super) copy: PathBuf,
-    /// Without it, the copy is only read.
-    pub(super) live: Option<PathBuf>,
-    /// What has changed since this time may differ.
-    pub(super) since: SystemTime,
-    /// Number of files whose contents are compared.
-    pub(super) sample: usize,
+/// Why a comparison has failed. Paths are relative to the root of the volume.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ComparisonError {
+    /// A file that has not changed cannot be read.
+    #[error("/{path} cannot be read in the {tree} volume")]
+    Unreadable {
+        /// The file or directory.
+        path: PathBuf,
+        /// `recovered` or `live`.
+        tree: &'static str,
+        /// The error of the mount.
+        source: io::Error,
+    },
+    /// A file that has not changed differs between the trees.
+    #[error("/{path} has another {what} than in the live volume")]
+    Differs {
+        /// The file or directory.
+        path: PathBuf,
+        /// The property that differs, such as `content`.
+        what: &'static str,
+    },
+}
+
+impl ComparisonError {
+    /// A failed comparison is the finding of a drill, not a failure to run it.
+    pub const fn kind(&self) -> qsfs_proto::ErrorKind {
+        qsfs_proto::ErrorKind::FindingsRemain
+    }
+}
+
+/// A comparison of all names, types and sizes, and of the contents of a random sample of files.
+#[derive(Debug)]
+pub struct TreeComparison {
+    /// The root of the recovered tree.
+    pub copy: PathBuf,
+    /// The root of the live tree. Without it, the copy is only read.
+    pub live: Option<PathBuf>,
+    /// Files that have changed since this time may differ.
+    pub since: SystemTime,
+    /// The number of files whose contents are compared.
+    pub sample: usize,
 }
 
 impl TreeComparison {
-    /// Fails at the first difference. Blocking.
-    pub(super) fn run(&self, begun: Instant) -> anyhow::Result<DrillResult> {
+    /// Compares the trees, and fails at the first difference. The times in the result count from `begun`. Blocks.
+    pub fn run(&self, begun: Instant) -> Result<DrillResult, ComparisonError> {
         let mut result = DrillResult {
             compared: self.live.is_some(),
             ..DrillResult::default()
         };
-        let (mut paths, mut sample, mut files) = (vec![PathBuf::new()], Vec::new(), 0);
+        let mut paths = vec![PathBuf::new()];
+        let mut sample = Vec::new();
+        let mut files = 0;
         while let Some(path) = paths.pop() {
             let kind_and_size = |path: &Path| {
                 path.symlink_metadata().map(|found| {
@@ -74,13 +110,14 @@ impl TreeComparison {
         })
     }
 
-    /// Looks at a path in both trees, and returns what the copy has; `None` if it is gone or not for this user.
+    /// Checks that `look` gives the same for a path in both trees, and returns the value of the copy. Returns `None` if
+    /// the file is gone or this user may not read it.
     fn same<T: PartialEq>(
         &self,
         path: &Path,
-        what: &str,
+        what: &'static str,
         look: impl Fn(&Path) -> io::Result<T>,
-    ) -> anyhow::Result<Option<T>> {
+    ) -> Result<Option<T>, ComparisonError> {
         let look_in = |root: &Path, tree| match look(&root.join(path)) {
             Err(error)
                 if matches!(
@@ -90,19 +127,23 @@ impl TreeComparison {
             {
                 Ok(None)
             }
-            found => found.map(Some).with_context(|| {
-                format!("/{} cannot be read in the {tree} volume", path.display())
-            }),
+            found => found
+                .map(Some)
+                .map_err(|source| ComparisonError::Unreadable {
+                    path: path.to_owned(),
+                    tree,
+                    source,
+                }),
         };
         let found = look_in(&self.copy, "recovered")?;
         if let Some(live) = &self.live
             && look_in(live, "live")? != found
             && !self.has_changed(path)
         {
-            anyhow::bail!(
-                "/{} has another {what} than in the live volume",
-                path.display()
-            );
+            return Err(ComparisonError::Differs {
+                path: path.to_owned(),
+                what,
+            });
         }
         Ok(found)
     }
@@ -139,10 +180,10 @@ fn names(dir: &Path) -> io::Result<BTreeSet<OsString>> {
 }
 
 fn read(path: &Path, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
-    // It may have become a link or a pipe.
+    // The file may have become a link or a pipe.
     let mut file = File::options()
         .read(true)
-        .custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
         .open(path)?;
     let mut found = Vec::new();
     file.seek(SeekFrom::Start(offset))?;
