@@ -15,6 +15,7 @@
     reason = "`MountError` is a released type, and each tool fails at most once"
 )]
 
+mod compat;
 pub mod drill;
 pub mod fsck;
 pub mod plan;

@@ -1,8 +1,8 @@
 //! Reads what a client had written but not pushed, as files and directories instead of datafiles.
 //!
 //! ```text
-//! STATE/aside/epoch-N/, STATE/datafiles/ --meta--> namespace (rebuilt in a scratch directory) --> changed files --> export
-//!                                        --data--> contents; committed ones from local copies or from the backends
+//! STATE/aside/epoch-N/ --meta--> namespace (rebuilt in a scratch directory) --> changed files --> export
+//! or STATE/datafiles/  --data--> contents; committed contents come from local copies or from the backends
 //! ```
 //!
 //! The state directory is not changed. Damaged files do not stop the export: everything readable is exported, and what
@@ -16,9 +16,11 @@ mod source;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use crate::compat::unpushed::*;
 pub use export::{Exported, Problem};
 pub use qsfs_volume::unpushed_epochs::{UnpushedEpoch, kept_aside, kept_in_place};
-pub use remote::{ExportConnection, Remote, connect};
+pub use remote::{ExportConnection, Remote};
 
 use changes::JournalChanges;
 use qsfs_disk::media::Media;
@@ -35,9 +37,6 @@ use source::ContentSource;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Former name of [`UnpushedEpoch`].
-pub type Kept = UnpushedEpoch;
-
 /// A file, directory, symlink or special file that was created, written, renamed or changed in its attributes since the
 /// last push.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,15 +49,12 @@ pub struct ChangedFile {
     pub remote_bytes: u64,
 }
 
-/// Former name of [`ChangedFile`].
-pub type Changed = ChangedFile;
-
 /// Files that changed since the last push, with access to their contents.
 #[derive(Debug)]
 pub struct Unpushed {
     /// The datafiles they were read from.
     pub kept: UnpushedEpoch,
-    /// Sorted by path.
+    /// The changed files, sorted by path.
     pub changed: Vec<ChangedFile>,
     /// Journals that could not be read completely. Their changes are missing.
     pub damage: Vec<String>,

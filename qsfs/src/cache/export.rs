@@ -9,7 +9,8 @@ use clap::Args;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_proto::ErrorKind;
 use qsfs_recovery::unpushed::{
-    Changed, ExportConnection, Exported, Kept, Remote, Unpushed, kept_aside, kept_in_place,
+    ChangedFile, ExportConnection, Exported, Remote, Unpushed, UnpushedEpoch, kept_aside,
+    kept_in_place,
 };
 use qsfs_volume::control::{Client, requests};
 use qsfs_volume::error::MountError;
@@ -119,7 +120,7 @@ async fn note_exported(
 async fn kept(
     media: &Arc<dyn Media>,
     state: &StateDir,
-) -> anyhow::Result<(Vec<Kept>, Option<StateLock>)> {
+) -> anyhow::Result<(Vec<UnpushedEpoch>, Option<StateLock>)> {
     let Some(client) = ClientFile::load(state)? else {
         bail!(
             "{} is not the state directory of a mount",
@@ -154,7 +155,7 @@ async fn export(
     let made = || format!("creating {}", target.display());
     std::fs::create_dir_all(target).with_context(made)?;
     let target = target.canonicalize().with_context(made)?;
-    let remote = |changed: &Changed| changed.remote_bytes > 0;
+    let remote = |changed: &ChangedFile| changed.remote_bytes > 0;
     let connection = match found
         .iter()
         .any(|found| found.unpushed.changed.iter().any(remote))
@@ -188,7 +189,7 @@ async fn connect(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<Exp
 
 fn as_json(found: &EpochExport) -> Value {
     let unpushed = &found.unpushed;
-    let changed = |changed: &Changed| {
+    let changed = |changed: &ChangedFile| {
         json!({
             "path": changed.path.to_string_lossy(),
             "kind": kind(changed),
@@ -218,7 +219,7 @@ fn as_json(found: &EpochExport) -> Value {
     })
 }
 
-fn kind(changed: &Changed) -> &'static str {
+fn kind(changed: &ChangedFile) -> &'static str {
     match changed.attributes.kind() {
         libc::S_IFREG => "file",
         libc::S_IFDIR => "directory",
@@ -227,7 +228,7 @@ fn kind(changed: &Changed) -> &'static str {
     }
 }
 
-fn written_ms(changed: &Changed) -> u64 {
+fn written_ms(changed: &ChangedFile) -> u64 {
     let time = changed.attributes.mtime;
     let seconds = u64::try_from(time.seconds).unwrap_or(0);
     seconds * 1_000 + u64::from(time.nanos / 1_000_000)
@@ -277,7 +278,7 @@ fn show(found: &[EpochExport], state: &StateDir, target: Option<&Path>) -> anyho
     Ok(())
 }
 
-fn list(changed: &[Changed]) -> anyhow::Result<()> {
+fn list(changed: &[ChangedFile]) -> anyhow::Result<()> {
     if changed.is_empty() {
         return Ok(());
     }

@@ -165,7 +165,7 @@ impl Export<'_> {
     }
 
     fn make(&mut self, part: &Path, attributes: &Attributes) -> Result<(), ExportError> {
-        // Left by an export that was killed.
+        // An export that was killed may have left this file.
         match fs::remove_file(part) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
             _ => {}

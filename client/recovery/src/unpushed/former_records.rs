@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A read-only view of metad, with the saved records in the place of missing and foreign ones.
+/// A read-only view of metad, in which saved records replace missing records and those of later writers.
 pub(super) struct FormerRecords {
     pub(super) cluster: Arc<dyn Cluster>,
     pub(super) saved: BTreeMap<DatafileId, EncodingRecord>,
@@ -56,7 +56,7 @@ impl Cluster for FormerRecords {
         self.cluster.released_record(volume, datafile).await
     }
 
-    /// Refuses everything: a report about a shard could be taken for one about another datafile with the same id.
+    /// Refuses everything: a report about a shard could be applied to another datafile with the same id.
     async fn mutate(&self, _: Mutation, _: Duration) -> Result<Applied, MetadError> {
         Err(MetadError::Denied("an export changes nothing".to_owned()))
     }

@@ -84,12 +84,6 @@ impl Remote {
     }
 }
 
-/// Connects to the cluster of a volume. Must be called within a Tokio runtime.
-pub async fn connect(context: &Context, kit: &RecoveryKit) -> Result<Arc<Fetcher>, MountError> {
-    let connection = ExportConnection::open(context, kit).await?;
-    Ok(connection.fetcher(Arc::clone(&connection.cluster)))
-}
-
 /// The connection of an export to metad and the backends.
 pub struct ExportConnection {
     pub(crate) cluster: Arc<dyn Cluster>,
@@ -150,7 +144,7 @@ impl ExportConnection {
         Remote::new(self.fetcher(Arc::new(records)), kept.epoch)
     }
 
-    fn fetcher(&self, records: Arc<dyn Cluster>) -> Arc<Fetcher> {
+    pub(crate) fn fetcher(&self, records: Arc<dyn Cluster>) -> Arc<Fetcher> {
         Fetcher::new(
             records,
             Arc::clone(&self.backends),

@@ -5,7 +5,7 @@
 
 mod restored;
 
-use crate::unpushed::{Exported, Kept, Remote, Unpushed, kept_aside, kept_in_place};
+use crate::unpushed::{Exported, Remote, Unpushed, UnpushedEpoch, kept_aside, kept_in_place};
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::filesystem::Caller;
 use qsfs_fs::namespace::Ino;
@@ -102,7 +102,7 @@ impl Killed {
         session.end(soon(), &|_| {}).await.unwrap();
     }
 
-    async fn load(&self, kept: Kept) -> (Unpushed, tempfile::TempDir) {
+    async fn load(&self, kept: UnpushedEpoch) -> (Unpushed, tempfile::TempDir) {
         let scratch = tempfile::tempdir().unwrap();
         let media = media();
         let state = self.state();

@@ -1,0 +1,40 @@
+//! Names that a release has offered and that the product no longer uses. Each module here is re-exported by the module
+//! of the same name.
+
+pub(crate) mod unpushed {
+    use crate::unpushed::{ChangedFile, ExportConnection, UnpushedEpoch};
+    use qsfs_proto::context::Context;
+    use qsfs_volume::error::MountError;
+    use qsfs_volume::fetch::Fetcher;
+    use qsfs_volume::kit::RecoveryKit;
+    use std::sync::Arc;
+
+    /// Datafiles of one epoch, some of which were not pushed.
+    #[deprecated = "use `UnpushedEpoch`"]
+    pub type Kept = UnpushedEpoch;
+
+    /// A file that has changed since the last push.
+    #[deprecated = "use `ChangedFile`"]
+    pub type Changed = ChangedFile;
+
+    /// Connects to the cluster of a volume. Must be called within a Tokio runtime.
+    #[deprecated = "use `ExportConnection::open`"]
+    pub async fn connect(context: &Context, kit: &RecoveryKit) -> Result<Arc<Fetcher>, MountError> {
+        let connection = ExportConnection::open(context, kit).await?;
+        Ok(connection.fetcher(Arc::clone(&connection.cluster)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(deprecated, reason = "pins the released names")]
+
+    use crate::unpushed::{self, ChangedFile, UnpushedEpoch};
+
+    #[test]
+    fn released_names_still_compile() {
+        let _: fn(unpushed::Kept) -> UnpushedEpoch = |kept| kept;
+        let _: fn(unpushed::Changed) -> ChangedFile = |changed| changed;
+        let _ = unpushed::connect;
+    }
+}
