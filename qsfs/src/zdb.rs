@@ -3,8 +3,9 @@
 mod import;
 
 use crate::metrics::{DaemonRole, MetricsArgument};
+use crate::output::print;
+use crate::parse_error::ParseError;
 use crate::shutdown_signals;
-use crate::table::print;
 use crate::units::parse_size;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
@@ -58,16 +59,18 @@ pub(crate) enum ListenArgument {
 }
 
 impl FromStr for ListenArgument {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         match text.strip_prefix("unix:") {
-            Some("") => Err("unix: must be followed by the path of a socket".to_owned()),
+            Some("") => Err(ParseError::new(
+                "unix: must be followed by the path of a socket",
+            )),
             Some(path) => Ok(Self::Unix(path.into())),
             None if text.contains(':') => Ok(Self::Tcp(text.to_owned())),
-            None => Err(format!(
+            None => Err(ParseError::new(format!(
                 "{text:?} is not an address: write ADDRESS:PORT or unix:PATH"
-            )),
+            ))),
         }
     }
 }
@@ -133,9 +136,13 @@ pub(crate) struct ServeArguments {
 }
 
 /// Parses a sync mode. `interval` alone is once per second.
-fn sync_policy(text: &str) -> Result<SyncPolicy, String> {
+fn sync_policy(text: &str) -> Result<SyncPolicy, ParseError> {
     const INTERVAL_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
-    let bad = || format!("{text:?} is not a sync mode: write always, interval, or interval=MS");
+    let bad = || {
+        ParseError::new(format!(
+            "{text:?} is not a sync mode: write always, interval, or interval=MS"
+        ))
+    };
     let ms = match text {
         "always" => return Ok(SyncPolicy::Always),
         "interval" => 1000,
@@ -145,17 +152,19 @@ fn sync_policy(text: &str) -> Result<SyncPolicy, String> {
         }
     };
     if !INTERVAL_MS.contains(&ms) {
-        return Err("the interval must be 1 to 60000 ms".to_owned());
+        return Err(ParseError::new("the interval must be 1 to 60000 ms"));
     }
     Ok(SyncPolicy::Interval(Duration::from_millis(ms)))
 }
 
-fn datafile_size(text: &str) -> Result<u64, String> {
+fn datafile_size(text: &str) -> Result<u64, ParseError> {
     let bytes = parse_size(text)?;
     if DATAFILE_BYTES.contains(&bytes) {
         Ok(bytes)
     } else {
-        Err("the size of a datafile must be 512KiB to 4GiB".to_owned())
+        Err(ParseError::new(
+            "the size of a datafile must be 512KiB to 4GiB",
+        ))
     }
 }
 
@@ -278,7 +287,8 @@ async fn open(arguments: &ServeArguments, mode: RunningMode) -> anyhow::Result<A
         sync: arguments.sync,
         ..EngineOptions::default()
     };
-    let (maxsize, history) = (arguments.maxsize, arguments.history);
+    let maxsize = arguments.maxsize;
+    let history = arguments.history;
     let opening = tokio::task::spawn_blocking(move || -> anyhow::Result<Engine> {
         let engine = Engine::open(options)?;
         apply_mode(&engine, mode)?;

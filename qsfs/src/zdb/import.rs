@@ -1,13 +1,15 @@
 //! `qsfs zdb import`: copy all namespaces of a running 0-db.
 
-use super::{ListenArgument, data_dir, read_password};
-use crate::exit::{CommandError, FINDINGS};
+use super::{ListenArgument, read_password};
+use crate::output::{TextTable, print};
 use crate::progress;
-use crate::table::{TextTable, print};
 use crate::units;
 use anyhow::{Context as _, bail};
 use clap::Args;
+use qsfs_admin::CommandError;
+use qsfs_proto::ErrorKind;
 use qsfs_zdb::client::Password;
+use qsfs_zdb::data_dir;
 use qsfs_zdb::engine::{Engine, EngineError, EngineOptions, Mode, SyncPolicy};
 use qsfs_zdb::import::{Import, ImportError, ImportOptions, ImportProgress, Imported};
 use std::collections::BTreeMap;
@@ -57,7 +59,7 @@ pub(super) async fn run(arguments: ImportArguments) -> anyhow::Result<()> {
     report(&imported, arguments.accept_damaged)?;
     let findings = findings(&imported, &source, arguments.accept_damaged);
     if !findings.is_empty() {
-        return Err(CommandError::new(FINDINGS, findings.join("\nqsfs: ")).into());
+        return Err(CommandError::new(ErrorKind::FindingsRemain, findings.join("\nqsfs: ")).into());
     }
     data_dir::end_import(data, &source)?;
     let protect = if import.protects_default() {
@@ -98,8 +100,8 @@ async fn plan(arguments: &ImportArguments) -> anyhow::Result<Import> {
     match planned.await {
         Err(unknown @ ImportError::Passwords { .. }) => bail!(
             "{unknown}\n\
-             the admin of the source can read them: give --admin-file FILE. Otherwise write them to a file, one line `\"NAME\" = \
-             \"PASSWORD\"` per namespace, and give it with --passwords FILE"
+             the admin of the source can read them: give --admin-file FILE. Otherwise write them to a file, one \
+             line `\"NAME\" = \"PASSWORD\"` per namespace, and give it with --passwords FILE"
         ),
         planned => {
             planned.with_context(|| format!("listing the namespaces of {}", arguments.source))
@@ -212,14 +214,15 @@ fn findings(imported: &[Imported], source: &str, accept_damaged: bool) -> Vec<St
         let name = &one.name;
         if one.changed > 0 {
             findings.push(format!(
-                "{name} was written to while it was copied: {} keys have changed. Stop the programs that write to {source}, then run this \
-                 command again to copy the changes",
+                "{name} was written to while it was copied: {} keys have changed. Stop the programs that write to \
+                 {source}, then run this command again to copy the changes",
                 one.changed
             ));
         } else if one.unlisted > 0 {
             findings.push(format!(
-                "{name} has {} keys that {source} counts but does not list: its index is damaged, or it was written to just now. Run this \
-                 command again; if they are still missing, restart the source so that it reads its index again",
+                "{name} has {} keys that {source} counts but does not list: its index is damaged, or it was written \
+                 to just now. Run this command again; if they are still missing, restart the source so that it reads \
+                 its index again",
                 one.unlisted
             ));
         }
