@@ -1,7 +1,8 @@
 //! Checks a whole volume with a read-only session of its own, so that the writer goes on undisturbed.
 //!
 //! ```text
-//! all records: shards, hashes, placement [-> repair] -> journals: one history -> newest namespace: consistency, and which files use what is lost
+//! records: shards, hashes, placement [-> repair] -> journals: one history
+//!     -> newest namespace: consistency, and which files use lost bytes
 //! ```
 
 mod history;
@@ -23,26 +24,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use stripes::{BadStripe, StripeChecker};
 
-/// Most looks at the newest namespace. The writer may release a datafile between reading the namespace and listing the
-/// records.
+/// Most times that the newest namespace is read. The writer may release a datafile between reading the namespace and
+/// listing the records, which looks like a missing record.
 const LOOKS_MAX: usize = 4;
-/// Older versions counted ids from 1, and could use one twice. Higher ids are unique, and not worth the traffic of a
-/// comparison.
+/// Older versions counted datafile ids from 1, and could use an id twice. Higher ids are unique, so the contents of
+/// their datafiles need no comparison with the journal.
 const COUNTED_ID_MAX: DatafileId = DatafileId(1 << 28);
 
-/// What to check.
+/// How thoroughly a volume is checked, and whether it is repaired.
 pub struct FsckOptions<'a> {
     /// The certificate for the backends.
     pub identity: &'a Identity,
     /// Percentage of the datafiles that is read and decrypted.
     pub read_percent: f64,
-    /// Have bad shards rebuilt, and wait for it.
+    /// Whether bad shards are reported to metad. The check then waits until they are rebuilt.
     pub repair: bool,
-    /// Gets the bytes of the datafiles that are checked, and of all.
+    /// Is called with the bytes that were checked so far, and with the total.
     pub progress: &'a dyn Fn(u64, u64),
 }
 
-/// What was found.
+/// The result of a check. Its JSON form is the output of `qsfs fsck --json`.
 #[derive(Debug, Default, Serialize)]
 pub struct FsckReport {
     /// Number of files and directories.
@@ -61,16 +62,16 @@ pub struct FsckReport {
     pub unreadable_snapshots: Vec<String>,
 }
 
-/// Who uses bytes that cannot be read.
+/// The files and snapshots that use bytes that cannot be read.
 #[derive(Default)]
 struct Affected {
     files: BTreeSet<Ino>,
     snapshots: BTreeSet<u64>,
-    /// Datafiles that have no record, or a shorter one than is used.
+    /// Datafiles that have no record, or whose record ends before the bytes that files use.
     unrecorded: BTreeSet<DatafileId>,
 }
 
-/// Blocks while it scans the namespace.
+/// Checks the volume of a read-only session. Blocks while it scans the namespace.
 pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckReport, MountError> {
     let mut report = FsckReport::default();
     let namespace = session.filesystem.namespace();
@@ -78,8 +79,9 @@ pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckR
     let context = &session.context;
     let checker = StripeChecker { context, options };
     let bad = checker.run(&mut report).await?;
-    // Not through the fetcher of the session, which would have bad shards rebuilt.
-    let (clients, key) = (checker.clients().await?, context.key.lock().clone());
+    // The fetcher of the session is not used, because it would report bad shards and so start a repair.
+    let clients = checker.clients().await?;
+    let key = context.key.lock().clone();
     let stored_crc = async |extent: DataExtent| {
         if extent.datafile > COUNTED_ID_MAX {
             return None;

@@ -2,7 +2,7 @@
 //!
 //! The backends also have stripes that were never committed: of interrupted pushes, and of writers that were taken
 //! over. These may have the same ids as committed ones. So journals are linked by their sequence numbers, and data of
-//! another epoch than the journal that names it must match the checksum there.
+//! another epoch than the journal that refers to it must match the checksum there.
 
 mod chain;
 
@@ -26,45 +26,46 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Newest journals that may be left out because their data is missing. An interrupted push leaves no more; anything
-/// older is a loss.
+/// How many of the newest journals may be left out because their data is missing. An interrupted push leaves at most
+/// this many, so missing data of an older journal is a loss.
 const LEFT_OUT_MAX: usize = 3;
 
-/// The state that was found.
+/// The newest state of a volume that the backends hold.
 #[derive(Debug, Default)]
 pub struct Salvaged {
-    /// Its head.
+    /// The newest journal of the state, and the meta datafile at which a replay begins.
     pub head: Head,
-    /// Its records.
+    /// The encoding records to restore.
     pub records: Vec<EncodingRecord>,
-    /// Time of its last operation, in seconds since the Unix epoch.
+    /// Time of the last operation, in seconds since the Unix epoch.
     pub time_s: i64,
-    /// Choices that were made.
+    /// Choices that were made, one sentence each.
     pub notes: Vec<String>,
-    /// What is missing.
+    /// What is missing, one sentence each.
     pub problems: Vec<String>,
 }
 
-/// The inputs.
+/// A search for the newest state of one volume.
 pub struct Salvage<'a> {
     /// The volume as it was at some earlier time.
     pub volume: &'a Volume,
-    /// Its key.
+    /// The key that decrypts the journals.
     pub key: &'a VolumeKey,
-    /// The backends.
+    /// The connections to all backends.
     pub clients: &'a ShardClients,
-    /// An empty private directory for its journals and its namespace.
+    /// An empty private directory for the decrypted journals and the namespace.
     pub scratch: &'a Path,
 }
 
-/// The best stripe of each datafile and epoch. Within an epoch, all have the same contents.
+/// The best stripe of each datafile and epoch. Within an epoch, all stripes of a datafile have the same contents.
 type Stripes<'a> = BTreeMap<(DatafileId, Epoch), &'a FoundStripe>;
 
-/// The datafiles that a state uses, each with the epoch that last named it, and an extent if a journal did.
+/// The datafiles that a state uses. Each has the epoch of the last meta datafile that refers to it, and one of its
+/// extents if that meta datafile is a journal.
 type DataUses = BTreeMap<DatafileId, (Epoch, Option<DataExtent>)>;
 
 impl Salvage<'_> {
-    /// Blocks while it replays journals.
+    /// Searches the stripes of the volume. Blocks while it replays journals.
     pub async fn run(&self, found: &[&FoundStripe]) -> Result<Salvaged, MountError> {
         let mut found = found.to_vec();
         found.sort_by_key(|one| {
@@ -116,7 +117,9 @@ impl Salvage<'_> {
             .keys()
             .filter(|(id, other)| (*other, *id) > (epoch, head) && may_be_head(*id, *other))
         {
-            state.problems.push(format!("the newer journal {id} is left out, because it, its data or an earlier journal is incomplete"));
+            state.problems.push(format!(
+                "the newer journal {id} is left out, because it, its data or an earlier journal is incomplete"
+            ));
         }
         if head < known.datafile {
             state.problems.push(format!(
@@ -177,7 +180,8 @@ impl Salvage<'_> {
     }
 
     fn replay(&self, chain: &[MetaSpan]) -> Result<(DataUses, i64), MountError> {
-        let (media, dir): (Arc<dyn Media>, _) = (Arc::new(DiskMedia), self.scratch.join("names"));
+        let media: Arc<dyn Media> = Arc::new(DiskMedia);
+        let dir = self.scratch.join("names");
         Namespace::reset(&dir)?;
         let namespace = Namespace::open(&dir)?;
         let mut named = DataUses::new();
@@ -244,8 +248,8 @@ impl Salvage<'_> {
                 .map(|(_, one)| *one)
                 .collect();
             let Some(&(epoch, extent)) = uses.get(&id) else {
-                // With a record, the next writer frees its space. But it must not get the id of a datafile that this
-                // writer has yet to push.
+                // An unused datafile gets a record, so that the next writer frees its space. But no record may take
+                // the id of a datafile that the last writer has yet to push.
                 let unused = versions.first().filter(|one| {
                     one.readable
                         && (id < head.datafile || one.stripe.ids().epoch >= self.volume.epoch)
@@ -257,7 +261,11 @@ impl Salvage<'_> {
             };
             let chosen = self.choose(&versions, epoch, extent).await;
             if let (Some(one), 2..) = (chosen, versions.len()) {
-                state.notes.push(format!("datafile {id} was stored in {} epochs; that of epoch {} fits the journal and is used", versions.len(), one.stripe.ids().epoch));
+                state.notes.push(format!(
+                    "datafile {id} was stored in {} epochs; that of epoch {} fits the journal and is used",
+                    versions.len(),
+                    one.stripe.ids().epoch
+                ));
             }
             if !chosen.is_some_and(|one| one.readable) {
                 state.problems.push(format!(
@@ -271,7 +279,7 @@ impl Salvage<'_> {
         Ok(state)
     }
 
-    /// Of the versions of a datafile, the newest first, the one that a meta datafile of this epoch means.
+    /// Chooses the version of a datafile that a meta datafile of this epoch refers to. `versions` has the newest first.
     async fn choose<'a>(
         &self,
         versions: &[&'a FoundStripe],

@@ -1,7 +1,7 @@
 //! Looks for two histories that were mixed, as writers of older versions could leave them after a fork.
 //!
 //! The shards of such a volume are whole. But its journals hold an operation twice, or a datafile does not have the
-//! bytes that the journal has named.
+//! bytes that the journal describes.
 
 use qsfs_fs::namespace::Operation;
 use qsfs_fs::store_api::DataExtent;
@@ -13,13 +13,15 @@ use qsfs_volume::store::layout::Stage;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The first and the last extent of a datafile in the newest journal that names it. Older journals may mean a released
-/// datafile whose id an older version has used again.
+/// The first and the last extent of a datafile in the newest journal that refers to it. Older journals may
+/// refer to a released datafile whose id an older version has used again.
 type ExtentSamples = BTreeMap<DatafileId, [DataExtent; 2]>;
 
-/// Adds what contradicts itself in the journals since the checkpoint to `problems`, and returns the datafiles that have
-/// other bytes than the journal says. Of `read_percent` percent of the datafiles, two extents are read with
-/// `stored_crc`, which returns `None` for bytes that it does not read.
+/// Adds the contradictions in the journals since the checkpoint to `problems`, and returns the datafiles whose bytes
+/// differ from what the journal says.
+///
+/// In `read_percent` percent of the datafiles, two extents are compared. `stored_crc` reads an extent and returns its
+/// checksum, or `None` if it skips the extent.
 pub(super) async fn check(
     session: &Session,
     read_percent: f64,
@@ -79,8 +81,8 @@ fn scan_journals(
         samples.extend(named);
         problems.extend(repeated.map(|sequence| {
             format!(
-                "journal {} repeats operation {sequence} of an earlier journal: two writers have continued the same state, and files \
-                 that were written since may be wrong",
+                "journal {} repeats operation {sequence} of an earlier journal: two writers have continued the same \
+                 state, and files that were written since may be wrong",
                 journal.id
             )
         }));

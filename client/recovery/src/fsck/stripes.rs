@@ -17,14 +17,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// Stripes that are checked at once.
+/// Most stripes that are checked at once.
 const STRIPES_MAX: usize = 8;
 const REPORTS_PER_REQUEST: usize = 512;
 const REPAIR_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Time without progress of any rebuild after which a repair is left to the cluster.
 const REPAIR_STALL_MAX: Duration = Duration::from_secs(30);
 
-/// A stripe with something wrong.
+/// A stripe that has bad shards or unreadable chunks, or is below the policy.
 pub(super) struct BadStripe {
     record: EncodingRecord,
     shards: Vec<(u32, PieceFault)>,
@@ -43,7 +43,7 @@ impl BadStripe {
             .is_some()
     }
 
-    /// The shards that a backend which answers does not have intact.
+    /// Returns reports for the missing and corrupt shards. Unreachable backends are skipped.
     fn reports(&self) -> impl Iterator<Item = ShardReport> {
         self.shards.iter().filter_map(|&(shard, fault)| {
             let state = match fault {
@@ -65,7 +65,8 @@ impl BadStripe {
         })
     }
 
-    /// `None` if only backends do not answer, which is said once for all stripes.
+    /// Describes the problems. Returns `None` if unreachable backends are the only problem, because each of these
+    /// backends is reported once for all stripes.
     fn describe(&self) -> Option<String> {
         let shard = |report: ShardReport| {
             format!(
@@ -102,7 +103,7 @@ impl StripeChecker<'_> {
             .in_class(Class::Background))
     }
 
-    /// Adds to the report, and returns the stripes that stay bad.
+    /// Checks all stripes, adds their problems to the report, and returns the stripes that were not repaired.
     pub(super) async fn run(
         &self,
         report: &mut FsckReport,
@@ -119,12 +120,13 @@ impl StripeChecker<'_> {
             .choose_multiple(&mut rand::rng(), count)
             .map(|record| (record.datafile, record.plain_bytes))
             .collect();
-        (report.datafiles, report.read_bytes) = (records.len() as u64, read.values().sum());
+        report.datafiles = records.len() as u64;
+        report.read_bytes = read.values().sum();
         let mut bad = self.check_all(&clients, records, &read).await;
         let mut changed_at = Instant::now();
         let mut reported = BTreeSet::new();
         let mut used_bytes = Vec::new();
-        // Only what has not changed since it was checked is bad: shards move, and datafiles are released.
+        // Shards move and datafiles are released meanwhile, so a stripe whose record has changed is checked again.
         while !bad.is_empty() {
             let mut changed = Vec::new();
             let mut before = std::mem::take(&mut bad);
@@ -187,7 +189,7 @@ impl StripeChecker<'_> {
         Ok(bad)
     }
 
-    /// Whether rebuilds run and the backends have stored something since the last look. On a slow link, one shard takes
+    /// Whether rebuilds run and the backends have stored something since the last call. On a slow link, one shard takes
     /// minutes.
     async fn rebuilds_progress(&self, used_bytes: &mut Vec<u64>) -> bool {
         let cluster = &self.context.cluster;
@@ -234,7 +236,8 @@ impl StripeChecker<'_> {
     async fn check(&self, clients: &ShardClients, read: bool, record: EncodingRecord) -> BadStripe {
         let mut lost: BTreeSet<_> =
             (0..record.plain_bytes.div_ceil(record.chunk_bytes.into())).collect();
-        let (mut shards, key) = (Vec::new(), self.context.key.lock().clone());
+        let mut shards = Vec::new();
+        let key = self.context.key.lock().clone();
         if read {
             if let Ok((health, chunks)) = StripeHealth::check_chunks(clients, &record, &key).await {
                 shards.extend(health.bad_shards());

@@ -1,4 +1,4 @@
-//! Links meta datafiles to the history of a volume. Pure.
+//! Orders meta datafiles into the history of a volume, by their sequence numbers. It does no I/O.
 
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::collections::BTreeMap;
@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 pub(super) struct MetaSpan {
     pub(super) id: DatafileId,
     pub(super) epoch: Epoch,
-    /// `None` for a checkpoint.
+    /// The sequence number of the first operation; `None` for a checkpoint.
     pub(super) first: Option<u64>,
     pub(super) last: u64,
 }
 
-/// The indexes of the spans that can be replayed, each with that of the span before it, if it needs one.
+/// Maps the index of each span that can be replayed to the index of its predecessor, if the span needs one.
 pub(super) type Links = BTreeMap<usize, Option<usize>>;
 
-/// The spans must be in the order of their ids.
+/// Finds the predecessor of each span. The spans must be in the order of their ids.
 pub(super) fn predecessors(spans: &[MetaSpan]) -> Links {
     let mut links = Links::new();
     let mut checkpoints = Vec::new();
@@ -72,7 +72,7 @@ pub(super) fn chain_to(head: usize, spans: &[MetaSpan], links: &Links) -> Vec<Me
 mod tests {
     use super::*;
 
-    /// The ids that lead to the last of these spans: id, epoch, first operation or 0, last operation.
+    /// Returns the ids that lead to the last span. A span is its id, epoch, first operation (or 0) and last operation.
     fn chain(spans: &[[u64; 4]]) -> Option<Vec<u64>> {
         let span = |&[id, epoch, first, last]: &[u64; 4]| MetaSpan {
             id: DatafileId(id),
