@@ -17,29 +17,11 @@ pub struct CommandError {
 
 impl CommandError {
     /// Creates an error that displays as `text`.
-    pub fn new(kind: impl KindOrExitCode, text: impl Into<String>) -> Self {
+    pub fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
         Self {
-            kind: kind.kind(),
+            kind,
             text: text.into(),
         }
-    }
-}
-
-/// A kind, or the exit code that stands for a kind.
-pub trait KindOrExitCode {
-    /// Returns the kind.
-    fn kind(self) -> ErrorKind;
-}
-
-impl KindOrExitCode for ErrorKind {
-    fn kind(self) -> ErrorKind {
-        self
-    }
-}
-
-impl KindOrExitCode for u8 {
-    fn kind(self) -> ErrorKind {
-        ErrorKind::from_exit_code(self)
     }
 }
 

@@ -21,5 +21,5 @@ pub mod units;
 pub mod volume;
 
 pub use connection::ClusterConnection;
-pub use error::{CommandError, KindOrExitCode, kind_of, message};
+pub use error::{CommandError, kind_of, message};
 pub use source::{InvalidSource, MountSource};

@@ -333,9 +333,7 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
             }
         }
         QsfsCommand::Version { all: true, json } => version::list(json, cluster).await?,
-        QsfsCommand::Version { .. } => {
-            output::print(concat!("qsfs ", env!("QSFS_VERSION"), "\n"))?
-        }
+        QsfsCommand::Version { .. } => output::print(concat!("qsfs ", env!("QSFS_VERSION"), "\n"))?,
     }
     Ok(exit::OK)
 }

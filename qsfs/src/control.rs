@@ -1,10 +1,9 @@
 //! Requests of commands to the control socket of a mount.
 
 use crate::progress;
-use indicatif::ProgressBar;
 use qsfs_admin::last_push;
 use qsfs_volume::control::requests::Call;
-use qsfs_volume::control::{Client, ControlError, Progress};
+use qsfs_volume::control::{Client, ControlError};
 
 /// Sends a request, and shows the progress of the push meanwhile.
 pub(crate) async fn call_with_progress<C: Call>(
@@ -14,14 +13,12 @@ pub(crate) async fn call_with_progress<C: Call>(
 ) -> Result<C::Output, ControlError> {
     let bar = progress::push(verb);
     let answer = client
-        .call_with_progress(request, |step| show(&bar, &step))
+        .call_with_progress(request, |step| {
+            bar.set_length(step.total_bytes);
+            bar.set_position(step.done_bytes);
+            bar.set_message(last_push::describe(&step));
+        })
         .await;
     bar.finish_and_clear();
     answer
-}
-
-pub(crate) fn show(bar: &ProgressBar, step: &Progress) {
-    bar.set_length(step.total_bytes);
-    bar.set_position(step.done_bytes);
-    bar.set_message(last_push::describe(step));
 }

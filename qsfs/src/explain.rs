@@ -7,7 +7,7 @@ use qsfs_proto::status::FindingKind;
 pub(crate) fn run(name: Option<&str>) -> anyhow::Result<()> {
     let Some(name) = name else {
         let names: Vec<&str> = FindingKind::ALL.iter().map(|kind| kind.name()).collect();
-        return crate::table::print(&(names.join("\n") + "\n"));
+        return crate::output::print(&(names.join("\n") + "\n"));
     };
     let kind = name
         .to_ascii_uppercase()
@@ -15,5 +15,5 @@ pub(crate) fn run(name: Option<&str>) -> anyhow::Result<()> {
         .map_err(|unknown| anyhow!("{unknown}; `qsfs explain` lists all names"))?;
     let meaning = kind.meaning();
     let advice = kind.advice();
-    crate::table::print(&format!("{kind}\n\n{meaning}\n\nWhat to do: {advice}\n"))
+    crate::output::print(&format!("{kind}\n\n{meaning}\n\nWhat to do: {advice}\n"))
 }

@@ -50,8 +50,6 @@ mod volume;
 mod web;
 mod zdb;
 
-use output as table;
-use qsfs_admin::connection;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {

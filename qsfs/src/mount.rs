@@ -186,38 +186,9 @@ fn mount_options(found: VolumeOptions, mount_point: &Path) -> MountOptions {
     }
 }
 
-/// Returns the options for `VOLUME` or `VOLUME@SNAPSHOT`, still without a mount point.
-#[allow(
-    dead_code,
-    reason = "for commands that do not use `local_volume::options`"
-)]
-pub(crate) fn unmounted_options(
-    volume: &str,
-    kit: Option<&Path>,
-    state_dir: Option<&Path>,
-    cluster: Option<&Path>,
-    read_only: bool,
-) -> anyhow::Result<MountOptions> {
-    let mut found = local_volume::options(
-        &volume.parse()?,
-        VolumeFiles {
-            kit,
-            state_dir,
-            cluster,
-        },
-    )?;
-    found.read_only |= read_only;
-    Ok(mount_options(found, Path::new("")))
-}
-
-/// Checks that the volume exists, so that a mistyped name is not reported as a missing key.
-pub(crate) async fn check_volume(options: &MountOptions) -> anyhow::Result<()> {
-    local_volume::check_volume(&options.volume_options()).await
-}
-
 async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let options = options(&arguments, cluster)?;
-    check_volume(&options).await?;
+    local_volume::check_volume(&options.volume_options()).await?;
     arguments.metrics.serve(DaemonRole::Mount).await?;
     let message = format!(
         "{} is mounted at {}",

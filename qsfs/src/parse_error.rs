@@ -10,9 +10,3 @@ impl ParseError {
         Self(text.to_string())
     }
 }
-
-impl From<ParseError> for String {
-    fn from(error: ParseError) -> Self {
-        error.0
-    }
-}

@@ -184,25 +184,3 @@ pub(crate) async fn push_at_risk(dir: &Path, patience: Duration) -> anyhow::Resu
         Err(error) => Err(unpushed_error(&client, error).await),
     }
 }
-
-#[allow(dead_code, reason = "for commands that do not use a plain `?`")]
-pub(crate) fn control_error(error: ControlError) -> anyhow::Error {
-    error.into()
-}
-
-#[allow(
-    dead_code,
-    reason = "for commands that do not use `call_with_progress`"
-)]
-pub(crate) async fn ask_with_progress(
-    verb: &str,
-    client: &Client,
-    request: &control::Request,
-) -> Result<control::Answer, ControlError> {
-    let bar = crate::progress::push(verb);
-    let answer = client
-        .ask(request, |step| crate::control::show(&bar, &step))
-        .await;
-    bar.finish_and_clear();
-    answer
-}

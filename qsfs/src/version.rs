@@ -1,7 +1,7 @@
 //! The version of this program, and `qsfs version --all`, which lists the versions of all processes of the cluster.
 
-use crate::connection::ClusterConnection;
-use crate::table::{TextTable, print_json};
+use crate::output::{TextTable, print_json};
+use qsfs_admin::ClusterConnection;
 use qsfs_proto::api::{Intent, ProcessReport};
 use std::collections::BTreeSet;
 use std::path::Path;
