@@ -104,7 +104,11 @@ pub(crate) fn log_to_stderr(arguments: &Cli) {
     let default = arguments.log_level.as_deref().unwrap_or(default);
     let variable = std::env::var(EnvFilter::DEFAULT_ENV).ok();
     let filter = variable
-        .and_then(|filter| EnvFilter::try_new(log_filter::with_libraries(&filter)).ok())
+        .and_then(|filter| {
+            EnvFilter::builder()
+                .parse(log_filter::with_libraries(&filter))
+                .ok()
+        })
         .unwrap_or_else(|| EnvFilter::new(log_filter::with_libraries(default)));
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     log_file::find();
