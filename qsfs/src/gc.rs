@@ -2,8 +2,8 @@
 
 use crate::exit::CommandError;
 use crate::output::{TextTable, print, print_json};
-use crate::snapshot::VolumeAccess;
 use crate::units;
+use crate::volume_access::VolumeAccess;
 use clap::Args;
 use qsfs_proto::ErrorKind;
 use qsfs_volume::control::{BackendSpace, SpaceReport};

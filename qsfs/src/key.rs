@@ -21,7 +21,7 @@ pub(crate) enum KeyCommand {
     /// Encrypt new data of a volume with a new key, and write a new recovery kit; run it on the machine of the writer
     Rotate(rotate::RotateArguments),
     /// Rewrite all data of a volume that still has a former key
-    Reencrypt(crate::snapshot::VolumeAccess),
+    Reencrypt(crate::volume_access::VolumeAccess),
     /// Split a recovery kit into parts, some of which suffice to restore it
     Split(split::SplitArguments),
     /// Restore a recovery kit from its parts

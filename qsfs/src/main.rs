@@ -28,6 +28,7 @@ mod location;
 mod metad;
 mod metrics;
 mod mount;
+mod mount_users;
 mod output;
 mod parse_error;
 mod progress;
@@ -47,7 +48,9 @@ mod umount;
 mod units;
 mod version;
 mod volume;
+mod volume_access;
 mod web;
+mod write_back;
 mod zdb;
 
 use std::process::ExitCode;

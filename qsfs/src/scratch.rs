@@ -1,6 +1,6 @@
 //! Opens a volume from its recovery kit in a temporary directory, apart from every mount.
 
-use crate::{mount, shutdown_signals, snapshot};
+use crate::{mount, shutdown_signals, volume_access};
 use anyhow::Context as _;
 use clap::Args;
 use qsfs_admin::connection;
@@ -57,7 +57,7 @@ impl ScratchVolume {
     ) -> anyhow::Result<Self> {
         let name = arguments.volume.as_str();
         let mut live = None;
-        if let Some(client) = snapshot::mount_of(Path::new(name), cluster).await?
+        if let Some(client) = volume_access::mount_of(Path::new(name), cluster).await?
             && let Ok(report) = client.call(requests::Report).await
         {
             live = Some(LiveMount { client, report });

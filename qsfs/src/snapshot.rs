@@ -3,27 +3,16 @@
 use crate::output::{TextTable, print, print_json};
 use crate::parse_error::ParseError;
 use crate::units;
-use crate::volume::rename;
+use crate::volume_access::VolumeAccess;
 use anyhow::bail;
-use clap::{Args, Subcommand};
-use qsfs_admin::local_volume::{self, VolumeFiles};
+use clap::Subcommand;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::filesystem::snapshots::SNAPSHOTS_NAME;
-use qsfs_fuse_client::fuse::mounts_of;
-use qsfs_proto::context::Context;
 use qsfs_volume::control::{
-    ChangeKind, ChangedPath, Client, KeepRule, SnapshotAction, Snapshots, SpaceReport, find,
-    requests,
+    ChangeKind, ChangedPath, KeepRule, SnapshotAction, Snapshots, SpaceReport, requests,
 };
 use qsfs_volume::session::{Session, snapshot_error};
-use qsfs_volume::state::ClientFile;
-use qsfs_volume::store::layout::StateDir;
-use std::borrow::Cow;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-/// Longest wait for a mount to say where its control socket is.
-const FIND_WAIT_MAX: Duration = Duration::from_secs(30);
+use std::path::Path;
 
 /// Subcommands of `qsfs snapshot`.
 #[derive(Debug, Subcommand)]
@@ -105,20 +94,6 @@ pub(crate) enum SnapshotCommand {
     },
 }
 
-/// How to reach a volume: through its mount on this machine, or else directly.
-#[derive(Debug, Args)]
-pub(crate) struct VolumeAccess {
-    /// Name of the volume, or a directory in its mount with a slash, such as ./mnt
-    #[arg(value_name = "VOLUME")]
-    volume: PathBuf,
-    /// Recovery kit, if the volume is not mounted [default: as for `qsfs mount`]
-    #[arg(long, value_name = "FILE")]
-    kit: Option<PathBuf>,
-    /// State directory, if the volume is not mounted [default: as for `qsfs mount`]
-    #[arg(long, value_name = "DIR")]
-    state_dir: Option<PathBuf>,
-}
-
 /// Parses a rule such as `24h,7d,4w,12m`.
 pub(crate) fn parse_keep(text: &str) -> Result<KeepRule, ParseError> {
     let text = text.trim().to_ascii_lowercase();
@@ -167,107 +142,7 @@ fn keep_text(rule: &KeepRule) -> String {
     }
 }
 
-/// The control socket of a volume's mount on this machine, if there is one. If the volume is mounted several times,
-/// this is the socket of the writer. A directory stands for the volume that it is in.
-pub(crate) async fn mount_of(
-    volume: &Path,
-    cluster: Option<&Path>,
-) -> anyhow::Result<Option<Client>> {
-    let name = volume.to_string_lossy();
-    if name.contains('/') || name == "." || name == ".." {
-        let found = find(volume)?;
-        return Ok(Some(Client::new(found.socket)));
-    }
-    // Another cluster may have a volume of the same name.
-    let context = Context::locate(cluster)
-        .and_then(|path| Context::load(&path))
-        .ok();
-    let wanted = context
-        .as_ref()
-        .map(|context| context.cluster().to_string());
-    let roots = mounts_of(&name);
-    // A mount keeps its name when its volume is renamed, and another volume may have that name now.
-    let id = match (&context, name.parse()) {
-        (Some(context), Ok(name)) if !roots.is_empty() => rename::present_id(context, &name).await,
-        _ => None,
-    };
-    let mut read_only = None;
-    let mut silent = None;
-    for root in roots {
-        // The kernel waits for a stopped mount without a limit.
-        let asked = root.clone();
-        let found = tokio::task::spawn_blocking(move || find(&asked));
-        let Ok(found) = tokio::time::timeout(FIND_WAIT_MAX, found).await else {
-            silent = Some(root);
-            continue;
-        };
-        let Ok(found) = found? else { continue };
-        let client = Client::new(found.socket);
-        let Ok(report) = client.call(requests::Report).await else {
-            continue;
-        };
-        let known = ClientFile::load(&StateDir::new(&report.state_dir))
-            .ok()
-            .flatten();
-        let cluster = known.as_ref().map(|file| file.cluster().to_owned());
-        let is_other = known.zip(id).is_some_and(|(file, id)| !file.is_of(id));
-        if is_other || (wanted.is_some() && cluster != wanted) {
-            continue;
-        }
-        if !report.read_only {
-            return Ok(Some(client));
-        }
-        read_only = Some(client);
-    }
-    if let Some(root) = silent {
-        bail!(
-            "the mount at {} does not answer, and may be the writer of {name}; continue or end its process, then try \
-             again",
-            root.display()
-        );
-    }
-    Ok(read_only)
-}
-
 impl VolumeAccess {
-    fn name(&self) -> Cow<'_, str> {
-        self.volume.to_string_lossy()
-    }
-
-    /// The control socket of its mount on this machine, if there is one.
-    pub(crate) async fn mount(&self, cluster: Option<&Path>) -> anyhow::Result<Option<Client>> {
-        mount_of(&self.volume, cluster).await
-    }
-
-    /// Opens the volume without a mount.
-    pub(crate) async fn session<T>(
-        &self,
-        cluster: Option<&Path>,
-        read_only: bool,
-        command: impl AsyncFnOnce(&Session) -> T,
-    ) -> anyhow::Result<T> {
-        let files = VolumeFiles {
-            kit: self.kit.as_deref(),
-            state_dir: self.state_dir.as_deref(),
-            cluster,
-        };
-        let mut found = local_volume::options(&self.name().parse()?, files)?;
-
-        if let (None, Some(context)) = (files.state_dir, &found.context) {
-            let snapshot = found.snapshot.as_deref();
-            let state_dir = rename::follow_source(context, &found.volume, snapshot).await?;
-            found = local_volume::options(
-                &self.name().parse()?,
-                VolumeFiles {
-                    state_dir: Some(&state_dir),
-                    ..files
-                },
-            )?;
-        }
-        found.read_only |= read_only;
-        local_volume::with_session(found, command).await
-    }
-
     /// [`Self::session`] for a command on snapshots.
     async fn open<T>(
         &self,
@@ -284,7 +159,7 @@ impl VolumeAccess {
         cluster: Option<&Path>,
         action: SnapshotAction,
     ) -> anyhow::Result<Snapshots> {
-        let Some(client) = mount_of(&self.volume, cluster).await? else {
+        let Some(client) = self.mount(cluster).await? else {
             let read_only = action == SnapshotAction::List;
             let command = async |session: &Session| session.snapshots(action).await;
             return self.open(cluster, read_only, command).await;
@@ -298,7 +173,7 @@ impl VolumeAccess {
         from: String,
         to: Option<String>,
     ) -> anyhow::Result<Vec<ChangedPath>> {
-        let Some(client) = mount_of(&self.volume, cluster).await? else {
+        let Some(client) = self.mount(cluster).await? else {
             let command = async |session: &Session| session.changes(from, to).await;
             return self.open(cluster, true, command).await;
         };
@@ -307,7 +182,7 @@ impl VolumeAccess {
 
     /// Accounts for the data of the volume.
     pub(crate) async fn space(&self, cluster: Option<&Path>) -> anyhow::Result<SpaceReport> {
-        let Some(client) = mount_of(&self.volume, cluster).await? else {
+        let Some(client) = self.mount(cluster).await? else {
             let command = async |session: &Session| Ok(session.space_report().await);
             return Ok(self.open(cluster, true, command).await??);
         };
@@ -316,7 +191,7 @@ impl VolumeAccess {
 
     async fn restore(&self, cluster: Option<&Path>, name: &str, apply: bool) -> anyhow::Result<()> {
         let volume = self.name();
-        if mount_of(&self.volume, cluster).await?.is_some() {
+        if self.mount(cluster).await?.is_some() {
             bail!(
                 "volume {volume} is mounted here: unmount it first with `qsfs umount DIR`, so that no program uses \
                  it while its files change"

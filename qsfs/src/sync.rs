@@ -1,13 +1,11 @@
 //! `qsfs sync`: push now, and wait until everything written before is committed.
 
-pub(crate) mod write_back;
-
 use crate::control::call_with_progress;
+use crate::write_back::{self, CommandDeadline};
 use clap::Args;
 use qsfs_volume::control::{Client, find, requests};
 use std::path::PathBuf;
 use std::time::Duration;
-use write_back::CommandDeadline;
 
 /// Arguments of `qsfs sync`.
 #[derive(Debug, Args)]

@@ -1,15 +1,14 @@
 //! `qsfs umount`: push data at risk, then unmount. A mount that is in use stays mounted.
 
 pub(crate) mod helper;
-pub(crate) mod mount_users;
 
 use crate::control::call_with_progress;
 use crate::exit::CommandError;
-use crate::sync::write_back::{self, CommandDeadline};
+use crate::mount_users::{self, Device, MountUser};
 use crate::units;
+use crate::write_back::{self, CommandDeadline};
 use anyhow::Context as _;
 use clap::Args;
-use mount_users::{Device, MountUser};
 use qsfs_fuse_client::fuse::{MountedVolume, detach_dead_mount};
 use qsfs_volume::control::{self, BUSY, Client, ControlError, requests};
 use std::path::{Path, PathBuf};

@@ -3,7 +3,7 @@
 use super::check_new;
 use crate::control::call_with_progress;
 use crate::output::{notice, print, print_plan};
-use crate::snapshot::VolumeAccess;
+use crate::volume_access::VolumeAccess;
 use crate::{progress, units};
 use anyhow::{Context as _, bail};
 use clap::Args;

@@ -3,7 +3,7 @@
 //! It returns when the last changes are pushed. At a shutdown, systemd waits for that before it stops the network.
 
 use crate::exit;
-use crate::sync::write_back::run_until;
+use crate::write_back::run_until;
 use anyhow::{Context as _, anyhow};
 use clap::Parser;
 use qsfs_admin::last_push::{self, PushOutcome};

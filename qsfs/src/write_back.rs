@@ -8,7 +8,7 @@
 //! This must run outside of the mount process: a process that waits for its own filesystem cannot even be
 //! killed.
 
-use crate::umount::mount_users::{Device, Mapping, mapped_files};
+use crate::mount_users::{Device, Mapping, mapped_files};
 use anyhow::{Context as _, bail};
 use qsfs_volume::control::{Client, MountLocation, requests};
 use std::fs::File;

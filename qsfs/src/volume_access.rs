@@ -1,0 +1,134 @@
+//! How a command reaches a volume: through its mount on this machine, or else by opening it.
+
+use crate::volume::rename;
+use anyhow::bail;
+use clap::Args;
+use qsfs_admin::local_volume::{self, VolumeFiles};
+use qsfs_fuse_client::fuse::mounts_of;
+use qsfs_proto::context::Context;
+use qsfs_volume::control::{Client, find, requests};
+use qsfs_volume::session::Session;
+use qsfs_volume::state::ClientFile;
+use qsfs_volume::store::layout::StateDir;
+use std::borrow::Cow;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Longest wait for a mount to say where its control socket is.
+const FIND_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// How to reach a volume: through its mount on this machine, or else directly.
+#[derive(Debug, Args)]
+pub(crate) struct VolumeAccess {
+    /// Name of the volume, or a directory in its mount with a slash, such as ./mnt
+    #[arg(value_name = "VOLUME")]
+    volume: PathBuf,
+    /// Recovery kit, if the volume is not mounted [default: as for `qsfs mount`]
+    #[arg(long, value_name = "FILE")]
+    kit: Option<PathBuf>,
+    /// State directory, if the volume is not mounted [default: as for `qsfs mount`]
+    #[arg(long, value_name = "DIR")]
+    state_dir: Option<PathBuf>,
+}
+
+/// The control socket of a volume's mount on this machine, if there is one. If the volume is mounted several times,
+/// this is the socket of the writer. A directory stands for the volume that it is in.
+pub(crate) async fn mount_of(
+    volume: &Path,
+    cluster: Option<&Path>,
+) -> anyhow::Result<Option<Client>> {
+    let name = volume.to_string_lossy();
+    if name.contains('/') || name == "." || name == ".." {
+        let found = find(volume)?;
+        return Ok(Some(Client::new(found.socket)));
+    }
+    // Another cluster may have a volume of the same name.
+    let context = Context::locate(cluster)
+        .and_then(|path| Context::load(&path))
+        .ok();
+    let wanted = context
+        .as_ref()
+        .map(|context| context.cluster().to_string());
+    let roots = mounts_of(&name);
+    // A mount keeps its name when its volume is renamed, and another volume may have that name now.
+    let id = match (&context, name.parse()) {
+        (Some(context), Ok(name)) if !roots.is_empty() => rename::present_id(context, &name).await,
+        _ => None,
+    };
+    let mut read_only = None;
+    let mut silent = None;
+    for root in roots {
+        // The kernel waits for a stopped mount without a limit.
+        let asked = root.clone();
+        let found = tokio::task::spawn_blocking(move || find(&asked));
+        let Ok(found) = tokio::time::timeout(FIND_WAIT_MAX, found).await else {
+            silent = Some(root);
+            continue;
+        };
+        let Ok(found) = found? else { continue };
+        let client = Client::new(found.socket);
+        let Ok(report) = client.call(requests::Report).await else {
+            continue;
+        };
+        let known = ClientFile::load(&StateDir::new(&report.state_dir))
+            .ok()
+            .flatten();
+        let cluster = known.as_ref().map(|file| file.cluster().to_owned());
+        let is_other = known.zip(id).is_some_and(|(file, id)| !file.is_of(id));
+        if is_other || (wanted.is_some() && cluster != wanted) {
+            continue;
+        }
+        if !report.read_only {
+            return Ok(Some(client));
+        }
+        read_only = Some(client);
+    }
+    if let Some(root) = silent {
+        bail!(
+            "the mount at {} does not answer, and may be the writer of {name}; continue or end its process, then try \
+             again",
+            root.display()
+        );
+    }
+    Ok(read_only)
+}
+
+impl VolumeAccess {
+    pub(crate) fn name(&self) -> Cow<'_, str> {
+        self.volume.to_string_lossy()
+    }
+
+    /// The control socket of its mount on this machine, if there is one.
+    pub(crate) async fn mount(&self, cluster: Option<&Path>) -> anyhow::Result<Option<Client>> {
+        mount_of(&self.volume, cluster).await
+    }
+
+    /// Opens the volume without a mount.
+    pub(crate) async fn session<T>(
+        &self,
+        cluster: Option<&Path>,
+        read_only: bool,
+        command: impl AsyncFnOnce(&Session) -> T,
+    ) -> anyhow::Result<T> {
+        let files = VolumeFiles {
+            kit: self.kit.as_deref(),
+            state_dir: self.state_dir.as_deref(),
+            cluster,
+        };
+        let mut found = local_volume::options(&self.name().parse()?, files)?;
+
+        if let (None, Some(context)) = (files.state_dir, &found.context) {
+            let snapshot = found.snapshot.as_deref();
+            let state_dir = rename::follow_source(context, &found.volume, snapshot).await?;
+            found = local_volume::options(
+                &self.name().parse()?,
+                VolumeFiles {
+                    state_dir: Some(&state_dir),
+                    ..files
+                },
+            )?;
+        }
+        found.read_only |= read_only;
+        local_volume::with_session(found, command).await
+    }
+}
