@@ -1,17 +1,22 @@
 //! Log filters, in the syntax of `RUST_LOG`.
 
-/// Targets below `qsfs::` that filters may name, each with the target under which a library logs that code.
-const LIBRARY_TARGETS: [(&str, &str); 10] = [
+/// Targets that filters of users may contain, each with the target under which a library logs that code.
+const LIBRARY_TARGETS: [(&str, &str); 15] = [
     ("qsfs::address", "qsfs_admin::address"),
     ("qsfs::certificate", "qsfs_admin::cluster_file"),
     ("qsfs::connection", "qsfs_admin::connection"),
     ("qsfs::csi", "qsfs_csi"),
+    ("qsfs::drill", "qsfs_recovery::drill"),
     ("qsfs::http", "qsfs_web::http"),
     ("qsfs::key::endpoints", "qsfs_admin::endpoints"),
     ("qsfs::kubernetes", "qsfs_csi::kubernetes"),
     ("qsfs::metrics", "qsfs_web::metrics"),
     ("qsfs::mount", "qsfs_admin::local_volume"),
     ("qsfs::web", "qsfs_web"),
+    ("qsfs::zdb::data_dir", "qsfs_zdb::data_dir"),
+    ("qsfs_fuse_client", "qsfs_fs"),
+    ("qsfs_fuse_client", "qsfs_recovery"),
+    ("qsfs_fuse_client", "qsfs_volume"),
 ];
 
 /// Returns the filter to use if the user gives none. Libraries of other projects log only their problems.
@@ -28,10 +33,9 @@ pub(super) const fn default(is_daemon: bool) -> &'static str {
 /// command. A target matches by its prefix, so `qsfs` alone covers all our crates already.
 pub(super) fn with_libraries(filter: &str) -> String {
     let mut directives = Vec::new();
-    for directive in filter
-        .split(',')
-        .filter(|directive| directive.starts_with("qsfs:"))
-    {
+    for directive in filter.split(',').filter(|directive| {
+        directive.starts_with("qsfs:") || directive.starts_with("qsfs_fuse_client")
+    }) {
         let (target, level) =
             directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
         for (command, library) in LIBRARY_TARGETS {
@@ -60,6 +64,7 @@ mod tests {
             with_libraries("qsfs::key"),
             "qsfs_admin::endpoints,qsfs::key"
         );
+        assert!(with_libraries("qsfs_fuse_client::push=debug").contains("qsfs_volume::push=debug"));
         assert_eq!(with_libraries("qsfs=debug"), "qsfs=debug");
     }
 }
