@@ -66,7 +66,6 @@ mod tests {
             path: "/pod".into(),
             capability: capability(),
             read_only: true,
-            context: [("name".into(), "pod".into())].into(),
         });
         assert_eq!(published.target_path, "/pod");
     }

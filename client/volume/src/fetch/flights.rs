@@ -5,7 +5,6 @@
 use futures::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::fmt::Debug;
 use std::future::Future;
 use std::hash::Hash;
 use std::sync::Arc;
@@ -29,7 +28,7 @@ impl<K, V> Default for Flights<K, V> {
 
 impl<K, V> Flights<K, V>
 where
-    K: Clone + Debug + Eq + Hash + Send + 'static,
+    K: Clone + Eq + Hash + Send + 'static,
     V: Clone + Send + Sync + 'static,
 {
     /// Joins the fetch in progress for `key`, or starts one. Returns `lost` if its task panics or is cancelled.
@@ -45,7 +44,7 @@ where
     {
         let mut running = self.running.lock();
         if let Some(flight) = running.get(key) {
-            tracing::debug!(?key, "joining a fetch that another request has started");
+            tracing::debug!("joining a fetch that another request has started");
             return flight.clone();
         }
         let work = start();
