@@ -81,7 +81,7 @@ pub struct StoredBackup {
     pub parts: Vec<EncodingRecord>,
 }
 
-/// See the module.
+/// The contents of a label, from which `qsfs recover` rebuilds a cluster.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ClusterLabel {
     /// When it was written, in ms since the epoch. It rises from label to label.

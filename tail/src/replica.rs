@@ -39,7 +39,7 @@ impl Default for ReplicaLimits {
 /// A segment, or why it cannot be used.
 type SegmentSlot = Arc<Mutex<Result<SegmentFiles, ReplicaError>>>;
 
-/// See the module.
+/// The copies of tails that one backend keeps on its disk.
 #[derive(Debug)]
 pub struct ReplicaStore {
     media: Arc<dyn Media>,

@@ -107,7 +107,7 @@ fn scramble(number: u64) -> u64 {
     high << 32 | low
 }
 
-/// See the module.
+/// The bytes that a file should have, stored as seeds from which they can be made again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExpectedContents {
     segments: Vec<SeedSegment>,

@@ -137,7 +137,7 @@ impl ExpectedTree {
     }
 }
 
-/// See the module.
+/// The files and snapshots that the volume should have.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeModel {
     /// The present tree.

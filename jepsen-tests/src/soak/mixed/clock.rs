@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 pub(super) const HOUR_SECONDS: i64 = 3_600;
 
-/// See the module. The daemons keep the real time.
+/// Moves the clock of the client machines. The daemons keep the real time.
 pub(super) struct ClientClock {
     /// `None` if the clock never moves.
     library: Option<PathBuf>,

@@ -30,7 +30,7 @@ pub(super) struct FileRead {
     pub(super) bytes: Vec<u8>,
 }
 
-/// See the module. Clones share the history.
+/// All states that the volume has had, in the order of time. Clones share the history.
 #[derive(Debug, Clone)]
 pub(super) struct StateHistory(Arc<Mutex<SharedHistory>>);
 

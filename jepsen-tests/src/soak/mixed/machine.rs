@@ -24,7 +24,7 @@ pub(super) enum MountMode {
     Snapshot,
 }
 
-/// See the module.
+/// One client machine of the soak test.
 pub(super) struct SoakMachine {
     pub(super) name: &'static str,
     /// The mount point.
