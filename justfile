@@ -1,6 +1,6 @@
 # Check formatting, lints and docs
 check:
-    cargo fmt --all --check && cargo clippy --workspace --all-targets -- -D warnings && RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+    cargo fmt --all --check && tools/check-width && cargo clippy --workspace --all-targets -- -D warnings && RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
 # Run all tests
 test:
