@@ -195,7 +195,7 @@ pub async fn run_with(
             std::future::pending::<()>().await;
         }
     };
-    let (volume, handle) = tokio::select! {
+    let (mut volume, handle) = tokio::select! {
         opened = opening => opened?,
         () = abandoned => return Ok(()),
     };
@@ -206,8 +206,12 @@ pub async fn run_with(
         epoch: volume.session().epoch(),
         set_aside: volume.session().recovery.set_aside.clone(),
     });
-    shutdown.run_until_cancelled(handle.ended()).await;
-    shut_down(&options, &more, volume, &handle).await
+    let served = tokio::select! {
+        _ = shutdown.run_until_cancelled(handle.ended()) => Ok(()),
+        error = volume.failed() => Err(error),
+    };
+    let closed = shut_down(&options, &more, volume, &handle).await;
+    served.and(closed)
 }
 
 impl Frontend for MountHandle {

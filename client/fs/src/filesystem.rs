@@ -348,10 +348,10 @@ impl FileSystem {
     }
 
     fn writable(&self) -> Result<(), FsError> {
-        if self.write_period().is_none() {
-            Err(FsError::ReadOnly("mounted as a follower"))
-        } else if self.fenced.load(Ordering::Acquire) {
+        if self.fenced.load(Ordering::Acquire) {
             Err(FsError::ReadOnly("another writer took over"))
+        } else if self.write_period().is_none() {
+            Err(FsError::ReadOnly("mounted as a follower"))
         } else {
             Ok(())
         }

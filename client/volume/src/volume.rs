@@ -85,22 +85,21 @@ impl Volume {
         options.limits.set_rates();
         let (mut volume, services) = Self::recover(&options).await?;
         volume.session.change_limits(&options.limits);
-        let started = start(Arc::clone(volume.filesystem())).await;
-        let served = started.map(Arc::new).and_then(|frontend| {
-            volume.serve(services, frontend.clone(), &options.stop_serving)?;
-            Ok(frontend)
-        });
-        match served {
-            Ok(frontend) => Ok((volume, frontend)),
+        // After an error, the session logs a failed push itself. The first error says more.
+        let frontend = match start(Arc::clone(volume.filesystem())).await {
+            Ok(frontend) => Arc::new(frontend),
             Err(error) => {
-                // The session logs a failed push, and the first error says more.
-                let _ = volume
-                    .session
-                    .end(Instant::now() + FAILED_START_PUSH, &|_| {})
-                    .await;
-                Err(error)
+                let limit = WaitLimit::Until(Instant::now() + FAILED_START_PUSH);
+                let _ = volume.close_with(CloseOptions::new(limit)).await;
+                return Err(error);
             }
+        };
+        if let Err(error) = volume.serve(services, frontend.clone(), &options.stop_serving) {
+            drop(frontend);
+            let _ = volume.close().await;
+            return Err(error);
         }
+        Ok((volume, frontend))
     }
 
     /// Opens a volume for one command, such as a check. The volume renews its lease and pushes, but it has no control
@@ -172,6 +171,19 @@ impl Volume {
     /// Returns the path of the control socket.
     pub fn control_socket(&self) -> PathBuf {
         self.dir.control_socket()
+    }
+
+    /// Completes if the task that hands over and takes over has panicked. The volume may then refuse writes while it
+    /// keeps the lease, so the front end should close it.
+    pub async fn failed(&mut self) -> MountError {
+        if let Some((task, _)) = &mut self.roles {
+            let ended = task.await;
+            self.roles = None;
+            if let Err(error) = ended {
+                return MountError::Task(error.to_string());
+            }
+        }
+        std::future::pending().await
     }
 
     /// Waits until no handover or takeover is in progress, and begins no further one. A front end calls this before it

@@ -66,6 +66,10 @@ impl Session {
                 }
                 Some(Duty::TakeOver) => {
                     let outcome = cancelled.run_until_cancelled(self.take_over(&view)).await;
+                    if outcome.is_none() {
+                        // Give the lease back at once, so that another standby can take over. This cannot fail.
+                        let _ = self.change_role(RoleEvent::TakeoverFailed, &view).await;
+                    }
                     not_before = Instant::now();
                     let failure = outcome.and_then(Result::err);
                     if let Some(error) = &failure {

@@ -13,6 +13,7 @@ use super::view::VolumeView;
 use crate::backlog::WaitLimit;
 use crate::error::MountError;
 use crate::lease;
+use crate::push::SettleError;
 use qsfs_proto::api::{FollowerReport, MetadError};
 use qsfs_proto::clock::millis;
 use qsfs_proto::round_trip::allowance_for;
@@ -92,7 +93,11 @@ impl Session {
                 Err(_) => RoleEvent::LastPushFailed,
             };
             self.change_role(event, view).await?;
-            pushed
+            // A fenced session ignores the event, so it has not stepped down.
+            match self.local().fenced() {
+                Some(epoch) => Err(SyncError::Settle(SettleError::Fenced(epoch)).into()),
+                None => pushed,
+            }
         }
         .await;
         self.start_event_loop(events);
