@@ -226,10 +226,11 @@ impl QsfsCommand {
             | Self::Mount(_)
             | Self::Zdb(_)
             | Self::Kubernetes(KubernetesCommand::Secrets { .. }) => DAEMON,
-            Self::Csi(arguments) => CommandNeeds {
-                renews_certificate: arguments.controller,
-                ..DAEMON
-            },
+            // The cluster file of the driver is a read-only secret, which `kubernetes secrets` renews.
+            Self::Csi(_) => DAEMON,
+            // These commands are meant for a time when the cluster cannot be reached.
+            Self::Recover(_)
+            | Self::Key(key::KeyCommand::Split(_) | key::KeyCommand::Combine(_)) => NOTHING,
             Self::Metad(_)
             | Self::Token(_)
             | Self::Client(ClientCommand::List { .. } | ClientCommand::Fence { .. })
@@ -238,7 +239,6 @@ impl QsfsCommand {
             | Self::Gc(_)
             | Self::Fsck(_)
             | Self::Drill(_)
-            | Self::Recover(_)
             | Self::Status(_)
             | Self::Health
             | Self::Top(_)
@@ -367,11 +367,16 @@ mod tests {
             "client list",
             "doctor",
             "version --all",
-            "csi --controller --endpoint /csi.sock",
         ] {
             assert!(needs(line).renews_certificate, "{line}");
         }
-        for line in ["certificate show", "sync", "version", "mount photos /mnt"] {
+        for line in [
+            "certificate show",
+            "sync",
+            "version",
+            "mount photos /mnt",
+            "csi --controller --endpoint /csi.sock",
+        ] {
             assert!(!needs(line).renews_certificate, "{line}");
         }
     }

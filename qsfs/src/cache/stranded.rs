@@ -122,7 +122,10 @@ async fn delete(state: &StateDir, cluster: Option<&Path>, apply: bool) -> anyhow
         }
         stranded::discard(state)?;
         if unmounted.is_some() {
-            report(state, cluster).await?;
+            // The kind is dropped, because exit code 13 would say that nothing was discarded.
+            report(state, cluster)
+                .await
+                .map_err(|error| anyhow::anyhow!(qsfs_admin::message(&error)))?;
         }
     }
     let size = match is_superseded {

@@ -32,7 +32,11 @@ pub(super) async fn run(arguments: &RotateArguments, cluster: Option<&Path>) -> 
     let Some(mount) = arguments.volume.mount(cluster).await? else {
         let command = async |session: &Session| {
             rotate(arguments, session.local().dir(), cluster, async |path| {
-                Ok(session.use_kit(&path).await?)
+                // The kind is dropped, because exit code 13 would say that the key was not rotated.
+                session
+                    .use_kit(&path)
+                    .await
+                    .map_err(|error| anyhow::anyhow!("{error}"))
             })
             .await
         };
