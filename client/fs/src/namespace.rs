@@ -119,7 +119,8 @@ impl NamespaceError {
     pub const fn kind(&self) -> ErrorKind {
         match self {
             Self::Table(TableError::SnapshotRemoved) => ErrorKind::Stale,
-            // A full disk is `Other` here: only a refused change, which is an `ApplyError`, reports a lack of space.
+            // A full disk is `Other` here. A lack of space is reported only when a change is refused, and that error is
+            // an `ApplyError`.
             Self::Table(_)
             | Self::Unusable(_)
             | Self::Reset { .. }
@@ -157,9 +158,10 @@ pub struct Attributes {
     pub mtime: Time,
     /// Last change of contents or attributes.
     pub ctime: Time,
-    /// Creation. [`Time::default`] if it is unknown, as for the root of a volume that an older program has created.
+    /// Time of creation. [`Time::default`] if it is unknown, as for the root of a volume that an older version of qsfs
+    /// has created.
     pub btime: Time,
-    /// Flags of `chattr` in the numbering of `FS_IOC_GETFLAGS`.
+    /// Flags of `chattr`, with the bit values of `FS_IOC_GETFLAGS`.
     pub flags: u32,
 }
 
@@ -213,7 +215,8 @@ pub enum Replayed {
 /// The files of a volume, stored as rows in a table.
 pub struct Namespace {
     table: NamespaceTable,
-    /// The current meta row. Its lock also makes operations run one after the other.
+    /// The current meta row, which holds the counters of the namespace. Its lock also makes operations run one after
+    /// the other.
     writer: Mutex<MetaRow>,
     /// Copies of fields of the meta row that can be read without the lock.
     applied: AtomicU64,
@@ -353,12 +356,13 @@ impl Namespace {
         Ok(Operation::decode(record)?.sequence)
     }
 
-    /// Returns the extents of a journal record. Their data must exist before the record may be replayed.
+    /// Returns the extents that a journal record refers to. Their data must exist before the record may be replayed.
     pub fn record_extents(record: &[u8]) -> Result<Vec<DataExtent>, RecordError> {
         Ok(Operation::decode(record)?.extents().to_vec())
     }
 
-    /// Applies a journal record. Skips one that was applied before, and refuses one after a gap.
+    /// Applies a journal record. Skips a record that was applied before, and refuses a record if earlier records are
+    /// missing.
     pub fn replay(&self, record: &[u8]) -> Result<Replayed, NamespaceError> {
         let operation = Operation::decode(record)?;
         let mut meta = self.writer.lock();

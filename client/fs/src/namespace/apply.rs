@@ -27,14 +27,14 @@ use qsfs_types::ErrorKind;
 use qsfs_zstor::id::DatafileId;
 use std::ops::ControlFlow;
 
-/// Largest file: offsets are signed in POSIX.
+/// Maximum size of a file. It follows from offsets being signed in POSIX.
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
-/// Most names of one inode.
+/// Maximum number of hard links to one inode.
 pub(crate) const LINKS_MAX: u32 = i32::MAX as u32;
-/// Most extents of a removed file that are freed in one operation; further operations free the rest.
+/// Maximum number of extents of a removed file that one operation frees; further operations free the rest.
 pub(crate) const REAP_EXTENTS: usize = 8192;
 
-/// Why an operation cannot be applied. It has no effect then.
+/// Why an operation cannot be applied. An operation that fails has no effect.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     /// The name, inode or attribute does not exist. ENOENT.
@@ -76,12 +76,12 @@ pub enum ApplyError {
     /// The names of the extended attributes would not fit into one `listxattr` answer. ENOSPC.
     #[error("too many extended attributes on one file: their names take more than 64 KiB")]
     TooManyXattrs,
-    /// The volume has had the greatest possible number of files. ENOSPC.
+    /// The volume has used up its inode numbers. ENOSPC.
     #[error(
         "no more files: the volume has used up its inode numbers. Copy its files to a new volume"
     )]
     TooManyFiles,
-    /// The volume has had the greatest possible number of snapshots. ENOSPC.
+    /// The volume has used up its snapshot numbers. ENOSPC.
     #[error("no more snapshots: the volume has had {SNAPSHOT_NUMBER_MAX} of them")]
     TooManySnapshots,
     /// The snapshot has a hold, so it cannot be removed. EBUSY.
@@ -95,7 +95,7 @@ pub enum ApplyError {
     /// The new name is below a directory with another quota. EXDEV, which makes programs copy instead.
     #[error("the directories have different quotas")]
     OtherQuota,
-    /// A directory above or below has a quota. EINVAL.
+    /// Quotas cannot be nested, and an ancestor or descendant of the directory already has a quota. EINVAL.
     #[error("a directory above or below it has a quota, and quotas cannot be nested")]
     NestedQuota,
     /// The inode belongs to a snapshot, which never changes. EROFS.
@@ -153,7 +153,8 @@ pub(super) struct Application<'a, 'd> {
     cookies: u64,
 }
 
-/// Applies the operation to the draft, including its meta row. After an error the draft must be discarded.
+/// Applies the operation to the draft (the uncommitted changes of rows) and updates the meta row. After an error the
+/// draft must be discarded.
 pub(super) fn apply(draft: &mut Draft<'_>, meta: &mut MetaRow, operation: &Operation) -> Outcome {
     if operation.sequence != meta.applied_sequence + 1 {
         return Err(ApplyError::Inconsistent(
@@ -284,7 +285,8 @@ impl Application<'_, '_> {
         self.entry(parent, name)?.ok_or(ApplyError::NotFound)
     }
 
-    /// Adds a name. Its cookie is greater than all existing ones, so that a listing in progress finds it at the end.
+    /// Adds a directory entry. Its cookie is greater than all existing cookies, so that a listing in progress finds the
+    /// entry at the end.
     fn put_entry(&mut self, parent: Ino, name: &[u8], ino: u64, kind: u32) {
         let cookie = self.sequence * 4 + self.cookies;
         self.cookies += 1;

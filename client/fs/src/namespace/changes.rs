@@ -13,7 +13,7 @@ use super::{Namespace, NamespaceError};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
-/// The most changes that older versions listed. The list is no longer limited.
+/// The maximum number of changes that older versions listed. The list is no longer limited.
 pub const CHANGES_MAX: usize = 200_000;
 
 /// A difference between two states.
@@ -32,12 +32,12 @@ pub enum Change {
 /// A directory and a name in it.
 type Place = (Ino, Vec<u8>);
 
-/// One of the two states, with the names of directories that were looked up.
+/// One of the two compared states, with a cache of the directory names that were looked up.
 struct State<'a> {
     rows: RowsAt<&'a FrozenRows>,
-    /// By parent: the names of all its subdirectories.
+    /// For each directory that was scanned: the names of all its subdirectories, by inode.
     subdirectories: HashMap<Ino, HashMap<Ino, Vec<u8>>>,
-    /// The directory of the last place whose path was asked for.
+    /// The directory of the entry whose path was computed last.
     last_directory: Ino,
     /// The path prefix of `last_directory`.
     last_prefix: Option<Vec<u8>>,
@@ -62,7 +62,7 @@ impl<'a> State<'a> {
         Ok(entry.map(|entry| Ino(entry.ino)))
     }
 
-    /// The path of a place; `None` if its directory does not exist.
+    /// Returns the path of a directory entry, or `None` if its directory does not exist.
     fn path(&mut self, (parent, name): &Place) -> Result<Option<Vec<u8>>, TableError> {
         if self.last_directory != *parent {
             self.last_prefix = self.directory_prefix(*parent)?;
@@ -114,12 +114,13 @@ impl<'a> State<'a> {
 struct Candidates {
     places: BTreeSet<Place>,
     inodes: BTreeSet<Ino>,
-    /// Inodes with an extent or an extended attribute that does differ between the states.
+    /// Inodes with an extent or an extended attribute that is known to differ between the states.
     rewritten: BTreeSet<Ino>,
 }
 
 impl Candidates {
-    /// Reads the lists of the rows that were kept from `since` on, and before `until`.
+    /// Collects the candidates from the lists of rows that were kept for snapshot `since` and for later snapshots
+    /// before `until`.
     fn find(
         view: &FrozenRows,
         since: SnapshotLimit,
@@ -161,7 +162,7 @@ impl Candidates {
         Ok(found)
     }
 
-    /// The inodes that both states have, and that a user would call changed.
+    /// Returns the inodes that exist in both states and differ in a way that a user can see.
     fn modified(&self, old: &State<'_>, new: &State<'_>) -> Result<BTreeSet<Ino>, TableError> {
         let mut modified = BTreeSet::new();
         for &ino in &self.inodes {

@@ -1,8 +1,8 @@
 //! Checkpoints: dumps a namespace as batches of rows and loads it again.
 //!
 //! A batch is `version of the volume (1) | (key length u16 LE, value length u32 LE, key, value)*`, about 256 KiB long.
-//! The meta row is included, so that a loaded namespace knows its applied sequence. It is written last when loading, so
-//! that an interrupted load is noticed when the namespace is opened.
+//! The meta row is included, so that a loaded namespace knows its applied sequence. The meta row is written last when
+//! loading, so that an interrupted load is noticed when the namespace is opened.
 
 use super::operation::{FORMAT_FIRST, RECORD_VERSION};
 use super::rows::{META_KEY, MetaRow};
@@ -12,7 +12,8 @@ use fjall::Slice;
 
 /// Size at which a batch is complete.
 const BATCH_BYTES: usize = 256 << 10;
-/// Longest batch accepted, because a row of the largest size may follow a nearly full batch.
+/// Maximum length of a batch that is accepted. It exceeds `BATCH_BYTES`, because a row of the largest size may follow a
+/// nearly full batch.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// A consistent dump of the rows. Operations continue while it is read.
@@ -94,7 +95,7 @@ fn split(batch: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     Some((key, value, rest))
 }
 
-/// Loads a checkpoint. If it is dropped before [`Loader::finish`], the namespace stays as it was.
+/// Loads a checkpoint. If the loader is dropped before [`Loader::finish`], the namespace stays as it was.
 #[derive(Debug)]
 pub struct Loader<'a> {
     namespace: &'a Namespace,

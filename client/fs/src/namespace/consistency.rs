@@ -1,5 +1,5 @@
-//! Checks that the rows of a namespace agree with each other, and finds the paths of inodes. Both read the rows in
-//! order.
+//! Checks that the rows of a namespace agree with each other, and finds the paths of inodes. Both tasks scan the rows
+//! in key order.
 
 use super::extents::FileExtent;
 use super::rows::{self, CookieEntry, Dirent, Inode, number_in};
@@ -12,7 +12,8 @@ use std::ops::ControlFlow::Continue;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-/// The counts that the row of an inode claims. What the other rows hold is subtracted, and the result must be zero.
+/// The counts that the row of an inode states. The check subtracts what it finds in the other rows, and the result must
+/// be zero.
 #[derive(Default)]
 struct Balance {
     kind: u32,
@@ -27,7 +28,8 @@ struct Balance {
 }
 
 impl Namespace {
-    /// Returns the inodes whose rows contradict each other, and how. No operation may be applied meanwhile.
+    /// Returns the inodes whose rows contradict each other, each with a description of the problem. No operation may be
+    /// applied during the call.
     pub fn contradictions(&self) -> Result<BTreeMap<Ino, &'static str>, NamespaceError> {
         let table = self.frozen_rows()?;
         let hasher = RandomState::new();
@@ -121,7 +123,7 @@ impl Namespace {
         Ok(found)
     }
 
-    /// All paths of these inodes, sorted.
+    /// Returns all paths of the `wanted` inodes, each with its inode, sorted by path.
     pub fn paths(&self, wanted: &BTreeSet<Ino>) -> Result<BTreeMap<PathBuf, Ino>, NamespaceError> {
         let mut directories = HashMap::new();
         let mut names = Vec::new();

@@ -7,10 +7,10 @@ use crate::namespace::{FileExtent, Owner};
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 
-/// Most references to the chosen datafiles that are kept in memory, 64 bytes each.
+/// Maximum number of references to the chosen datafiles that are kept in memory. Each takes 64 bytes.
 const REFERENCES_MAX: usize = 1 << 20;
 
-/// A use of a part of a datafile.
+/// A range of a datafile, and the file or snapshot that refers to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Reference {
     offset: u64,
@@ -42,7 +42,8 @@ pub struct References {
 }
 
 impl References {
-    /// Collects references to these datafiles, the most worthwhile first.
+    /// Creates an empty collection of references to the `chosen` datafiles. List the datafile that is most worth
+    /// rewriting first.
     pub fn to(chosen: Vec<DatafileId>) -> Self {
         Self {
             found: chosen.iter().map(|id| (*id, Vec::new())).collect(),
@@ -52,8 +53,8 @@ impl References {
         }
     }
 
-    /// Adds an extent if it lies in one of the datafiles. If there are too many references, the least worthwhile
-    /// datafile is left for another time.
+    /// Records an extent if it lies in one of the chosen datafiles. If there are too many references, the least
+    /// worthwhile datafile is left for a later compaction.
     pub fn add(&mut self, owner: Owner, extent: &FileExtent) {
         let Some(references) = self.found.get_mut(&extent.datafile) else {
             return;

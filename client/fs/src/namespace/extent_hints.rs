@@ -8,7 +8,7 @@ use super::operation::Ino;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 
-/// Most hints, about 32 bytes each. Beyond that, all are dropped.
+/// Maximum number of hints, which take about 32 bytes each. When the limit is reached, all hints are dropped.
 const HINTS_MAX: usize = 1 << 16;
 
 /// A bounded set of the offsets at which extents begin, by file.

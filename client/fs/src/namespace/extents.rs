@@ -2,8 +2,8 @@
 //!
 //! Invariants: the extents of a file do not overlap and do not exceed its size; `allocated` is the sum of their
 //! lengths; the live bytes of a datafile are the sum of all extents that refer to it. Bytes shared by several extents
-//! count once for each, so the sum may exceed the size of the datafile. It is 0 exactly if no file refers to the
-//! datafile. Extents that only snapshots have are counted separately.
+//! count once for each, so the sum may exceed the size of the datafile. The sum is 0 if and only if no file refers to
+//! the datafile. Extents that only snapshots have are counted separately.
 
 use super::apply::ApplyError;
 use super::operation::Ino;
@@ -15,7 +15,7 @@ use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-/// Longest extent that results from merging extents that are contiguous in the file and the datafile.
+/// Maximum length up to which extents are merged if they are contiguous in the file and the datafile.
 pub const EXTENT_BYTES_MAX: u64 = 64 << 20;
 
 /// A contiguous part of a file in one datafile.
@@ -47,7 +47,7 @@ impl FileExtent {
         })
     }
 
-    /// The part that begins at offset `start` of the file.
+    /// Returns the part of this extent that begins at offset `start` of the file.
     const fn after(self, start: u64) -> Self {
         let skipped = start - self.start;
         Self {
@@ -87,7 +87,7 @@ impl From<&FileExtent> for DataRange {
     }
 }
 
-/// The extents that overlap a range, cut to it.
+/// Returns the extents that overlap `start..end`, trimmed to that range.
 pub(super) fn within(
     rows: &impl ReadRows,
     ino: Ino,
@@ -111,7 +111,7 @@ fn before(rows: &impl ReadRows, ino: Ino, start: u64) -> Result<Option<FileExten
     let hints = rows.extent_hints();
     while let Some(hint) = hints.before(ino, start) {
         match beginning_at(rows, ino, hint)? {
-            // Extents do not overlap, so none begins between this one and `start`.
+            // Extents do not overlap, so no other extent begins between this extent and `start`.
             Some(extent) if extent.end() >= start => return Ok(Some(extent)),
             Some(_) => break,
             None => hints.remove(ino, hint),
@@ -138,7 +138,7 @@ fn beginning_at(
         .transpose()
 }
 
-/// Extents that overlap `start..end`, in order, at most `limit`.
+/// Returns at most `limit` extents that overlap `start..end`, in order.
 pub(super) fn overlapping(
     rows: &impl ReadRows,
     ino: Ino,
@@ -146,7 +146,8 @@ pub(super) fn overlapping(
     end: u64,
     limit: usize,
 ) -> Result<Vec<FileExtent>, TableError> {
-    // One extent often has the whole range. Then no scan is needed, which costs as much as several lookups.
+    // One extent often covers the whole range. Looking that extent up first avoids a scan, which costs as much as
+    // several lookups.
     let first = match beginning_at(rows, ino, start)? {
         Some(extent) => Some(extent).filter(|_| start < end),
         None => before(rows, ino, start)?.filter(|extent| extent.end() > start),
@@ -188,7 +189,7 @@ pub(super) fn count_live(
     count(draft, live_key(datafile), change)
 }
 
-/// Counts bytes that only snapshots refer to.
+/// Adds `change` to the counter of the datafile's bytes that only snapshots refer to.
 pub(super) fn count_held(
     draft: &mut Draft<'_>,
     datafile: DatafileId,

@@ -19,10 +19,10 @@ use fjall::Slice;
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
-/// Types of the rows that describe files.
+/// The first key bytes (row types) of the rows that describe files. Only these rows are kept for snapshots.
 pub(super) const FILE_ROWS: &[u8] = b"cdeiopqx";
 
-/// A kept value: 1 and the row, or 0 if there was none.
+/// Encodes the former value of a row: the byte 1 followed by the value, or the byte 0 if the row did not exist.
 pub(super) fn encode(value: Option<&Slice>) -> Slice {
     let mut kept = vec![u8::from(value.is_some())];
     kept.extend_from_slice(value.map_or(&[], |value| value));
@@ -36,7 +36,7 @@ pub(super) fn decode(kept: &Slice) -> Option<Slice> {
     }
 }
 
-/// Splits a key of an `h` row into the key of the former row and the number of the snapshot.
+/// Splits the key of a history row (`h`) into the key of the former row and the number of the snapshot.
 pub(super) fn split(key: &[u8]) -> Option<(&[u8], u64)> {
     let (key, number) = key.get(1..)?.split_last_chunk::<8>()?;
     Some((key.strip_suffix(&[0])?, u64::from_be_bytes(*number)))
@@ -172,7 +172,7 @@ struct PastRows<'a> {
     kept: Merge<'a>,
     next_today: Option<Row>,
     next_kept: Option<KeptRow>,
-    /// A kept row that was read and belongs to the next key.
+    /// A kept row that was already read but belongs to the next key.
     pending: Option<(Vec<u8>, u64, Slice)>,
     past: SnapshotLimit,
     reverse: bool,
@@ -235,7 +235,7 @@ impl PastRows<'_> {
             }
             match &mut found {
                 None => found = Some((key, decode(&value))),
-                // In reverse, the later snapshots come first.
+                // In a reverse scan the later snapshots come first, so the last value is the oldest.
                 Some((known, former)) if *known == key => {
                     if self.reverse {
                         *former = decode(&value);

@@ -4,7 +4,7 @@ use super::{Namespace, NamespaceError, Operation};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// A change of the rows that this mount has not planned itself.
+/// A change of the rows that comes from replay, not from an operation of this mount.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ReplayStep<'a> {
     /// One operation is applied.
@@ -13,7 +13,8 @@ pub(crate) enum ReplayStep<'a> {
     Checkpoint,
 }
 
-/// Is told before and after each replayed step. No operation runs during its methods, and they may read the namespace.
+/// Receives a call before and after each replayed step. No operation runs during these calls, and the observer may read
+/// the namespace.
 pub(crate) trait ReplayObserver: Send + Sync {
     /// Runs while the rows still have their former state. An error prevents the step.
     fn before(&self, namespace: &Namespace, step: ReplayStep<'_>) -> Result<(), NamespaceError>;
@@ -28,7 +29,7 @@ impl Namespace {
         self.shown.load(Ordering::Acquire) != 0
     }
 
-    /// Sets the observer, unless there is one.
+    /// Sets the observer of replayed steps. Does nothing if an observer is already set.
     pub(crate) fn observe_replay(&self, observer: Arc<dyn ReplayObserver>) {
         let _ = self.observer.set(observer);
     }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub const RECORD_VERSION: u8 = 4;
 /// First version in which an inode without a name can be linked.
 pub(super) const FORMAT_FIRST_LINK: u8 = 4;
-/// First version with holds on snapshots, another name for their directory, and restarted restores.
+/// First version that supports holds on snapshots, renaming the hidden snapshot directory, and restarting a restore.
 const FORMAT_HOLDS: u8 = 4;
 /// First version with compaction, snapshots and quotas of directories.
 const FORMAT_SNAPSHOTS: u8 = 3;
@@ -26,7 +26,8 @@ pub(super) const FORMAT_GROUPS: u8 = 2;
 /// Version of a volume that uses no newer features.
 pub(crate) const FORMAT_FIRST: u8 = 1;
 
-/// Longest record accepted. A value of an extended attribute has at most 64 KiB, and a write has only a few extents.
+/// Maximum length of a record that is accepted. It is ample: the value of an extended attribute has at most 64 KiB, and
+/// a write has only a few extents.
 pub const RECORD_BYTES_MAX: usize = 1 << 20;
 
 /// Seconds and nanoseconds since 1970, as in `stat(2)`. May be negative.
@@ -58,7 +59,7 @@ pub struct Operation {
     pub time: Time,
     /// The change.
     pub action: Action,
-    /// Further changes that are applied atomically with `action`. Version 2.
+    /// Further changes that are applied atomically with `action`. Requires format version 2.
     #[serde(skip)]
     pub also: Vec<Action>,
 }
@@ -98,13 +99,13 @@ pub enum RenameMode {
 pub enum XattrMode {
     /// Create or replace.
     Any,
-    /// Fail if it exists (`XATTR_CREATE`).
+    /// Fail if the attribute exists (`XATTR_CREATE`).
     Create,
-    /// Fail if it does not (`XATTR_REPLACE`).
+    /// Fail if the attribute does not exist (`XATTR_REPLACE`).
     Replace,
 }
 
-/// A change. New variants must be added at the end, because their order is part of the encoding.
+/// One change of the namespace. New variants must be added at the end, because their order is part of the encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
     /// Creates a file, directory, symlink or special file.
@@ -126,7 +127,7 @@ pub enum Action {
         /// Target of a symlink, otherwise empty.
         target: Vec<u8>,
     },
-    /// Adds a name to an inode that is not a directory. Version 4 if the inode has no name.
+    /// Adds a name to an inode that is not a directory. Requires format version 4 if the inode has no name.
     Link {
         /// The inode that gets the name.
         ino: Ino,
@@ -163,7 +164,7 @@ pub enum Action {
         new_name: Vec<u8>,
         /// What to do if the new name exists.
         mode: RenameMode,
-        /// As in [`Action::Unlink`], for a file that is replaced.
+        /// Whether to remove the inode of a replaced file too, as in [`Action::Unlink`].
         reap: bool,
     },
     /// Changes attributes and size.
@@ -185,7 +186,7 @@ pub enum Action {
         /// Removes set-user-id, set-group-id (if the group may execute the file) and file capabilities.
         clear_privileges: bool,
     },
-    /// Writes data.
+    /// Makes data that is already in the store part of a file, replacing what the file had in that range.
     Write {
         /// The file that is written.
         ino: Ino,
@@ -193,7 +194,7 @@ pub enum Action {
         offset: u64,
         /// The data, which is contiguous in the file.
         extents: Vec<DataExtent>,
-        /// As in [`Action::SetAttr`].
+        /// Whether to remove set-id bits and file capabilities, as in [`Action::SetAttr`].
         clear_privileges: bool,
     },
     /// Turns a range into a hole, and can extend the file.
@@ -204,9 +205,9 @@ pub enum Action {
         offset: u64,
         /// Length of the range; may be 0 to only extend the file.
         bytes: u64,
-        /// Smallest size of the file after the change.
+        /// The file is extended to this size if it is shorter.
         extend_to: u64,
-        /// As in [`Action::SetAttr`].
+        /// Whether to remove set-id bits and file capabilities, as in [`Action::SetAttr`].
         clear_privileges: bool,
     },
     /// Sets an extended attribute.
@@ -232,20 +233,20 @@ pub enum Action {
         /// The inode to remove.
         ino: Ino,
     },
-    /// The store has deleted these datafiles, which had no live bytes. They are no longer listed as dead.
+    /// Records that the store has deleted these datafiles, which had no live bytes. They are no longer listed as dead.
     Released {
         /// The released datafiles.
         datafiles: Vec<DatafileId>,
     },
-    /// Sets the flags of `chattr`. Version 2.
+    /// Sets the flags of `chattr`. Requires format version 2.
     SetFlags {
         /// The file or directory whose flags change.
         ino: Ino,
-        /// All flags in the numbering of `FS_IOC_SETFLAGS`.
+        /// The complete new set of flags, with the bit values of `FS_IOC_SETFLAGS`.
         flags: u32,
     },
     /// Copies a range of a file by referring to the same bytes of the same datafiles. Source and target may be the same
-    /// file. Version 2.
+    /// file. Requires format version 2.
     Share {
         /// Inode number of the source, which may be in a snapshot.
         #[serde(with = "super::snapshots::in_journal")]
@@ -258,10 +259,10 @@ pub enum Action {
         to_offset: u64,
         /// Length. The ranges must not overlap or exceed the largest file size.
         bytes: u64,
-        /// As in [`Action::SetAttr`].
+        /// Whether to remove set-id bits and file capabilities from the target, as in [`Action::SetAttr`].
         clear_privileges: bool,
     },
-    /// Points files to the new place of data that compaction has copied. Version 3.
+    /// Points files to the new place of data that compaction has copied. Requires format version 3.
     Relocate {
         /// The new places of the copied bytes.
         copies: Vec<DataExtent>,
@@ -272,36 +273,36 @@ pub enum Action {
         /// The extents of snapshots that used these bytes. Extents that have changed since are left as they are.
         former: Vec<FormerExtent>,
     },
-    /// Makes a snapshot. Version 3.
+    /// Makes a snapshot. Requires format version 3.
     CreateSnapshot {
         /// Name of the snapshot, which no other snapshot may have.
         name: Vec<u8>,
         /// Whether the schedule made the snapshot, and so may remove it.
         scheduled: bool,
     },
-    /// Removes a snapshot. Version 3.
+    /// Marks a snapshot as removed. `PruneSnapshot` deletes its rows later. Requires format version 3.
     RemoveSnapshot {
         /// Number of the snapshot to remove.
         number: u64,
     },
-    /// Removes a part of the rows that only a removed snapshot needed. Version 3.
+    /// Removes a part of the rows that only a removed snapshot needed. Requires format version 3.
     PruneSnapshot {
         /// Number of the removed snapshot.
         number: u64,
     },
-    /// Sets which snapshots the schedule makes and keeps. Version 3.
+    /// Sets which snapshots the schedule makes and keeps. Requires format version 3.
     SetKeepRule {
         /// The rule that applies from now on.
         rule: KeepRule,
     },
-    /// Begins to return the volume to a snapshot. Version 3.
+    /// Begins to return the volume to a snapshot. Requires format version 3.
     BeginRestore {
         /// Number of the snapshot to return to.
         number: u64,
     },
-    /// Restores a part of the rows. Version 3.
+    /// Restores the next batch of rows during a restore. Requires format version 3.
     ContinueRestore,
-    /// Sets or removes the quota of a directory. Version 3.
+    /// Sets or removes the quota of a directory. Requires format version 3.
     SetQuota {
         /// The directory whose contents the quota limits.
         directory: Ino,
@@ -310,30 +311,31 @@ pub enum Action {
         /// Whether the existing contents of the directory are still being counted.
         counting: bool,
     },
-    /// Adds inodes that have no quota to the quota of a directory. Version 3.
+    /// Adds inodes that have no quota to the quota of a directory. Requires format version 3.
     JoinQuota {
         /// The directory that has the quota.
         directory: Ino,
         /// The inodes that count towards the quota from now on.
         members: Vec<Ino>,
     },
-    /// Releases inodes from a removed quota; an empty list deletes the quota itself. Version 3.
+    /// Releases inodes from a removed quota; an empty list deletes the quota itself. Requires format version 3.
     LeaveQuota {
         /// The directory whose quota was removed.
         directory: Ino,
         /// The inodes that no longer count towards the quota.
         members: Vec<Ino>,
     },
-    /// Restarts a restore during which an older program has made or removed snapshots. Version 4.
+    /// Restarts a restore during which an older version of qsfs has made or removed snapshots.
+    /// Requires format version 4.
     RestartRestore,
-    /// Puts a hold on a snapshot, or releases the hold. Version 4.
+    /// Puts a hold on a snapshot, or releases the hold. Requires format version 4.
     HoldSnapshot {
         /// Number of the snapshot.
         number: u64,
         /// Whether the snapshot has a hold from now on.
         held: bool,
     },
-    /// Sets the name of the hidden directory that shows the snapshots. Version 4.
+    /// Sets the name of the hidden directory that shows the snapshots. Requires format version 4.
     SetSnapshotDirectory {
         /// The new name of the hidden directory.
         name: Vec<u8>,
@@ -343,14 +345,14 @@ pub enum Action {
 /// Limits of the quota of a directory. A limit of 0 means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QuotaLimits {
-    /// Most bytes of all files below the directory, without holes.
+    /// Maximum total size of all files below the directory, without holes.
     pub bytes: u64,
-    /// Most files and directories below the directory.
+    /// Maximum number of files and directories below the directory.
     pub files: u64,
 }
 
-/// How many scheduled snapshots are kept: the newest of each of the last so many hours, days, weeks and months. If all
-/// numbers are 0, no snapshots are scheduled.
+/// Says how many scheduled snapshots are kept. For example, `days: 7` keeps the newest snapshot of each of the last
+/// seven days. If all numbers are 0, no snapshots are scheduled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct KeepRule {
     /// Number of hourly snapshots.
@@ -413,7 +415,8 @@ impl Action {
             | Self::HoldSnapshot { .. }
             | Self::SetSnapshotDirectory { .. } => FORMAT_HOLDS,
             Self::SetFlags { .. } | Self::Share { .. } => FORMAT_GROUPS,
-            // Older programs would keep the ACL but not update it together with the mode.
+            // An ACL needs the newer format, because older versions of qsfs would keep the ACL but not update it
+            // together with the mode.
             Self::SetXattr { name, .. } if name.starts_with(b"system.") => FORMAT_GROUPS,
             _ => FORMAT_FIRST,
         }
@@ -502,8 +505,8 @@ impl Operation {
         }
     }
 
-    /// Extents whose data must exist before the record can be replayed. Actions with data are never combined with
-    /// others.
+    /// Returns the extents whose data must exist before the record can be replayed. Only the first action is checked,
+    /// because actions with data are never combined with other actions.
     pub fn extents(&self) -> &[DataExtent] {
         match &self.action {
             Action::Write { extents, .. }

@@ -41,7 +41,7 @@ impl<'a, 'd> PlanContext<'a, 'd> {
         Ok(entry.map(|entry| (Ino(entry.ino), entry.kind)))
     }
 
-    /// Attributes of an inode.
+    /// Returns the attributes of an inode, or `None` if the inode does not exist.
     pub(crate) fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, ApplyError> {
         Ok(self.inode(ino)?.map(|inode| Attributes::new(ino, &inode)))
     }
@@ -57,7 +57,7 @@ impl<'a, 'd> PlanContext<'a, 'd> {
         Ok(self.inode(ino)?.is_some_and(|inode| inode.entries > 0))
     }
 
-    /// The directory whose quota a new entry of this directory counts towards.
+    /// Returns the directory whose quota applies to a new entry of `directory`, if any.
     pub(crate) fn quota_in(&self, directory: Ino) -> Result<Option<Ino>, ApplyError> {
         Ok(quota_in(self.draft, directory)?)
     }
@@ -80,7 +80,7 @@ impl<'a, 'd> PlanContext<'a, 'd> {
         Ok(found)
     }
 
-    /// Value of an extended attribute.
+    /// Returns the value of an extended attribute, or `None` if the inode or the attribute does not exist.
     pub(crate) fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>, ApplyError> {
         if self.inode(ino)?.is_none_or(|inode| inode.xattrs == 0) {
             return Ok(None);

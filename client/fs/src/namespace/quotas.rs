@@ -1,8 +1,8 @@
 //! Quotas of directories.
 //!
-//! Every inode below a directory with a quota has a row that refers to this directory. From these rows, the usage of
-//! each quota is counted with every operation: the difference between the changed inodes before and after it. So the
-//! usage is exact after crashes, moves and returns to a snapshot.
+//! Every inode below a directory with a quota has a row that refers to this directory. Every operation uses these rows
+//! to update the usage of each quota by the difference between the changed inodes before and after the operation. So
+//! the usage is exact after crashes, moves and returns to a snapshot.
 
 use super::ApplyError;
 use super::operation::{Ino, QuotaLimits};
@@ -19,7 +19,7 @@ use std::ops::ControlFlow;
 pub struct DirectoryQuota {
     /// The directory that has the quota.
     pub directory: Ino,
-    /// The most bytes and files that the directory may hold.
+    /// The limits on the bytes and files that the directory may hold.
     pub limits: QuotaLimits,
     /// Bytes of all files below the directory, without holes.
     pub used_bytes: u64,
@@ -27,7 +27,7 @@ pub struct DirectoryQuota {
     pub used_files: u64,
     /// Whether the contents that the directory had before it got the quota are still being counted.
     pub counting: bool,
-    /// Whether the quota was removed, and its members are still being released.
+    /// Whether the quota was removed, but some inodes still refer to it and are being released.
     pub removed: bool,
 }
 
@@ -36,7 +36,7 @@ pub(super) fn quota_of(rows: &impl ReadRows, ino: Ino) -> Result<Option<Ino>, Ta
     Ok(rows.get_as::<u64>(&member_key(ino))?.map(Ino))
 }
 
-/// The directory whose quota a new entry of this directory counts towards.
+/// Returns the directory whose quota applies to a new entry of `directory`, if any.
 pub(super) fn quota_in(rows: &impl ReadRows, directory: Ino) -> Result<Option<Ino>, TableError> {
     if rows.get(&quota_key(directory))?.is_some() {
         return Ok(Some(directory));
@@ -51,7 +51,7 @@ struct UsageChange {
     files: i128,
 }
 
-/// Adds the bytes and the file count of an inode to the change of its quota, or subtracts them if `sign` is -1.
+/// Adds the bytes and the file count of an inode to its quota's entry in `changes`, or subtracts them if `sign` is -1.
 fn share(
     quota: Option<u64>,
     inode: Option<&Inode>,
@@ -65,7 +65,7 @@ fn share(
     }
 }
 
-/// Updates the usage of all quotas that the changes of the draft concern.
+/// Updates the usage of every quota that the changes in the draft affect.
 pub(super) fn count_usage(draft: &mut Draft<'_>) -> Result<(), ApplyError> {
     let of_inodes = |key: &&Vec<u8>| matches!(key[0], b'i' | b'p');
     let inodes: Result<BTreeSet<u64>, _> = draft
@@ -113,8 +113,8 @@ pub(super) fn count_usage(draft: &mut Draft<'_>) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Fails if the draft adds to a quota beyond its limits. The limits apply as soon as everything below the directory is
-/// counted.
+/// Fails if the draft raises the usage of a quota above its limits. The limits apply as soon as everything below the
+/// directory is counted.
 pub(super) fn check_limits(draft: &Draft<'_>) -> Result<(), ApplyError> {
     for key in draft.changed_keys().filter(|key| key[0] == b'u') {
         let before: QuotaUsage = draft.before_as(key)?.unwrap_or_default();
@@ -137,7 +137,8 @@ pub(super) fn check_limits(draft: &Draft<'_>) -> Result<(), ApplyError> {
 }
 
 impl Namespace {
-    /// The quota that a new entry of this directory, or a change of this file, counts towards.
+    /// Returns the quota that applies to a change of `ino` if it is a file, or to new entries of `ino` if it is a
+    /// directory.
     pub fn quota(&self, ino: Ino) -> Result<Option<DirectoryQuota>, NamespaceError> {
         if !self.has_quotas() {
             return Ok(None);
@@ -151,7 +152,7 @@ impl Namespace {
         Ok(row.map(|row| row.with_usage(directory, usage)))
     }
 
-    /// All quotas of directories.
+    /// Returns all directory quotas with their usage, including removed quotas whose inodes are still being released.
     pub fn quotas(&self) -> Result<Vec<DirectoryQuota>, NamespaceError> {
         let view = self.table.view();
         let mut found = Vec::new();

@@ -20,13 +20,13 @@ impl Namespace {
         Ok(bytes(&live_key(datafile))?.saturating_add(bytes(&held_key(datafile))?))
     }
 
-    /// Returns the data datafiles with their live bytes. This includes datafiles without live bytes that were not
-    /// released yet.
+    /// Returns the datafiles of the data stream with their live bytes. This includes datafiles without live bytes that
+    /// were not released yet.
     pub fn live_datafiles(&self) -> Result<Vec<(DatafileId, u64)>, NamespaceError> {
         Ok(live_datafiles(|| self.table.view())?.into_iter().collect())
     }
 
-    /// Attributes of an inode.
+    /// Returns the attributes of an inode, or `None` if the inode does not exist.
     pub fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, NamespaceError> {
         let view = self.attributes_at(ino)?;
         let inode = view.get_as::<Inode>(&inode_key(ino.today()))?;
@@ -64,7 +64,7 @@ impl Namespace {
         Ok(inode.filter(Inode::is_dir).map(parent))
     }
 
-    /// Target of a symlink.
+    /// Returns the target of a symlink, or `None` if the inode does not exist or is not a symlink.
     pub fn target(&self, ino: Ino) -> Result<Option<Vec<u8>>, NamespaceError> {
         let view = self.view_at(ino)?;
         let inode = view.get_as::<Inode>(&inode_key(ino.today()))?;
@@ -73,8 +73,8 @@ impl Namespace {
             .map(|inode| inode.target))
     }
 
-    /// Passes the entries with a cookie greater than `after` to `visit`, in the order of their cookies, until it
-    /// breaks. Their attributes are included on request.
+    /// Passes the entries with a cookie greater than `after` to `visit`, in the order of their cookies, until `visit`
+    /// returns `Break`. Their attributes are included if `with_attributes` is set.
     pub fn entries(
         &self,
         directory: Ino,
@@ -112,7 +112,7 @@ impl Namespace {
         rows::newest_cookie(self.applied_sequence())
     }
 
-    /// Extents that overlap `start..end`, in order, at most `limit`.
+    /// Returns at most `limit` extents that overlap `start..end`, in order.
     pub fn extents(
         &self,
         ino: Ino,
@@ -134,7 +134,8 @@ impl Namespace {
         self.extents(ino, 0, u64::MAX, usize::MAX)
     }
 
-    /// Size of a regular file and its extents in `start..end`, read consistently.
+    /// Returns the size of a regular file and its extents in `start..end`, both from the same moment. Returns `None` if
+    /// there is no such regular file.
     pub(crate) fn contents(
         &self,
         ino: Ino,
@@ -156,7 +157,7 @@ impl Namespace {
         Ok(Some((inode.size, extents)))
     }
 
-    /// Value of an extended attribute.
+    /// Returns the value of an extended attribute, or `None` if the attribute does not exist.
     pub fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>, NamespaceError> {
         let value = self
             .attributes_at(ino)?

@@ -1,4 +1,4 @@
-//! Reads which bytes of the datafiles all files and snapshots together refer to.
+//! Finds out which bytes of the datafiles are referred to by any file or snapshot.
 
 use super::extents::FileExtent;
 use super::history;
@@ -11,7 +11,7 @@ use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-/// Live bytes by datafile.
+/// For each datafile, the number of its bytes that files and snapshots refer to.
 pub type LiveBytes = BTreeMap<DatafileId, u64>;
 
 /// The user of an extent: a current file, or a file of a snapshot.
@@ -23,7 +23,8 @@ pub enum Owner {
     Snapshot(FormerExtent),
 }
 
-/// Most rows of live bytes that are read from one view, because operations wait while a view of the table exists.
+/// Maximum number of live-byte counters that are read from one view of the table. The number is limited because
+/// operations wait while a view exists.
 const LIVE_ROWS_AT_ONCE: usize = 4_096;
 
 /// Returns the counters of live bytes by datafile. They include the bytes of files and the bytes that only snapshots
@@ -67,7 +68,7 @@ fn former_extent(key: &[u8], kept: &Slice) -> Result<Option<(Owner, FileExtent)>
 }
 
 impl Namespace {
-    /// Returns whether files use at least this many datafiles. It reads at most that many rows.
+    /// Returns whether files use at least `at_least` datafiles. Reads at most that many rows.
     pub fn uses_datafiles(&self, at_least: usize) -> Result<bool, NamespaceError> {
         let mut count = 0;
         self.table.view().scan(b"l", b"m", &mut |_, _| {
@@ -88,7 +89,7 @@ impl Namespace {
     }
 
     /// Passes every extent of every file and snapshot to `visit`. Then returns the live bytes that the namespace has
-    /// counted for each datafile; `None` if `visit` has broken off. The extents and the counters are from the same
+    /// counted for each datafile, or `None` if `visit` returned `Break`. The extents and the counters are from the same
     /// moment, and operations continue in the meantime.
     pub fn references(
         &self,

@@ -48,7 +48,7 @@ pub(super) const SNAPSHOT_COUNTER_KEY: &[u8] = b"n";
 /// Key of the row with the rule for scheduled snapshots.
 pub(super) const KEEP_RULE_KEY: &[u8] = b"k";
 
-/// Key of the row about a return to a snapshot.
+/// Key of the row that records the progress of an unfinished restore.
 pub(super) const RESTORE_KEY: &[u8] = b"r";
 
 /// Key of the row with the name of the hidden directory that shows the snapshots.
@@ -65,7 +65,8 @@ pub struct RowError {
 /// Attributes of an inode (row `i`), without its names and contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Inode {
-    /// `st_mode` and, above it, the flags. Use the methods below.
+    /// `st_mode` in the lower 16 bits, and the flags of `chattr` above them. Use the methods below to access either
+    /// part.
     pub(super) mode: u32,
     pub(super) nlink: u32,
     pub(super) uid: u32,
@@ -122,7 +123,7 @@ impl Inode {
         self.mode = (self.mode & !0o7777) | (permissions & 0o7777);
     }
 
-    /// Returns the flags of `chattr`, in the numbering of `FS_IOC_GETFLAGS`.
+    /// Returns the flags of `chattr`, with the bit values of `FS_IOC_GETFLAGS`.
     pub(super) fn flags(&self) -> u32 {
         self.mode >> FLAGS_SHIFT
     }
@@ -220,7 +221,8 @@ pub(super) struct SnapshotLimit {
 }
 
 impl SnapshotLimit {
-    /// Returns whether a row about files with this key can have existed when the snapshot was made.
+    /// Returns whether the row with this key can have existed when the snapshot was made. The key must belong to a row
+    /// that describes a file.
     pub(super) fn may_have(&self, key: &[u8]) -> Result<bool, RowError> {
         Ok(number_in(key, 1)? < self.next_ino
             && (key[0] != b'c' || number_in(key, 9)? <= newest_cookie(self.sequence)))
@@ -239,7 +241,7 @@ pub(super) struct MetaRow {
     pub(super) next_ino: u64,
     pub(super) inodes: u64,
     pub(super) clock: Time,
-    /// Version of the volume: the highest that an operation has needed.
+    /// Format version of the volume: the highest version that any operation has needed.
     #[serde(skip)]
     pub(super) format: u8,
     /// The newest snapshot. It is not stored in this row, but read from the snapshot's row.
@@ -333,7 +335,7 @@ pub(super) fn xattr_key(ino: Ino, name: &[u8]) -> Vec<u8> {
     key
 }
 
-/// The key after all extended attributes of the inode.
+/// Returns the exclusive upper bound for a scan of the inode's extended attributes.
 pub(super) fn xattr_end(ino: Ino) -> Vec<u8> {
     numbered(b'x', ino.0 + 1)
 }
@@ -391,7 +393,8 @@ pub(super) fn held_key(datafile: DatafileId) -> Vec<u8> {
     numbered(b's', datafile.0)
 }
 
-/// Decodes the number at this position of a key: 1 after the type, 9 after a first number.
+/// Decodes the 8-byte number at byte `at` of a key. The first number is at byte 1, after the type, and the second is at
+/// byte 9.
 pub(super) fn number_in(key: &[u8], at: usize) -> Result<u64, RowError> {
     key.get(at..at + 8)
         .and_then(|bytes| bytes.try_into().ok())

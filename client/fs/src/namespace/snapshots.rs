@@ -82,7 +82,7 @@ pub(super) fn newest_snapshot(
     Ok(Some(row.limit(number_in(&key, 1)?)))
 }
 
-/// A snapshot that exists and was not removed.
+/// Returns the row of a snapshot, or `None` if the snapshot does not exist or was removed.
 pub(super) fn existing_snapshot(
     rows: &impl ReadRows,
     number: u64,
@@ -91,7 +91,8 @@ pub(super) fn existing_snapshot(
     Ok(row.filter(|row| !row.removed))
 }
 
-/// The rows of the state that an inode number belongs to. The list of snapshots has no rows.
+/// Returns the rows of the state that an inode number belongs to: the present state or a snapshot. For the hidden
+/// directory that lists the snapshots, the result has no rows.
 pub(super) fn rows_at<R: ReadRows>(rows: R, ino: Ino) -> Result<RowsAt<R>, TableError> {
     let past = match ino.snapshot() {
         0 => None,
@@ -115,7 +116,7 @@ impl Namespace {
         Ok(found)
     }
 
-    /// The snapshot with this name.
+    /// Looks up a snapshot by its name. Removed snapshots are not found.
     pub fn snapshot_named(&self, name: &[u8]) -> Result<Option<SnapshotInfo>, NamespaceError> {
         let view = self.table.view();
         let Some(number) = view.get_as::<u64>(&snapshot_name_key(name))? else {
@@ -152,7 +153,8 @@ impl Namespace {
         Ok(rule.unwrap_or(KeepRule::DEFAULT))
     }
 
-    /// Whether a file has changed since the newest snapshot, or since the volume was created.
+    /// Whether any file has changed since the newest snapshot or, if there is no snapshot, since the volume was
+    /// created.
     pub fn changed_since_snapshot(&self) -> Result<bool, NamespaceError> {
         let (latest, next_ino) = {
             let meta = self.writer.lock();
@@ -166,7 +168,8 @@ impl Namespace {
         Ok(self.table.view().last(&from, &to)?.is_some())
     }
 
-    /// Returns whether a user has made or holds a snapshot. Other snapshots may be removed when their space is needed.
+    /// Returns whether any snapshot was made by a user or has a hold. All other snapshots may be removed when their
+    /// space is needed.
     pub fn has_user_snapshots(&self) -> bool {
         let holds = self.table.view().last(&hold_key(0), &hold_key(u64::MAX));
         if !matches!(holds, Ok(None)) {
@@ -181,7 +184,8 @@ impl Namespace {
                 ControlFlow::Continue(())
             }
         });
-        // If the rows cannot be read, assume a user's snapshot, so that no space is promised that may not return.
+        // If the rows cannot be read, assume that a user's snapshot exists, so that callers do not count on space that
+        // may never be freed.
         found || scanned.is_err()
     }
 
@@ -201,8 +205,9 @@ impl Namespace {
         Ok(restore.map(|restore| restore.snapshot))
     }
 
-    /// Whether snapshots were made or the source was removed during a restore that is not finished, as the schedule of
-    /// older programs did. Rows that the restore needs may have been moved or dropped then.
+    /// Whether, during an unfinished restore, snapshots were made or the snapshot being restored was removed. The
+    /// snapshot schedule of older versions of qsfs did that. Rows that the restore needs may then have been moved or
+    /// dropped.
     pub(crate) fn is_restore_disturbed(&self) -> Result<bool, NamespaceError> {
         let view = self.table.view();
         let Some(restore) = view.get_as::<RestoreRow>(rows::RESTORE_KEY)? else {
@@ -217,8 +222,8 @@ impl Namespace {
         Some(self.shown.load(Ordering::Acquire)).filter(|number| *number != 0)
     }
 
-    /// From now on, all methods that read files show a snapshot instead of the present state. Returns false if it does
-    /// not exist.
+    /// Makes all methods that read files show this snapshot instead of the present state from now on. Returns false if
+    /// the snapshot does not exist.
     pub fn show_snapshot(&self, name: &[u8]) -> Result<bool, NamespaceError> {
         let Some(found) = self.snapshot_named(name)? else {
             return Ok(false);
@@ -227,7 +232,8 @@ impl Namespace {
         Ok(true)
     }
 
-    /// The rows to read an inode from.
+    /// Returns the rows from which to read an inode: those of its own snapshot, of the snapshot that is shown, or of
+    /// the present state.
     pub(super) fn view_at(&self, ino: Ino) -> Result<RowsAt<TableView<'_>>, TableError> {
         let shown = self.shown.load(Ordering::Acquire);
         let ino = if ino.snapshot() == 0 && shown != 0 {
@@ -238,8 +244,8 @@ impl Namespace {
         rows_at(self.table.view(), ino)
     }
 
-    /// The rows to read the attributes of an inode from. The mount of a removed snapshot keeps a root, through which
-    /// commands such as `qsfs umount` find it.
+    /// Returns the rows from which to read the attributes of an inode. If the mounted snapshot was removed, the root
+    /// gets its present attributes, so that commands such as `qsfs umount` still find the mount.
     pub(super) fn attributes_at(&self, ino: Ino) -> Result<RowsAt<TableView<'_>>, TableError> {
         match self.view_at(ino) {
             Err(TableError::SnapshotRemoved) if ino == Ino::ROOT => rows_at(self.table.view(), ino),

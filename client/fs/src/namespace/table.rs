@@ -43,9 +43,9 @@ const LAYER_BYTES_MAX: usize = 16 << 20;
 const LIVE_KEYS: KeyRange = (Bound::Included(b"l"), Bound::Excluded(b"m"));
 /// Keys of the rows with the bytes that only snapshots refer to.
 const HELD_KEYS: KeyRange = (Bound::Included(b"s"), Bound::Excluded(b"t"));
-/// First pause before fjall is opened again after a failed write. It doubles with every failure.
+/// Initial pause before fjall is opened again after a failed write. The pause doubles with every failure.
 const REOPEN_PAUSE: Duration = Duration::from_millis(500);
-/// Longest pause before fjall is opened again.
+/// Upper limit of the pause before fjall is opened again.
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 type KeyRange = (Bound<&'static [u8]>, Bound<&'static [u8]>);
@@ -98,7 +98,7 @@ pub(super) struct TableLayers {
     frozen: Option<Arc<Layer>>,
     /// The fjall database, or `None` if it could not be opened again.
     base: Option<Base>,
-    /// The meta row as it was before fjall was reopened; used to detect lost writes.
+    /// The meta row as it was when fjall was closed for reopening. It is used to detect lost writes.
     closed_at: Option<Slice>,
 }
 
@@ -310,7 +310,7 @@ impl super::Namespace {
         self.table.live_bytes()
     }
 
-    /// Size of everything that only snapshots have.
+    /// Total size of the extents that only snapshots refer to.
     pub fn snapshot_bytes(&self) -> u64 {
         self.table.held_bytes()
     }
@@ -340,8 +340,8 @@ impl Drop for NamespaceTable {
 }
 
 impl TableInner {
-    /// Writes the frozen layer to fjall. After a failure, opens fjall again and repeats, until it succeeds or the table
-    /// closes.
+    /// Writes the frozen layer to fjall. After a failure, reopens fjall and retries until the write succeeds or the
+    /// table closes.
     fn flush(&self, layer: &Layer) {
         let mut backoff = Backoff::new(REOPEN_PAUSE, REOPEN_PAUSE_MAX);
         let mut outcome = self.write(layer);
@@ -369,7 +369,7 @@ impl TableInner {
         base.ok_or_else(closed)?.write(layer)
     }
 
-    /// Waits for this time, and longer if the disk is still full. Returns false if the table closes.
+    /// Waits for `pause`, and longer if the disk is still full. Returns false if the table closes.
     fn wait_for_room(&self, pause: Duration) -> bool {
         let mut flushing = self.flushing.lock();
         let mut waited = false;
@@ -382,8 +382,8 @@ impl TableInner {
         false
     }
 
-    /// Closes fjall and opens it again, because it can be open only once. Readers wait in the meantime. `layer` is the
-    /// layer that could not be written.
+    /// Closes fjall and opens it again. It must be closed first because a database can be open only once, so readers
+    /// wait in the meantime. `layer` is the layer that could not be written.
     fn reopen(&self, layer: &Layer) -> Result<(), TableError> {
         let mut guard = self.layers.write();
         let layers = &mut *guard;
@@ -393,7 +393,8 @@ impl TableInner {
         }
         let base = Base::open(&self.dir)?;
         let found = base.rows.get(META_KEY).map_err(storage("read a row"))?;
-        // The journal is replayed only when mounting. Without this check, lost rows would go unnoticed.
+        // Check that fjall has lost no rows. The journal is replayed only when mounting, so lost rows would otherwise
+        // go unnoticed.
         let whole = found == layers.closed_at || layer.get(META_KEY) == Some(&found);
         if !whole {
             return Err(TableError::Failed(
@@ -415,7 +416,8 @@ impl TableLayers {
         self.base.as_ref()?.rows.get(key).ok().flatten()
     }
 
-    /// The sum of the numbers in these rows after the changes.
+    /// Returns the sum of the counters in the range `keys` after `changes` are applied. `before` is the sum without the
+    /// changes.
     fn sum_after(&self, keys: KeyRange, changes: &Layer, before: u64) -> u64 {
         let bytes = |key: &[u8], value: Option<&Slice>| {
             value.map_or(0, |value| rows::decode::<u64>(key, value).unwrap_or(0))
@@ -488,7 +490,7 @@ impl<'a> Draft<'a> {
         self.changes.keys()
     }
 
-    /// The value before the changes.
+    /// Returns the value that a row had before the changes of this draft.
     pub(super) fn before(&self, key: &[u8]) -> Result<Option<Slice>, TableError> {
         self.view.get(key)
     }
@@ -512,9 +514,9 @@ pub(super) type Visit<'v> = dyn FnMut(&[u8], &Slice) -> Result<ControlFlow<()>, 
 pub(super) trait ReadRows {
     /// The layers, newest first.
     fn layers(&self) -> [Option<&Layer>; 3];
-    /// A row of fjall, below the layers.
+    /// Reads a row directly from fjall, ignoring the layers in memory.
     fn base_row(&self, key: &[u8]) -> Result<Option<Slice>, TableError>;
-    /// The rows of `from..to` in fjall.
+    /// Returns the rows of `from..to` in fjall, ignoring the layers in memory.
     fn base_rows(&self, from: &[u8], to: &[u8]) -> Result<fjall::Iter, TableError>;
     fn extent_hints(&self) -> &ExtentHints;
 

@@ -6,10 +6,11 @@ use crate::namespace::rows::{Inode, xattr_end, xattr_key};
 use crate::namespace::table::ReadRows;
 use std::ops::ControlFlow;
 
-/// Most bytes of the names of an inode's extended attributes, each with its final NUL. This is the longest `listxattr`
-/// answer on Linux; further attributes could not be listed.
+/// Maximum total length of the names of an inode's extended attributes, each with its final NUL. This is the limit of a
+/// `listxattr` answer on Linux; further attributes could not be listed.
 pub const XATTR_LIST_BYTES_MAX: usize = 64 << 10;
-/// This many names always fit, whatever their length. Version 1 allowed no more.
+/// This many attribute names always fit into `XATTR_LIST_BYTES_MAX`, whatever their length. Format version 1 allowed no
+/// more attributes than this.
 const XATTRS_ALWAYS: u32 = 255;
 /// Flags of `chattr` that can be set: immutable, append-only, no dump.
 pub(crate) const FLAGS_KEPT: u32 = 0x10 | 0x20 | 0x40;
@@ -45,7 +46,8 @@ impl Application<'_, '_> {
         if let Some(mode) = mode {
             inode.set_permissions(mode);
         }
-        // No operation creates the root, but the first one of a volume gives the root its owner.
+        // No operation creates the root, so it gets its creation time from the first operation of a volume, which sets
+        // the root's owner.
         if ino == Ino::ROOT && self.sequence == 1 {
             inode.btime = self.time;
         }
@@ -131,7 +133,7 @@ impl Application<'_, '_> {
         if inode.xattrs < XATTRS_ALWAYS {
             return Ok(());
         }
-        // Older programs do not support so many attributes.
+        // Raise the format version, because older versions of qsfs do not support so many attributes.
         self.meta.format = self.meta.format.max(FORMAT_GROUPS);
         let mut bytes = name.len() + 1;
         self.draft

@@ -1,4 +1,4 @@
-//! Applies changes of quotas, and keeps every inode with the quota of its directory.
+//! Applies changes of quotas, and makes sure that every inode counts towards the quota of its directory.
 
 use super::{Application, ApplyError, Outcome};
 use crate::namespace::operation::{Ino, QuotaLimits};
@@ -8,7 +8,7 @@ use crate::namespace::table::ReadRows;
 use std::ops::ControlFlow;
 
 impl Application<'_, '_> {
-    /// Sets the limits of a directory; `None` removes its quota.
+    /// Sets the quota limits of a directory; `None` removes its quota.
     pub(super) fn set_quota(
         &mut self,
         directory: Ino,
@@ -44,7 +44,7 @@ impl Application<'_, '_> {
         Ok(())
     }
 
-    /// Refuses a quota above or below another one.
+    /// Refuses a quota on a directory whose ancestor or descendant already has a quota.
     fn check_nesting(&self, directory: Ino) -> Outcome {
         let mut others = Vec::new();
         self.draft.scan(b"q", b"r", &mut |key, _| {
@@ -101,8 +101,9 @@ impl Application<'_, '_> {
         Ok(())
     }
 
-    /// Checks that an inode may get a name in this directory. A file with one name changes to the quota of the
-    /// directory. For everything else with another quota, the caller must copy.
+    /// Checks that quotas allow an inode to get a name in `parent`. If a file with one name or an empty directory
+    /// moves, it changes to the quota of `parent`. Any other inode under a different quota is refused, so the calling
+    /// program must copy it.
     pub(super) fn enter_directory(&mut self, ino: Ino, parent: Ino, moves: bool) -> Outcome {
         if !self.meta.quotas {
             return Ok(());

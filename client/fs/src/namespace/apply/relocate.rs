@@ -14,7 +14,7 @@ use crate::store_api::DataExtent;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 
-/// The copies by the former place of their bytes: datafile and offset.
+/// The copies that compaction has made, keyed by the datafile and offset from which their bytes were copied.
 struct Copies<'a>(BTreeMap<(DatafileId, u64), &'a DataExtent>);
 
 impl<'a> Copies<'a> {
@@ -27,7 +27,7 @@ impl<'a> Copies<'a> {
         Ok(Self(sources.iter().copied().zip(copies).collect()))
     }
 
-    /// The new place of an extent, if all its bytes were copied together.
+    /// Returns the extent at its new location, or `None` if no single copy contains all its bytes.
     fn of(&self, extent: &FileExtent) -> Option<FileExtent> {
         let places = (extent.datafile, 0)..=(extent.datafile, extent.offset);
         let (&(_, start), copy) = self.0.range(places).next_back()?;

@@ -17,11 +17,12 @@ use crate::namespace::snapshots::{existing_snapshot, scan_snapshots};
 use crate::namespace::table::ReadRows;
 use std::ops::ControlFlow;
 
-/// Most rows that one operation changes.
+/// Maximum number of rows that one step of a restore processes.
 const RESTORED_ROWS: usize = 2048;
 
 impl Application<'_, '_> {
-    /// Begins the return to a snapshot. The newest snapshot keeps the current state, so it must have just been made.
+    /// Begins to restore a snapshot. The caller must have just made another snapshot, which preserves the current
+    /// state.
     pub(super) fn begin_restore(&mut self, number: u64) -> Outcome {
         if self.draft.get(RESTORE_KEY)?.is_some() {
             return Err(ApplyError::Exists);
@@ -38,8 +39,9 @@ impl Application<'_, '_> {
         Ok(())
     }
 
-    /// Restarts a restore that the snapshot schedule of an older program has disturbed. If its source was removed, the
-    /// volume returns to the state from before the restore instead. Snapshots of the half-restored tree are removed.
+    /// Restarts a restore that the snapshot schedule of an older version of qsfs has disturbed. If the snapshot being
+    /// restored was removed, the volume returns to the state from before the restore instead. Snapshots of the
+    /// half-restored tree are removed.
     pub(super) fn restart_restore(&mut self) -> Outcome {
         let restore: Option<RestoreRow> = self.draft.get_as(RESTORE_KEY)?;
         let restore = restore.ok_or(ApplyError::NotFound)?;
@@ -67,7 +69,7 @@ impl Application<'_, '_> {
         Ok(())
     }
 
-    /// Restores a part of the rows.
+    /// Restores the next batch of rows, and ends the restore when no row is left.
     pub(super) fn continue_restore(&mut self) -> Outcome {
         let restore: Option<RestoreRow> = self.draft.get_as(RESTORE_KEY)?;
         let restore = restore.ok_or(ApplyError::NotFound)?;
@@ -125,8 +127,8 @@ impl Application<'_, '_> {
                         .checked_add_signed(i64::from(sign == 1) * 2 - 1);
                     self.meta.inodes = inodes.unwrap_or_default();
                 }
-                // A `c` row that is newer than the snapshot is not in the history, so delete it together with its `d`
-                // row.
+                // A cookie row (`c`) that is newer than the snapshot is not in the history, so delete it together with
+                // its directory entry row (`d`).
                 b'd' if sign < 0 => {
                     let entry: Dirent = rows::decode(key, row)?;
                     let parent = Ino(rows::number_in(key, 1)?);
@@ -146,7 +148,7 @@ impl Application<'_, '_> {
         Ok(())
     }
 
-    /// Removes rows of inodes that are newer than the snapshot. Returns true if none is left.
+    /// Removes a batch of the rows of inodes that are newer than the snapshot. Returns true if no such row is left.
     fn remove_newer(&mut self, past: SnapshotLimit) -> Result<bool, ApplyError> {
         let mut newer = Vec::new();
         for kind in FILE_ROWS {

@@ -11,7 +11,7 @@ use crate::namespace::snapshots::{SNAPSHOT_NUMBER_MAX, existing_snapshot, newest
 use crate::namespace::table::ReadRows;
 use std::ops::ControlFlow;
 
-/// Most kept rows that one operation removes.
+/// Maximum number of a removed snapshot's rows that one operation prunes.
 const PRUNED_ROWS: usize = 2048;
 
 impl Application<'_, '_> {

@@ -10,25 +10,26 @@
 //! in a snapshot  | rest of inode |    slot    | low of inode  |
 //! ```
 //!
-//! The slot stands for the snapshot. Slots below 128 would give the numbers of current files. Multiples of 128 are left
-//! out as well, so that a file handle from a program that had the snapshot in the upper 22 bits cannot refer to another
-//! file.
+//! The slot is a bit field that encodes the snapshot's number. Slots below 128 would give the numbers of current files.
+//! Multiples of 128 are left out as well, so that a file handle from an older version of qsfs, which had the snapshot's
+//! number in the upper 22 bits, cannot refer to another file.
 
 use crate::namespace::Ino;
 
-/// Bits of an inode number that are the inode's own: enough for seven years of 20,000 new files per second.
+/// Number of bits that identify the inode itself, without its snapshot. They suffice for seven years of 20,000 new
+/// files per second.
 const INO_BITS: u32 = 42;
-/// How many of these bits stay in their place in a snapshot.
+/// Number of low bits of an inode number that keep their position in the inode's number within a snapshot.
 const LOW_BITS: u32 = 35;
 const SLOT_BITS: u32 = u64::BITS - INO_BITS;
 /// The number of slots that would give numbers of current files, and the distance between the slots that are left out.
 const SLOT_GROUP: u64 = 1 << (INO_BITS - LOW_BITS);
 
-/// Highest number of a snapshot.
+/// Highest number that a snapshot can have.
 pub(in crate::namespace) const SNAPSHOT_NUMBER_MAX: u64 = 4_000_000;
-/// Stands for the list of all snapshots, which has the first slot.
+/// A pseudo snapshot number for the hidden directory that lists the snapshots. It is encoded as the first slot.
 const LIST: u64 = SNAPSHOT_NUMBER_MAX + 1;
-/// Stands for a slot that is left out. No snapshot has this number.
+/// A pseudo snapshot number for slots that are left out. No snapshot has this number.
 const UNKNOWN: u64 = LIST + 1;
 
 const fn low(value: u64, bits: u32) -> u64 {
@@ -49,12 +50,12 @@ impl Ino {
         Self(low(own, LOW_BITS) | (slot << LOW_BITS) | (rest << (LOW_BITS + SLOT_BITS)))
     }
 
-    /// This inode in the list of snapshots of a directory.
+    /// Returns the inode number of the hidden directory that lists the snapshots of this directory.
     pub(crate) const fn in_snapshot_list(self) -> Self {
         self.in_snapshot(LIST)
     }
 
-    /// Whether this is the list of snapshots of a directory.
+    /// Whether this is a hidden directory that lists the snapshots of a directory.
     pub const fn is_snapshot_list(self) -> bool {
         self.snapshot() == LIST
     }
@@ -84,7 +85,8 @@ impl Ino {
     }
 }
 
-/// The form in journal records of an inode that may be in a snapshot: the upper 22 bits are the snapshot's number.
+/// Encodes and decodes, for journal records, an inode number that may be in a snapshot. In a record, the upper 22 bits
+/// are the snapshot's number.
 pub(in crate::namespace) mod in_journal {
     use super::{INO_BITS, Ino, low};
     use serde::{Deserialize, Deserializer, Serializer};

@@ -1,4 +1,5 @@
-//! Measures the snapshots. Only what is newer than the oldest snapshot, or has changed since, is read.
+//! Measures the sizes of snapshots. Of the files, it reads only those that were created or changed after the oldest
+//! snapshot.
 
 use super::scan_snapshots;
 use crate::namespace::extents::FileExtent;
@@ -17,16 +18,17 @@ use std::ops::Range;
 pub struct SnapshotSize {
     /// Bytes of all files in the snapshot.
     pub bytes: u64,
-    /// Bytes that these files have neither in another snapshot nor in the current state. Bytes that other files share
-    /// are not detected.
+    /// Bytes that the snapshot's files have only in this snapshot, and neither in another snapshot nor in the current
+    /// state. Bytes that are shared with a different file still count as unique.
     pub unique_bytes: u64,
 }
 
 /// Called with the key of a kept row, its former value, and the indexes of the snapshots that show this value.
 type VisitKept<'v> = dyn FnMut(&[u8], Option<Slice>, Range<usize>) -> Result<(), TableError> + 'v;
 
-/// Finds extents in one state, for ranges that are asked for in ascending order. It never searches a part of a file
-/// twice, because a hole may have any number of kept rows that say that there was no extent.
+/// Finds extents in one state of the volume. Ranges must be requested in ascending order. The cursor never searches a
+/// part of a file twice, because that can be slow: a hole may have any number of kept rows that only record the absence
+/// of an extent.
 struct ExtentCursor<'a> {
     state: RowsAt<&'a FrozenRows>,
     /// The file that was last asked for.
@@ -90,7 +92,7 @@ impl Namespace {
 }
 
 impl Measurement {
-    /// Index of the first snapshot that was made after the inode.
+    /// Returns the index of the first snapshot that was made after the inode was created.
     fn first_with(&self, ino: u64) -> usize {
         self.snapshots
             .partition_point(|snapshot| snapshot.next_ino <= ino)
@@ -195,8 +197,9 @@ impl Measurement {
     }
 }
 
-/// Returns the bytes of an extent that `others` do not share. `others` are the extents of the same file in the states
-/// before and after. A write into an extent replaces its row, although the file keeps the rest of the bytes.
+/// Returns the number of bytes of an extent that `others` do not share. `others` are the extents of the same file in
+/// the previous and the next state. The comparison is needed because a write into an extent replaces its row, although
+/// the file keeps the rest of the bytes.
 fn unshared_bytes(extent: &FileExtent, mut others: Vec<FileExtent>) -> u64 {
     let place = |extent: &FileExtent| (extent.datafile, extent.offset.wrapping_sub(extent.start));
     others.retain(|other| place(other) == place(extent));

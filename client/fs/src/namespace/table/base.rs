@@ -19,9 +19,9 @@ const FIRST_NAME: &str = "rows";
 const CACHE_BYTES: u64 = 32 << 20;
 /// Size of fjall's memtable.
 const MEMTABLE_BYTES: u64 = 8 << 20;
-/// Most files that fjall keeps open.
+/// Maximum number of files that fjall keeps open.
 const OPEN_FILES_MAX: usize = 128;
-/// The disk counts as full below this free space, which is enough for a layer and a memtable.
+/// The disk counts as full if it has less free space than this. This much is enough to write a layer and a memtable.
 const ROOM_BYTES: u64 = 16 << 20;
 
 /// An open database. It is closed when the last clone is dropped.
@@ -35,7 +35,7 @@ impl Base {
     pub(super) fn open(dir: &Path) -> Result<Self, TableError> {
         let db = Database::builder(dir)
             .cache_size(CACHE_BYTES)
-            // With two threads, the first spins for as long as a compaction waits for the second.
+            // Use one thread: with two, the first thread spins for as long as a compaction waits for the second.
             .worker_threads(1)
             .max_cached_files(Some(OPEN_FILES_MAX))
             .max_journaling_size(64 << 20)
@@ -111,7 +111,7 @@ impl Base {
         batch.commit().map_err(storage("write the namespace store"))
     }
 
-    /// Writes rows with ascending keys directly to a new file, which is much faster than a layer.
+    /// Writes rows with ascending keys directly to a new file, which is much faster than writing them as a layer.
     pub(super) fn ingest(
         &self,
         rows: impl Iterator<Item = (Slice, Slice)>,
@@ -124,7 +124,7 @@ impl Base {
         ingestion.finish().map_err(failed)
     }
 
-    /// The sum of the numbers in these rows.
+    /// Returns the sum of the counters that the rows in the range `keys` hold.
     pub(super) fn sum(&self, keys: KeyRange) -> Result<u64, TableError> {
         let mut sum = 0_u64;
         for row in self.rows.range::<&[u8], _>(keys) {

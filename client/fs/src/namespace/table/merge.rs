@@ -32,7 +32,8 @@ impl<'a> MergeSource<'a> {
     }
 }
 
-/// Iterates over the rows of several sources in key order. For equal keys, the newest source counts.
+/// Iterates over the rows of several sources in key order. If several sources have a key, the row of the newest source
+/// wins.
 pub(in crate::namespace) struct Merge<'a> {
     sources: Vec<MergeSource<'a>>,
     reverse: bool,

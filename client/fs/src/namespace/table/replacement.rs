@@ -4,7 +4,7 @@ use super::{Base, HELD_KEYS, LIVE_KEYS, Layer, META_KEY, NamespaceTable, TableEr
 use fjall::Slice;
 use std::sync::atomic::Ordering;
 
-/// Rows are collected until they take about so much memory, and then written as one file.
+/// Rows are collected until they take about this much memory, and are then written as one file.
 const PENDING_BYTES_MAX: usize = 32 << 20;
 /// Memory of a row besides its key and value.
 const ROW_OVERHEAD_BYTES: usize = 64;
@@ -28,7 +28,7 @@ impl Replacement {
         key > self.pending.last().map_or(&[][..], |(last, _)| last)
     }
 
-    /// Adds a row. Its key must be one that [`Self::accepts`].
+    /// Adds a row. [`Self::accepts`] must be true for its key.
     pub(in crate::namespace) fn push(
         &mut self,
         key: &[u8],
@@ -59,7 +59,7 @@ impl NamespaceTable {
         })
     }
 
-    /// Replaces all rows by the new rows, in one step for readers.
+    /// Replaces all rows by the new rows. Readers see the change atomically.
     pub(in crate::namespace) fn replace(
         &self,
         mut rows: Replacement,
