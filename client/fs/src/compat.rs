@@ -1,16 +1,16 @@
-//! Names that a release has offered and that the product no longer uses. Each module here is re-exported by the module
-//! of the same name.
+//! Keeps public names that an earlier release offered and that the product no longer uses. Each module here is
+//! re-exported by the crate's module of the same name.
 
 use crate::filesystem::{FileSystem, FsError};
 use crate::namespace::{Ino, Namespace, NamespaceError, RowDump, Time};
 use qsfs_zstor::id::DatafileId;
 
 pub(crate) mod namespace {
-    /// A directory entry.
+    /// The former name of `NamespaceEntry`, a directory entry.
     #[deprecated = "use `NamespaceEntry`"]
     pub type Entry = crate::namespace::NamespaceEntry;
 
-    /// A consistent dump of the rows.
+    /// The former name of `RowDump`, a consistent dump of the rows.
     #[deprecated = "use `RowDump`"]
     pub type Snapshot = crate::namespace::RowDump;
 }
@@ -22,7 +22,7 @@ impl Namespace {
         self.dump()
     }
 
-    /// Returns the data datafiles that nothing refers to and that were not released yet.
+    /// Returns the datafiles of the data stream that nothing refers to and that were not released yet.
     #[doc(hidden)]
     #[deprecated = "use `live_datafiles`, which lists them with 0 bytes"]
     pub fn dead_datafiles(&self) -> Result<Vec<DatafileId>, NamespaceError> {

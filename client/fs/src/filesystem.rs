@@ -5,9 +5,9 @@
 //!                     \--bytes, records--> Store (datafiles, journal)
 //! ```
 //!
-//! A write first appends its data to the store without a lock. Then, in the namespace's lock, its operation is planned,
-//! checked, appended to the journal and made visible. The journal therefore has the order in which changes became
-//! visible, and the state after a crash is always a prefix of the operations. The kernel checks permissions
+//! A write first appends its data to the store without a lock. Then, under the namespace's lock, its operation is
+//! planned, checked, appended to the journal and made visible. The journal therefore has the order in which changes
+//! became visible, and the state after a crash is always a prefix of the operations. The kernel checks permissions
 //! (`default_permissions`) with the modes and ACLs stored here; everything else is checked here.
 
 mod access_time;
@@ -52,9 +52,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Longest name of a directory entry.
+/// Maximum length of the name of a directory entry.
 pub const NAME_BYTES_MAX: usize = 255;
-/// Longest symlink target.
+/// Maximum length of a symlink target.
 pub const TARGET_BYTES_MAX: usize = 4095;
 
 /// Extended attribute of the root directory that contains the path of the control socket. It is never listed.
@@ -66,7 +66,8 @@ pub enum FsError {
     /// The inode or name does not exist.
     #[error("no such file or directory")]
     NotFound,
-    /// The writer has removed the inode, and this follower has not retained it. The kernel looks its path up again.
+    /// The writer has removed the inode, and this follower has kept no copy of it. On this error, the kernel looks the
+    /// path up again.
     #[error("the writer has removed the file")]
     Stale,
     /// The operation needs a directory.
@@ -140,7 +141,7 @@ impl FsError {
     }
 }
 
-/// User and time of a request.
+/// The user who made a request, and the time of the request.
 #[derive(Debug, Clone, Copy)]
 pub struct Caller {
     /// Effective user.
@@ -169,7 +170,7 @@ pub struct FileSystemOptions {
     pub read_only: bool,
     /// Value of [`CONTROL_XATTR`].
     pub control_socket: Option<PathBuf>,
-    /// Whether directories lack the hidden entry `.snapshots`.
+    /// Whether to leave out the hidden entry `.snapshots`, through which directories give access to snapshots.
     pub hide_snapshots: bool,
 }
 
@@ -213,13 +214,14 @@ pub struct FileSystem {
     options: FileSystemOptions,
     open_files: Arc<OpenFiles>,
     removed: RemovedInodes,
-    /// Set when a follower or standby is mounted.
+    /// The state that keeps files usable while another client changes them. Set when a follower or standby is mounted.
     following: OnceLock<Arc<Following>>,
     quota_moves: QuotaMoves,
     fenced: AtomicBool,
     role: role::WriteRole,
     snapshot_state: snapshots::SnapshotState,
-    /// Each write holds this for reading, from storing its data until the journal refers to that data.
+    /// Each write holds this lock in shared mode from storing its data until the journal refers to that data. Taking
+    /// the lock exclusively therefore waits for all writes in progress.
     writes: RwLock<()>,
 }
 
@@ -233,8 +235,8 @@ impl std::fmt::Debug for FileSystem {
 }
 
 impl FileSystem {
-    /// Uses a recovered namespace. Unless read-only, this also removes files that were unlinked but open when the last
-    /// mount ended, and makes `founder` the owner of a new volume's root.
+    /// Creates a filesystem on a recovered namespace. Unless the filesystem is read-only, this also removes files that
+    /// were unlinked but open when the last mount ended, and makes `founder` the owner of a new volume's root.
     pub fn new(
         namespace: Arc<Namespace>,
         store: Arc<dyn Store>,
@@ -290,7 +292,7 @@ impl FileSystem {
         self.fenced.store(true, Ordering::Release);
     }
 
-    /// Capacity and number of inodes for `statfs`. Never waits for the network.
+    /// Returns the capacity and the number of inodes for `statfs`. Never waits for the network.
     pub fn statfs(&self) -> (Capacity, u64) {
         (self.store.capacity(), self.namespace.inodes())
     }
@@ -303,7 +305,7 @@ impl FileSystem {
         Ok(self.store.sync()?)
     }
 
-    /// Returns attributes, also of removed files and directories that are still in use.
+    /// Returns the attributes of an inode. This also works for removed files and directories that are still in use.
     pub fn getattr(&self, ino: Ino) -> Result<Attributes, FsError> {
         if ino.is_snapshot_list() {
             return self.snapshot_list(ino)?.ok_or(FsError::NotFound);
@@ -313,7 +315,7 @@ impl FileSystem {
             .ok_or_else(|| self.stale_or(ino, FsError::NotFound))
     }
 
-    /// Attributes of an inode that exists or is retained.
+    /// Returns the attributes of an inode that exists, or that this follower has retained after the writer removed it.
     fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, FsError> {
         let found = self.namespace.attributes(ino)?;
         Ok(self.retained(ino).map(|file| file.attributes()).or(found))
@@ -380,8 +382,8 @@ impl FileSystem {
         )
     }
 
-    /// Removes the rest of a large file that lost its last name. The removal itself is already in the journal: if this
-    /// fails, the next mount continues.
+    /// Frees the remaining extents of a large file that lost its last name. A failure is only logged: the removal of
+    /// the name is already in the journal, so the next mount frees the rest.
     fn reap_rest(&self, rest: Option<Ino>, now: Time) {
         if let Some(ino) = rest
             && let Err(error) = self.reap(ino, now)
@@ -392,7 +394,7 @@ impl FileSystem {
 
     /// Removes an inode without names, in steps of limited size.
     fn reap(&self, ino: Ino, now: Time) -> Result<(), FsError> {
-        // The lock is needed because the unlink that left this removal to the last close may not be applied yet.
+        // The lock is needed because the unlink that deferred this removal until the last close may not be applied yet.
         while self
             .namespace
             .while_locked(|| self.namespace.is_orphan(ino))?

@@ -7,19 +7,20 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Most bytes of a file that are read ahead. Shards are contiguous parts of a datafile, so all sites can send at once
-/// only if this covers a datafile of the default size.
+/// Maximum number of bytes of a file that are read ahead. Shards are contiguous parts of a datafile, so all locations
+/// can send at once only if this limit covers a datafile of the default size.
 pub const READ_AHEAD_BYTES_MAX: u64 = 72 << 20;
 /// Distance from the last read within which a read counts as sequential. The kernel's own read-ahead sends several
 /// requests at once, in any order.
 pub const NEAR_BYTES: u64 = 8 << 20;
 /// Bytes that must be read in sequence before anything is read ahead. From there on, the read-ahead grows with the
-/// square of the bytes read: a look at the beginning of a file costs little, and a long read soon uses all sites.
+/// square of the bytes read: reading only the beginning of a file costs little, and a long read soon uses all
+/// locations.
 const PROOF_BYTES: u64 = 512 << 10;
-/// Read-ahead is extended in steps of half its size, but at most of this size.
+/// Maximum step by which read-ahead is extended. Below this limit, a step is half the size of the read-ahead.
 const STEP_BYTES_MAX: u64 = 2 << 20;
 
-/// The reads of an open file that needed data from the backends.
+/// Tracks those reads of an open file that needed data from the backends, in order to detect sequential reading.
 #[derive(Debug, Default)]
 pub struct SequentialReads {
     /// End of the furthest read.

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A contiguous part of a file's contents in one data datafile.
+/// A contiguous part of a file's contents in one datafile of the data stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataExtent {
     /// Datafile of the `data` stream.
@@ -31,21 +31,21 @@ pub struct DataExtent {
 pub struct Capacity {
     /// Bytes of the volume's files plus `free_bytes`.
     pub total_bytes: u64,
-    /// Bytes that can still be written: limited by the backends' newest known free space, at the volume's geometry, and
-    /// by the quota.
+    /// Bytes that can still be written. This is limited by the quota, and by how much data fits into the last known
+    /// free space of the backends with the volume's numbers of data and parity shards.
     pub free_bytes: u64,
 }
 
 /// Quota of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
-    /// Most bytes that all files together may have.
+    /// Maximum total size of all files.
     pub limit_bytes: u64,
     /// Unused part of the limit.
     pub left_bytes: u64,
 }
 
-/// Longest time until a write that was refused for lack of local disk space is tried again.
+/// Maximum time until a write that was refused for lack of local disk space is tried again.
 pub const ROOM_LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// Why the store cannot do what was asked. Each variant says which errno it becomes.
@@ -78,7 +78,7 @@ pub enum StoreError {
     Unavailable {
         /// Datafile that was read.
         datafile: DatafileId,
-        /// Attempts and their errors.
+        /// Describes the attempts to read the datafile, and their errors.
         reason: String,
     },
     /// metad has no record of the datafile: it was released, or it was never committed. EIO.
@@ -129,8 +129,8 @@ impl StoreError {
 
 /// File contents in datafiles, and the journal. All methods may be called from many threads.
 ///
-/// No method waits for disk space: without it, [`StoreError::NoSpace`] is returned at once and the store starts to free
-/// some.
+/// No method waits for disk space: if the disk is full, [`StoreError::NoSpace`] is returned at once and the store
+/// starts to free space.
 pub trait Store: Send + Sync + 'static {
     /// Appends to the active data datafile without waiting for the disk. Data that crosses the end of a datafile
     /// becomes several extents.
@@ -175,19 +175,20 @@ pub trait Store: Send + Sync + 'static {
         false
     }
 
-    /// Counts bytes that a program has just written, and returns how long its answer is to be delayed so that it does
-    /// not outrun the push. Zero unless much data waits to be pushed. Must be cheap.
+    /// Counts bytes that a program has just written, and returns how long to delay the answer so that the program does
+    /// not write faster than data is pushed. The delay is zero unless much data waits to be pushed. Must be cheap.
     fn write_delay(&self, bytes: u64) -> Duration {
         let _ = bytes;
         Duration::ZERO
     }
 
-    /// Completes after a delay from [`Store::write_delay`], or earlier if the reason for it is gone.
+    /// Completes after a delay from [`Store::write_delay`], or earlier if writes no longer need to be slowed down.
     fn delay_over(&self, delay: Duration) -> BoxFuture<'static, ()> {
         Box::pin(tokio::time::sleep(delay))
     }
 
-    /// Whether the push moves bytes, so that a write that was refused for lack of space should keep waiting.
+    /// Whether the push is making progress, in which case a write that was refused for lack of space should keep
+    /// waiting.
     fn room_is_coming(&self) -> bool {
         false
     }
@@ -212,8 +213,8 @@ pub trait Store: Send + Sync + 'static {
         let _ = (datafile, offset, bytes);
     }
 
-    /// Hints that a sequential reader will get to these extents of its file. Returns at once. The hint ends when the
-    /// reader has passed them or is dropped.
+    /// Hints that a sequential reader will soon read these extents of its file. Returns at once. The hint ends when the
+    /// reader has passed the extents or is dropped.
     fn prefetch_for(&self, reader: &Arc<ReaderPosition>, extents: &[FileExtent]) {
         let _ = reader;
         for extent in extents {
@@ -222,7 +223,7 @@ pub trait Store: Send + Sync + 'static {
         }
     }
 
-    /// Like [`Store::fetch`] for work that no program waits for, so that it gives way to all other traffic.
+    /// Like [`Store::fetch`], but gives way to all other traffic. Use it for work that no program waits for.
     fn fetch_in_background(
         &self,
         datafile: DatafileId,

@@ -11,8 +11,8 @@ use tokio::runtime::Handle;
 
 const PART_BYTES: u64 = 1 << 20;
 
-/// Copies all files of `from` into `to`. It keeps owners, modes, times, flags, extended attributes, holes and hard
-/// links. `from` must not change meanwhile. Blocking; must be called within a Tokio runtime.
+/// Copies all files of `from` into `to`, and preserves owners, modes, times, flags, extended attributes, holes and hard
+/// links. `from` must not change meanwhile. This function blocks, and must be called within a Tokio runtime.
 pub fn copy_tree(from: &Arc<FileSystem>, to: &FileSystem) -> Result<(), FsError> {
     let mut directories = vec![(from.getattr(Ino::ROOT)?, Ino::ROOT)];
     let mut linked = HashMap::new();
@@ -35,7 +35,8 @@ pub fn copy_tree(from: &Arc<FileSystem>, to: &FileSystem) -> Result<(), FsError>
             if kind == libc::S_IFREG {
                 copy_contents(from, to, &file, copy)?;
             }
-            // Attributes come last: new entries would inherit them, and flags can forbid links.
+            // Copy attributes last: new entries would inherit those of their directory, and `chattr` flags can forbid
+            // further links.
             if kind == libc::S_IFDIR {
                 directories.push((file, copy));
             } else if file.nlink > 1 {

@@ -1,4 +1,4 @@
-//! Access times as with the mount options `relatime` and `strictatime`.
+//! Updates access times as the mount options `relatime` and `strictatime` specify.
 
 use super::flags::{APPEND, IMMUTABLE};
 use super::{FileSystem, FsError};
@@ -23,7 +23,8 @@ impl FileSystem {
             return Ok(false);
         }
         let mut noted = true;
-        // The time of an operation becomes the file's ctime, which reading must not change.
+        // The time of an operation becomes the file's ctime. A read must not change the ctime, so pass the current
+        // ctime as the time.
         let outcome = self.execute(file.ctime, |plan| {
             noted = plan
                 .attributes(ino)?
@@ -42,7 +43,7 @@ impl FileSystem {
                 clear_privileges: false,
             })
         });
-        // The file was changed in the meantime. The next access updates the time.
+        // If `noted` is false, the file was changed in the meantime. The next access then updates the access time.
         if noted {
             outcome.map(|()| true)
         } else {

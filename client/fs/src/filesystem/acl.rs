@@ -36,7 +36,8 @@ struct AclEntry {
 struct Acl(Vec<AclEntry>);
 
 impl Acl {
-    /// Returns `None` for a value without entries, which removes the ACL.
+    /// Parses and validates the value of an ACL attribute. Returns `None` for a value without entries, which is a
+    /// request to remove the ACL.
     fn decode(value: &[u8]) -> Result<Option<Self>, FsError> {
         let refused = || FsError::Invalid("POSIX ACL");
         let entries = value.strip_prefix(&VERSION).ok_or_else(refused)?;
@@ -82,7 +83,7 @@ impl Acl {
         value
     }
 
-    /// Whether the ACL has more than a mode can express.
+    /// Whether the ACL has entries that a mode cannot express.
     fn is_extended(&self) -> bool {
         self.0.len() > 3
     }
@@ -102,14 +103,14 @@ impl Acl {
         })
     }
 
-    /// The equivalent permission bits.
+    /// Returns the permission bits of the mode that corresponds to this ACL.
     fn permissions(&mut self) -> u32 {
         self.of_the_mode()
             .map(|(entry, shift)| u32::from(entry.permissions) << shift)
             .sum()
     }
 
-    /// Applies a `chmod`.
+    /// Overwrites the entries for owner, group and others with the permission bits of `mode`, as `chmod` does.
     fn set_permissions(&mut self, mode: u32) {
         for (entry, shift) in self.of_the_mode() {
             entry.permissions = bits(mode, shift);
@@ -137,7 +138,7 @@ fn set(ino: Ino, name: &[u8], value: Vec<u8>) -> Action {
     }
 }
 
-/// Changes only the permission bits.
+/// Returns an action that changes only the permission bits.
 fn chmod(ino: Ino, mode: u32) -> Action {
     Action::SetAttr {
         ino,
@@ -151,7 +152,8 @@ fn chmod(ino: Ino, mode: u32) -> Action {
     }
 }
 
-/// Mode and ACLs of a new file in `parent`. The directory's default ACL replaces the umask.
+/// Returns the mode of a new file in `parent`, and the actions that set its inherited ACLs. If the directory has a
+/// default ACL, the umask is ignored.
 pub(super) fn inherited(
     plan: &PlanContext<'_, '_>,
     parent: Ino,

@@ -1,10 +1,10 @@
-//! Attributes and extended attributes.
+//! Reads and changes attributes and extended attributes.
 
 use super::{CONTROL_XATTR, Caller, FileSystem, FsError, NAME_BYTES_MAX, acl};
 use crate::namespace::{Action, ActionGroup, ApplyError, Attributes, Ino, Time, XattrMode};
 use std::os::unix::ffi::OsStrExt;
 
-/// Longest value of an extended attribute; the limit of Linux.
+/// Maximum length of the value of an extended attribute. Linux has the same limit.
 pub const XATTR_VALUE_BYTES_MAX: usize = 64 << 10;
 
 /// Prefixes of supported extended attributes.
@@ -19,7 +19,7 @@ pub enum TimeChange {
     At(Time),
 }
 
-/// Changes by `chmod`, `chown`, `truncate` and `utimensat`.
+/// The changes that `chmod`, `chown`, `truncate` or `utimensat` requests. A field that is `None` requests no change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AttributeChange {
     /// New permission bits.
@@ -91,7 +91,8 @@ impl FileSystem {
         }
     }
 
-    /// Sets an extended attribute.
+    /// Sets an extended attribute. `mode` says whether the attribute must or must not exist already. POSIX ACLs ignore
+    /// `mode`.
     pub fn setxattr(
         &self,
         ino: Ino,
@@ -149,7 +150,7 @@ impl FileSystem {
         Ok(list)
     }
 
-    /// Removes an extended attribute.
+    /// Removes an extended attribute. A missing attribute is an error, unless it is a POSIX ACL.
     pub fn removexattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Result<(), FsError> {
         Self::check_xattr(name)?;
         if acl::is_acl(name) {

@@ -9,15 +9,15 @@ use qsfs_zstor::id::DatafileId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Most extents in one step of read-ahead. Scattered data beyond them is fetched when it is read.
+/// Maximum number of extents in one step of read-ahead. The data of further extents is fetched only when it is read.
 const READ_AHEAD_EXTENTS_MAX: usize = 4096;
-/// Longest single fetch. Longer ranges are fetched in parallel parts.
+/// Maximum size of a single fetch. Longer ranges are split into parts that are fetched in parallel.
 const FETCH_BYTES_MAX: u32 = 1 << 20;
-/// Longest time that a read waits to learn the new place of data that compaction has moved.
+/// Maximum time that a read waits to learn the new location of data that compaction has moved.
 const MOVE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time between two attempts to read moved data.
 const MOVE_LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Extents read in one step of `lseek`.
+/// Number of extents that `lseek` reads from the namespace at a time.
 const SEEK_EXTENTS: usize = 1024;
 
 /// A part of a read that is not local.
@@ -56,8 +56,8 @@ fn to_usize(bytes: u64) -> usize {
 }
 
 impl FileSystem {
-    /// Writes data, which is visible at once and durable after [`FileSystem::sync`]. Returns whether set-user-id or
-    /// set-group-id was cleared, which the kernel of the writer cannot know.
+    /// Writes data, which is visible at once and durable after [`FileSystem::sync`]. Returns whether the write cleared
+    /// set-user-id or set-group-id, because the kernel cannot know that the mode has changed.
     pub fn write(
         &self,
         ino: Ino,
@@ -101,9 +101,9 @@ impl FileSystem {
         Ok(cleared)
     }
 
-    /// Refuses a change that would exceed the quota of the volume or of a directory. The change adds `bytes` from
-    /// `offset` on, or, with `source`, as many bytes as that range has outside of holes. Overwriting is always
-    /// possible. Concurrent changes are checked separately and can together exceed the quota once.
+    /// Refuses a change that would exceed the quota of the volume or of a directory. A write stores `bytes` bytes from
+    /// `offset` on. A copy from `source` stores only those bytes of the source range that are not in holes. Overwriting
+    /// is always possible. Concurrent changes are checked separately and can together exceed the quota once.
     pub(super) fn check_quota(
         &self,
         (ino, offset): (Ino, u64),
@@ -127,7 +127,8 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Size of a regular file that exists or is retained, and its extents in `start..end`.
+    /// Returns the size of a regular file and its extents in `start..end`. This also works for a removed file that this
+    /// follower has retained.
     fn contents(&self, ino: Ino, start: u64, end: u64) -> Result<(u64, Vec<FileExtent>), FsError> {
         let found = self.namespace.contents(ino, start, end)?;
         match self.retained(ino) {
@@ -136,7 +137,8 @@ impl FileSystem {
         }
     }
 
-    /// At most `limit` extents in `start..end` of a file that exists or is retained.
+    /// Returns at most `limit` extents of a file in `start..end`. This also works for a removed file that this follower
+    /// has retained.
     fn extents(
         &self,
         ino: Ino,
@@ -149,7 +151,7 @@ impl FileSystem {
         Ok(retained.map_or(found, |file| file.extents(start, end, limit)))
     }
 
-    /// Bytes of a range that are not in holes.
+    /// Counts the bytes of a range that are not in holes.
     fn data_bytes(&self, ino: Ino, offset: u64, bytes: u64) -> Result<u64, FsError> {
         let end = offset.saturating_add(bytes);
         let (_, extents) = self.contents(ino, offset, end)?;
@@ -192,8 +194,8 @@ impl FileSystem {
         Ok(ContentsRead { bytes, missing })
     }
 
-    /// Reads one byte, which does not count as a read of a program. Returns `None` if the byte has changed meanwhile,
-    /// or the file ends before it.
+    /// Reads one byte without affecting read-ahead, because no program asked for the byte. Returns `None` if the byte
+    /// changed during the call, or if the file ends before `offset`.
     pub async fn read_byte(&self, ino: Ino, offset: u64) -> Result<Option<u8>, FsError> {
         let find = || -> Result<_, FsError> {
             let (size, extents) = self.contents(ino, offset, offset + 1)?;
@@ -224,8 +226,9 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Completes a read from this offset. If its data was moved by compaction and released since, reads it at its new
-    /// place. A follower learns the new place a little later than the data is released.
+    /// Fetches the missing parts of a read that began at `offset`. If compaction has moved the data and the old
+    /// datafile was released, repeats the read until it finds the new location. A follower needs these retries, because
+    /// it learns the new location shortly after the release.
     pub async fn complete_read(
         self: Arc<Self>,
         ino: Ino,

@@ -3,7 +3,8 @@
 use super::{Caller, FileSystem, FsError};
 use crate::namespace::{Action, Ino};
 
-/// Most extents copied in one operation, because each changes a row. The kernel requests the rest separately.
+/// Maximum number of extents that one operation copies, because each extent changes a row. The kernel requests the rest
+/// separately.
 const SHARE_EXTENTS_MAX: usize = 8192;
 
 impl FileSystem {
@@ -18,7 +19,7 @@ impl FileSystem {
         caller: Caller,
     ) -> Result<u64, FsError> {
         if self.retained(from).is_some() {
-            // The kernel then reads and writes the bytes.
+            // On this error, the kernel falls back to reading and writing the bytes.
             return Err(FsError::NotSupported(
                 "sharing the bytes of a file that another writer has removed",
             ));

@@ -30,7 +30,8 @@ impl PlanContext<'_, '_> {
         }
     }
 
-    /// Checks the removal or replacement of a name. The namespace refuses names that do not exist.
+    /// Refuses to remove or replace a name if its file or its directory is immutable or append-only. A name that does
+    /// not exist passes here, because the namespace refuses it later.
     fn may_remove(&self, parent: Ino, name: &[u8]) -> Result<(), FsError> {
         let Some((ino, _)) = self.entry(parent, name)? else {
             return Ok(());
@@ -122,7 +123,7 @@ pub(super) fn check(plan: &PlanContext<'_, '_>, action: &Action) -> Result<(), F
     }
 }
 
-/// Whether the flags allow opening the file with these flags of `open(2)`.
+/// Whether the `chattr` flags of the file allow opening it with `flags`, the flags of `open(2)`.
 fn may_open(file: &Attributes, flags: i32) -> bool {
     let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
     let truncates = flags & libc::O_TRUNC != 0;
@@ -148,8 +149,8 @@ impl FileSystem {
         }
     }
 
-    /// Sets the flags of `chattr` in the numbering of `FS_IOC_SETFLAGS`. The kernel has checked that the caller may do
-    /// so.
+    /// Sets the flags of `chattr`. `flags` has the bit values of `FS_IOC_SETFLAGS`. The kernel has already checked that
+    /// the caller may set them.
     pub fn set_flags(&self, ino: Ino, flags: u32, caller: Caller) -> Result<(), FsError> {
         if flags & !FLAGS_KEPT != 0 {
             return Err(FsError::NotSupported(

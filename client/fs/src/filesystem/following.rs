@@ -28,9 +28,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-/// Time between two checks for retained files that must be copied or can be dropped.
+/// Time between two checks for retained files (removed files that the follower keeps) that must be copied or can be
+/// dropped.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// The range of a whole file.
+/// A byte range that covers any file completely.
 const EVERYTHING: Range<u64> = 0..u64::MAX;
 
 /// The state that a follower keeps for its programs and its kernel: retained files, removed names and outdated pages.
@@ -176,8 +177,8 @@ impl Following {
         Ok(())
     }
 
-    /// Prepares for a checkpoint or a return to a snapshot, which may remove any file without an operation that refers
-    /// to it.
+    /// Retains all open files as a precaution before a checkpoint is loaded or a snapshot is restored. Both can remove
+    /// any file without an operation that refers to that file.
     fn retain_open_files(&self, namespace: &Namespace) -> Result<(), NamespaceError> {
         for ino in self.open_files.inodes() {
             if ino.snapshot() == 0
@@ -190,7 +191,7 @@ impl Following {
     }
 
     /// Finds out which of the files that [`Self::retain_open_files`] retained were really removed, and marks the pages
-    /// of the other open files as outdated. Does nothing while a return to a snapshot goes on.
+    /// of the other open files as outdated. Does nothing while a snapshot is still being restored.
     fn settle(&self, namespace: &Namespace) -> Result<(), NamespaceError> {
         if namespace.is_restoring()? {
             return Ok(());
@@ -206,8 +207,9 @@ impl Following {
 }
 
 impl FileSystem {
-    /// Begins to watch the replay for a kernel that caches names for `name_ttl`. Returns `None` if no replay changes
-    /// what this filesystem shows. The caller must run [`Self::keep_retained_files`].
+    /// Starts to watch the replay of the writer's changes. `name_ttl` is the time for which the kernel caches names.
+    /// Returns `None` if replay never changes what this filesystem shows. The caller must run
+    /// [`Self::keep_retained_files`].
     pub fn watch_replay(&self, name_ttl: Duration) -> Option<Arc<Following>> {
         if self.is_exclusive() || self.namespace.shows_snapshot() {
             return None;
@@ -224,8 +226,8 @@ impl FileSystem {
         Some(Arc::clone(following))
     }
 
-    /// Copies the retained files that are open, and drops the files that nobody needs. Runs until the future is
-    /// dropped.
+    /// Copies the retained files that are open to the local disk, and drops the retained files that nobody needs. Runs
+    /// until the future is dropped.
     pub async fn keep_retained_files(&self, following: &Following) {
         let dropping = async {
             loop {
@@ -250,8 +252,8 @@ impl FileSystem {
         tokio::join!(dropping, copying);
     }
 
-    /// Settles the retained files after a standby has taken over, because the standby may have finished a return to a
-    /// snapshot.
+    /// Finds out which of the files that were retained as a precaution were really removed. A standby needs this after
+    /// a takeover, because it may have finished restoring a snapshot itself, without replay.
     pub(super) fn settle_retained_files(&self) -> Result<(), FsError> {
         match self.following.get() {
             Some(following) if following.retained.is_unsettled() => {
@@ -261,8 +263,9 @@ impl FileSystem {
         }
     }
 
-    /// Returns the retained file with this number. Call this after reading the namespace, and prefer its answer: the
-    /// namespace removes a large file in several steps, and the file is retained before the first step.
+    /// Returns the copy that this follower has retained of a removed file. Call this after reading the namespace, and
+    /// prefer the retained file to what the namespace returned: the namespace removes a large file in several steps,
+    /// and the file is retained before the first step.
     pub(super) fn retained(&self, ino: Ino) -> Option<Arc<RetainedFile>> {
         self.following.get()?.retained.get(ino)
     }
@@ -286,7 +289,7 @@ impl FileSystem {
         self.check_not_stale(ino).err().unwrap_or(error)
     }
 
-    /// Notes that the kernel gets these attributes, and may cache the name of their file.
+    /// Notes that these attributes are sent to the kernel, which may then cache the name of the file.
     pub fn note_shown(&self, file: &Attributes) {
         if let Some(following) = self.following.get()
             && matches!(file.kind(), libc::S_IFDIR | libc::S_IFLNK)
@@ -295,8 +298,8 @@ impl FileSystem {
         }
     }
 
-    /// Finds a name that does not exist any more, for a caller that may have come by an outdated path. The kernel must
-    /// not cache the result.
+    /// Looks up a name that was just removed, because the caller may have reached `parent` through an outdated cached
+    /// path. The kernel must not cache the result.
     pub fn lookup_removed(&self, parent: Ino, name: &[u8]) -> Option<Attributes> {
         let following = self.following.get()?;
         let ino = following.removed_names.find(parent, name, Instant::now())?;

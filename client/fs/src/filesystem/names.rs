@@ -7,7 +7,7 @@ use crate::namespace::{
 };
 use std::ops::ControlFlow;
 
-/// Cookies of `.` and `..`, which have no rows.
+/// Cookies (positions in a directory listing) of `.` and `..`. These two entries have no rows.
 const DOT_COOKIE: u64 = 1;
 const DOT_DOT_COOKIE: u64 = 2;
 
@@ -16,7 +16,7 @@ const DOT_DOT_COOKIE: u64 = 2;
 pub struct DirectoryEntry {
     /// Name, inode, type and the cookie after which the next page starts.
     pub entry: NamespaceEntry,
-    /// Set for `readdirplus`, except for `.` and `..`.
+    /// The attributes of the entry's inode. Set for `readdirplus`, except for `.` and `..`.
     pub attributes: Option<Attributes>,
 }
 
@@ -148,7 +148,7 @@ impl FileSystem {
         self.getattr(made.ok_or(FsError::NotFound)?)
     }
 
-    /// Runs actions that create a file, which is open from its first moment.
+    /// Runs actions that create a file, and opens the file before any other operation can see it.
     pub(super) fn create_open(
         &self,
         caller: Caller,
@@ -163,7 +163,8 @@ impl FileSystem {
         });
         let made = made.and_then(|()| self.getattr(opened.ok_or(FsError::NotFound)?));
         if let (Err(_), Some(ino)) = (&made, opened) {
-            // Another thread's file may have got this inode number in the meantime, and this may be its last close.
+            // Undo the open with a full release: another thread's new file may have got this inode number in the
+            // meantime, and this may be the last close of that file.
             self.release(ino, caller.now)?;
         }
         made
@@ -206,7 +207,7 @@ impl FileSystem {
         }
     }
 
-    /// Creates a directory.
+    /// Creates an empty directory with the name `name` in `parent`.
     pub fn mkdir(
         &self,
         parent: Ino,
@@ -218,7 +219,7 @@ impl FileSystem {
         self.create_inode(parent, name, new, caller)
     }
 
-    /// Creates a symlink.
+    /// Creates a symlink with the name `name` in `parent` that points to `target`.
     pub fn symlink(
         &self,
         parent: Ino,
@@ -267,8 +268,8 @@ impl FileSystem {
         self.getattr(ino)
     }
 
-    /// Prepares the removal of a name. Returns whether the inode can be removed together with the name, and the inode
-    /// number if that removal takes further steps.
+    /// Prepares the removal of a name. The first result says whether the inode can be removed together with the name.
+    /// The second result is the inode number if the file may be too large to be removed in one operation.
     fn prepare_removal(
         &self,
         plan: &PlanContext<'_, '_>,
@@ -437,8 +438,8 @@ impl FileSystem {
         self.snapshot_directory_closed(handle);
     }
 
-    /// Passes the entries after the cookie `offset` to `visit`, in the order of their creation, until it breaks.
-    /// Entries created after the handle was opened or rewound are left out, so that a listing always ends.
+    /// Passes the entries after the cookie `offset` to `visit`, in the order of their creation, until `visit` returns
+    /// `Break`. Entries created after the handle was opened or rewound are left out, so that a listing always ends.
     pub fn readdir(
         &self,
         ino: Ino,

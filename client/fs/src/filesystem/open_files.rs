@@ -1,8 +1,8 @@
 //! State of open files and directories.
 //!
-//! This is the number of handles of each inode, the position of sequential readers, and how far each open directory is
-//! listed. Handles are counted because an unlinked file exists until its last close. Like the kernel's handles, the
-//! state is lost when the process ends.
+//! The state consists of the number of handles of each inode, the position of sequential readers, and how far each open
+//! directory is listed. Handles are counted because an unlinked file exists until its last close. Like the kernel's
+//! handles, the state is lost when the process ends.
 
 use crate::namespace::Ino;
 use crate::read_ahead::ReaderPosition;
@@ -24,7 +24,7 @@ struct OpenFile {
     reads: SequentialReads,
 }
 
-/// Open files by inode, open directories by handle.
+/// Tracks open files by inode and open directories by handle.
 #[derive(Debug, Default)]
 pub(super) struct OpenFiles {
     files: Mutex<HashMap<Ino, OpenFile>>,
@@ -108,7 +108,8 @@ impl OpenFiles {
         self.directories.lock().remove(&handle);
     }
 
-    /// Returns the greatest cookie that the handle lists. Rewinding the directory updates it.
+    /// Returns the greatest cookie that the handle lists. Rewinding the directory (`offset` 0) raises this limit to
+    /// `newest`.
     pub(super) fn directory_limit(&self, handle: u64, offset: u64, newest: u64) -> u64 {
         match self.directories.lock().get_mut(&handle) {
             Some((_, limit)) => {

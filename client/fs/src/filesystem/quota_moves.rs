@@ -22,7 +22,8 @@ const REFUSED_MAX: usize = 4096;
 #[derive(Debug, Clone, Copy)]
 struct RefusedMove {
     directory: Ino,
-    /// The directories of a copy have this inode number or a higher one.
+    /// The next free inode number at the time of the refusal. Directories that `mv` creates for its copy have this
+    /// number or a higher one.
     copies_from: Ino,
 }
 
@@ -31,7 +32,8 @@ struct RefusedMove {
 pub(super) struct QuotaMoves(Mutex<VecDeque<RefusedMove>>);
 
 impl QuotaMoves {
-    /// Checks a rename before it is applied.
+    /// Refuses a rename that would lose a quota, nest two quotas, or move an entry into the partial copy that `mv` is
+    /// making. Runs before the rename is applied.
     pub(super) fn check(
         &self,
         plan: &PlanContext<'_, '_>,
@@ -73,7 +75,7 @@ impl QuotaMoves {
             }
             ancestor = plan.parent(directory)?;
         }
-        // The namespace will refuse to move a directory with entries, so remember it now.
+        // The namespace will refuse to move a directory with entries, so record that refusal now.
         if plan.has_entries(moved)? && !refused.iter().any(|known| known.directory == moved) {
             if refused.len() == REFUSED_MAX {
                 refused.pop_front();

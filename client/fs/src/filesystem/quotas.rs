@@ -5,7 +5,7 @@ use crate::namespace::{Action, DirectoryQuota, Ino, QuotaLimits, Time};
 use crate::store_api::{Capacity, StoreError};
 use std::ops::ControlFlow;
 
-/// Most inodes that one operation adds to a quota or releases from it.
+/// Maximum number of inodes that one operation adds to a quota or releases from it.
 const MEMBERS_MAX: usize = 1024;
 
 impl FileSystem {
@@ -29,8 +29,8 @@ impl FileSystem {
         self.finish_quotas(now, &|| false)
     }
 
-    /// Finishes counting the members of new quotas and releasing the members of removed quotas, also if an earlier
-    /// mount began that. Ends early if `cancelled` returns true.
+    /// Finishes counting the inodes under new quotas and releasing the inodes under removed quotas, even if an earlier
+    /// mount began that work. Ends early if `cancelled` returns true.
     pub fn finish_quotas(&self, now: Time, cancelled: &dyn Fn() -> bool) -> Result<(), FsError> {
         if !self.namespace.has_quotas() {
             return Ok(());

@@ -1,8 +1,8 @@
 //! Attributes of removed inodes that the kernel still uses: open or current directories, and unlinked files held with
 //! `O_PATH`.
 //!
-//! They let `fstat` work as on other filesystems. An entry is dropped when the kernel forgets the inode. Open files
-//! without a name are not listed here, because they still exist in the namespace.
+//! Keeping these attributes lets `fstat` work as on other filesystems. An entry is dropped when the kernel forgets the
+//! inode. Open files without a name are not listed here, because they still exist in the namespace.
 
 use super::{AttributeChange, Caller, TimeChange};
 use crate::namespace::{Attributes, Ino};

@@ -32,7 +32,8 @@ impl FileSystem {
         !self.is_standby() && !self.is_read_only()
     }
 
-    /// Returns the number of the current period of writing, or `None` if the filesystem is not writable now.
+    /// Returns the number of the current write period, or `None` if the filesystem is not writable now. A new period
+    /// begins each time this filesystem becomes the writer.
     pub fn write_period(&self) -> Option<u64> {
         self.role
             .writes
@@ -40,8 +41,8 @@ impl FileSystem {
             .then(|| self.role.periods.load(Ordering::Acquire))
     }
 
-    /// Refuses a file that was opened before another client wrote the volume, because the program and the kernel have
-    /// outdated sizes and contents.
+    /// Refuses a write to a file that was opened in an earlier write period. Another client may have written the volume
+    /// since, so the program and the kernel have outdated sizes and contents.
     pub fn check_period(&self, opened_in: u64) -> Result<(), FsError> {
         match self.write_period() == Some(opened_in) {
             true => Ok(()),
@@ -69,7 +70,7 @@ impl FileSystem {
             .while_locked(|| self.role.writes.store(false, Ordering::Release));
     }
 
-    /// Undoes [`Self::stop_writing`] if nobody else has written since.
+    /// Undoes [`Self::stop_writing`]. Call this only if no other client has written since.
     pub fn resume_writing(&self) {
         self.role.writes.store(true, Ordering::Release);
     }

@@ -17,13 +17,13 @@ use std::time::Instant;
 pub const RESTORING: &str =
     "the volume is being returned to a snapshot; try again when that is finished";
 
-/// What a filesystem knows about snapshots besides the rows.
+/// The state of snapshots that a filesystem keeps in memory, in addition to the rows of the namespace.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotState {
     reads: SnapshotReads,
     /// Whether a restore is in progress. It changes only under the lock of the namespace.
     restoring: AtomicBool,
-    /// The highest inode number of a directory whose hidden entry was looked up.
+    /// The highest inode number of a directory whose hidden entry (`.snapshots`) was looked up.
     listed_up_to: AtomicU64,
 }
 
@@ -45,14 +45,14 @@ impl FileSystem {
         self.snapshot(name)
     }
 
-    /// All snapshots, from the oldest to the newest.
+    /// Returns all snapshots, from the oldest to the newest.
     pub fn snapshots(&self) -> Result<Vec<SnapshotInfo>, FsError> {
         let mut snapshots = self.namespace.snapshots()?;
         snapshots.retain(|snapshot| !snapshot.removed);
         Ok(snapshots)
     }
 
-    /// The snapshot with this name.
+    /// Returns the snapshot with this name, or fails with `NotFound`.
     pub fn snapshot(&self, name: &[u8]) -> Result<SnapshotInfo, FsError> {
         let found = self.namespace.snapshot_named(name)?;
         found.ok_or(FsError::NotFound)
@@ -84,7 +84,7 @@ impl FileSystem {
     /// Puts a hold on a snapshot, or releases the hold. Nothing removes a snapshot that has a hold.
     pub fn hold_snapshot(&self, name: &[u8], held: bool, now: Time) -> Result<(), FsError> {
         let number = self.snapshot(name)?.number;
-        // A needless record would raise the version of the volume.
+        // Write no record if nothing changes, because the record would raise the format version of the volume.
         if self.namespace.is_held(number)? == held {
             return self.writable();
         }
@@ -106,7 +106,7 @@ impl FileSystem {
         if number == 0 || ino.is_snapshot_list() {
             return;
         }
-        // The name is missing only if the snapshot has just been removed. The reader then fails with this handle.
+        // The name is missing only if the snapshot has just been removed. Reads through this handle then fail.
         let name = self.namespace.snapshot_name(number).ok().flatten();
         reads.open(number, name.unwrap_or_default(), Instant::now());
         if let Some(handle) = directory {
@@ -152,8 +152,9 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Returns the whole volume to a snapshot. The newest snapshot must have just been made: it keeps the present
-    /// state. Other changes are refused in the meantime. If this is interrupted, the next writer finishes it.
+    /// Returns the whole volume to a snapshot. The caller must have just made another snapshot, which preserves the
+    /// present state. Other changes are refused in the meantime. If the restore is interrupted, the next writer
+    /// finishes it.
     pub fn restore_snapshot(&self, name: &[u8], now: Time) -> Result<(), FsError> {
         self.begin_restore(self.snapshot(name)?.number, now)?;
         self.finish_restore(now)
@@ -161,8 +162,8 @@ impl FileSystem {
 
     pub(super) fn begin_restore(&self, number: u64, now: Time) -> Result<(), FsError> {
         let begun = self.execute(now, |_| Ok(Action::BeginRestore { number }));
-        // `check_restore` has set the flag that blocks other changes. Read it from the rows again, in case the restore
-        // could not begin.
+        // `check_restore` has set the flag that blocks other changes. Read the flag from the rows again, in case the
+        // restore could not begin.
         self.note_restore()?;
         begun
     }
@@ -183,8 +184,8 @@ impl FileSystem {
         })
     }
 
-    /// Refuses an action that would disturb a restore or keep its half-restored tree. Must be called under the lock of
-    /// the namespace.
+    /// Refuses an action that would disturb a restore or make a snapshot of the half-restored tree. Must be called
+    /// under the lock of the namespace.
     pub(super) fn check_restore(&self, action: &Action) -> Result<(), FsError> {
         match action {
             Action::ContinueRestore
@@ -200,7 +201,8 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Finishes a return to a snapshot that was begun, and removes files that were open when the snapshot was made.
+    /// Finishes a restore that is in progress, if any. Then removes all files without a name, such as those that were
+    /// unlinked but open when the snapshot was made.
     pub(super) fn finish_restore(&self, now: Time) -> Result<(), FsError> {
         if self.namespace.is_restore_disturbed()? {
             self.restart_restore(now)?;

@@ -8,7 +8,7 @@ use super::names::NewInode;
 use super::{Caller, FileSystem, FsError, NewMode};
 use crate::namespace::{Action, ActionGroup, Attributes, Ino};
 
-/// The name that the file has within the operation. No other file can have it.
+/// The temporary name that the file has during the operation that creates it. No other file can have this name.
 const PASSING_NAME: &[u8] = b"/";
 
 impl FileSystem {

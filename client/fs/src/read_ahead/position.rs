@@ -4,8 +4,8 @@ use parking_lot::Mutex;
 use qsfs_types::clock::millis;
 use std::time::Instant;
 
-/// For every millisecond of a pause, the data of a reader counts as this much further away. So a reader that has
-/// stopped leaves its memory to other readers.
+/// For every millisecond that a reader pauses, its read-ahead data counts as this many bytes further away. A reader
+/// that has stopped therefore yields its read-ahead memory to other readers.
 const PAUSE_BYTES_PER_MS: u64 = 256;
 
 /// Where a program is in a file that it reads sequentially. Dropping it ends the read-ahead for that program.
@@ -19,7 +19,7 @@ struct LastRead {
 }
 
 impl ReaderPosition {
-    /// Starts at this offset of the file.
+    /// Creates the position of a reader that starts at this offset of the file.
     pub fn new(offset: u64, now: Instant) -> Self {
         Self(Mutex::new(LastRead { offset, time: now }))
     }
@@ -31,7 +31,8 @@ impl ReaderPosition {
         last.time = now;
     }
 
-    /// How far away the bytes that end at this offset are; `None` if the reader has passed them.
+    /// Returns the distance in bytes from the reader to the offset `end`, plus a penalty for the time since its last
+    /// read. Returns `None` if the reader has reached `end`.
     pub fn distance(&self, end: u64, now: Instant) -> Option<u64> {
         let LastRead { offset, time } = *self.0.lock();
         let pause_ms = millis(now - time);

@@ -1,8 +1,8 @@
-//! Copies of the contents of retained files on the local disk.
+//! Copies the contents of retained files (removed by the writer, but still open here) to the local disk.
 //!
 //! The backends keep the data of a removed file only for the tombstone grace, but a program may keep the file open for
-//! months. So the follower copies it. The copies are regions of one file without a name: they need one descriptor
-//! together, and nothing is left behind if the process dies.
+//! months. So the follower copies such files. The copies are regions of one unlinked scratch file: they share one
+//! descriptor, and nothing is left behind if the process dies.
 
 use super::retained::{RetainedFile, RetainedFiles};
 use crate::filesystem::open_files::OpenFiles;
@@ -23,13 +23,15 @@ use tokio::task::block_in_place;
 
 /// Name of the file that holds the copies. It is unlinked right after its creation.
 const SCRATCH_NAME: &str = "retained.tmp";
-/// Regions are not used again. Beyond this offset a new file is begun, because filesystems limit the size of files.
+/// Size limit of a scratch file, the file that holds the copies. Regions are never reused and filesystems limit the
+/// size of files, so beyond this offset a new scratch file is created.
 const SCRATCH_BYTES_MAX: u64 = 1 << 40;
-/// Most bytes with one checksum. Regions begin at multiples of it, so that they share no block of the disk.
+/// Maximum number of bytes that one checksum covers. Regions begin at multiples of this size, so that they share no
+/// disk block.
 const BLOCK_BYTES: usize = 64 << 10;
-/// Most bytes of one fetch.
+/// Maximum size of one fetch.
 const FETCH_BYTES_MAX: u32 = 1 << 20;
-/// Fetches for one file before the next file has its turn.
+/// Maximum number of fetches for one file before the next file has its turn.
 const TURN_FETCHES: usize = 16;
 /// Pause after a copy has failed.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -51,12 +53,12 @@ impl CopiedBlock {
     }
 }
 
-/// The copy of one file, without its holes. It grows from the start of the file.
+/// The local copy of one file, without its holes. The file is copied in order, from its start to its end.
 #[derive(Debug)]
 pub(super) struct LocalCopy {
     scratch: Arc<File>,
     region_start: u64,
-    /// Bytes of the complete copy.
+    /// Size that the copy has when it is complete.
     bytes: u64,
     blocks: RwLock<Vec<CopiedBlock>>,
 }
@@ -78,7 +80,7 @@ impl LocalCopy {
         self.bytes.saturating_sub(self.copied_bytes())
     }
 
-    /// Adds the next data of the retained file, which begins at this offset.
+    /// Appends the next data to the copy. `start` is the offset of the data in the retained file.
     fn append(&self, mut start: u64, data: &[u8]) -> io::Result<()> {
         let mut at = self.copied_bytes();
         self.scratch.write_all_at(data, self.region_start + at)?;
@@ -97,7 +99,8 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// Fills the buffer. Returns false if a part of it is not copied yet, or is damaged.
+    /// Fills the buffer with the bytes at `offset` of the retained file. Returns false if a part of these bytes is not
+    /// copied yet or is damaged.
     pub(super) fn read(&self, offset: u64, buffer: &mut [u8]) -> bool {
         let end = offset + buffer.len() as u64;
         if self.missing_bytes() > 0 && self.copied_to() < end {
@@ -135,7 +138,7 @@ impl Drop for LocalCopy {
         let punch = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         let start = self.region_start;
         let bytes = region_bytes(self.bytes);
-        // If this fails, the space is freed when the last copy in the file is dropped.
+        // If this fails, the space is freed when the last copy in the scratch file is dropped.
         let _ = fallocate(
             &*self.scratch,
             punch,
@@ -154,7 +157,7 @@ pub(super) struct Copier<'a> {
     store: &'a dyn Store,
     /// The file for new copies. It is closed when no copy uses it any more.
     scratch: Weak<File>,
-    /// End of the last region in that file.
+    /// End of the last region in `scratch`.
     scratch_bytes: u64,
     /// When the last attempt to copy each file failed.
     failed: HashMap<Ino, Instant>,
@@ -231,7 +234,7 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// Reads the next part of an extent, from this offset of its file.
+    /// Reads the next part of an extent. `start` is an offset in the retained file.
     async fn read(&self, extent: &FileExtent, start: u64) -> io::Result<Bytes> {
         let offset = extent.offset + (start - extent.start);
         let bytes = u32::try_from(extent.end() - start).unwrap_or(u32::MAX);

@@ -7,9 +7,11 @@ use std::collections::HashMap;
 use std::ops::Range;
 use tokio::sync::Notify;
 
-/// Most ranges that are kept for one file. Further ranges are merged into a single range that covers them all.
+/// Maximum number of ranges that are kept for one file. Beyond that, all ranges are merged into a single range that
+/// covers them.
 const RANGES_MAX: usize = 64;
-/// Beyond this number of files, only open files are added.
+/// Once this many files are listed, changes of attributes alone add no further file. Changes of contents, which are
+/// noted only for open files, still do.
 const FILES_MAX: usize = 1 << 16;
 
 /// The changes of one file's contents. The attributes of the file are always outdated too.
@@ -17,7 +19,7 @@ const FILES_MAX: usize = 1 << 16;
 pub struct OutdatedFile {
     /// The changed bytes. No range is empty.
     pub ranges: Vec<Range<u64>>,
-    /// The size after these changes, if they reach the end of the file.
+    /// The size of the file after these changes. Set only if the changes reach the end of the file.
     pub size: Option<u64>,
 }
 
@@ -69,7 +71,7 @@ pub struct OutdatedFiles {
 }
 
 impl OutdatedFiles {
-    /// Adds a change of the contents, after which the file has this size.
+    /// Records that a range of the file has changed. `size` is the size of the file after the change.
     pub(super) fn add(&self, ino: Ino, range: Range<u64>, size: u64) {
         let mut files = self.files.lock();
         let file = files.entry(ino).or_default();
@@ -97,7 +99,7 @@ impl OutdatedFiles {
         self.added.notify_one();
     }
 
-    /// Waits for changes, and removes them from the list.
+    /// Waits for changes, then removes them from the list and returns them.
     pub async fn take(&self) -> HashMap<Ino, OutdatedFile> {
         self.added.notified().await;
         std::mem::take(&mut *self.files.lock())

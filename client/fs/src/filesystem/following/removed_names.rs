@@ -1,4 +1,4 @@
-//! Names that the writer has removed just after it pointed a path elsewhere. Pure: no I/O, no clock.
+//! Remembers names that the writer has removed just after it pointed a path elsewhere. Pure: no I/O, no clock.
 //!
 //! A new version of a site is often published by replacing a symlink or exchanging a directory, and the old version is
 //! deleted right away. The kernel of a follower still takes the old path for a moment, and would find the old directory
@@ -10,18 +10,19 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Time for a lookup that has begun with a cached name to reach the end of its path.
+/// Time allowed for a path lookup that began with a cached name to reach the end of its path.
 const WALK_TIME: Duration = Duration::from_millis(300);
-/// Most entries of each map.
+/// Maximum number of entries in each map of `Names`.
 const ENTRIES_MAX: usize = 1 << 17;
 
 #[derive(Debug, Default)]
 struct Names {
-    /// Directories and symlinks, with the time until which the kernel may pass through them without asking.
+    /// Directories and symlinks whose names the kernel may have cached, with the time until which it may use the cached
+    /// name.
     shown: HashMap<Ino, Instant>,
     /// Until this time, the kernel may follow a cached path that now leads elsewhere.
     redirected_until: Option<Instant>,
-    /// The files of removed names, and until when lookups find them.
+    /// For each removed name: its inode, and the time until which lookups still find it.
     removed: HashMap<(Ino, Vec<u8>), (Ino, Instant)>,
 }
 
@@ -57,7 +58,7 @@ impl RemovedNames {
         }
     }
 
-    /// Notes that a name is removed.
+    /// Remembers a name that is being removed, but only if the kernel may currently follow an outdated path.
     pub(super) fn add(&self, parent: Ino, name: &[u8], ino: Ino, now: Instant) {
         let mut names = self.names.lock();
         if let Some(until) = names.redirected_until.filter(|until| *until > now)

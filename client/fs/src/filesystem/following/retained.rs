@@ -1,8 +1,9 @@
 //! Files that the writer has removed, and that programs on this follower may still use.
 //!
 //! A file is retained in memory for as long as it is open, and for [`RETAIN_FOR`] in any case, because the kernel may
-//! have cached its name. If a file is not retained, the kernel gets ESTALE and looks the path up again. That alone
-//! would not be enough: the kernel tries only once more, and the next file of this name may be gone by then as well.
+//! have cached its name. If a file is not retained, the kernel gets ESTALE and looks the path up again. ESTALE alone
+//! would not be enough: the kernel retries only once, and by then the writer may have removed the next file of this
+//! name as well.
 
 use super::local_copy::LocalCopy;
 use crate::filesystem::open_files::OpenFiles;
@@ -14,9 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// Time for which a removed file is retained although it is not open.
+/// Minimum time for which a removed file is retained, even if it is not open.
 const RETAIN_FOR: Duration = Duration::from_secs(5);
-/// Above this much memory, a file is retained only if it is open or is removed in several steps.
+/// Memory limit for retained files. Above it, a file is retained only if it is open or is removed in several steps.
 const MEMORY_BYTES_MAX: usize = 64 << 20;
 
 /// Everything that the namespace knew about a file, directory or symlink before its removal.
@@ -26,7 +27,8 @@ pub(in crate::filesystem) struct RetainedFile {
     pub(in crate::filesystem) target: Option<Vec<u8>>,
     pub(in crate::filesystem) xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
     extents: Vec<FileExtent>,
-    /// False until it is known whether a checkpoint or a return to a snapshot has removed the file.
+    /// Whether the file is known to be removed. False for a file that was retained as a precaution, until the
+    /// checkpoint is loaded or the snapshot is restored.
     is_removed: AtomicBool,
     since: Instant,
     pub(super) copy: OnceLock<LocalCopy>,
@@ -65,7 +67,7 @@ impl RetainedFile {
         }
     }
 
-    /// The extents that overlap `start..end`, in order, at most `limit`.
+    /// Returns at most `limit` extents that overlap `start..end`, in order.
     pub(in crate::filesystem) fn extents(
         &self,
         start: u64,
@@ -88,7 +90,8 @@ impl RetainedFile {
         self.is_removed.load(Ordering::Acquire)
     }
 
-    /// Whether the namespace removes the file in several steps, between which it shows holes instead of data.
+    /// Whether the namespace removes the file in several steps. Between these steps, the namespace shows holes instead
+    /// of the file's data.
     fn is_reaped_in_steps(&self) -> bool {
         self.extents.len() >= REAP_EXTENTS
     }
@@ -139,7 +142,7 @@ impl RetainedFiles {
         self.0.read().by_inode.values().cloned().collect()
     }
 
-    /// The removed files that are open.
+    /// Returns the retained files that are known to be removed and are still open.
     pub(super) fn in_use(&self, open_files: &OpenFiles) -> Vec<Arc<RetainedFile>> {
         let mut files = self.all();
         files.retain(|file| file.is_removed() && open_files.is_open(file.attributes.ino));
@@ -163,7 +166,7 @@ impl RetainedFiles {
         Ok(())
     }
 
-    /// Retains a file that may be removed before the next [`Self::settle`].
+    /// Retains a file as a precaution. The next [`Self::settle`] finds out whether the file was really removed.
     pub(super) fn retain_until_settled(
         &self,
         namespace: &Namespace,
@@ -180,8 +183,8 @@ impl RetainedFiles {
         self.all().iter().any(|file| !file.is_removed())
     }
 
-    /// Drops the files that have a name in the namespace. A return to a snapshot may also have brought a removed file
-    /// back.
+    /// Drops the retained files that have a name in the namespace, and marks the other retained files as removed. Even
+    /// a file that was removed earlier can have a name again after a snapshot is restored.
     pub(super) fn settle(&self, namespace: &Namespace) -> Result<(), NamespaceError> {
         for file in self.all() {
             match namespace.attributes(file.attributes.ino)? {
@@ -192,7 +195,7 @@ impl RetainedFiles {
         Ok(())
     }
 
-    /// Drops the files that nobody needs any more. Blocking.
+    /// Drops the files that nobody needs any more. This call blocks.
     pub(super) fn expire(&self, namespace: &Namespace, open_files: &OpenFiles) {
         let mut due = self.all();
         due.retain(|file| {
@@ -204,8 +207,8 @@ impl RetainedFiles {
         if due.is_empty() {
             return;
         }
-        // Files are opened under this lock, so none can be opened while we drop it. `due` outlives the lock, so that
-        // local copies are deleted outside of it.
+        // Files are opened under this lock, so no file can be opened while we drop it. `due` outlives the lock, so that
+        // local copies are deleted after the lock is released.
         namespace.while_locked(|| {
             let open = open_files.inodes();
             let mut files = self.0.write();

@@ -20,7 +20,7 @@ const OPEN_TO_RUN: i32 = 0x20;
 const CAPABILITIES: &[u8] = b"security.capability";
 
 impl FileSystem {
-    /// The name of the hidden directory.
+    /// Returns the name that the volume has chosen for the hidden directory, or the default name.
     pub fn snapshot_directory(&self) -> Result<Vec<u8>, FsError> {
         let chosen = self.namespace.snapshot_directory()?;
         Ok(chosen.unwrap_or_else(|| SNAPSHOTS_NAME.to_vec()))
@@ -34,7 +34,7 @@ impl FileSystem {
                 "the name must begin with a dot, such as .qsfs-snapshots",
             ));
         }
-        // A needless record would raise the version of the volume.
+        // Write no record if nothing changes, because the record would raise the format version of the volume.
         if self.snapshot_directory()? == name {
             return self.writable();
         }
@@ -77,7 +77,7 @@ impl FileSystem {
         self.snapshot_list(directory)
     }
 
-    /// Returns the parent of a directory. The parent of a list of snapshots is the directory whose snapshots it lists.
+    /// Returns the parent of a directory. The parent of a hidden directory is the directory whose snapshots it lists.
     pub(in crate::filesystem) fn parent_of(&self, directory: Ino) -> Result<Option<Ino>, FsError> {
         if directory.is_snapshot_list() {
             return Ok(Some(directory.today()));
@@ -85,8 +85,9 @@ impl FileSystem {
         Ok(self.namespace.parent(directory)?)
     }
 
-    /// The attributes of the list of snapshots of a directory. It is open to everybody, because the only way to it
-    /// leads through the directory, whose present mode and ACL the kernel checks.
+    /// Returns the attributes of the hidden directory that lists the snapshots of `directory`. Its mode lets everybody
+    /// read it. That is safe because the only path to it leads through `directory`, whose present mode and ACL the
+    /// kernel checks.
     pub(in crate::filesystem) fn snapshot_list(
         &self,
         directory: Ino,
@@ -101,7 +102,7 @@ impl FileSystem {
         }))
     }
 
-    /// Finds a snapshot in the list of snapshots of a directory.
+    /// Looks up the name of a snapshot in the hidden directory `list`.
     pub(in crate::filesystem) fn lookup_snapshot(
         &self,
         list: Ino,
@@ -111,8 +112,8 @@ impl FileSystem {
             Some(snapshot) => Ok(self
                 .namespace
                 .attributes(list.in_snapshot(snapshot.number))?),
-            // Report ESTALE, because backup programs take ENOENT for a file that was deleted meanwhile, and report
-            // success.
+            // The snapshot was removed while it was being read. Report ESTALE, because backup programs take ENOENT for
+            // a file that was deleted meanwhile, and report success.
             None if self.snapshot_state.reads.remembers(name, Instant::now()) => {
                 Err(NamespaceError::from(TableError::SnapshotRemoved).into())
             }
@@ -120,7 +121,8 @@ impl FileSystem {
         }
     }
 
-    /// Passes the snapshots that have this directory to `visit`, until it breaks.
+    /// Lists a hidden directory: passes each snapshot that contains its parent to `visit`, until `visit` returns
+    /// `Break`.
     pub(in crate::filesystem) fn list_snapshots(
         &self,
         list: Ino,
@@ -151,8 +153,9 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Refuses to run a program of a snapshot that would get privileges, because nobody can remove or repair it there.
-    /// Hiding its bits instead would silently take them from every copy and backup.
+    /// Refuses to run a program from a snapshot if the program would gain privileges, because nobody can remove or
+    /// repair a program there. Hiding the set-id bits and capabilities instead would silently strip them from every
+    /// copy and backup.
     pub(in crate::filesystem) fn check_privileges(
         &self,
         ino: Ino,

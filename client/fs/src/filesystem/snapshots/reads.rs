@@ -29,7 +29,7 @@ impl SnapshotRead {
 /// The open handles of each snapshot. Like the kernel's handles, they are lost when the process ends.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotReads {
-    /// The use of each snapshot, by its number.
+    /// The open handles and the last use of each snapshot, by snapshot number.
     reads: Mutex<BTreeMap<u64, SnapshotRead>>,
     /// For each open directory in a snapshot: its handle, and the number of the snapshot.
     directories: Mutex<HashMap<u64, u64>>,
@@ -56,7 +56,7 @@ impl SnapshotReads {
         }
     }
 
-    /// Notes the snapshot of a directory's handle, after [`Self::open`].
+    /// Records which snapshot a directory handle belongs to. Call this after [`Self::open`].
     pub(super) fn add_directory(&self, handle: u64, number: u64) {
         self.directories.lock().insert(handle, number);
     }
@@ -77,7 +77,7 @@ impl SnapshotReads {
         current.map(|(number, _)| *number).collect()
     }
 
-    /// Whether a snapshot of this name was read lately.
+    /// Whether a snapshot of this name is open or was read within `NAME_LIFE`.
     pub(super) fn remembers(&self, name: &[u8], now: Instant) -> bool {
         let is_it = |read: &SnapshotRead| read.name == name && read.is_within(NAME_LIFE, now);
         self.reads.lock().values().any(is_it)
