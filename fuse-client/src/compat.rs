@@ -1,5 +1,5 @@
-//! Names that a release has offered and that the product no longer uses. Each module here is re-exported by the module
-//! of the same name.
+//! Keeps public names that an earlier release offered and that the product no longer uses. Each module here is
+//! re-exported by the crate's module of the same name.
 
 pub(crate) mod root {
     pub use qsfs_fs::{errno, filesystem, namespace, store_api, store_api as ports, tree_copy};
@@ -21,11 +21,11 @@ pub(crate) mod fuse {
     use qsfs_fs::filesystem::Caller;
     use qsfs_fs::namespace::Time;
 
-    /// The options of a FUSE mount.
+    /// The former name of `FuseOptions`, the options of a FUSE mount.
     #[deprecated = "use `FuseOptions`"]
     pub type MountOptions = crate::fuse::FuseOptions;
 
-    /// The error of a FUSE mount.
+    /// The former name of `FuseError`, the error of a FUSE mount.
     #[deprecated = "use `FuseError`"]
     pub type MountError = crate::fuse::FuseError;
 

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! Only the worker that syncs waits for the network or for a disk to sync. A writer has the volume for itself, so the
-//! kernel may cache names, attributes and pages without limit. On a follower or standby, it may do so for half a
-//! second, and the `invalidator` tells it which pages the writer has changed.
+//! kernel may cache names, attributes and pages without limit. On a follower or standby, the kernel may cache for half
+//! a second, and the `invalidator` tells the kernel which pages the writer has changed.
 //!
 //! A request that waits is listed in `waits`, which ends the wait if the program is interrupted.
 //!
@@ -88,12 +88,13 @@ pub enum Access {
     Everybody,
 }
 
-/// Options of mount(8) that the kernel knows.
+/// The options of mount(8) that the kernel itself interprets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MountFlags {
     /// The users who may use the mount.
     pub access: Access,
-    /// Reading updates an access time that is older than the last change or than a day. If false, reading never does.
+    /// Whether reading updates an access time that is older than the last change or more than a day old. If false,
+    /// reading never updates the access time.
     pub relatime: bool,
     /// Device files work; only root can enable this.
     pub dev: bool,
@@ -142,7 +143,7 @@ pub fn mount(
     mount_with(options, MoreMountFlags::default(), filesystem, runtime)
 }
 
-/// As [`mount`], with further flags.
+/// Mounts the filesystem like [`mount`], with the additional flags in `more`.
 pub fn mount_with(
     options: &FuseOptions,
     more: MoreMountFlags,
@@ -183,7 +184,7 @@ pub fn mount_with(
     let session = more_flags::start_session(adapter, &mount_point, config, more)
         .map_err(|source| explain(&mount_point, source))?;
     let notifier = session.notifier();
-    // Set before the first request is handled.
+    // The adapter gets its notifier here, before the first request is handled.
     let _ = notify_slot.set(notifier.clone());
     follow_writer(
         &filesystem,
@@ -195,8 +196,9 @@ pub fn mount_with(
     let device = session.as_fd().try_clone_to_owned();
     workers.set_device(device.map_err(io("duplicate the FUSE descriptor of"))?);
     let session = session.spawn().map_err(io("start the workers for"))?;
-    // When dropped, fuser's session would unmount by path and wait until the last file is closed.
-    // Leaking it costs one descriptor until the process ends. `MountedVolume` unmounts only this mount.
+    // Leak fuser's session: when dropped, it would unmount by path and wait until the last file is closed. The leak
+    // costs one descriptor until the process ends. `MountedVolume` does the unmounting instead, and never unmounts
+    // another filesystem at the same path.
     std::mem::forget(session);
     let volume = MountedVolume::find(&mount_point);
     raise_read_ahead(&mount_point);
@@ -210,7 +212,8 @@ pub fn mount_with(
     })
 }
 
-/// Starts what a follower or standby does for its programs, until the mount has ended.
+/// On a follower or standby, starts the tasks that invalidate the kernel's cache and keep removed files readable. The
+/// tasks run until the mount has ended.
 fn follow_writer(
     filesystem: &Arc<FileSystem>,
     kernel: &Notifier,
@@ -245,7 +248,8 @@ fn config(options: &FuseOptions, read_only: bool) -> Config {
     let flags = options.flags;
     let mut mount_options = vec![
         MountOption::FSName(format!("{}{}", mount_table::SOURCE_PREFIX, options.volume)),
-        // fuser passes `Subtype` only to the helper. The kernel understands this form as well.
+        // fuser passes its option `Subtype` only to `fusermount3`. A custom option reaches the kernel in a direct mount
+        // as well.
         MountOption::CUSTOM("subtype=qsfs".into()),
         MountOption::DefaultPermissions,
     ];
@@ -277,7 +281,7 @@ fn config(options: &FuseOptions, read_only: bool) -> Config {
     config
 }
 
-/// Turns the error of a failed mount into one that names what is missing on this machine.
+/// Turns the error of a failed mount into an error that says what is missing on this machine.
 fn explain(mount_point: &Path, source: std::io::Error) -> FuseError {
     let path = mount_point.to_path_buf();
     if !Path::new("/dev/fuse").exists() {
@@ -351,7 +355,7 @@ impl MountHandle {
         &self.mount_point
     }
 
-    /// Unmounts; see [`MountedVolume::unmount`].
+    /// Unmounts the volume, unless the mount has already ended; see [`MountedVolume::unmount`].
     pub fn unmount(&self, lazy: bool) -> Result<(), FuseError> {
         match &self.volume {
             Some(volume) if !*self.ended.borrow() => volume.unmount(lazy),

@@ -1,4 +1,4 @@
-//! The FUSE front end of a volume: the adapter, and the life of a mount.
+//! The FUSE front end of a volume: the adapter for the kernel's requests, and the start and shutdown of a mount.
 //!
 //! [`run::run`] mounts a volume and serves it until it is unmounted. The filesystem is in the crate `qsfs-fs`, and
 //! everything that stores it is in the crate `qsfs-volume`.

@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use qsfs_volume::SHUTDOWN_TIMEOUT;
 
-/// One part of the shutdown time is for the unmount, in which programs may close their files, and one for stopping the
-/// local store and releasing the lease. The rest is for the push.
+/// The shutdown timeout is divided into this many parts. One part is for the unmount, during which programs may close
+/// their files. Another part is for stopping the local store and releasing the lease. The rest is for the push.
 const SHUTDOWN_PART: u32 = 6;
 
 /// Receives the progress of the push during shutdown.
@@ -40,10 +40,10 @@ pub struct MountOptions {
     pub mountpoint: PathBuf,
     /// Directory of the local store, the namespace and the control socket.
     pub state_dir: PathBuf,
-    /// Cluster and identity; taken from the kit if `None`.
+    /// The cluster to connect to and the client's identity. Taken from the recovery kit if `None`.
     pub context: Option<Context>,
-    /// File that `context` was read from. A renewed certificate is written there, or, if `None`, to the state
-    /// directory's copy of the kit.
+    /// The file that `context` was read from. A renewed certificate is written to this file. If this is `None`, the
+    /// certificate is written to the copy of the recovery kit in the state directory.
     pub cluster_file: Option<PathBuf>,
     /// Recovery kit; needed only for the first mount with a state directory.
     pub kit: Option<PathBuf>,
@@ -51,19 +51,19 @@ pub struct MountOptions {
     pub takeover: bool,
     /// Mount read-only, as a follower.
     pub read_only: bool,
-    /// Mount this snapshot instead of the present state; only if `read_only`.
+    /// Mount this snapshot instead of the present state. Requires `read_only`.
     pub snapshot: Option<String>,
-    /// Directories have no hidden entry `.snapshots`.
+    /// Leave out the hidden entry `.snapshots` in all directories.
     pub hide_snapshots: bool,
-    /// Options for tail and failover.
+    /// Options for the replication of the tail and for failover.
     pub tail: TailOptions,
     /// Options of mount(8).
     pub flags: MountFlags,
-    /// Most bytes of local datafiles; a default if `None`.
+    /// Maximum total size of the local datafiles. A default applies if `None`.
     pub cache_limit_bytes: Option<u64>,
-    /// Longest time from the request to stop to the end of the process.
+    /// Maximum time from the request to stop until the process ends.
     pub shutdown_timeout: Duration,
-    /// When cancelled, the shutdown stops pushing.
+    /// Cancelling this token makes the shutdown stop pushing.
     pub end_at_once: CancellationToken,
     /// Receives the progress of the push during shutdown.
     pub on_progress: Option<OnProgress>,
@@ -80,7 +80,7 @@ impl std::fmt::Debug for MountOptions {
 }
 
 impl MountOptions {
-    /// Defaults for everything else.
+    /// Creates options with the given volume and directories, and with defaults for everything else.
     pub fn new(
         volume: VolumeName,
         mountpoint: impl Into<PathBuf>,
@@ -123,7 +123,7 @@ impl MountOptions {
     }
 }
 
-/// Options of a mount beside [`MountOptions`].
+/// Options of a mount in addition to [`MountOptions`].
 #[derive(Debug, Clone, Default)]
 pub struct RunOptions {
     /// The limits that differ from the defaults.
@@ -137,7 +137,7 @@ pub struct RunOptions {
 /// Description of a mount that is ready.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mounted {
-    /// Mount point.
+    /// The directory at which the volume is mounted.
     pub mountpoint: PathBuf,
     /// Path of the control socket.
     pub control_socket: PathBuf,
@@ -172,7 +172,7 @@ pub async fn run(
     run_with(options, RunOptions::default(), ready, shutdown).await
 }
 
-/// As [`run`], with further options.
+/// Mounts and serves a volume like [`run`], with the additional options in `more`.
 pub async fn run_with(
     options: MountOptions,
     more: RunOptions,
@@ -188,7 +188,8 @@ pub async fn run_with(
         is_recovered.store(true, Ordering::Relaxed);
         mount(&options, more.flags, mountpoint, filesystem).await
     });
-    // Recovery can be abandoned at any point. After it, the volume must be closed, so that the lease is released.
+    // Recovery can be abandoned at any point. Once recovery has finished, the volume must be closed properly, so that
+    // the lease is released.
     let abandoned = async {
         shutdown.cancelled().await;
         if is_recovered.load(Ordering::Relaxed) {
@@ -243,7 +244,7 @@ async fn mount(
             Some(snapshot) => format!("{}@{snapshot}", options.volume),
             None => options.volume.to_string(),
         },
-        // Nobody can remove or repair a program or a device in a snapshot.
+        // Disable set-id programs and devices in a snapshot, because nobody can remove or repair them there.
         flags: MountFlags {
             suid: options.flags.suid && options.snapshot.is_none(),
             dev: options.flags.dev && options.snapshot.is_none(),

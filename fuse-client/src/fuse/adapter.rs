@@ -44,11 +44,12 @@ use tracing::Span;
 use tracing::span::EnteredSpan;
 use writes::WriteRequest;
 
-/// A read of this size is usually read-ahead, of which the kernel sends several at once.
+/// A read of at least this size is usually read-ahead, and the kernel sends several such reads at once.
 const LONG_READ_BYTES: u32 = 64 << 10;
-/// Most bytes copied by one request: the largest number of whole pages that the 32-bit answer can express.
+/// Maximum number of bytes that one request copies: the largest multiple of the page size that fits into the 32-bit
+/// answer.
 const COPY_BYTES_MAX: u32 = u32::MAX - 4095;
-/// Inode numbers are never reused.
+/// The generation of every inode. It can be constant because inode numbers are never reused.
 const GENERATION: Generation = Generation(0);
 /// Block size that `statfs` reports.
 const STATFS_BLOCK_BYTES: u32 = 4096;
@@ -63,14 +64,14 @@ pub(super) struct Adapter {
     filesystem: Arc<FileSystem>,
     runtime: Handle,
     ttl: Duration,
-    /// Nobody else changes the volume, so that the kernel may cache pages and missing names.
+    /// Whether this mount is the only one that changes the volume. If so, the kernel may cache pages and missing names.
     exclusive: bool,
-    /// The kernel allows id-mapped mounts of this filesystem. Then most requests do not contain the caller's user and
-    /// group.
+    /// Whether id-mapped mounts of this filesystem are allowed. If so, most requests do not contain the caller's user
+    /// and group.
     allows_idmap: bool,
     flags: MountFlags,
     more_flags: MoreMountFlags,
-    /// The kernel checks who may set the flags of `chattr`.
+    /// Whether the kernel checks who may set the flags of `chattr`.
     checks_flags: bool,
     opened: Arc<OpenedInodes>,
     mappable: MappableFiles,
@@ -133,7 +134,7 @@ impl Adapter {
 /// Held while a worker handles a request. The fields are dropped in this order, so the wait for the next request is not
 /// timed.
 struct BegunRequest<'a> {
-    /// A request that is answered later takes the timer along.
+    /// Times the request. For a request that is answered later, the timer is moved to the code that answers it.
     timer: HistogramTimer,
     _span: EnteredSpan,
     _worker: BusyWorker<'a>,
@@ -149,7 +150,7 @@ macro_rules! time_request {
     }};
 }
 
-/// As `time_request`, and counts the worker as busy.
+/// Does what `time_request` does, and also counts the worker as busy.
 macro_rules! begin_request {
     ($adapter:ident, $request:ident, $($rest:tt)*) => {{
         let (_span, timer) = time_request!($adapter, $($rest)*);
@@ -158,7 +159,8 @@ macro_rules! begin_request {
 }
 
 impl Adapter {
-    /// The kernel always forgets all lookups of an inode at once. If it needs the inode again, it opens it again.
+    /// Drops the state of an inode that the kernel has forgotten. No lookup count is needed, because the kernel always
+    /// forgets all lookups of an inode at once. If the kernel needs the inode again, it opens the inode again.
     fn forget_inode(&self, file: INodeNo) {
         let _timed = time_request!(self, "forget", file);
         self.opened.forget(file.0);
@@ -177,7 +179,8 @@ impl Filesystem for Adapter {
     }
 
     fn interrupt(&self, _request: &Request, interrupted: RequestId) -> Result<(), Errno> {
-        // After EAGAIN, fuser asks again for as long as the request has no answer: it may be about to wait.
+        // A request that is not listed as waiting may be about to wait. Answer EAGAIN then, so that fuser repeats the
+        // interrupt for as long as the request has no answer.
         self.waits
             .note_signal(interrupted)
             .then_some(())
@@ -187,7 +190,7 @@ impl Filesystem for Adapter {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let _begun = begin_request!(self, request, "lookup", parent);
         match self.filesystem.lookup(ino(parent), name.as_bytes()) {
-            // The hidden directory can get another name.
+            // The kernel must not cache the name of the hidden snapshot directory, because that name can change.
             Ok(Some(found)) if found.ino.is_snapshot_list() => {
                 reply.entry(&Duration::ZERO, &self.attr(&found), GENERATION)
             }
@@ -491,7 +494,7 @@ impl Filesystem for Adapter {
         reply: ReplyData,
     ) {
         let begun = begin_request!(self, request, "read", file, offset = offset, length = size);
-        // Direct reads may be asynchronous, and then come several at once as well.
+        // Direct reads may be asynchronous, so several of them may arrive at once, like read-ahead.
         let direct = flags.0 & libc::O_DIRECT != 0;
         if size >= LONG_READ_BYTES || direct {
             self.workers.call_back();
@@ -571,7 +574,8 @@ impl Filesystem for Adapter {
         _lock_owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        // The kernel treats this as success and stops sending the request. Closing a file does not make it durable.
+        // The kernel treats ENOSYS as success and stops sending `flush`. There is nothing to do, because closing a file
+        // does not make it durable.
         reply.error(Errno::ENOSYS);
     }
 
@@ -605,7 +609,8 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let begun = begin_request!(self, request, "fsync", file);
-        // EINTR from a write would say that nothing was written, and the program would append its data once more.
+        // An interrupted sync that ends a write fails with EIO. EINTR would tell the program that nothing was written,
+        // and the program would append its data once more.
         let (kind, errno) = match handles::syncs_writes(handle) {
             true => (WaitKind::SyncOfWrite, Errno::EIO),
             false => (WaitKind::Sync, Errno::EINTR),
@@ -838,8 +843,8 @@ impl Filesystem for Adapter {
         if !asked.protects() {
             return run(reply);
         }
-        // Data stored through mappings must be written back first, because it would be refused afterwards. The kernel
-        // sends these writes to the worker threads, so none of them may wait here.
+        // The new flags forbid writes, so data stored through mappings must be written back first. The kernel sends
+        // these writes to the worker threads, so no worker may wait here.
         let notifier = Arc::clone(&self.notifier);
         let span = Span::current();
         let reply = self.interruptible(request, reply, ReplyIoctl::error);

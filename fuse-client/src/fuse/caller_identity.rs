@@ -36,7 +36,7 @@ struct ProcessStatus {
 
 impl ProcessStatus {
     fn of(pid: u32) -> Option<Self> {
-        // Process 0 stands for one outside of our PID namespace.
+        // The kernel reports process id 0 for a process outside of our PID namespace.
         let path = format!("/proc/{pid}/status");
         (pid != 0)
             .then(|| std::fs::read_to_string(path).ok())??
@@ -72,8 +72,8 @@ pub(super) fn resolve_caller(request: &Request) -> Caller {
     caller
 }
 
-/// Removes the extended attributes that the calling process may not read from a list of names, each of which ends with
-/// NUL.
+/// Returns `names` without the extended attributes that the calling process may not read. Each name in the list ends
+/// with NUL.
 pub(super) fn readable_xattrs(names: Vec<u8>, request: &Request) -> Vec<u8> {
     let is_trusted = |name: &[u8]| name.starts_with(TRUSTED_PREFIX);
     let each = names.split_inclusive(|&byte| byte == 0);

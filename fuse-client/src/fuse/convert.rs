@@ -8,7 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Preferred size of reads and writes, which stdio uses as its buffer size.
 const BLOCK_BYTES: u32 = 64 << 10;
-/// User and group of a caller whom the kernel does not name. Nobody has this id, so the caller is not taken for root.
+/// User and group id for a caller whose identity the kernel does not send. Nobody has this id, so the caller is not
+/// mistaken for root.
 const UNKNOWN_ID: u32 = u32::MAX;
 
 pub(super) fn time_change(time: TimeOrNow) -> TimeChange {
@@ -77,7 +78,8 @@ pub(super) fn file_attr(attributes: &Attributes) -> FileAttr {
         nlink: attributes.nlink,
         uid: attributes.uid,
         gid: attributes.gid,
-        // The kernel opens a device without asking, so a device in a snapshot gets the number that no driver has.
+        // The kernel opens a device file without sending a request, so we cannot refuse that. A device in a snapshot
+        // therefore gets the number 0, which no driver has.
         rdev: if attributes.ino.snapshot() == 0 {
             attributes.rdev
         } else {
@@ -93,7 +95,8 @@ pub(super) fn birth_time(attributes: &Attributes) -> Option<SystemTime> {
     (attributes.btime != Time::default()).then(|| system_time(attributes.btime))
 }
 
-/// Attributes with inode number 0, with which the kernel caches that a name does not exist.
+/// Returns attributes with inode number 0. As the answer to a lookup, they make the kernel cache that the name does not
+/// exist.
 pub(super) fn nothing() -> FileAttr {
     FileAttr {
         ino: INodeNo(0),

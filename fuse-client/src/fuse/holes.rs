@@ -18,7 +18,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use tracing::Span;
 
-/// Files that are open for reading and writing, with the number of times.
+/// Counts, for each file, how many times it is open for reading and writing. Only such files can have a writable shared
+/// mapping.
 #[derive(Debug, Default)]
 pub(super) struct MappableFiles(Mutex<HashMap<u64, u64>>);
 
@@ -78,7 +79,7 @@ pub(super) fn reply_offset(found: Result<u64, FsError>, reply: ReplyLseek) {
     }
 }
 
-/// Sends requests to the lseek thread, which ends when this is dropped. The queue contains one request per
+/// Sends requests to the lseek thread, which ends when this value is dropped. The queue contains one request per
 /// process that waits in `lseek` or was interrupted there.
 pub(super) struct HoleSeeker {
     queue: Sender<SeekRequest>,
@@ -134,9 +135,9 @@ fn run(filesystem: &FileSystem, notifier: &OnceLock<Notifier>, requests: &Receiv
     }
 }
 
-/// Searches again after each hole that was written back, until the result does not depend on another hole. Each hole
-/// begins after the previous one: in the meantime, the kernel allows changes only through mappings, which only add
-/// data.
+/// Searches for data or a hole. Has the kernel write back its pages of the hole on which the result depends, and
+/// searches again, until the result depends on no new hole. Each hole begins after the previous hole, because during
+/// the search the kernel allows changes only through mappings, and these only add data.
 fn seek(
     filesystem: &FileSystem,
     file: Ino,

@@ -18,18 +18,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::block_in_place;
 
-/// Pause after the kernel was told, in which further changes of the same files are collected.
+/// Pause after each round of invalidations, during which further changes of the same files are collected.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Most files whose last byte is read at the same time.
+/// Maximum number of files whose last byte is being read at the same time. `raise_size` needs that byte to tell the
+/// kernel a new size.
 const LAST_BYTES_MAX: usize = 256;
-/// The largest size of a page.
+/// The largest page size that the kernel may use.
 const PAGE_BYTES_MAX: u64 = 64 << 10;
 
 /// The reads that wait for the backends. The kernel limits their number.
 #[derive(Debug, Default)]
 pub(super) struct RemoteReads(Mutex<Vec<(Ino, Range<u64>)>>);
 
-/// Lists a read in [`RemoteReads`] until it is dropped.
+/// Keeps a read listed in [`RemoteReads`] until this value is dropped.
 pub(super) struct RemoteRead {
     all: Arc<RemoteReads>,
     pages: (Ino, Range<u64>),
@@ -72,7 +73,7 @@ pub(super) struct Invalidator {
 }
 
 impl Invalidator {
-    /// Runs until it is dropped.
+    /// Invalidates the kernel's cache whenever files become outdated. Runs until the future is dropped.
     pub(super) async fn run(self) {
         let filesystem = &self.filesystem;
         let outdated = &self.following.outdated;
@@ -98,7 +99,8 @@ impl Invalidator {
         }
     }
 
-    /// Returns the files that may have grown and have no outdated page any more, with their sizes.
+    /// Makes the kernel drop the outdated pages and attributes of these files. Returns the files that may have grown
+    /// and have no outdated page left, with their sizes.
     fn invalidate_all(&self, files: HashMap<Ino, OutdatedFile>) -> Vec<(Ino, u64)> {
         let mut grown = Vec::new();
         for (ino, mut file) in files {
@@ -115,8 +117,8 @@ impl Invalidator {
         grown
     }
 
-    /// Leaves the pages that are being fetched for a later round. The size waits too: readers would see the zeroes at
-    /// the end of the former last page.
+    /// Postpones the invalidation of pages that are being fetched to a later round. The new size is then postponed too,
+    /// because readers would otherwise see the zeroes at the end of the former last page.
     fn defer_remote_reads(&self, ino: Ino, file: &mut OutdatedFile) {
         let busy = self.remote_reads.of(ino);
         let ranges: Vec<_> = busy
@@ -131,7 +133,7 @@ impl Invalidator {
         }
     }
 
-    /// Also invalidates the attributes.
+    /// Makes the kernel drop its cached pages of a range, and also the file's attributes.
     fn drop_pages(&self, ino: Ino, range: &Range<u64>) -> io::Result<()> {
         let start = range.start.cast_signed();
         // The length 0 stands for the rest of the file.
@@ -139,8 +141,8 @@ impl Invalidator {
         self.kernel.inval_inode(INodeNo(ino.0), start, bytes)
     }
 
-    /// `sendfile` and `splice` never ask for a new size. The only way to tell the kernel the size is to store data at
-    /// the new end.
+    /// Tells the kernel that a file has grown, by storing the file's last byte in the page cache. There is no other way
+    /// to set the size, and `sendfile` and `splice` never ask for a new size.
     fn raise_size(&self, ino: Ino, size: u64, last_byte: u8) -> io::Result<()> {
         let last = size - 1..size;
         if self
@@ -154,7 +156,7 @@ impl Invalidator {
                 .put_back(ino, OutdatedFile::with_size(size));
             return Ok(());
         }
-        // The kernel of a standby that has taken over has newer sizes.
+        // If this standby has taken over in the meantime, its kernel knows a newer size than `size`.
         if self.filesystem.write_period().is_some() {
             return Ok(());
         }

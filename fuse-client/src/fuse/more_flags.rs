@@ -12,19 +12,19 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-/// Options of mount(8) beside [`super::MountFlags`].
+/// Options of mount(8) in addition to [`super::MountFlags`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct MoreMountFlags {
-    /// With `relatime`, every access updates the access time.
+    /// Makes every access update the access time. Has an effect only together with `relatime`.
     pub strictatime: bool,
-    /// Directories keep their access time.
+    /// Reading a directory does not update its access time.
     pub nodiratime: bool,
-    /// Times need not be durable before the next sync. That is always so.
+    /// Timestamps need not be durable before the next sync. QSFS always behaves like this, even without the flag.
     pub lazytime: bool,
-    /// Paths do not lead through symbolic links; only root can enable this.
+    /// Symbolic links are not followed when paths are resolved; only root can enable this.
     pub nosymfollow: bool,
-    /// Most bytes of one read request of the kernel.
+    /// Maximum size in bytes of one read request of the kernel.
     pub max_read: Option<u32>,
 }
 
@@ -43,7 +43,8 @@ impl MoreMountFlags {
     }
 }
 
-/// Mounts the filesystem. The adapter handles access times itself, so users other than root can do without these flags.
+/// Mounts the filesystem. Only root can pass the flags of `more` to the kernel. Other users can do without the flags
+/// for access times, because the adapter handles access times itself.
 pub(super) fn start_session(
     adapter: Adapter,
     mount_point: &Path,
@@ -62,7 +63,7 @@ pub(super) fn start_session(
     Session::new(adapter, mount_point, &config)
 }
 
-/// Returns the device from which the requests are read.
+/// Mounts by calling mount(2) directly. Returns the FUSE device from which the requests are read.
 fn mount_as_root(mount_point: &Path, config: &Config, mut flags: MsFlags) -> io::Result<File> {
     let device = File::options().read(true).write(true).open("/dev/fuse")?;
     let descriptor = device.as_raw_fd();

@@ -32,7 +32,7 @@ pub(super) fn mounted_at(path: &Path) -> Option<MountTableEntry> {
     topmost(all_mounted_at(path))
 }
 
-/// Where the volume of this name is mounted.
+/// Returns the paths at which the volume of this name is mounted.
 pub fn mounts_of(volume: &str) -> Vec<PathBuf> {
     let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     let lines = parse(&table).into_iter();
@@ -42,8 +42,8 @@ pub fn mounts_of(volume: &str) -> Vec<PathBuf> {
     lines.filter(of_volume).map(|line| line.path).collect()
 }
 
-/// Returns the options of a mount, followed by the options of its filesystem. They are not part of the entry, because
-/// they can change.
+/// Returns the options of a mount, followed by the options of its filesystem. The options are not stored in
+/// `MountTableEntry`, because they can change.
 pub(super) fn options_of(entry: &MountTableEntry) -> Vec<String> {
     let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     let table = String::from_utf8_lossy(&table);
@@ -72,13 +72,14 @@ pub(super) fn all_mounted_at(path: &Path) -> Vec<MountTableEntry> {
     lines
 }
 
-/// The mount that no other one is mounted on.
+/// Returns the mount on which no other mount in `lines` is mounted.
 fn topmost(lines: Vec<MountTableEntry>) -> Option<MountTableEntry> {
     let parents: Vec<u64> = lines.iter().map(|line| line.parent).collect();
     lines.into_iter().rfind(|line| !parents.contains(&line.id))
 }
 
-/// `ID PARENT MAJOR:MINOR ROOT MOUNT-POINT OPTIONS [FIELDS…] - TYPE SOURCE SUPER-OPTIONS`
+/// Parses the mount table. Each line has the form
+/// `ID PARENT MAJOR:MINOR ROOT MOUNT-POINT OPTIONS [FIELDS…] - TYPE SOURCE SUPER-OPTIONS`.
 fn parse(table: &[u8]) -> Vec<MountTableEntry> {
     let lines = table.split(|&byte| byte == b'\n');
     lines

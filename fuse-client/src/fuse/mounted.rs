@@ -23,7 +23,7 @@ impl MountedVolume {
         line.is_volume().then_some(Self { line })
     }
 
-    /// The mount point.
+    /// Returns the absolute path of the mount point.
     pub fn path(&self) -> &Path {
         &self.line.path
     }
@@ -36,7 +36,7 @@ impl MountedVolume {
             .unwrap_or(source)
     }
 
-    /// Whether the volume is still mounted there, even if another mount hides it.
+    /// Whether the volume is still mounted at its mount point, even if another mount hides it.
     pub fn is_there(&self) -> bool {
         mount_table::all_mounted_at(self.path()).contains(&self.line)
     }
@@ -66,10 +66,11 @@ impl MountedVolume {
                     ),
                 });
             }
-            // It was unmounted by someone else.
+            // Someone else has already unmounted the volume.
             _ => return Ok(()),
         }
-        // Linux can only unmount by path. Another mount in the short time since the check is very unlikely.
+        // Linux can only unmount by path. It is very unlikely that something else was mounted there in the short time
+        // since the check.
         let flags = if lazy {
             MntFlags::MNT_DETACH
         } else {

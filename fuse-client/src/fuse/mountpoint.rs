@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 pub struct MountPoint {
     /// Absolute path without symlinks.
     pub path: PathBuf,
-    /// Whether a dead mount was detached from it, left by a killed QSFS process.
+    /// Whether the check detached a dead mount that a killed QSFS process had left at this directory.
     pub detached_dead_mount: bool,
 }
 
@@ -34,7 +34,8 @@ pub fn check_mount_point(path: &Path) -> Result<MountPoint, FuseError> {
         )),
         _ => refuse(error.to_string()),
     })?;
-    // For `x-systemd.automount`, the volume is mounted on top of this placeholder. Looking inside would trigger it.
+    // With `x-systemd.automount`, the volume is mounted on top of an autofs placeholder. Looking inside the directory
+    // would trigger the automount.
     let is_automount = || mounted_at(&absolute).is_some_and(|line| line.kind == "autofs");
     let detached_dead_mount = !is_automount() && detach_dead_mount(&absolute)?;
     if is_automount() {

@@ -1,10 +1,11 @@
-//! Files of which the kernel may have cached pages: all that were opened and not forgotten since.
+//! Tracks the files whose pages the kernel may have cached: all files that were opened and that the kernel has not
+//! forgotten since.
 
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Beyond this number, every file of the volume counts as opened.
+/// Maximum number of tracked files. Beyond it, every file of the volume counts as opened.
 const OPENED_MAX: usize = 1 << 20;
 
 /// Set of opened inodes with a limited size.

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 /// A read or sync that is answered within this time is never interrupted, as on a local disk.
 const BRIEF_WAIT: Duration = Duration::from_millis(200);
-/// The time within which a request is not interrupted if the signal is unknown, and may therefore be harmless.
+/// If we cannot tell which signal the caller got, the signal may be harmless. A request is then not interrupted within
+/// this time.
 const BRIEF_WAIT_FOR_UNKNOWN_SIGNAL: Duration = Duration::from_millis(600);
 
 /// The bit of a signal in the masks of `/proc/PID/status`.
@@ -20,7 +21,7 @@ const fn bit(signal: i32) -> u64 {
 
 /// Signals that ask a program to stop, even if it has a handler for them.
 const ASK_TO_STOP: u64 = bit(libc::SIGINT) | bit(libc::SIGTERM);
-/// Signals that do not end a program without a handler; see signal(7).
+/// Signals that do not end a program even if it has no handler for them; see signal(7).
 const HARMLESS_BY_DEFAULT: u64 = bit(libc::SIGCHLD)
     | bit(libc::SIGCONT)
     | bit(libc::SIGSTOP)
@@ -33,17 +34,18 @@ const HARMLESS_BY_DEFAULT: u64 = bit(libc::SIGCHLD)
 /// What a request waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WaitKind {
-    /// Data for the kernel's pages. If the request fails, every program that needs the pages asks for them again.
+    /// Data for the kernel's page cache. If the request fails, every program that needs the pages asks for them again.
     CachedRead,
     /// Data for `O_DIRECT`.
     DirectRead,
-    /// Room for a write, or the end of the delay that slows a writer down.
+    /// Free space for a write, or the end of the delay that slows a writer down.
     Write,
-    /// Room for pages that were changed through a mapping, or the end of their delay.
+    /// Free space for pages that were changed through a mapping, or the end of the delay that slows their writeback
+    /// down.
     Writeback,
     /// A sync, or the writeback of mappings that precedes a request.
     Sync,
-    /// The sync that ends a write with `O_SYNC` or `O_DSYNC`. Programs do not repeat it after an interruption.
+    /// The sync that ends a write with `O_SYNC` or `O_DSYNC`. Programs do not repeat this sync after an interruption.
     SyncOfWrite,
 }
 
@@ -61,12 +63,12 @@ pub(super) enum CallerState {
 }
 
 impl CallerState {
-    /// Looks at a thread in `/proc`.
+    /// Reads the state and the pending signals of a thread from `/proc`.
     pub(super) fn of(thread: u32) -> Self {
         let Ok(thread @ 1..) = i32::try_from(thread) else {
             return Self::Hidden;
         };
-        // The name of a program need not be UTF-8.
+        // Read the file as bytes, because it contains the name of the program, which need not be UTF-8.
         match std::fs::read(format!("/proc/{thread}/status")) {
             Ok(status) => Self::parse(&String::from_utf8_lossy(&status)).unwrap_or(Self::Hidden),
             Err(_) if getsid(Some(Pid::from_raw(thread))) == Err(Errno::ESRCH) => Self::Gone,
@@ -88,7 +90,8 @@ impl CallerState {
     }
 }
 
-/// Whether a wait ends early. `signalled` says that the kernel has reported some signal of the caller.
+/// Decides whether a waiting request is interrupted. `signalled` says whether the kernel has reported that the caller
+/// got a signal.
 pub(super) fn ends_wait(
     kind: WaitKind,
     caller: CallerState,
@@ -96,13 +99,14 @@ pub(super) fn ends_wait(
     waited: Duration,
 ) -> bool {
     match caller {
-        // The kernel would forget the data.
+        // Never interrupt a writeback, because the kernel would discard the data.
         _ if kind == WaitKind::Writeback => false,
         CallerState::Waits => false,
-        // A long write consists of many requests, whose brief waits would add up.
+        // Interrupt a write at once: a long write consists of many requests, whose brief waits would add up.
         CallerState::Stops => kind == WaitKind::Write || waited >= BRIEF_WAIT,
-        // Read-ahead keeps pages locked, for which a later write or truncation would wait without seeing signals.
-        // Asynchronous direct I/O, however, may outlive the thread that has begun it.
+        // If the caller has ended, interrupt only cached reads. Read-ahead keeps pages locked, and a later write or
+        // truncation would wait for these pages without reacting to signals. Asynchronous direct I/O, however, may
+        // outlive the thread that began it.
         CallerState::Gone => kind == WaitKind::CachedRead && waited >= BRIEF_WAIT,
         CallerState::Hidden => {
             signalled && kind != WaitKind::SyncOfWrite && waited >= BRIEF_WAIT_FOR_UNKNOWN_SIGNAL

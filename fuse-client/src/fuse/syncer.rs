@@ -1,6 +1,6 @@
-//! Answers `fsync`. The worker that gets a request syncs, unless another one does already. All requests that arrive
-//! during one sync are answered by the next one, so syncs occupy one worker at most. An interrupted request is answered
-//! at once, while its sync goes on.
+//! Answers `fsync`. The worker that gets a request runs the sync, unless another worker is already syncing. All
+//! requests that arrive during one sync are answered by the next sync, so syncs occupy one worker at most. An
+//! interrupted request is answered at once, while its sync goes on.
 
 use super::waits::SharedReply;
 use crate::fuse::convert::answer;
@@ -57,7 +57,8 @@ impl Syncer {
         }
     }
 
-    /// After `None`, the worker of the next request syncs.
+    /// Takes the requests for the next sync. Returns `None` if there are none; this worker then stops syncing, and the
+    /// worker that gets the next request runs the next sync.
     fn take_waiting(&self) -> Option<Vec<SyncRequest>> {
         let mut waiting = self.waiting.lock();
         waiting.take_if(|requests| requests.is_empty());

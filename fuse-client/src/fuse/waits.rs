@@ -1,8 +1,9 @@
 //! The requests that wait, and the thread that interrupts them.
 //!
 //! Once we have read a request, not even SIGKILL ends its caller before we answer. The kernel reports only the first
-//! signal of a caller, without its number, and none for read-ahead and direct I/O. So a thread looks at the signals of
-//! all waiting callers, as long as there are any. A report of the kernel makes it look at once.
+//! signal of a caller, without its number, and reports no signal for read-ahead and direct I/O. So while any request
+//! waits, a thread polls the pending signals of all waiting callers. When the kernel reports a signal, the thread polls
+//! at once.
 
 use super::signals::{CallerState, WaitKind, ends_wait};
 use fuser::{Request, RequestId};
@@ -27,7 +28,7 @@ struct WaitingRequest {
 
 #[derive(Default)]
 struct WaitList {
-    /// Has at most as many entries as the kernel has requests without an answer.
+    /// The waiting requests, by request id. There are at most as many as the kernel has unanswered requests.
     requests: HashMap<u64, WaitingRequest>,
     /// Whether the thread that checks the callers is running.
     watched: bool,
@@ -70,7 +71,8 @@ impl Waits {
         }
     }
 
-    /// Lists a request. `interrupt` may be called on another thread, also while the request is being answered.
+    /// Adds a request to the list of waiting requests. `interrupt` may be called on another thread, even while the
+    /// request is being answered.
     fn list(
         self: &Arc<Self>,
         request: &Request,
@@ -128,7 +130,8 @@ impl Waits {
                 let state = |caller| (caller, CallerState::of(caller));
                 callers.into_iter().map(state).collect()
             });
-            // A request that was listed during the check may have been sent after its caller has handled the signal.
+            // Skip requests that were listed during the check, because their caller may have handled the signal before
+            // it sent them.
             let ends = |_: &u64, one: &mut WaitingRequest| {
                 let seen = states.get(&one.caller).filter(|_| one.since <= looked);
                 seen.is_some_and(|&state| {
@@ -159,7 +162,7 @@ pub(super) struct SharedReply<R> {
 }
 
 impl<R: Send + 'static> SharedReply<R> {
-    /// Lists a request whose work cannot be cancelled. `refuse` answers it if it is interrupted.
+    /// Lists a waiting request whose work cannot be cancelled. If the request is interrupted, `refuse` answers it.
     pub(super) fn new(
         waits: &Arc<Waits>,
         request: &Request,

@@ -2,7 +2,8 @@
 //!
 //! A program such as `tar` sends its next request a few microseconds after the answer. Waking a sleeping processor for
 //! it takes several times as long as the request itself. So one worker polls the device for a moment. The kernel would
-//! still wake another one for every request, so the others step aside while only one program sends short requests.
+//! still wake another worker for every request, so the other workers step aside (stop reading requests) while only one
+//! program sends short requests.
 //!
 //! Workers that have stepped aside return when a second program or a long request arrives, and when no request begins
 //! for a few milliseconds. That is the case if the mount is idle, or if the last worker is held up.
@@ -12,18 +13,19 @@ use parking_lot::{Condvar, Mutex};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-/// Threads that handle requests.
+/// Number of threads that handle requests.
 pub const WORKER_THREADS: usize = 4;
-/// Longest wait for the next request, and so the most processor time that a request wastes.
+/// Maximum time for which a worker polls for the next request. It also limits the processor time that is wasted per
+/// request.
 const POLL_MAX: Duration = Duration::from_micros(50);
 /// A program counts as the only user of the mount after this many requests in a row.
 const ALONE_AFTER: u64 = 32;
-/// Time between two checks by a worker that has stepped aside.
+/// Time between two checks whether a worker that has stepped aside (stopped reading requests) is needed again.
 const ASIDE_LOOK_EVERY: Duration = Duration::from_millis(4);
 
 #[derive(Debug, Default)]
 struct Activity {
-    /// Workers that handle a request or have stepped aside. The others wait for a request.
+    /// Number of workers that are handling a request or have stepped aside. The other workers wait for a request.
     occupied: usize,
     /// The thread that sent the last request.
     caller: u32,
@@ -31,7 +33,8 @@ struct Activity {
     in_a_row: u64,
 }
 
-/// Decides whether a worker polls for the next request or steps aside when it has answered one.
+/// Decides what a worker does after it has answered a request: it polls for the next request, or steps aside and reads
+/// no requests for a while.
 #[derive(Debug, Default)]
 pub struct Workers {
     activity: Mutex<Activity>,
@@ -40,7 +43,7 @@ pub struct Workers {
     device: Mutex<Option<OwnedFd>>,
 }
 
-/// A worker that handles a request. When this is dropped, it polls or steps aside.
+/// A worker that is handling a request. When this value is dropped, the worker polls or steps aside.
 #[derive(Debug)]
 pub struct BusyWorker<'a>(&'a Workers);
 
@@ -50,8 +53,8 @@ impl Workers {
         *self.device.lock() = Some(device);
     }
 
-    /// Counts a request of a thread. The caller is 0 for the kernel itself, and for all programs outside of the mount's
-    /// container.
+    /// Counts a request and marks its worker as busy. `caller` is the id of the thread that sent the request. It is 0
+    /// for the kernel itself, and for all programs outside of the mount's container.
     pub fn begin(&self, caller: u32) -> BusyWorker<'_> {
         let mut activity = self.activity.lock();
         activity.occupied += 1;
@@ -63,13 +66,15 @@ impl Workers {
         BusyWorker(self)
     }
 
-    /// Brings all workers back, because more requests may arrive before the present one is answered.
+    /// Wakes all workers that have stepped aside, because more requests may arrive before the present request is
+    /// answered.
     pub(super) fn call_back(&self) {
         self.activity.lock().in_a_row = 0;
         self.needed.notify_all();
     }
 
-    /// Returns when a request waits or the time is over. Other threads get the processor in the meantime.
+    /// Polls the FUSE device until a request is ready or `POLL_MAX` has passed, and yields the processor between polls.
+    /// Returns at once if another worker is polling.
     pub fn poll(&self) {
         let device = self.device.try_lock();
         let Some(Some(device)) = device.as_deref() else {

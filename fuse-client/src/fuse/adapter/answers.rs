@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 use tracing::Instrument;
 
 impl Adapter {
-    /// Programs such as `tar --sparse` do not read a file without blocks, because they take it for a hole. A file that
-    /// may be written through a mapping can have data that only the kernel knows, so it is shown with at least one
-    /// block, as other filesystems do.
+    /// Converts attributes for the kernel. A file that may be written through a mapping can have data that only the
+    /// kernel knows, so it is shown with at least one block, as on other filesystems. Otherwise programs such as
+    /// `tar --sparse` would take the whole file for a hole and not read it.
     pub(super) fn attr(&self, attributes: &Attributes) -> FileAttr {
         self.filesystem.note_shown(attributes);
         let mut attr = file_attr(attributes);
@@ -32,7 +32,8 @@ impl Adapter {
         attr
     }
 
-    /// Counts opening a file as reading it, because the kernel reads cached pages without a request.
+    /// Updates the access time when a file is opened for reading. Opening counts as reading, because the kernel reads
+    /// cached pages without a request.
     pub(super) fn note_access(&self, file: INodeNo, flags: OpenFlags) {
         let reads = flags.0 & libc::O_ACCMODE != libc::O_WRONLY && flags.0 & libc::O_NOATIME == 0;
         if !(self.flags.relatime && self.filesystem.write_period().is_some() && reads) {
@@ -70,7 +71,8 @@ impl Adapter {
         }
     }
 
-    /// Answers the lookup of a name that does not exist, without letting the kernel cache the answer.
+    /// Answers the lookup of a name that does not exist, without letting the kernel cache the answer. A follower may
+    /// still return a file whose name was just removed.
     pub(super) fn reply_removed(&self, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         match self.filesystem.lookup_removed(ino(parent), name.as_bytes()) {
             Some(found) => reply.entry(&Duration::ZERO, &file_attr(&found), GENERATION),
@@ -103,7 +105,8 @@ impl Adapter {
         }
     }
 
-    /// Lets a request that waits for a sync or for the writeback of mappings fail with EINTR.
+    /// Wraps the reply to a request that waits for a sync or for the writeback of mappings, so that an interruption
+    /// answers it with EINTR.
     pub(super) fn interruptible<R: Send + 'static>(
         &self,
         request: &Request,
@@ -161,8 +164,9 @@ impl Adapter {
         self.filesystem.getattr(ino(file)).is_ok_and(set_id)
     }
 
-    /// The caller of a request that changes a file's size. Unless it is root, this clears the set-user-id and
-    /// set-group-id bits, so the caller is identified exactly if the file has one.
+    /// Returns the caller of a request that changes a file's size. Such a change clears the set-user-id and
+    /// set-group-id bits unless the caller is root. So if the file has one of these bits, a caller whom the kernel did
+    /// not identify is looked up in `/proc`.
     pub(super) fn resizer(&self, request: &Request, file: INodeNo) -> Caller {
         if self.sets_id(file) {
             resolve_caller(request)

@@ -3,7 +3,7 @@
 use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
 use qsfs_fs::namespace::Ino;
 
-// From `linux/fs.h`; libc does not define the last two.
+// These ioctl numbers are from `linux/fs.h`; libc does not define the last two.
 const GETFLAGS: u32 = 0x8008_6601;
 const SETFLAGS: u32 = 0x4008_6602;
 const FSGETXATTR: u32 = 0x801c_581f;
@@ -11,12 +11,13 @@ const FSSETXATTR: u32 = 0x401c_5820;
 
 /// Size of `struct fsxattr`. Its first four bytes are the flags; the other fields are not stored.
 const FSXATTR_BYTES: usize = 28;
-/// `FS_XFLAG_HASATTR` can only be read.
+/// `FS_XFLAG_HASATTR`, a read-only flag that is ignored when flags are set.
 const XFLAG_HASATTR: u32 = 0x8000_0000;
-/// The stored flags (immutable, append-only, no dump) in the numbering of `FS_IOC_SETFLAGS` and of `FS_IOC_FSSETXATTR`.
+/// For each stored flag (immutable, append-only, no dump): its bit in `FS_IOC_SETFLAGS` and its bit in
+/// `FS_IOC_FSSETXATTR`.
 const NUMBERS: [(u32, u32); 3] = [(0x10, 0x8), (0x20, 0x10), (0x40, 0x80)];
 
-/// A decoded ioctl.
+/// A decoded ioctl that gets or sets the flags of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FlagsRequest {
     Get { extended: bool },
@@ -24,7 +25,7 @@ pub(super) enum FlagsRequest {
 }
 
 impl FlagsRequest {
-    /// Returns `None` for other ioctls and for values of a wrong size.
+    /// Decodes an ioctl that gets or sets flags. Returns `None` for other ioctls and for input of the wrong size.
     pub(super) fn decode(command: u32, input: &[u8]) -> Option<Result<Self, FsError>> {
         let first = || input.first_chunk().copied().map(u32::from_le_bytes);
         match command {
@@ -34,7 +35,8 @@ impl FlagsRequest {
             FSSETXATTR if input.len() == FSXATTR_BYTES => first().map(|flags| {
                 let flags = flags & !XFLAG_HASATTR;
                 let known = NUMBERS.iter().map(|(_, extended)| extended).sum::<u32>();
-                // The extent sizes and the project id must be 0. The number of extents between them can only be read.
+                // The extent sizes and the project id must be 0. The field between them, the number of extents, is
+                // read-only and is ignored.
                 let rest = input[4..8].iter().chain(&input[12..]);
                 if flags & !known != 0 || rest.copied().any(|byte| byte != 0) {
                     return Err(FsError::NotSupported("projects and extent sizes"));

@@ -1,8 +1,9 @@
-//! What the handle of an open file says. The kernel sends it with every request for the file.
+//! Encodes and decodes the handle of an open file. The kernel sends the handle with every request for the file.
 
 use fuser::FileHandle;
 
-/// Set if the kernel ends each write with a sync. The other bits are the write period in which the file was opened.
+/// This bit of a handle is set if the kernel ends each write with a sync. The other bits hold the write period in which
+/// the file was opened; a new period begins each time the mount becomes the writer.
 const SYNCS_WRITES: u64 = 1 << 63;
 
 pub(super) fn new(write_period: u64, syncs_writes: bool) -> FileHandle {

@@ -9,13 +9,13 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-/// Largest write request, and about the size of read requests.
+/// Maximum size of a write request. Read requests have about the same limit.
 const REQUEST_BYTES_MAX: u32 = 1 << 20;
-/// Most background requests, such as read-ahead, that the kernel may send before it gets answers.
+/// Maximum number of unanswered background requests, such as read-ahead, that the kernel may have.
 const BACKGROUND_REQUESTS_MAX: u16 = 64;
 
 impl Adapter {
-    /// Chooses among the capabilities of the kernel.
+    /// Enables the kernel's FUSE capabilities that this mount needs, and sets the limits on requests.
     pub(super) fn negotiate(&mut self, config: &mut KernelConfig) {
         let mut wanted = vec![
             InitFlags::FUSE_PARALLEL_DIROPS,
@@ -25,10 +25,11 @@ impl Adapter {
             InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
             InitFlags::FUSE_POSIX_ACL,
-            // A default ACL replaces the umask, so the filesystem must apply it.
+            // A default ACL replaces the umask, so the filesystem must apply the umask instead of the kernel.
             InitFlags::FUSE_DONT_MASK,
         ];
-        // FUSE_ATOMIC_O_TRUNC is not used: it truncates a file before the kernel notices that it is a running program.
+        // `FUSE_ATOMIC_O_TRUNC` is not used, because with it a file is truncated before the kernel notices that the
+        // file is a running program.
         if self.allows_idmap {
             wanted.push(InitFlags::FUSE_ALLOW_IDMAP);
         }
@@ -39,12 +40,13 @@ impl Adapter {
             wanted.push(InitFlags::FUSE_AUTO_INVAL_DATA);
         }
         for flag in wanted {
-            // Older kernels work without it.
+            // An older kernel may lack a capability. The mount works without it.
             if config.add_capabilities(flag).is_err() {
                 tracing::debug!(?flag, "the kernel does not support this feature");
             }
         }
-        // This capability and the check were both added in Linux 5.13.
+        // Linux 5.13 added both this capability and the check of who may set `chattr` flags, so the capability shows
+        // that the kernel has the check.
         self.checks_flags = config.capabilities().contains(InitFlags::FUSE_SETXATTR_EXT);
         // An error only means that the kernel uses smaller requests.
         let _ = config.set_max_write(REQUEST_BYTES_MAX);
@@ -61,8 +63,9 @@ impl Adapter {
         }
     }
 
-    /// How long the kernel of the only writer may cache that a name is missing. The hidden directory appears with the
-    /// next snapshot, and it can get any name that begins with a dot.
+    /// Returns how long the kernel may cache that a name is missing, if this mount is the only writer. Names that begin
+    /// with a dot are cached briefly or not at all: the hidden directory appears with the next snapshot, and it can be
+    /// renamed to any such name.
     pub(super) fn missing_name_ttl(&self, directory: INodeNo, name: &OsStr) -> Duration {
         match self
             .filesystem

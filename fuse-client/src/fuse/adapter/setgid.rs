@@ -1,7 +1,7 @@
 //! Decides whether a process may keep the set-group-id bit of a file when it sets the file's ACL.
 //!
-//! The kernel only says so in an extended request, whose flags fuser does not pass on. The process waits for its
-//! answer, so its groups and capabilities can be read from `/proc`.
+//! The kernel sends this decision only in an extended request, whose flags fuser does not pass on. The process waits
+//! for its answer, so its groups and capabilities can be read from `/proc`.
 
 use crate::fuse::caller_identity::status_fields;
 use std::fs;
@@ -16,7 +16,7 @@ pub(super) fn may_keep_setgid(pid: u32, group: u32) -> bool {
         return false;
     };
     let namespace = |of: &str| fs::read_link(format!("/proc/{of}/ns/user")).ok();
-    // Root has all capabilities in its own user namespace, but they do not apply to this file.
+    // The root user of another user namespace has all capabilities there, but they do not apply to this file.
     let here = namespace("self").is_some_and(|own| namespace(&pid.to_string()) == Some(own));
     in_group(&status, group) || (here && has_capability(&status))
 }

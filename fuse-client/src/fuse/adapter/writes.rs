@@ -1,4 +1,5 @@
-//! Write requests. A write that waits for room, or whose answer is delayed, continues in a task and occupies no worker.
+//! Handles write requests. A write that waits for free space, or whose answer is delayed, continues in a task and
+//! occupies no worker.
 
 use super::Adapter;
 use super::answers::forget_attributes;
@@ -15,8 +16,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tracing::Instrument;
 
-/// Longest wait for the kernel to drop the pages of a refused write. The kernel may keep the last page locked
-/// until we reply, so we must not wait for it forever.
+/// Maximum time to wait for the kernel to drop the pages of a refused write. The kernel may keep the last page locked
+/// until we reply, so we must not wait forever.
 const DROP_PAGES_WAIT: Duration = Duration::from_millis(20);
 
 impl Adapter {
@@ -90,7 +91,7 @@ pub(super) struct WriteRequest {
     pub(super) filesystem: Arc<FileSystem>,
     pub(super) notifier: Arc<OnceLock<Notifier>>,
     pub(super) runtime: Handle,
-    /// Whether the kernel writes back pages that were changed through a mapping.
+    /// Whether this write is the kernel's writeback of pages that were changed through a mapping.
     pub(super) from_mapping: bool,
     pub(super) file: INodeNo,
     pub(super) offset: u64,
@@ -103,7 +104,7 @@ pub(super) struct WriteRequest {
 
 impl WriteRequest {
     fn write(&self, data: &[u8]) -> Result<bool, FsError> {
-        // Each attempt checks the period and takes the time, because a write may wait for minutes.
+        // Each attempt checks the write period again and uses the current time, because a write may wait for minutes.
         self.filesystem.check_period(self.write_period)?;
         self.filesystem.write(
             ino(self.file),
@@ -117,7 +118,8 @@ impl WriteRequest {
         )
     }
 
-    /// How long the answer is held back, so that the program does not write faster than the link carries.
+    /// Returns how long to delay the answer, so that the program does not write faster than the network can push the
+    /// data.
     fn delay(&self, bytes: usize, outcome: &Result<bool, FsError>) -> Duration {
         match outcome {
             Ok(_) => self.filesystem.store().write_delay(bytes as u64),
@@ -125,7 +127,8 @@ impl WriteRequest {
         }
     }
 
-    /// The data is written already, so an interruption only ends the delay.
+    /// Waits for `delay` before the write is answered. The data is already written, so an interruption only ends the
+    /// delay.
     async fn slow_down(&self, delay: Duration, wait: &Wait) {
         if !delay.is_zero() {
             let over = self.filesystem.store().delay_over(delay);
@@ -146,7 +149,9 @@ impl WriteRequest {
         }
     }
 
-    /// The kernel has already copied the bytes into its cached pages, and some versions go on showing them to readers.
+    /// Fails the write with `errno`. Unless the write comes from a mapping, first tells the kernel to drop the affected
+    /// pages: the kernel has already copied the bytes into them, and some kernel versions would go on showing these
+    /// bytes to readers.
     fn refuse(&self, bytes: usize, errno: Errno, reply: ReplyWrite) {
         let (false, Ok(offset), Ok(bytes)) = (
             self.from_mapping,
