@@ -1,5 +1,5 @@
-//! The backends as this client sees them: addresses and verdicts from metad, connections, free space and recent
-//! failures.
+//! The backends as this client sees them: their addresses and health according to metad, connections, free space and
+//! recent failures.
 //!
 //! After a failure a backend is avoided for a time that doubles up to a limit, so that reads and pushes do not run into
 //! its timeout again and again. Backends that metad considers down are read from only if nothing else is left.
@@ -39,11 +39,11 @@ pub const AVOID_MAX: Duration = Duration::from_secs(30);
 pub const AVOID_FULL: Duration = Duration::from_secs(20);
 /// Timeout of connecting to a backend, in addition to a few round trips.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest time for which a backend may move no byte while a request waits.
+/// A request times out if its backend sends and receives no byte for this long.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Connections per backend and class of traffic.
 pub const CONNECTIONS: usize = 2;
-/// Most bytes being sent to or received from one backend, per class of traffic.
+/// Limit on the bytes being sent to or received from one backend, per class of traffic.
 pub const INFLIGHT_BYTES: usize = 8 << 20;
 
 /// Key-value operations of a backend. Implemented by [`ZdbClient`]; tests inject faults here.
@@ -93,7 +93,7 @@ pub trait PieceStore: Send + Sync + 'static {
     async fn connect(&self, _class: Class) -> Result<(), ClientError> {
         Ok(())
     }
-    /// What was measured on the connections to the backend.
+    /// Returns the measurements of the connections to the backend.
     fn traffic(&self) -> Traffic {
         Traffic::default()
     }
@@ -153,7 +153,8 @@ pub trait Connector: Send + Sync + 'static {
     fn connect(&self, backend: &Backend) -> Arc<dyn PieceStore>;
 }
 
-/// Connects over TLS with the cluster's CA; without TLS to a 0-db attached from outside.
+/// Connects to backends over TLS with the cluster's CA. Connects without TLS to a 0-db server that is attached from
+/// outside.
 #[derive(Debug, Clone)]
 pub struct ZdbConnector {
     /// TLS configuration of this client's identity.
@@ -193,7 +194,7 @@ struct Avoidance {
     backoff: Backoff,
 }
 
-/// What waits for deletion on the backends, as metad last said.
+/// The bytes that wait for deletion on each backend, as metad last reported them.
 #[derive(Debug, Default)]
 struct PendingDeletions {
     /// Number of the answer from metad. It grows with each answer.
@@ -277,8 +278,8 @@ impl Backends {
         Ok(())
     }
 
-    /// If space is short, waits for measurements from after `since`. An older measurement lacks what the previous
-    /// writer stored last, and this writer would acknowledge writes that never fit.
+    /// If space is short, waits for measurements of the free space that were taken after `since`. An older measurement
+    /// omits what the previous writer stored last, so this writer would acknowledge writes that never fit.
     pub(crate) async fn wait_for_measurements(
         &self,
         since: Instant,
@@ -345,7 +346,7 @@ impl Backends {
         verdict_cost + if troubled { 4 } else { 0 }
     }
 
-    /// What was measured on the connections to a backend; nothing if the backend is not known.
+    /// Returns the measurements of the connections to a backend. They are empty if the backend is unknown.
     pub(crate) fn traffic(&self, id: BackendId) -> Traffic {
         let known = self.known.read();
         known
@@ -392,7 +393,7 @@ impl Backends {
         tracing::info!(backend = %id, ?wait, "backend does not answer: avoiding it for a while");
     }
 
-    /// Gives a full backend no new shards for a while.
+    /// Keeps new shards away from a full backend for `AVOID_FULL`.
     pub fn note_full(&self, id: BackendId) {
         self.full.lock().insert(id, Instant::now() + AVOID_FULL);
     }
@@ -436,7 +437,7 @@ impl Backends {
             .collect()
     }
 
-    /// The one backend in service that is up, if metad counts all others as down or lost.
+    /// Returns the only backend in service that is up or suspect, if metad counts all other backends as down or lost.
     pub(crate) fn only_one_left(&self) -> Option<BackendId> {
         let known = self.known.read();
         let mut living = known
@@ -492,14 +493,15 @@ impl Backends {
             .map(|known| known.backend.clone())
     }
 
-    /// Space for plaintext at this geometry on all backends that are neither lost nor being retired, reachable or not,
-    /// by the newest known free space. `None` while no backend is known.
+    /// Returns how much plaintext fits at this geometry, according to the newest known free space. Counts all backends
+    /// that are neither lost nor being retired, reachable or not. Returns `None` while no backend is known.
     pub fn plain_room(&self, geometry: Geometry) -> Option<VolumeSpace> {
         self.plain_room_after(geometry, &BTreeMap::new())
     }
 
-    /// Returns the space for plaintext at this geometry that becomes free when all pending deletions are done, and the
-    /// number of metad's answer on which that rests. Datafiles that were released after that answer are not included.
+    /// Returns the space for plaintext at this geometry that becomes free when all pending deletions are done. Also
+    /// returns the number of the answer from metad that this figure is based on. Datafiles that were released after
+    /// that answer are not included.
     pub fn returning_room(&self, geometry: Geometry) -> (u64, u64) {
         let deleting = self.deleting.read();
         let left = |freed: &BTreeMap<BackendId, u64>| {
@@ -510,7 +512,7 @@ impl Backends {
         (returning, deleting.answer)
     }
 
-    /// Like [`Self::plain_room`], with these bytes freed on the backends.
+    /// Like [`Self::plain_room`], but assumes that the bytes in `freed` have been freed on the backends.
     fn plain_room_after(
         &self,
         geometry: Geometry,

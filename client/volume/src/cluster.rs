@@ -40,7 +40,7 @@ pub trait Cluster: Send + Sync + 'static {
     async fn volume_after_earlier_reads(&self, id: VolumeId) -> Result<Volume, MetadError> {
         self.volume_by_id(id).await
     }
-    /// Returns the encoding records of these datafiles, as far as they exist.
+    /// Returns the encoding records of these datafiles. Datafiles without a record are omitted.
     async fn records(
         &self,
         volume: VolumeId,
@@ -62,11 +62,12 @@ pub trait Cluster: Send + Sync + 'static {
         after: DatafileId,
         limit: u32,
     ) -> Result<Vec<EncodingRecord>, MetadError>;
-    /// The tail of a volume. It is empty if metad is of a version without tails.
+    /// Returns the tail of a volume. The tail is empty if this version of metad does not support tails.
     async fn tail(&self, _volume: VolumeId) -> Result<VolumeTail, MetadError> {
         Ok(VolumeTail::default())
     }
-    /// Like [`Self::tail`], in a state that is at least as new as that of every earlier answer. It is cheaper.
+    /// Like [`Self::tail`], but cheaper. It only guarantees a state that is at least as new as that of every earlier
+    /// answer.
     async fn tail_after_earlier_reads(&self, volume: VolumeId) -> Result<VolumeTail, MetadError> {
         self.tail(volume).await
     }
@@ -100,8 +101,8 @@ pub trait Cluster: Send + Sync + 'static {
     async fn snapshots_being_read(&self, _volume: VolumeId) -> Result<BTreeSet<u64>, MetadError> {
         Ok(BTreeSet::new())
     }
-    /// Time at which the cluster was last restored from a backup, in seconds since 1970; 0 if never. Known before the
-    /// restored cluster's first answer.
+    /// Returns the time at which the cluster was last restored from a backup, in seconds since 1970, or 0 if it never
+    /// was. The time is known before the first answer of the restored cluster is returned.
     fn began_anew(&self) -> u64 {
         0
     }

@@ -52,21 +52,21 @@ pub use crate::compat::fetch::*;
 
 /// Size of the cache of plaintext chunks.
 pub const CHUNK_CACHE_BYTES: usize = 96 << 20;
-/// Most bytes of pieces in memory. This covers pieces that were read ahead, and pieces that are kept to reconstruct the
-/// rest of their row.
+/// Limit on the bytes of pieces in memory. This covers pieces that were read ahead, and pieces that are kept to
+/// reconstruct the rest of their row.
 const PIECE_MEMORY_BYTES: usize = 104 << 20;
-/// Most object headers kept in memory.
+/// Limit on the number of object headers in memory.
 pub const OBJECTS_MAX: usize = 512;
-/// Longest time for which a read waits while no bytes arrive from any backend.
+/// A read fails when no bytes have arrived from any backend for this long.
 pub const FETCH_DEADLINE: Duration = Duration::from_secs(30);
 /// A read that finds too few shards is retried for this long after its first failure.
 pub const TRY_AGAIN_FOR: Duration = Duration::from_secs(8);
-/// Time for which a backend may send nothing, beyond what the link explains, before its pieces are reconstructed from
-/// other shards.
+/// If a backend sends nothing for this long, on top of the delay expected from the link, its pieces are reconstructed
+/// from other shards.
 pub const HEDGE_AFTER: Duration = Duration::from_millis(1_500);
-/// Most chunks that are decrypted ahead of a sequential reader.
+/// Limit on the chunks that are decrypted ahead of a sequential reader.
 pub const READ_AHEAD_CHUNKS: u32 = 6;
-/// Most chunks being decrypted ahead, or fetched for that, at the same time, for all readers together.
+/// Limit on the chunks that read-ahead fetches or decrypts at the same time, for all readers together.
 pub const READ_AHEAD_MAX: usize = 12;
 
 /// Why bytes cannot be read now.
@@ -180,7 +180,8 @@ impl std::fmt::Debug for Fetcher {
 }
 
 impl Fetcher {
-    /// Must be called within a Tokio runtime, because it starts tasks that fetch pieces and report bad shards.
+    /// Creates a fetcher. Must be called within a Tokio runtime, because it starts tasks that fetch pieces and report
+    /// bad shards.
     pub fn new(
         cluster: Arc<dyn Cluster>,
         backends: Arc<Backends>,
@@ -211,7 +212,7 @@ impl Fetcher {
         *self.key.lock() = key;
     }
 
-    /// Returns the counters.
+    /// Returns the counters of fetched pieces, reconstructions and reported shards.
     pub const fn counters(&self) -> &FetchCounters {
         &self.counters
     }
@@ -238,7 +239,7 @@ impl Fetcher {
         self.read_as(Class::Read, id, offset, bytes).await
     }
 
-    /// Like [`Fetcher::read`], in a class of traffic.
+    /// Like [`Fetcher::read`], but sends the requests in the given class of traffic.
     pub(crate) async fn read_as(
         self: &Arc<Self>,
         class: Class,
@@ -384,8 +385,8 @@ impl Fetcher {
             let record = fetcher.record(id).await?;
             fetcher.load_object(class, record).await
         };
-        // Each class has a flight of its own, so that no read waits for a less urgent class. The flights still share
-        // the piece with the header.
+        // Each class runs its own fetch of the header, so that no read waits for a less urgent class. These fetches
+        // still share the request for the piece that contains the header.
         let lost = Err(FetchError::Lost);
         self.object_flights.join(&(id, class), lost, start).await
     }
@@ -397,7 +398,7 @@ impl Fetcher {
 
     async fn load_object(self: &Arc<Self>, class: Class, record: EncodingRecord) -> ObjectResult {
         let id = record.datafile;
-        // If the read goes on, its read-ahead needs connections to all holders.
+        // Connect to the backends of all shards now, because read-ahead will need them if the read continues.
         if class == Class::Read && record.plain_bytes > u64::from(PIECE_BYTES) {
             let holders = record.shards.iter().map(|shard| shard.backend);
             self.backends.connect_ahead(Class::ReadAhead, holders);

@@ -19,7 +19,7 @@ const HEARTBEAT_DELAY_MAX: Duration = Duration::from_millis(500);
 const AGE_IF_UNKNOWN: Duration = Duration::from_secs(4);
 /// Bytes stored within this time share one entry. The step grows when there are too many entries.
 const STEP: Duration = Duration::from_millis(50);
-/// Most entries; beyond it, neighbouring entries are merged and the step doubles.
+/// Limit on the number of entries. At the limit, neighbouring entries are merged and the step doubles.
 const ENTRIES_MAX: usize = 64;
 
 /// Bytes stored between two moments.

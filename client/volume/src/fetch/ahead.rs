@@ -18,10 +18,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use tracing::Instrument;
 
-/// Chunks by which reads may be out of order and still count as sequential. The kernel sends several reads at once.
+/// Reads may be out of order by this many chunks and still count as sequential, because the kernel sends several reads
+/// at once.
 const DISORDER_CHUNKS: u32 = 4;
-/// The beginning of one large file already gives this many signs of order. These signs must not cause chunks of other
-/// files to be fetched.
+/// Reading the beginning of one large file already adds this much to `Streak::signs`. That much evidence is ignored, so
+/// that it does not cause chunks of other files to be fetched.
 const SIGNS_OF_ONE_FILE: u32 = 2;
 
 /// Recognises reads that go through a datafile in order, beyond what the read-ahead of one file covers.
@@ -93,7 +94,7 @@ impl Fetcher {
         let fetcher = Arc::clone(self);
         let object = Arc::clone(object);
         let fetching = async move {
-            // A read that needs the chunk fetches it again and reports the failure.
+            // A failure is ignored here. A read that needs the chunk fetches it again and reports the failure.
             let _ = fetcher.chunk(class, &object, chunk).await;
             drop(permit);
         };
@@ -133,7 +134,7 @@ impl Fetcher {
             let fetcher = Arc::clone(self);
             let position = Arc::downgrade(reader);
             let fetching = async move {
-                // The read that needs the datafile reports a failure.
+                // A failure is ignored here, because the read that needs the datafile reports it.
                 let Ok(object) = fetcher.object_as(Class::ReadAhead, id).await else {
                     return;
                 };

@@ -18,7 +18,7 @@ pub struct ByteCache<K> {
 }
 
 impl<K: Clone + Eq + Hash> ByteCache<K> {
-    /// Holds at most `limit_bytes`.
+    /// Creates an empty cache that holds at most `limit_bytes`.
     pub fn new(limit_bytes: usize) -> Self {
         Self {
             limit_bytes,

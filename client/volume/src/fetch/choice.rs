@@ -16,7 +16,8 @@ const SLOWER_MARGIN_S: f64 = 0.3;
 const SLOW_CAUTION: f64 = 3.0;
 /// Time that reconstruction must save to be worth its processor time.
 const RECONSTRUCTION_GAIN_MIN_S: f64 = 0.05;
-/// A backend with this capacity needs no relief: decrypting limits the reader as much as the network does.
+/// Pieces of a backend with this capacity are requested directly, because decrypting then limits the reader as much as
+/// the network does.
 const FAST_BYTES_PER_S: f64 = 32e6;
 
 /// The state of one piece of a row, from the view of the wanted piece.
@@ -34,7 +35,7 @@ pub(super) enum Supply {
     Failed,
 }
 
-/// One piece of the row, and its backend.
+/// The state of one piece of the row, and the speed and load of its backend.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Offer {
     pub(super) supply: Supply,
@@ -55,21 +56,22 @@ impl Offer {
     }
 }
 
-/// A row as one wanted piece sees it.
+/// The possible sources of one wanted piece: all pieces of its row.
 #[derive(Debug)]
 pub(super) struct RowOffers {
     /// One offer for each shard, in the order of the shards.
     pub(super) offers: Vec<Offer>,
-    /// Pieces that reconstruction takes.
+    /// Number of pieces that a reconstruction needs.
     pub(super) data_shards: usize,
-    /// Wanted data pieces of the row that are neither here nor coming.
+    /// Number of wanted data pieces of the row that are neither `Here` nor `Coming`.
     pub(super) open_wants: usize,
     pub(super) piece_bytes: f64,
     pub(super) link_bytes_per_s: f64,
 }
 
 impl RowOffers {
-    /// The shards whose pieces are to be requested for the piece of `wanted`; `None` if too few are left.
+    /// Returns the shards whose pieces must be requested to obtain the piece of shard `wanted`, or `None` if too few
+    /// shards are left.
     pub(super) fn choose(&self, wanted: usize) -> Option<Vec<usize>> {
         let direct = &self.offers[wanted];
         let expected = self.count(Supply::Here) + self.count(Supply::Coming);
@@ -107,8 +109,8 @@ impl RowOffers {
         )
     }
 
-    /// Whether the piece of a shard can be had much sooner from the rest of the row. Its backend begins to send after
-    /// `delay_s`, and has to send `left_bytes` until the piece is complete.
+    /// Whether the piece of a shard can be reconstructed from the rest of the row much sooner than its backend delivers
+    /// it. The backend begins to send after `delay_s`, and has to send `left_bytes` until the piece is complete.
     pub(super) fn is_outpaced(&self, shard: usize, delay_s: f64, left_bytes: f64) -> bool {
         let seconds = delay_s + left_bytes / self.offers[shard].speed.capacity;
         if seconds <= SLOWER_MARGIN_S {

@@ -125,7 +125,7 @@ impl Fetcher {
         }
     }
 
-    /// Reads one piece from its backend. This span is within that of the datafile.
+    /// Reads one piece from its backend. The tracing span of this read is nested in the span of the datafile.
     #[tracing::instrument(
         name = "fetch",
         level = "info",

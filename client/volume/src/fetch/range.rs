@@ -17,10 +17,12 @@ use tokio::sync::oneshot;
 
 /// Pause before the third attempt of a read. It doubles with every further attempt.
 const PAUSE_FIRST: Duration = Duration::from_millis(200);
-/// Longest pause between attempts, and so the longest delay after the backends can be reached again.
+/// Upper limit of the pause between attempts. It also limits how long a read still waits once the backends can be
+/// reached again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Receives the delivery for a wanted piece. Dropping the receiver cancels the want.
+/// Receives the delivery for a wanted piece. Dropping the receiver tells the schedule that the piece is no longer
+/// wanted.
 type Awaited = oneshot::Receiver<Result<Delivery, FetchError>>;
 
 /// The data pieces that contain a range of the object.
@@ -33,7 +35,7 @@ pub(super) fn pieces_of(object: &Object, range: Range<u64>) -> impl Iterator<Ite
 }
 
 impl Fetcher {
-    /// The span of the requests for an object.
+    /// Creates the tracing span in which the requests for an object run.
     pub(super) fn span(&self, object: &Object) -> tracing::Span {
         tracing::info_span!("fetch", volume = %self.volume, datafile = %object.record().datafile)
     }
@@ -102,11 +104,13 @@ impl Fetcher {
         }
     }
 
-    /// Reads a range again after its bytes did not authenticate. Returns the result of `open` for the first bytes that
-    /// it accepts.
+    /// Reads a range again after its bytes did not authenticate. Returns the first successful result of `open`, or
+    /// `None` if no attempt succeeds.
     ///
-    /// Every piece matched its own hash, so someone without the key has written one of them: a piece that contains the
-    /// range, or a piece from which the range was reconstructed. The range is therefore read in both ways.
+    /// Every piece matched its own hash, so either the key is wrong or someone without the key has forged a piece. The
+    /// forged piece may contain the range, or may have been used to reconstruct it. So the range is first read only
+    /// from the shards that contain it, and then reconstructed only from the other shards. With a wrong key, both
+    /// attempts fail.
     pub(super) async fn read_around_forgery<T, F: Future<Output = Result<T, FetchError>>>(
         &self,
         object: &Arc<Object>,

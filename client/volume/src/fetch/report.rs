@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Most reports waiting; further shards are reported when they are read again.
+/// Capacity of the report queue. A shard whose report does not fit is reported when it is read again.
 const REPORTS_MAX: usize = 256;
 /// Time during which the same shard is not reported again.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ impl Reporter {
         Self { reports }
     }
 
-    /// Queues a report.
+    /// Queues a report to metad that a shard is missing or corrupt. Drops the report if the queue is full.
     pub(super) fn report(&self, record: &EncodingRecord, shard: usize, state: ShardState) {
         let report = ShardReport {
             volume: record.volume,
@@ -53,8 +53,8 @@ impl Fetcher {
         self.reporter.report(object.record(), shard, state);
     }
 
-    /// Requests the record of a shard that was missing. If the shard was moved, it is read from its new place from now
-    /// on; if not, it is reported as missing.
+    /// Handles a shard that was not on its backend, by requesting the datafile's record again. If the shard was moved,
+    /// it is read from its new backend from now on. Otherwise the shard is reported as missing.
     pub(super) async fn check_missing_shard(self: Arc<Self>, object: Arc<Object>, shard: usize) {
         let fetcher = Arc::clone(&self);
         let id = object.record().datafile;
@@ -70,7 +70,8 @@ impl Fetcher {
                     self.keep(id, &moved);
                 }
             }
-            // A report would not reach metad either. The next read of the shard tries again.
+            // The record could not be read, so a report would not reach metad either. The next read of the shard tries
+            // again.
             Err(_) => {}
         }
     }

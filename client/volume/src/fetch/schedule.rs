@@ -31,27 +31,28 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// Round trips that the window of a backend covers. More than one, so that the measured rate can grow.
+/// The window of a backend limits the bytes requested from it at once. It covers this many round trips: more than one,
+/// so that the measured rate can grow.
 const WINDOW_ROUND_TRIPS: f64 = 2.0;
 /// Extra time that the window of a backend covers, for the backend's disk and for our own delays.
 const WINDOW_SLACK_S: f64 = 0.02;
 /// Requests that no program waits for may occupy the whole link for this time, in addition to their round trips.
 const LINK_WINDOW_S: f64 = 0.5;
-/// These requests may have this many more pieces in flight, so that several sites send at once even on the slowest
-/// link.
+/// Requests that no program waits for may exceed `LINK_WINDOW_S` by this many pieces, so that several sites send at
+/// once even on the slowest link.
 const LINK_WINDOW_PIECES: f64 = 3.0;
 /// Part of the fetched bytes that may be fetched again because a backend is slow.
 const HEDGED_PART: f64 = 0.04;
-/// Most bytes that hedges may use in a burst.
+/// Limit on the bytes that hedges may use in a burst. A hedge requests other pieces of a row to replace a late piece.
 const HEDGE_BURST_BYTES: f64 = 6.0 * 1024.0 * 1024.0;
 /// A piece counts as at least this large, which limits the number of small pieces.
 const COUNTED_BYTES_MIN: usize = 64 << 10;
-/// Most wanted bytes for which pieces are requested ahead, for all readers together.
+/// Limit on the bytes of wanted pieces that are requested ahead, for all readers together.
 const AHEAD_BYTES_MAX: u64 = READ_AHEAD_BYTES_MAX + (8 << 20);
 
 type RowId = (DatafileId, Salt, u32);
 
-/// The wanted piece, or `k` others of its row.
+/// The answer to a waiting read: the wanted piece, or `k` other pieces of its row.
 #[derive(Debug)]
 pub(super) struct Delivery {
     pub(super) pieces: Vec<(PieceRef, Bytes)>,
@@ -94,7 +95,7 @@ impl Want {
     }
 }
 
-/// A piece to fetch. It must be given back to [`Schedule::complete`].
+/// A piece to fetch. When the fetch ends, the request must be passed to [`Schedule::complete`].
 #[derive(Debug)]
 pub(super) struct PieceRequest {
     pub(super) object: Arc<Object>,
@@ -177,7 +178,7 @@ impl Row {
             degraded: self.degraded && !is_direct,
         };
         if let Need::Waiter(waiter) = want.need {
-            // The read may have been given up.
+            // Sending fails if the read was cancelled, which is harmless.
             let _ = waiter.send(Ok(delivery));
         }
     }
@@ -300,7 +301,7 @@ impl Schedule {
         })
     }
 
-    /// The backends that the next step must know about.
+    /// Returns the backends for which the next step needs an observation.
     pub(super) fn backends(&self) -> BTreeSet<BackendId> {
         let mut backends: BTreeSet<_> = self.speeds.busy().collect();
         let mut last = None;
@@ -329,7 +330,7 @@ impl Schedule {
         slots.flat_map(|slot| &slot.payload).map(Bytes::len).sum()
     }
 
-    /// Drops the pieces in memory and the read-ahead.
+    /// Drops the pieces in memory and cancels the read-ahead.
     pub(super) fn clear(&mut self) {
         for row in self.rows.values_mut() {
             row.degraded = false;
@@ -464,7 +465,7 @@ fn refuse(want: Want) {
     };
     let reasons: Vec<_> = want.failed.into_iter().map(|(_, reason)| reason).collect();
     if let Need::Waiter(waiter) = want.need {
-        // The read may have been given up.
+        // Sending fails if the read was cancelled, which is harmless.
         let _ = waiter.send(Err(FetchError::TooFewShards(few, reasons.join("; "))));
     }
 }
@@ -474,7 +475,7 @@ fn refuse(want: Want) {
 struct Load {
     /// Requested bytes, by class.
     requested: [f64; Class::ALL.len()],
-    /// Bytes that this step has chosen and not requested.
+    /// Bytes of the pieces that this step has chosen but not requested, because a window was full.
     waiting: f64,
 }
 
@@ -488,7 +489,7 @@ struct Plan {
     link_load: [f64; Class::ALL.len()],
     /// Bytes of the pieces that must stay in memory, or will have to.
     kept_bytes: usize,
-    /// Most bytes that each class may request, except [`Class::Read`].
+    /// Limit on the bytes that each class may have requested at once. [`Class::Read`] has no such limit.
     link_window: f64,
 }
 
@@ -630,8 +631,8 @@ impl Plan {
     }
 
     /// Returns the class of the requests for a want. A sequential reader that has caught up with its read-ahead stays
-    /// in the class of read-ahead and goes first there. A more urgent connection would start with a small window, and
-    /// all read-ahead would give way to it.
+    /// in the read-ahead class, and is served first within that class. A connection of a more urgent class would start
+    /// with a small window, and all read-ahead would give way to that connection.
     fn class_of(&self, row: &Row, want_index: usize) -> Class {
         let QueuedWant { want, urgency, .. } = &row.wants[want_index];
         let is_reader = |other: &&QueuedWant| matches!(other.want.need, Need::Reader { .. });

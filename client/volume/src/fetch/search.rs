@@ -9,7 +9,7 @@ use qsfs_zstor::id::BackendId;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
 
-/// Whether the backend has the shard. Reads only its last piece, which may be the shortest.
+/// Whether the backend has the shard. Reads only the shard's last piece, which may be the shortest.
 async fn has_shard(backends: &Backends, id: BackendId, stripe: &Stripe, shard: usize) -> bool {
     let shard = u32::try_from(shard).unwrap_or(u32::MAX);
     let (Some(key), Some(client)) = (stripe.shard_keys(shard).last(), backends.client(id).await)

@@ -29,9 +29,10 @@ const FADE_S: f64 = 1.5;
 const FORGET_AFTER: Duration = Duration::from_secs(30);
 /// If other backends use at least this part of the link, a sample says nothing about the capacity of a backend.
 const CROWDED_PART: f64 = 0.4;
-/// Round trips without an answer that are normal: a new connection needs them for TCP, TLS and its namespace.
+/// A backend may normally be silent for this many round trips, which a new connection needs for TCP, TLS and selecting
+/// its namespace.
 const QUIET_ROUND_TRIPS: f64 = 4.0;
-/// Bytes that a full link may carry for each other request before a connection gets its turn.
+/// On a full link, a connection may have to wait for this many bytes of every other request before it gets its turn.
 const TURN_BYTES: f64 = 64.0 * 1024.0;
 
 /// What the client knows about a backend at one moment.
@@ -85,9 +86,9 @@ struct History {
     requests: usize,
     /// Bytes of the answers that were completed since the last sample.
     completed_bytes: u64,
-    /// Bytes that have arrived since the backend was idle.
+    /// Bytes that have arrived since the backend was last idle.
     arrived_bytes: u64,
-    /// Bytes that have arrived of answers that are not complete.
+    /// Bytes that have arrived as part of answers that are still incomplete.
     partial_bytes: u64,
     /// Time for which requests have waited without a byte arriving.
     quiet_s: f64,
@@ -103,9 +104,10 @@ pub(super) struct Speed {
     pub(super) pace: f64,
     /// Bytes per second without our other transfers; at least the pace.
     pub(super) capacity: f64,
-    /// Bytes that have arrived of answers that are not complete.
+    /// Bytes that have arrived as part of answers that are still incomplete.
     pub(super) partial_bytes: f64,
-    /// Whether requests wait for the backend, and nothing has arrived for longer than the link explains.
+    /// Whether requests wait for the backend, and nothing has arrived for longer than the delay and load of the link
+    /// can explain.
     pub(super) silent: bool,
     pub(super) avoided: bool,
 }
@@ -160,8 +162,8 @@ impl Speeds {
         self.progress
     }
 
-    /// Takes a sample. `observed` must include every backend with a request in progress; `limit_bytes_per_s` is the
-    /// download limit of the process.
+    /// Takes a sample and returns the expected speeds. `observed` must include every backend with a request in
+    /// progress; `limit_bytes_per_s` is the download limit of the process.
     pub(super) fn forecast(
         &mut self,
         observed: &BTreeMap<BackendId, Observation>,
