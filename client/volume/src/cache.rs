@@ -1,8 +1,8 @@
 //! The cache: committed datafiles that are still on the local disk, evicted when space is needed.
 //!
 //! [`eviction`] chooses the datafiles, and this module drops them. An evicted datafile is read from its shards, for
-//! which metad must have its record. So nothing is evicted after metad was restored from a backup, until its records
-//! were compared with the local state, and a datafile stays until its shards were found.
+//! which metad must have its record. So nothing is evicted after metad was restored from a backup, until metad's
+//! records have been compared with the local state. Even then, each datafile stays until its shards have been found.
 
 pub mod eviction;
 
@@ -28,7 +28,7 @@ const COPIES_PART: u64 = 8;
 /// Shortest time between two evictions by [`Cache::make_room_at_once`], however many changes are refused.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// What is on the local disk.
+/// The sizes of the datafiles on the local disk, by kind, and the limit of the cache.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CacheStatus {
     /// Limit of the cache.
@@ -43,7 +43,7 @@ pub struct CacheStatus {
     pub uncommitted_bytes: u64,
     /// Bytes of the meta stream, kept for a quick start.
     pub meta_bytes: u64,
-    /// Damaged local copies that were dropped because shards replace them.
+    /// Number of damaged local copies that were dropped, because their data can be read from the shards.
     pub damaged_dropped: u64,
 }
 
@@ -56,7 +56,7 @@ pub struct Evicted {
     pub bytes: u64,
     /// Files whose pages the kernel dropped.
     pub kernel_files: u64,
-    /// What stayed and why, one line each.
+    /// Descriptions of what was not evicted and why, one line each.
     pub kept: Vec<String>,
 }
 
@@ -65,7 +65,7 @@ pub struct Evicted {
 pub struct Cache {
     store: Arc<LocalStore>,
     cluster: Arc<dyn Cluster>,
-    /// Time of the last restore of metad after which the local state was compared with the records.
+    /// The time of the newest restore of metad for which the local state has been compared with metad's records.
     compared: AtomicU64,
     eviction: Eviction,
     looked: Mutex<Option<Instant>>,
@@ -104,7 +104,7 @@ impl Cache {
         cache
     }
 
-    /// Tells the backlog how much data that is not committed fits within the limit and on the disk.
+    /// Tells the backlog how much uncommitted data fits within the cache limit and on the disk.
     fn measure_room(&self) {
         let status = self.status();
         let space = self.store.media().space(self.store.dir().root());
@@ -161,7 +161,8 @@ impl Cache {
         self.look(self.store.full_disk().is_some());
     }
 
-    /// Like [`Self::make_room`], for a change that cannot wait. Does nothing and returns false if it has just run.
+    /// Like [`Self::make_room`], for a change that cannot wait. Does nothing and returns false if this method has
+    /// already made room within the last `LOOK_EVERY`.
     pub fn make_room_at_once(&self) -> bool {
         {
             let mut looked = self.looked.lock();
@@ -177,7 +178,8 @@ impl Cache {
     /// Evicts datafiles for a write that found no space.
     pub fn make_room(&self) {
         let space = self.store.media().space(self.store.dir().root());
-        // Evict already below twice the reserve, because writes are refused as soon as less than the reserve is free.
+        // Start evicting when less than twice the reserve is free, because writes are refused as soon as less than the
+        // reserve is free.
         self.look(space.is_ok_and(|space| space.free_bytes < 2 * reserve_bytes(space.total_bytes)));
     }
 
@@ -207,7 +209,7 @@ impl Cache {
             return Some(format!("{path} has reached its limit: {reason}"));
         }
         let free_bytes = self.store.full_disk()?;
-        // If something can be evicted, that happens soon.
+        // The disk does not count as full while something can be evicted, because the eviction follows soon.
         (status.evictable_bytes == 0).then(|| {
             format!(
                 "the disk of {path} is full: {free_bytes} bytes are free, and {} bytes of the mount are not pushed yet",
@@ -284,7 +286,7 @@ impl Cache {
         (datafiles, bytes)
     }
 
-    /// What is on the local disk now.
+    /// Returns the current sizes of the datafiles on the local disk.
     pub fn status(&self) -> CacheStatus {
         let mut status = CacheStatus {
             limit_bytes: self.eviction.limit_bytes(),

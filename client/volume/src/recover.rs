@@ -37,7 +37,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 pub use taken_back::take_back;
 
-/// Meta datafiles fetched at once.
+/// Limit on the meta datafiles that are fetched at the same time.
 const FETCHES_MAX: usize = 4;
 /// Bytes of a meta datafile fetched at once.
 const FETCH_BYTES: u32 = 4 << 20;
@@ -122,7 +122,8 @@ pub async fn recover(from: RecoverFrom) -> Result<Recovered, MountError> {
     recover_as(from, false).await
 }
 
-/// As [`recover`]. If `superseded`, what was not pushed is set aside even if no other writer has moved the head yet.
+/// Like [`recover`]. If `superseded` is set, unpushed datafiles are set aside even if no other writer has moved the
+/// head yet.
 pub(crate) async fn recover_as(
     from: RecoverFrom,
     superseded: bool,
@@ -177,7 +178,8 @@ pub(crate) async fn recover_as(
         .map_err(|error| MountError::Task(error.to_string()))?
 }
 
-/// Sets aside what was not pushed, because the volume went on without it. Local copies of committed datafiles stay.
+/// Sets aside the unpushed datafiles, because the volume has changed without them. Local copies of committed datafiles
+/// stay.
 fn keep_superseded(
     from: &RecoverFrom,
     records: &BTreeMap<DatafileId, &EncodingRecord>,
@@ -208,8 +210,8 @@ fn keep_superseded(
     Ok(moved)
 }
 
-/// Removes the namespace unless the newest local journal is part of the volume, or still to be pushed. Otherwise the
-/// namespace may be of another history, in which the same sequence numbers mean other operations.
+/// Removes the namespace unless the newest local journal is part of the volume or is still to be pushed. In any other
+/// case the namespace may belong to another history, in which the same sequence numbers mean other operations.
 fn reset_foreign_namespace(
     from: &RecoverFrom,
     records: &BTreeMap<DatafileId, &EncodingRecord>,

@@ -62,7 +62,8 @@ pub use events::{StoreEvent, StoreEvents};
 #[doc(hidden)]
 pub use crate::compat::store::*;
 
-/// Longest time a write waits for local disk space that no push is about to free. Then it fails with ENOSPC.
+/// Time limit for a write that waits for local disk space which no push is about to free. After this time the write
+/// fails with ENOSPC.
 pub const WRITER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// When the store seals and syncs its datafiles.
@@ -70,9 +71,9 @@ pub const WRITER_WAIT_MAX: Duration = Duration::from_secs(10);
 pub struct StoreSettings {
     /// Size at which a data datafile is sealed.
     pub datafile_bytes: u64,
-    /// Age of its first byte at which a datafile is sealed.
+    /// A datafile is sealed when its first byte has reached this age.
     pub push_interval: Duration,
-    /// Longest time until written bytes are synced without a request.
+    /// Written bytes are synced after at most this time, even if no program asks for a sync.
     pub sync_interval: Duration,
     /// Size at which a journal is sealed.
     pub journal_bytes: u64,
@@ -92,7 +93,7 @@ impl Default for StoreSettings {
 /// Counters since the mount began.
 #[derive(Debug, Default)]
 pub struct StoreCounters {
-    /// Damaged local copies that were dropped because shards replace them.
+    /// Number of damaged local copies that were dropped, because their data can be read from the shards.
     pub damaged_dropped: AtomicU64,
     /// Rounds of fdatasync.
     pub sync_rounds: AtomicU64,
@@ -213,7 +214,8 @@ impl LocalStore {
         &self.backlog
     }
 
-    /// Returns the size at which a data datafile is closed now. It is below the setting if the backlog must stay small.
+    /// Returns the size at which a data datafile is currently closed. The size is below the configured size if the
+    /// backlog must stay small.
     pub(crate) fn datafile_bytes(&self) -> u64 {
         let setting = self.settings().datafile_bytes;
         setting.min(self.backlog.datafile_bytes_max())
@@ -236,9 +238,9 @@ impl LocalStore {
         self.sealer.wake();
     }
 
-    /// Lists the committed data datafiles that no file refers to any more. The next journal that is closed carries the
-    /// list, and the datafiles are released when that journal is committed. So every operation that made them dead must
-    /// have been appended before this call.
+    /// Sets the list of committed data datafiles that no file refers to any more. The next journal that is closed
+    /// carries the list, and the datafiles are released when that journal is committed. So every operation that made
+    /// the datafiles dead must have been appended before this call.
     pub fn list_dead(&self, datafiles: Vec<DatafileId>) {
         *self.dead.lock() = datafiles;
     }

@@ -7,7 +7,7 @@ use qsfs_zstor::id::DatafileId;
 #[doc(hidden)]
 pub use crate::compat::eviction::*;
 
-/// Eviction begins above the high water mark and ends below the low one, both in percent of the limit.
+/// Eviction begins above the high water mark and ends below the low water mark. Both marks are in percent of the limit.
 const HIGH_WATER_PERCENT: u64 = 95;
 const LOW_WATER_PERCENT: u64 = 85;
 

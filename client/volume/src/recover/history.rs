@@ -1,9 +1,9 @@
 //! Decides whether the history in a state directory continues that of the volume, or has forked from it.
 //!
 //! Epochs cannot decide this: a machine that is put back to an earlier image has the epoch of the work that it lost,
-//! and epochs can repeat after a restore of metad. The id of a journal can decide it, because no other writer uses it.
-//! Only the process that created a datafile appends to it, so two datafiles with the same id and size are the same. All
-//! calls block.
+//! and epochs can repeat after a restore of metad. The id of a journal can decide, because no other writer uses the
+//! same id. Only the process that created a datafile appends to it, so two datafiles with the same id and size are the
+//! same. All calls block.
 
 use super::replay::{MetaDatafile, checkpoint_in, visit};
 use super::state_file;

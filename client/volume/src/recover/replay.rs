@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// A namespace at the end of the journal.
 pub(super) struct Loaded {
     pub(super) namespace: Namespace,
-    /// Whether it was rebuilt from a checkpoint or from the whole journal.
+    /// Whether the namespace was rebuilt from a checkpoint or from the whole journal.
     pub(super) rebuilt: bool,
     /// Operations that the journals lack.
     pub(super) gap: Option<Gap>,
@@ -27,7 +27,7 @@ pub(super) struct Loaded {
 pub struct Gap {
     /// Sequence number of the last operation before the gap.
     pub after: u64,
-    /// Sequence number of the first operation after it.
+    /// Sequence number of the first operation after the gap.
     pub before: u64,
     /// Whether the local namespace has the missing operations: a checkpoint then closes the gap. If not, the namespace
     /// ends before the gap.
@@ -161,7 +161,7 @@ fn replay(
             match frame.kind {
                 KIND_RECORD => {
                     let found = Namespace::record_sequence(frame.payload)?;
-                    // Fails after a gap, unless the namespace has the missing operations.
+                    // Replaying fails after a gap, unless the namespace already has the missing operations.
                     if found > namespace.applied_sequence() {
                         namespace.replay(frame.payload)?;
                     }
@@ -183,7 +183,7 @@ fn replay(
     Ok((end, gap))
 }
 
-/// The sequence number of a complete checkpoint; `None` if the meta datafile is not one.
+/// Returns the sequence number of a complete checkpoint, or `None` if the meta datafile is not a complete checkpoint.
 pub fn checkpoint_in(
     media: &Arc<dyn Media>,
     file: &MetaDatafile,

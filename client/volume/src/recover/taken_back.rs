@@ -11,9 +11,9 @@ use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Marks pushed datafiles without a record as sealed, durably, and returns their number. They are pushed again, or set
-/// aside if another writer took over. `last_epoch` is the newest epoch under which the local state was complete.
-/// Blocking.
+/// Marks pushed datafiles without a record as sealed, durably, and returns their number. These datafiles are then
+/// pushed again, or set aside if another writer took over. `last_epoch` is the newest epoch under which the local state
+/// was complete. Blocking.
 pub fn take_back(
     media: &Arc<dyn Media>,
     dir: &StateDir,

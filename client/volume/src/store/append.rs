@@ -21,14 +21,14 @@ use std::time::Instant;
 pub const META_PURPOSE: [u8; 4] = *b"QSMJ";
 /// Frame kind of a journal record.
 pub const KIND_RECORD: u8 = 1;
-/// Frame kind of the start of a checkpoint; the payload is the sequence it was taken at.
+/// Frame kind of the start of a checkpoint. The payload is the sequence number at which the checkpoint was taken.
 pub const KIND_CHECKPOINT_BEGIN: u8 = 2;
 /// Frame kind of rows of a checkpoint.
 pub const KIND_CHECKPOINT_ROWS: u8 = 3;
 /// Frame kind of the end of a checkpoint; the payload is the number of row frames.
 pub const KIND_CHECKPOINT_END: u8 = 4;
 
-/// Bytes read and written at once after a failed sync.
+/// Size of the buffer with which a datafile is written again after a failed sync.
 const STORE_AGAIN_BYTES: usize = 1 << 20;
 
 /// More zeros are written after the end of an active datafile when fewer than this many are left.
@@ -87,7 +87,7 @@ impl OpenData {
         }))
     }
 
-    /// Only one thread may append at a time.
+    /// Appends `data` and updates the page checksums. Only one thread may append at a time.
     pub(super) fn append(&self, data: &[u8]) -> Result<(), StoreError> {
         let written = self.file.write_all_at(data, self.bytes());
         written.map_err(|source| io_error("append to", &self.path, source))?;
@@ -115,8 +115,8 @@ impl OpenData {
         self.bytes() - synced
     }
 
-    /// Makes what was appended before the call durable. After a failure every call fails until `store_again`: the
-    /// kernel marks pages as clean that it could not write.
+    /// Makes the bytes that were appended before the call durable. After a failure, every call fails until
+    /// `store_again` has succeeded, because the kernel marks pages as clean even if it could not write them.
     pub fn sync(&self) -> std::io::Result<()> {
         let mut failed = self.sync_failed.lock();
         if *failed {
@@ -212,7 +212,7 @@ struct ActiveData {
     zeros_end: u64,
 }
 
-/// Closed while a checkpoint is taken: no later journal may be sealed before it.
+/// A gate that is closed while a checkpoint is taken, because no later journal may be sealed before the checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct CheckpointGate {
     closed: Mutex<bool>,
@@ -338,7 +338,7 @@ impl LocalStore {
         Ok(extents)
     }
 
-    /// Appends as much as the active datafile takes.
+    /// Appends as much of `data` as fits into the active datafile. Returns the extent and the number of bytes appended.
     fn append_some(&self, data: &[u8]) -> Result<(DataExtent, usize), StoreError> {
         let limit = self.datafile_bytes().max(1);
         let mut active = self.active.data.lock();
@@ -464,7 +464,8 @@ impl LocalStore {
     }
 
     fn rotate_journal(&self, reserve: bool) -> Option<DatafileId> {
-        // Ask before taking the journal, so that it contains every operation that made these datafiles dead.
+        // Get the dead datafiles before taking the journal, so that the journal contains every operation that made them
+        // dead.
         let mut dead = self.dead_source.get().map_or_else(Vec::new, |ask| ask());
         let mut active = self.active.journal.lock();
         let journal = active.take();
@@ -510,7 +511,7 @@ impl LocalStore {
         self.checkpoint_gate.open();
     }
 
-    /// Ends a checkpoint that failed.
+    /// Gives up a checkpoint that failed, so that journals can be closed again.
     pub fn abandon_checkpoint(&self) {
         self.checkpoint_gate.open();
     }

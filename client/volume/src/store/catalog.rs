@@ -80,12 +80,13 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// The committed datafiles whose records may have no shards.
+    /// Returns the committed datafiles that must stay local after a restore of metad, because their records may refer
+    /// to deleted shards.
     pub(crate) const fn unverified(&self) -> &UnverifiedCopies {
         &self.unverified
     }
 
-    /// Adds a datafile.
+    /// Adds a datafile, and marks it as the most recently used.
     pub fn insert(&self, file: LocalFile) -> Arc<LocalFile> {
         let file = Arc::new(file);
         self.touch(&file);
@@ -107,12 +108,12 @@ impl Catalog {
         });
     }
 
-    /// The file, if it is local.
+    /// Returns the datafile with this id, if it is local and sealed or pushed.
     pub fn get(&self, id: DatafileId) -> Option<Arc<LocalFile>> {
         self.files.read().get(&id).cloned()
     }
 
-    /// Removes a datafile.
+    /// Removes a datafile from the catalog and returns its entry. The file on the disk is not touched.
     pub fn remove(&self, id: DatafileId) -> Option<Arc<LocalFile>> {
         self.files.write().remove(&id)
     }

@@ -19,7 +19,7 @@ const IN_USE_MS: u64 = 200;
 #[derive(Debug)]
 pub struct CopyWriter {
     store: Arc<LocalStore>,
-    /// This is `None` once the datafile is closed.
+    /// The datafile that is being written. `None` once the datafile is closed.
     open: Option<Arc<OpenData>>,
 }
 
@@ -33,7 +33,7 @@ impl LocalStore {
         now_ms().abs_diff(self.last_request_ms.load(Ordering::Relaxed)) < IN_USE_MS
     }
 
-    /// Bytes of sealed datafiles that wait to be pushed, without copies.
+    /// Returns the bytes of sealed datafiles that wait to be pushed, not counting the copies that compaction wrote.
     pub(crate) fn queued_bytes(&self) -> u64 {
         self.catalog.unpushed(false).bytes
     }
@@ -82,7 +82,8 @@ impl CopyWriter {
         self.open().bytes()
     }
 
-    /// Appends data that is not empty. The cache limit does not apply: an extent is copied whole, however large it is.
+    /// Appends `data`, which must not be empty. The cache limit does not apply: an extent is copied whole, however
+    /// large it is.
     pub fn append(&mut self, data: &[u8]) -> Result<DataExtent, StoreError> {
         self.store.check_writable()?;
         self.store

@@ -36,7 +36,8 @@ impl DiskSpace {
 }
 
 impl LocalStore {
-    /// Refuses all data for this reason; `None` accepts it again.
+    /// With `Some(reason)`, refuses all writes of data for that reason. With `None`, accepts them again and wakes the
+    /// waiting writers.
     pub fn hold_writers(&self, reason: Option<String>) {
         let released = reason.is_none();
         *self.space.held.lock() = reason;
@@ -50,7 +51,7 @@ impl LocalStore {
         self.space.held.lock().clone()
     }
 
-    /// Checks that the cache and the disk have space for so many bytes of data.
+    /// Checks that the cache and the disk have space for `bytes` of data.
     pub(super) fn check_room(&self, bytes: u64) -> Result<(), StoreError> {
         if let Some(reason) = self.held() {
             return Err(StoreError::NoSpace(reason));
@@ -58,8 +59,8 @@ impl LocalStore {
         self.check_disk(bytes)
     }
 
-    /// Checks that the disk has space for so many bytes of data. A part of it is reserved for the journal and the
-    /// namespace, so that files can be removed when it is full.
+    /// Checks that the disk has space for `bytes` of data. A part of the disk is reserved for the journal and the
+    /// namespace, so that files can still be removed when the disk is full.
     pub(super) fn check_disk(&self, bytes: u64) -> Result<(), StoreError> {
         // If the free space is unknown, data is written until the disk refuses it.
         let left = || {

@@ -37,7 +37,7 @@ struct EventQueue {
 #[derive(Debug)]
 pub(super) struct EventSender(Arc<EventQueue>);
 
-/// The receiving end.
+/// The receiving end of the store's events, held by the event loop of the mount.
 #[derive(Debug)]
 pub struct StoreEvents(Arc<EventQueue>);
 

@@ -13,9 +13,10 @@ use std::sync::Arc;
 #[doc(hidden)]
 pub use crate::compat::handles::*;
 
-/// Most files kept open. Each holds a table of checksums: 64 KiB for 64 MiB.
+/// Limit on the files that are kept open. Each open file holds a table of checksums, which takes 64 KiB for a datafile
+/// of 64 MiB.
 pub const HANDLES_MAX: usize = 128;
-/// Reads up to this size go through one aligned buffer, longer reads directly into the caller's.
+/// Reads up to this size go through one page-aligned buffer. Longer reads go directly into the caller's buffer.
 const SCRATCH_BYTES_MAX: usize = 128 << 10;
 
 /// Why local bytes cannot be read.

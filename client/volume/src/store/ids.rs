@@ -6,8 +6,8 @@
 
 use qsfs_zstor::id::DatafileId;
 
-/// Most ids that a writer skips. Ids stay below 2^53, which JSON holds exactly, for about 260,000 writers, and below
-/// 2^63, where the numbers of tail entries begin, for about 270 million.
+/// Limit on the ids that a writer skips. Ids stay below 2^53, which JSON holds exactly, for about 260,000 writers, and
+/// below 2^63, where the numbers of tail entries begin, for about 270 million.
 const SKIP_MAX: u64 = 1 << 36;
 
 /// Returns the first id of a writer that knows no higher id than `last`.

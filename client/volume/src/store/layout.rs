@@ -17,8 +17,8 @@
 //! STATE/stranded                     exists if metad may have a report about this directory ([`crate::stranded`])
 //! ```
 //!
-//! The last suffix is the [`Stage`] of the datafile. The push queue is derived from it at every start, so it survives a
-//! restart.
+//! The last suffix is the [`Stage`] of the datafile. The push queue is derived from the stages at every start, so the
+//! queue survives a restart.
 
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::path::{Path, PathBuf};
@@ -138,12 +138,12 @@ impl StateDir {
         self.root.join("followed")
     }
 
-    /// Namespace store.
+    /// Directory of the namespace store.
     pub fn names(&self) -> PathBuf {
         self.root.join("names")
     }
 
-    /// Local datafiles.
+    /// Directory of the local datafiles.
     pub fn datafiles(&self) -> PathBuf {
         self.root.join("datafiles")
     }

@@ -102,7 +102,7 @@ pub struct OpenReport {
     pub data_bytes_cut: u64,
     /// Where the journal was cut and why, if it was.
     pub cut_at: Option<String>,
-    /// Datafiles that were open and that opening sealed.
+    /// Datafiles that were found open, and were sealed while the store was opened.
     pub sealed: Vec<DatafileId>,
 }
 

@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Longest wait for the local disk at a takeover.
+/// Time limit for sealing the received datafiles on the local disk at a takeover.
 const SEAL_WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// Removes the directory with its files.
+/// Removes the directory of received data with its files, if it exists.
 pub(crate) fn remove_all(media: &dyn Media, state: &StateDir) -> Result<(), StoreError> {
     let dir = state.received();
     let remove = || {

@@ -3,13 +3,13 @@
 //! After a failed fsync the kernel marks pages as clean that it could not write: the next fsync would succeed although
 //! data is missing on the disk. So the store stops. All bytes that are not known to be durable are read back, verified,
 //! written again and synced; then the store resumes. Bytes that do not verify any more are lost, and the next mount
-//! names them.
+//! reports them.
 
 use super::{LocalStore, StoreEvent, datafile_error};
 use qsfs_fs::store_api::StoreError;
 use std::time::Duration;
 
-/// Time between two attempts.
+/// Time between two attempts to resume the store.
 pub(super) const RESUME_EVERY: Duration = Duration::from_secs(10);
 
 impl LocalStore {

@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Wait after a datafile could not be sealed because the disk is full.
+/// Pause before the next attempt when a datafile could not be sealed because the disk is full.
 const RETRY: Duration = Duration::from_millis(500);
 /// Longest time for which the sealer sleeps without being woken.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ pub(super) enum Close {
     },
 }
 
-/// A meta datafile in the queue.
+/// A meta datafile that waits in the sealer's queue.
 #[derive(Debug)]
 struct ClosingMeta {
     id: DatafileId,
@@ -49,18 +49,18 @@ struct ClosingMeta {
 
 #[derive(Debug, Default)]
 struct SealerState {
-    /// The next to be sealed is at the front; it is removed when it is sealed.
+    /// The closed datafiles. The next datafile to seal is at the front, and is removed only once it is sealed.
     queue: VecDeque<Arc<Mutex<Option<Close>>>>,
     /// The meta datafiles in the queue.
     journals: VecDeque<ClosingMeta>,
     stop: bool,
-    /// Counts the wake-ups, so that the thread notices one that comes just before it sleeps.
+    /// Counts the wake-ups, so that the thread notices a wake-up that comes just before it sleeps.
     wakes: u64,
     sealed: u64,
     queued: u64,
 }
 
-/// The queue and the thread that works on it.
+/// The queue of closed datafiles, and the thread that seals them.
 #[derive(Debug, Default)]
 pub(super) struct Sealer {
     state: Mutex<SealerState>,
@@ -106,7 +106,7 @@ impl Sealer {
         self.changed.notify_all();
         self.progress.notify_all();
         let thread = self.thread.lock().take();
-        // The thread itself may drop the last reference to the store.
+        // The thread must not join itself. It gets here if it drops the last reference to the store.
         let other = thread.filter(|thread| thread.thread().id() != std::thread::current().id());
         if other.is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the sealer of the local store panicked");
@@ -166,7 +166,7 @@ impl Sealer {
     }
 }
 
-/// Starts the thread. It ends with the store.
+/// Starts the sealer thread, which ends when the store is stopped or dropped.
 pub(super) fn start(store: &Arc<LocalStore>) {
     let weak = Arc::downgrade(store);
     let spawned = std::thread::Builder::new()

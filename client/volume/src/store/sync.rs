@@ -9,7 +9,7 @@ use qsfs_disk::datafile::SyncHandle;
 use qsfs_fs::store_api::StoreError;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A round is small if it syncs at most so much data.
+/// A round is small if it syncs at most this much data.
 const SMALL_BYTES: u64 = 64 << 10;
 /// After this many small rounds in a row, more are expected, and zeros are written ahead.
 const SMALL_ROUNDS_MIN: u64 = 16;
@@ -20,7 +20,7 @@ struct SyncState {
     finished: u64,
 }
 
-/// The rounds of one store.
+/// The state of the rounds of fdatasync of one store.
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
     state: Mutex<SyncState>,
@@ -107,7 +107,7 @@ impl LocalStore {
 
     /// Whether something may not be durable yet.
     pub(super) fn dirty(&self) -> bool {
-        // Syncing a journal without new records is cheap.
+        // Any active journal counts as dirty, because syncing a journal without new records is cheap.
         self.open_data.read().values().any(|open| open.dirty())
             || self.active.journal_at_risk().is_some()
     }

@@ -33,7 +33,7 @@ pub struct SyncedPoint {
 }
 
 impl SyncedPoint {
-    /// Encodes the file.
+    /// Encodes the point as the contents of its file.
     pub fn encode(self) -> [u8; BYTES] {
         let mut raw = [0; BYTES];
         raw[..8].copy_from_slice(MAGIC);
@@ -88,7 +88,8 @@ pub fn read(media: &Arc<dyn Media>, dir: &StateDir) -> io::Result<Option<SyncedP
     Ok(point)
 }
 
-/// Deletes the file, when no datafile is open any more or all are set aside.
+/// Deletes the file of the synced point. Called when no datafile is open any more, or when all open datafiles are set
+/// aside.
 pub fn forget(media: &Arc<dyn Media>, dir: &StateDir) -> io::Result<()> {
     let path = dir.synced_point();
     if media.exists(&path) {

@@ -29,7 +29,7 @@ impl LocalStore {
             .collect()
     }
 
-    /// The journals that are not committed, without checkpoints.
+    /// Returns the ids of the journals that are not committed. Checkpoints are not included.
     pub(crate) fn unpushed_journals(&self) -> BTreeSet<DatafileId> {
         let open = self
             .open_journals()

@@ -7,7 +7,7 @@ use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 
-/// Most datafiles remembered; one is enough to report the problem.
+/// Limit on the unreadable datafiles that are remembered. One is enough to report the problem.
 const DATAFILES_MAX: usize = 64;
 
 /// A read that failed.
@@ -23,7 +23,7 @@ struct Failed {
 pub(super) struct Unreadable(Mutex<BTreeMap<DatafileId, Failed>>);
 
 impl LocalStore {
-    /// Remembers a failed read, and reports it at once if it is the first of its datafile.
+    /// Remembers a failed read. Sends an event at once if no failed read of this datafile is known yet.
     pub(super) fn note_unreadable(
         &self,
         id: DatafileId,

@@ -1,7 +1,7 @@
 //! The local copies that must stay after metad was restored from a backup, because their records may refer to shards
-//! that were deleted after that backup. The writer verifies the records and then lets the copies go.
+//! that were deleted after that backup. The writer verifies the records and then allows evicting the copies.
 //!
-//! The file `verified` in the state directory names the last restore after which all records were verified.
+//! The file `verified` in the state directory holds the time of the last restore after which all records were verified.
 
 use crate::store::LocalStore;
 use crate::store::layout::Stage;
@@ -38,7 +38,8 @@ pub(crate) struct UnverifiedCopies {
 }
 
 impl UnverifiedCopies {
-    /// Keeps all committed local datafiles, unless the records of this restore were verified before.
+    /// Protects all committed local datafiles from eviction, unless the records were already verified after the restore
+    /// at the time `began_anew`.
     pub(crate) fn keep_all(&self, store: &LocalStore, began_anew: u64) {
         // If the file cannot be read, the records are verified once more.
         let text = std::fs::read_to_string(path(store)).unwrap_or_default();
@@ -68,7 +69,8 @@ impl UnverifiedCopies {
         self.state.subscribe()
     }
 
-    /// Changes the state, unless the cluster was restored again since `began_anew`.
+    /// Applies `change` only while the verification for the restore at the time `began_anew` is pending. Does nothing
+    /// if that verification has finished, or if the cluster was restored again since.
     pub(crate) fn update(&self, began_anew: u64, change: impl FnOnce(&mut Unverified)) {
         self.state.send_modify(|state| {
             if state.began_anew == Some(began_anew) {

@@ -36,7 +36,7 @@ impl Scan<'_> {
         let mut visit = |frame: FrameView<'_>| {
             checkpoint |= frame.kind != KIND_RECORD;
             if frame.kind == KIND_RECORD {
-                // A record that cannot be decoded is an error when it is replayed.
+                // A record that cannot be decoded is skipped here. Replaying it reports the error.
                 let extents = (self.context.extents)(frame.payload).unwrap_or_default();
                 named.extend(extents.iter().map(|extent| extent.datafile));
             }
@@ -124,7 +124,7 @@ impl Scan<'_> {
             if frame.offset >= durable || checkpoint || bad.is_some() {
                 return;
             }
-            // A record that cannot be decoded is an error when the journal is cut.
+            // A record that cannot be decoded is skipped here. Cutting the journal reports the error.
             let extents = (self.context.extents)(frame.payload).unwrap_or_default();
             bad = extents
                 .iter()
