@@ -6,11 +6,11 @@
 //!
 //! `gauge` and `throttle` are pure, and `simulation` runs them against many links. [`Backlog`] adds a lock and a clock.
 //!
-//! Invariants, while the push moves bytes:
+//! Invariants, while the push makes progress:
 //! - The backlog stays below [`MaxAtRisk`] and below the local space, so no write is refused.
 //! - Writers are slowed down, never stopped.
 //!
-//! When the push moves nothing, writers are not slowed down, and only the local space limits the backlog.
+//! When the push is stalled, writers are not slowed down, and only the local space limits the backlog.
 
 mod gauge;
 #[cfg(test)]
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 /// Default of [`MaxAtRisk`]. If the client is lost, only changes younger than this may be lost with it.
 const AT_RISK_TIME: Duration = Duration::from_secs(20 * 60);
 
-/// How much may wait to be pushed while the link works.
+/// The limit on the data that may wait to be pushed while the link works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MaxAtRisk {
@@ -46,7 +46,7 @@ impl Default for MaxAtRisk {
     }
 }
 
-/// What is left to push, and how fast that goes. All bytes are counted before compression and erasure coding.
+/// How much is left to push, and how fast the push is. All bytes are counted before compression and erasure coding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BacklogStatus {
@@ -56,7 +56,7 @@ pub struct BacklogStatus {
     pub bytes_per_s: u64,
     /// Seconds until nothing is left at this rate.
     pub eta_s: Option<u64>,
-    /// Whether datafiles wait and the push has moved bytes lately.
+    /// Whether datafiles wait to be pushed and the push has recently transferred bytes.
     pub moving: bool,
     /// Whether writes are delayed because the backlog is near its limit.
     pub writers_slowed: bool,
@@ -68,12 +68,12 @@ pub struct BacklogStatus {
 pub enum WaitLimit {
     /// Wait until this time, whether or not the push makes progress.
     Until(Instant),
-    /// Wait until the push has moved nothing for this long.
+    /// Wait until the push has made no progress for this long.
     NoProgressFor(Duration),
 }
 
 impl WaitLimit {
-    /// When the wait ends if there is no more progress after `progressed`.
+    /// Returns when the wait ends if the push makes no more progress after the time `progressed`.
     pub(crate) fn deadline(self, progressed: Instant) -> Instant {
         match self {
             Self::Until(deadline) => deadline,
@@ -153,7 +153,7 @@ impl Backlog {
         self.throttle.lock().gauge.frees_room()
     }
 
-    /// When the push last moved bytes or committed a datafile, but not before `since`.
+    /// Returns when the push last transferred bytes or committed a datafile, or `since` if that is later.
     pub(crate) fn progressed(&self, since: Instant) -> Instant {
         since.max(self.started + self.throttle.lock().gauge.moved_at())
     }
@@ -168,7 +168,7 @@ impl Backlog {
         self.throttle.lock().seal_is_due(age, push_interval)
     }
 
-    /// Whether a transfer with so many bytes left should share the link with the next one.
+    /// Whether a transfer with `left_bytes` to go should share the link with the next transfer.
     pub(crate) fn may_overlap(&self, left_bytes: u64) -> bool {
         self.throttle.lock().gauge.may_overlap(left_bytes)
     }

@@ -46,9 +46,9 @@ use tokio_util::sync::CancellationToken;
 #[doc(hidden)]
 pub use crate::compat::compaction::*;
 
-/// A pause is this many times as long as the step before it.
+/// A pause is this many times as long as the step of copying or pushing before it.
 const PAUSE_FACTOR: u32 = 8;
-/// Longest pause. A step that takes longer has waited for the network.
+/// Upper limit of a pause. A step that would cause a longer pause has waited for the network.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Scans for a rewrite or a release may take `1 / SCAN_SHARE` of the time.
 const SCAN_SHARE: u32 = 20;
@@ -62,7 +62,7 @@ const MANY_DATAFILES: usize = 10_000;
 const REWRITE_TIME: Duration = Duration::from_secs(15);
 /// Time for which compaction skips a datafile that could not be read or copied.
 const LEFT_ALONE_FOR: Duration = Duration::from_secs(600);
-/// A scan that is expected to take longer does not run while a caller waits.
+/// A scan that is expected to take longer than this is not run while a caller waits.
 const QUICK: Duration = Duration::from_millis(100);
 /// Expected duration of the first scan, per inode.
 const SCAN_PER_INODE: Duration = Duration::from_micros(2);
@@ -70,10 +70,10 @@ const SCAN_PER_INODE: Duration = Duration::from_micros(2);
 const WRITING_PART: u64 = 500;
 /// Time for which a volume counts as being written to after much was written.
 const WRITING_TIME: Duration = Duration::from_secs(10);
-/// Longest wait for writes whose data is stored and not yet in the journal.
+/// Time limit for waiting until the writes whose data is already stored have reached the journal.
 const WRITES_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Why a compaction ended early. The next compaction continues.
+/// Why a compaction ended early. The next compaction continues the work.
 #[derive(Debug, thiserror::Error)]
 pub enum CompactionError {
     /// The files cannot be read.
@@ -82,7 +82,7 @@ pub enum CompactionError {
     /// Data cannot be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The journal does not accept the new places.
+    /// The journal does not accept the new locations of the copied data.
     #[error("note the new places in the journal: {0}")]
     Journal(#[from] FsError),
     /// The mount is shutting down.
@@ -114,7 +114,8 @@ struct Pace {
     last_audit: Option<TimedWork>,
     /// The last time that the counters of all datafiles were read.
     last_look: Option<TimedWork>,
-    /// The newest operation and the number of committed datafiles at the last complete audit.
+    /// The sequence number of the newest operation and the number of committed datafiles, both at the last complete
+    /// audit.
     audited: Option<(u64, usize)>,
     /// The datafile with which the next audit begins.
     audit_from: DatafileId,
@@ -150,7 +151,7 @@ impl std::fmt::Debug for Compaction {
 }
 
 impl Compaction {
-    /// Must be called within a Tokio runtime.
+    /// Creates the compaction of a volume. Must be called within a Tokio runtime.
     pub fn new(
         filesystem: Arc<FileSystem>,
         volume_store: Arc<VolumeStore>,
@@ -335,7 +336,8 @@ impl Compaction {
         let Some(space) = space.filter(|space| space.is_nearly_full()) else {
             return Ok(false);
         };
-        // Compaction may only be waiting for the space of its last rewrite.
+        // Count the space that pending deletions will free: compaction may only be waiting for the space that its last
+        // rewrite released.
         let copy_bytes_max = self.volume_store.copy_bytes_max() + space.left_bytes;
         Ok(self
             .choose(Pressure::ShortOfSpace, copy_bytes_max)?

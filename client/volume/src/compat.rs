@@ -105,7 +105,7 @@ pub(crate) mod lease {
     #[deprecated = "use `HeldLease`"]
     pub type Lease = HeldLease;
 
-    /// The first release could compare leases. Two leases are equal if they have the same values now.
+    /// In the first release, leases could be compared. Two leases are equal if their current values are equal.
     impl PartialEq for HeldLease {
         fn eq(&self, other: &Self) -> bool {
             self.volume == other.volume
@@ -130,7 +130,8 @@ pub(crate) mod lifecycle {
     pub type Action = PushAction;
 
     impl PushEvent {
-        /// A constant can be used like the former variant, both as a value and in patterns.
+        /// Stands in for the former variant `Hurry`. A constant can be used like a variant, both as a value and in
+        /// patterns.
         #[doc(hidden)]
         #[deprecated = "use `PushEvent::RetryNow`"]
         #[expect(non_upper_case_globals, reason = "the name of a former variant")]

@@ -1,10 +1,10 @@
 //! The lease: the exclusive right to write the volume.
 //!
-//! Mounting acquires it under a new epoch. It is renewed after each third of its lifetime, together with a report for
-//! `qsfs status`. The pause begins when the answer has arrived, so the times of the renewals tell metad how slow the
-//! link is. A writer that cannot reach metad continues locally: without a majority nobody else can take over either. A
-//! writer that learns of a higher epoch stops writing, unless that epoch only comes from a cluster restored from a
-//! backup ([`crate::session`] decides).
+//! A mount acquires the lease under a new epoch. The lease is renewed after each third of its lifetime, together with a
+//! report for `qsfs status`. The pause before a renewal begins when the answer to the previous renewal has arrived, so
+//! the times of the renewals tell metad how slow the link is. A writer that cannot reach metad continues locally:
+//! without a majority nobody else can take over either. A writer that learns of a higher epoch stops writing, unless
+//! that epoch only comes from a cluster restored from a backup ([`crate::session`] decides).
 
 mod holder_id;
 
@@ -27,7 +27,7 @@ pub use crate::compat::lease::*;
 pub const ACQUIRE_DEADLINE: Duration = Duration::from_secs(30);
 /// Deadline of releasing the lease, short because the unmount waits for it.
 pub const RELEASE_DEADLINE: Duration = Duration::from_secs(5);
-/// Deadline of a report outside of the renewals.
+/// Deadline of a report to metad that is sent between the regular renewals.
 const TELL_DEADLINE: Duration = Duration::from_secs(2);
 /// Shortest time between renewals.
 const RENEW_MIN: Duration = Duration::from_millis(200);
@@ -136,7 +136,7 @@ pub async fn acquire(
     })
 }
 
-/// Turns the refusal of a lease that another client holds into `None`.
+/// Maps the error that another client holds the lease to `Ok(None)`. Other results pass through.
 pub(crate) fn if_free(
     acquired: Result<HeldLease, MountError>,
 ) -> Result<Option<HeldLease>, MountError> {
@@ -160,9 +160,9 @@ pub enum Refused {
     Later,
 }
 
-/// Renews the lease until `cancelled` or until another writer has taken over. Each renewal carries a new `report`.
-/// `refused` is called with the current epoch when metad refuses ours, and after a successful renewal if the lease is
-/// `outdated`.
+/// Renews the lease until `cancelled` fires or another writer has taken over. Each renewal carries a new `report`. When
+/// metad refuses this writer's epoch, `refused` is called with metad's current epoch. `refused` is also called after a
+/// successful renewal if `outdated` returns true.
 pub async fn keep<F>(
     cluster: Arc<dyn Cluster>,
     lease: HeldLease,

@@ -45,13 +45,14 @@ use worker::PushWorker;
 #[doc(hidden)]
 pub use crate::compat::push::*;
 
-/// Most transfers that run at the same time.
+/// Limit on the transfers that run at the same time.
 pub const TRANSFERS_MAX: usize = 2;
 /// Deadline of one commit.
 pub const COMMIT_DEADLINE: Duration = Duration::from_secs(20);
-/// Most commands that can be queued for the push task.
+/// Capacity of the push task's command queue.
 const COMMANDS_MAX: usize = 16;
-/// Longest wait for the answer to a command. It is long because the push task may be waiting for the local disk.
+/// Time limit for the answer to a command. The limit is generous because the push task may be waiting for the local
+/// disk.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(120);
 /// How much longer than its deadline a seal may take before [`seal_open_datafiles`] gives up on the local disk.
 const SEAL_OVERRUN_MAX: Duration = Duration::from_secs(60);
@@ -77,7 +78,7 @@ pub struct PushStatus {
 enum PushCommand {
     /// Queue the datafiles that the store has sealed so far, retry failed steps now, and then answer.
     RetryNow(oneshot::Sender<()>),
-    /// metad was restored and has only these records.
+    /// metad was restored from a backup and has only these records. Queue the local datafiles that it lacks again.
     TakeBack(KnownRecords, oneshot::Sender<TakenBack>),
 }
 
@@ -98,9 +99,9 @@ pub enum SettleError {
     /// The deadline passed.
     #[error("not everything is committed yet: {waiting} datafiles wait; {why}")]
     Deadline {
-        /// Datafiles not committed.
+        /// Number of datafiles that are not committed.
         waiting: usize,
-        /// The reason, as far as known.
+        /// Why the datafiles are not committed, as far as is known.
         why: String,
     },
     /// The push task has ended.
@@ -119,7 +120,8 @@ impl SettleError {
 }
 
 impl Pusher {
-    /// Starts the push task, which first queues the datafiles that the store has sealed. The task ends with `shutdown`.
+    /// Starts the push task, which first queues the datafiles that the store has sealed. The task ends when `shutdown`
+    /// is cancelled.
     pub fn start(
         context: TransferContext,
         head: Head,

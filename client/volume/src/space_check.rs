@@ -13,7 +13,7 @@ use qsfs_zstor::policy::Geometry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Time for which a calculated free space is used.
+/// A calculated free space is used for this long before it is calculated again.
 const RECALCULATE_AFTER: Duration = Duration::from_millis(250);
 /// A datafile takes at most `1 / DATAFILE_PART` of a volume, so that compaction can copy several into the reserve.
 const DATAFILE_PART: u64 = 4 * RESERVE_PART;
@@ -34,7 +34,7 @@ struct RemainingSpace {
 #[derive(Debug, Default)]
 pub struct SpaceCheck {
     free_space: Mutex<Option<RemainingSpace>>,
-    /// Bytes of the [`SpaceClaim`] of compaction.
+    /// Bytes that compaction has reserved with its [`SpaceClaim`].
     claimed_bytes: AtomicU64,
 }
 
@@ -60,7 +60,7 @@ impl Drop for SpaceClaim<'_> {
 /// Space of a volume for file contents, as plaintext. Data that is not pushed yet counts as used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VolumeSpace {
-    /// Used and unused bytes.
+    /// Total size: the used and the unused bytes together.
     pub total_bytes: u64,
     /// Bytes that can still be written.
     pub left_bytes: u64,
@@ -72,7 +72,8 @@ impl VolumeSpace {
         (self.total_bytes / DATAFILE_PART).max(DATAFILE_BYTES_MIN)
     }
 
-    /// Bytes that files may not fill. Compaction needs space to free space.
+    /// Returns the bytes that files may not fill. This reserve exists because compaction must write copies before it
+    /// can free space.
     pub(crate) fn reserve_bytes(self, datafile_bytes: u64) -> u64 {
         reserve_bytes(self.total_bytes).max(datafile_bytes.saturating_mul(2))
     }
@@ -82,7 +83,7 @@ impl VolumeSpace {
         self.left_bytes < self.total_bytes / LOW_PART
     }
 
-    /// Whether so little is free that every dead byte counts.
+    /// Whether so little is free that compaction should reclaim all dead bytes.
     pub(crate) const fn is_nearly_full(self) -> bool {
         self.left_bytes < self.total_bytes / NEARLY_FULL_PART
     }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// Time to wait for the lock, because the process of a killed mount may need a moment to end.
 const LOCK_WAIT: Duration = Duration::from_secs(3);
-/// Pause between attempts to lock. Waiting for a lock with a deadline is not possible.
+/// Pause between attempts to take the lock. The lock is polled because `flock` has no timeout.
 const LOCK_LOOK: Duration = Duration::from_millis(50);
 
 /// Contents of `client.toml`.
@@ -31,8 +31,8 @@ pub struct ClientFile {
     volume: String,
     /// Newest epoch at which the local state was complete. Records of later epochs come from other writers.
     epoch: u64,
-    /// Time of the cluster's last restore from a backup when the local state was last compared with its records. 0 if
-    /// there was none; then the field is not written.
+    /// Time of the newest restore of the cluster from a backup, as of the last comparison of the local state with the
+    /// cluster's records. The value 0 means no restore, and is not written to the file.
     #[serde(default, skip_serializing_if = "is_zero")]
     began_anew: u64,
 }
@@ -66,7 +66,8 @@ impl ClientFile {
             .map_err(|error: qsfs_zstor::id::IdError| malformed(path, &error.to_string()))
     }
 
-    /// Returns the id of this state's volume if that is not `volume` but had the same name.
+    /// Returns the id of the volume that the state directory belongs to, if that is a different volume with the same
+    /// name as `volume`.
     pub fn namesake(&self, volume: &Volume) -> Option<VolumeId> {
         let known = self.volume_id.parse().ok()?;
         (self.volume == volume.name.as_str() && known != volume.id).then_some(known)
@@ -92,8 +93,8 @@ impl ClientFile {
         self.epoch = epoch.0;
     }
 
-    /// Time of the cluster's last restore from a backup when the local state was last compared with its records; 0 if
-    /// there was none.
+    /// Returns the time of the newest restore of the cluster from a backup, as of the last comparison of the local
+    /// state with the cluster's records. Returns 0 if there was no restore.
     pub const fn began_anew(&self) -> u64 {
         self.began_anew
     }
@@ -103,7 +104,7 @@ impl ClientFile {
         self.began_anew = began_anew;
     }
 
-    /// Refuses the state of another cluster or volume.
+    /// Fails if the state directory belongs to another cluster or volume.
     pub fn check(
         &self,
         dir: &StateDir,

@@ -1,7 +1,8 @@
 //! Changes that exist only in one state directory, and their report to metad.
 //!
-//! The report is the finding `DATA_STRANDED` once the client is no longer the writer. A running mount keeps the report
-//! current automatically. The functions here also serve state directories without a mount. All but [`report`] block.
+//! metad shows the report as the finding `DATA_STRANDED` once the client is no longer the writer. A running mount keeps
+//! the report current automatically. The functions here also serve state directories without a mount. All but
+//! [`report`] block.
 
 use crate::cluster::Cluster;
 use crate::error::MountError;
@@ -72,7 +73,8 @@ pub fn has_unpushed(dir: &StateDir) -> Result<bool, MountError> {
     Ok(names.any(|name| name.stream == Stream::Meta && name.stage != Stage::Pushed))
 }
 
-/// The changes of a state directory that are neither committed nor exported. No mount may be writing there.
+/// Returns the changes of a state directory that are neither committed nor exported. No mount may be writing to the
+/// directory.
 pub fn find(dir: &StateDir) -> Result<Option<StrandedData>, MountError> {
     let aside = find_kept_aside(&disk(), dir)?;
     Ok(match ClientFile::load(dir)? {
@@ -106,7 +108,7 @@ pub fn is_reported(dir: &StateDir) -> bool {
     dir.stranded().exists()
 }
 
-/// Tells metad which changes exist only in this state directory. `None` ends the report.
+/// Tells metad which changes exist only in this state directory. Passing `None` withdraws the report.
 pub async fn report(
     cluster: &dyn Cluster,
     dir: &StateDir,

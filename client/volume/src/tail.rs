@@ -22,7 +22,7 @@ use qsfs_proto::api::FsyncMode;
 pub struct TailOptions {
     /// What an `fsync` waits for. `None` uses the setting of the volume.
     pub fsync: Option<FsyncMode>,
-    /// Most bytes per second that are sent, all copies together; 0 is unlimited.
+    /// Limit on the bytes per second that are sent, for all copies of the tail together. 0 means no limit.
     pub bytes_per_s: u64,
     /// Whether to send no tail, unless the mode of `fsync` needs one.
     pub off: bool,

@@ -13,11 +13,12 @@ use std::sync::Arc;
 /// Datafiles of one epoch, some of which were not pushed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnpushedEpoch {
-    /// Epoch in which they were written.
+    /// Epoch in which the datafiles were written.
     pub epoch: Epoch,
     /// Directory of the datafiles.
     pub dir: PathBuf,
-    /// True if another writer has taken over, so that they will never be pushed. False if the next mount pushes them.
+    /// True if another writer has taken over, so that the datafiles will never be pushed. False if the next mount
+    /// pushes them.
     pub aside: bool,
 }
 
@@ -50,8 +51,8 @@ pub fn kept_aside(
     Ok(kept)
 }
 
-/// Returns the datafiles that the next mount will push, or `None` if everything is pushed. `epoch` is the newest one of
-/// this state directory.
+/// Returns the datafiles that the next mount will push, or `None` if everything is pushed. `epoch` is the newest epoch
+/// of this state directory.
 pub fn kept_in_place(
     media: &Arc<dyn Media>,
     state: &StateDir,

@@ -26,7 +26,7 @@ use tokio::runtime::Handle;
 /// What a volume stores.
 #[derive(Debug)]
 struct VolumeContents {
-    /// Counts the bytes of all files.
+    /// The namespace, which counts the bytes of all files.
     namespace: Arc<Namespace>,
     committed: Arc<CommittedData>,
 }
@@ -102,7 +102,7 @@ fn dead_bytes(committed: DatafileSize, at_risk_bytes: u64, live_bytes: u64) -> u
 }
 
 impl VolumeStore {
-    /// Combines the parts. `runtime` runs fetches that are requested by threads outside of it.
+    /// Creates the store from its parts. `runtime` runs the fetches that threads outside of the runtime request.
     pub fn new(
         local: Arc<LocalStore>,
         cache: Arc<Cache>,
@@ -174,7 +174,8 @@ impl VolumeStore {
         }
     }
 
-    /// Sets, once, what counts towards the quota and `statfs`.
+    /// Sets the sources from which the quota and `statfs` count the volume's contents. Only the first call has an
+    /// effect.
     pub fn count_contents(&self, namespace: &Arc<Namespace>, committed: &Arc<CommittedData>) {
         // A volume has only one namespace, so a second call changes nothing.
         let _ = self.contents.set(VolumeContents {
@@ -183,8 +184,8 @@ impl VolumeStore {
         });
     }
 
-    /// Space that the backends give back when it is needed: what waits for deletion there, dead data that is not
-    /// released yet, and what only scheduled snapshots have.
+    /// Returns the space that the backends can free when it is needed: shards that wait for deletion, dead data that is
+    /// not released yet, and data that only scheduled snapshots use.
     fn returning_bytes(&self) -> u64 {
         let (deleting, answer) = self.backends.returning_room(self.geometry());
         let dead = self.dead_since.lock().most(answer, self.dead_bytes());
@@ -213,7 +214,7 @@ impl VolumeStore {
         *self.geometry.lock()
     }
 
-    /// Follows a change of the volume's policy.
+    /// Sets the geometry with which free space is calculated, after a change of the volume's policy.
     pub(crate) fn set_geometry(&self, geometry: Geometry) {
         *self.geometry.lock() = geometry;
     }

@@ -1,4 +1,5 @@
-//! Measures the push from samples of its counters: its rate, and whether it moves at all. Pure: no I/O, no clock.
+//! Measures the push from samples of its counters: its rate, and whether it makes progress at all. Pure: no I/O, no
+//! clock.
 //!
 //! The rate is that of the link, not of the writer: only time in which the push had enough to do is counted.
 
@@ -7,7 +8,8 @@ use qsfs_zstor::codec::PIECE_BYTES;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// With fewer sealed bytes to store, the push waits for round trips, which says nothing about the rate of the link.
+/// The push counts as busy while it has at least this many sealed bytes to store. With fewer bytes, the push waits for
+/// round trips, which says nothing about the rate of the link.
 const BUSY_BYTES_MIN: u64 = 1 << 20;
 /// The window over which the rate is averaged. Pieces to different backends finish in bursts, so fewer steps would give
 /// a rate that jumps.
@@ -20,18 +22,19 @@ const SHORT_WINDOW: RateWindow = RateWindow {
     steps_min: 12,
     time_min: Duration::from_secs(3),
 };
-/// The first step must have at least this size.
+/// A smaller first step is ignored when the rate is measured.
 const FIRST_STEP_BYTES_MIN: u64 = 16 << 10;
-/// Most steps that are kept, however often samples come.
+/// Limit on the number of steps that are kept, however often samples come.
 const STEPS_MAX: usize = 1_024;
-/// A rate is forgotten after so much time without work: the machine may be on another network by then.
+/// The rate is forgotten after the push has been idle for this long, because the machine may be on another network by
+/// then.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
-/// The push counts as stalled when it has moved nothing for this long.
+/// The push counts as stalled when it has made no progress for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
-/// After an error, the push counts as stalled when it has moved nothing for this long.
+/// After an error, the push counts as stalled when it has made no progress for this long.
 const STALLED_AFTER_ERROR: Duration = Duration::from_secs(5);
-/// After an error, sent bytes count as progress only for so long after the last stored piece. Attempts that keep
-/// failing send bytes, too.
+/// After an error, sent bytes count as progress only for this long after the last stored piece, because attempts that
+/// keep failing send bytes too.
 const RETRY_GRACE: Duration = Duration::from_secs(60);
 /// The next transfer begins this long before the end of the running transfer, which is enough to encode and place its
 /// datafile.
@@ -55,9 +58,9 @@ pub(crate) struct PushSample {
     pub(crate) uncommitted_stored_bytes: u64,
     /// Whether a data datafile is sealed. Only the commit of such a datafile frees local space.
     pub(crate) has_sealed_data: bool,
-    /// Bytes stored so far. It never falls.
+    /// Total bytes stored so far. The counter never decreases.
     pub(crate) stored_bytes: u64,
-    /// Bytes on the wire so far. It never falls.
+    /// Total bytes sent on the wire so far. The counter never decreases.
     pub(crate) sent_bytes: u64,
     /// Whether an attempt has failed and nothing was stored since.
     pub(crate) blocked: bool,
@@ -71,7 +74,8 @@ pub(crate) struct PushSample {
     pub(crate) datafile_bytes: u64,
 }
 
-/// Bytes that were stored between two samples, and the busy time since the step before.
+/// One measurement of the rate: the bytes that were stored between two samples, and the busy time since the previous
+/// step.
 #[derive(Debug, Clone, Copy)]
 struct Step {
     bytes: u64,
@@ -152,12 +156,12 @@ impl PushGauge {
         scale(bytes, 1_000_000, micros).max(1)
     }
 
-    /// Bytes per second that the link takes; `None` until a piece was stored.
+    /// Returns the measured rate of the link in bytes per second, or `None` until a piece has been stored.
     pub(super) const fn rate(&self) -> Option<u64> {
         self.rate
     }
 
-    /// Whether the rate rests on more than the first few pieces, which also waited for encoding and connections.
+    /// Whether the rate is based on more than the first few pieces, whose times include encoding and connecting.
     pub(super) fn is_settled(&self) -> bool {
         self.steps.len() >= SHORT_WINDOW.steps_min
     }
@@ -166,7 +170,7 @@ impl PushGauge {
         self.moved_at
     }
 
-    /// Whether datafiles wait and nothing moves, as when the cluster is unreachable.
+    /// Whether datafiles wait and the push makes no progress, as when the cluster is unreachable.
     pub(super) fn is_stalled(&self) -> bool {
         let patience = match self.sample.blocked {
             true => STALLED_AFTER_ERROR,
@@ -188,7 +192,7 @@ impl PushGauge {
         self.sample.has_sealed_data && self.is_moving()
     }
 
-    /// Whether a transfer with so many bytes left should share the link with the next transfer. Two datafiles that
+    /// Whether a transfer with `left_bytes` to go should share the link with the next transfer. Two datafiles that
     /// share a slow link both finish late, but on a fast link a single transfer would leave the link idle.
     pub(super) fn may_overlap(&self, left_bytes: u64) -> bool {
         let soon = self.rate.unwrap_or(0).saturating_mul(OVERLAP_S);

@@ -13,23 +13,24 @@ use super::{AT_RISK_TIME, BacklogStatus, MaxAtRisk};
 use crate::space_check::scale;
 use std::time::Duration;
 
-/// The limit of the backlog is never lower: a single write may have 1 MiB.
+/// The lowest possible limit of the backlog. It must exceed a single write, which may have 1 MiB.
 pub const LIMIT_BYTES_MIN: u64 = 4 << 20;
 /// The rate on the wire that is assumed before one is measured: 2 Mbit/s, the slowest link that is supported.
 const SLOWEST_LINK_BYTES_PER_S: u64 = 250_000;
-/// The part of the allowed time that the backlog may fill, in percent. The rest is for a rate that was overestimated.
+/// The part of the allowed time that the backlog may fill, in percent. The rest is a margin in case the rate was
+/// overestimated.
 const USED_TIME_PERCENT: u64 = 80;
-/// A datafile takes at most `1 / DATAFILE_PART` of the limit. Its bytes are at risk and take local space until all are
-/// stored.
+/// A datafile takes at most `1 / DATAFILE_PART` of the limit, because all its bytes are at risk and take local space
+/// until the whole datafile is stored.
 const DATAFILE_PART: u64 = 8;
 /// Writers get at least `1 / SLOWEST_PART` of the rate of the push, also above the limit.
 const SLOWEST_PART: u64 = 4;
 /// A write is delayed at most this many times as long as its own size demands. Otherwise, saving a small file beside a
 /// large copy would take as long as a write of that copy.
 const QUEUE_WRITES_MAX: u32 = 64;
-/// Shorter delays are added up, because a timer cannot keep them.
+/// Delays below this length are accumulated, because a timer is too coarse for them.
 const DELAY_MIN: Duration = Duration::from_millis(2);
-/// Longest delay. Only many large writes at once on a very slow link come near it.
+/// Upper limit of a delay. Only many large writes at once on a very slow link come near this limit.
 const DELAY_MAX: Duration = AT_RISK_TIME;
 /// Behind a long backlog, journals are sealed at most this many times within the allowed time.
 const SEALS_MAX: u32 = 20;
@@ -41,7 +42,7 @@ pub(super) struct WriteThrottle {
     pub(super) max_at_risk: MaxAtRisk,
     /// Bytes of the backlog that fit locally; `None` if that is unknown.
     pub(super) room_bytes: Option<u64>,
-    /// Whether a push runs. Without one, nothing is limited.
+    /// Whether a push has delivered a sample. Without a running push, nothing is limited.
     observed: bool,
     /// Bytes written since the last sample.
     written_bytes: u64,
@@ -63,7 +64,7 @@ impl WriteThrottle {
         delays_end
     }
 
-    /// Counts a write, and returns how long its answer waits.
+    /// Counts a write, and returns how long the answer to the write must be delayed.
     pub(super) fn write(&mut self, now: Duration, bytes: u64) -> Duration {
         self.written_bytes += bytes;
         let Some((above_start, below_limit)) = self.position() else {
@@ -115,7 +116,7 @@ impl WriteThrottle {
             .max(LIMIT_BYTES_MIN)
     }
 
-    /// What the link safely carries in this time.
+    /// Returns how many bytes the link can be relied on to carry in this time.
     fn carried_bytes(&self, time: Duration) -> u64 {
         let seconds = time.as_secs().saturating_mul(USED_TIME_PERCENT);
         scale(self.safe_rate(), seconds, 100)
@@ -138,8 +139,8 @@ impl WriteThrottle {
         self.limit_bytes() / DATAFILE_PART
     }
 
-    /// Whether a journal of this age must be sealed now. It is committed only after the whole backlog, so behind a long
-    /// backlog the journal cannot stay open for the whole push interval.
+    /// Whether a journal of this age must be sealed now. A journal is committed only after the whole backlog, so behind
+    /// a long backlog it cannot stay open for the whole push interval.
     pub(super) fn seal_is_due(&self, age: Duration, push_interval: Duration) -> bool {
         let (allowed, committed_within) = match self.max_at_risk {
             MaxAtRisk::Seconds(seconds) if seconds < AT_RISK_TIME.as_secs() => {

@@ -81,7 +81,7 @@ pub enum Pressure {
     AtRest,
     /// Much is being written.
     Writing,
-    /// There is little space left: all dead bytes count.
+    /// There is little space left, so no share of dead bytes is tolerated.
     ShortOfSpace,
 }
 

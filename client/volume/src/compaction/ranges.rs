@@ -4,7 +4,7 @@ use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Most ranges in memory, 32 bytes each. Ranges that touch become one.
+/// Limit on the ranges in memory, which take 32 bytes each. Ranges that touch are merged.
 const RANGES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,7 +24,7 @@ pub struct UsedBytes {
     pub all: u64,
 }
 
-/// The used ranges of as many datafiles as fit into the memory.
+/// The used byte ranges of as many datafiles as fit into memory.
 #[derive(Debug)]
 pub(super) struct UsedRanges {
     ranges: Vec<UsedRange>,

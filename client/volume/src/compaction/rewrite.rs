@@ -18,11 +18,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Bytes that are read and written at once. A sync of a program may wait behind them.
+/// Size of the parts in which data is copied. A sync of a program may have to wait for one part.
 const PART_BYTES: u64 = 256 << 10;
-/// Extents that one journal record changes. No other operation runs in the meantime.
+/// Limit on the extents that one journal record changes. No other operation runs while the record is applied.
 const OWNERS_PER_RECORD: usize = 64;
-/// Longest wait for the push of copies while it moves nothing.
+/// Compaction stops waiting for the push of its copies when the push has made no progress for this long.
 const PUSH_STALL_MAX: Duration = Duration::from_secs(20);
 /// Time between two polls of the push queue.
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -95,8 +95,8 @@ impl Compaction {
         Ok(())
     }
 
-    /// Skips each datafile with an extent that is larger than a new datafile and whose copy would leave programs too
-    /// little of the local disk.
+    /// Skips each datafile that has an oversized extent. An extent is oversized if it is larger than a new datafile and
+    /// its copy would take more than half of the room on the local disk, which programs need.
     fn leave_out_oversized(&self, copies: &mut Vec<PlannedCopy>, datafile_bytes: u64) {
         let room = self.local.disk_room().unwrap_or(u64::MAX);
         let bytes_max = datafile_bytes.max(room / 2);
@@ -138,7 +138,8 @@ impl Compaction {
             && !self.volume_store.space().is_some_and(VolumeSpace::is_low)
     }
 
-    /// Appends one planned copy to `target`, and returns its new place. Returns `None` if the source cannot be read.
+    /// Appends one planned copy to `target`, and returns the location of the copy. Returns `None` if the source cannot
+    /// be read.
     fn copy(
         &self,
         copy: &PlannedCopy,
@@ -198,7 +199,7 @@ impl Compaction {
             .block_on(store.fetch_in_background(datafile, offset, bytes))
     }
 
-    /// Notes the new places in the journal, in records of limited size.
+    /// Writes the new locations of the copied data to the journal, in records of limited size.
     fn relocate(
         &self,
         done: &[(PlannedCopy, DataExtent)],

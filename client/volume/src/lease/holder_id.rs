@@ -23,11 +23,11 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const SHARED_BYTES: usize = 8;
 /// Time between two requests for a lease that may be about to end.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// Longest wait for the end of a lease, in lease lifetimes. metad waits a little more than two lifetimes on the slowest
-/// link.
+/// Time limit for waiting until a lease expires, in lease lifetimes. On the slowest link, metad waits a little more
+/// than two lifetimes.
 const LIFETIMES_MAX: u32 = 3;
 
-/// The id for a mount that has locked this state directory.
+/// Returns the id under which a mount that has locked this state directory holds the lease.
 pub(crate) fn holder_id(client: ClientId, dir: &StateDir) -> ClientId {
     let mut hasher = blake3::Hasher::new();
     match (std::fs::read(BOOT_ID), std::fs::metadata(dir.root())) {
@@ -49,8 +49,9 @@ fn are_related(one: ClientId, other: ClientId) -> bool {
     one.as_bytes()[..SHARED_BYTES] == other.as_bytes()[..SHARED_BYTES]
 }
 
-/// Acquires the lease for a mount that starts. If the holder may be this mount before a reboot, waits until the lease
-/// ends. A holder that renews the lease in that time runs on a copy of the state directory, and keeps the volume.
+/// Acquires the lease for a mount that starts. If the holder may be this same mount from before a reboot, waits until
+/// the lease expires. A holder that renews the lease in that time runs on a copy of the state directory, and keeps the
+/// volume.
 pub(crate) async fn acquire_at_start(
     cluster: &dyn Cluster,
     volume: VolumeId,

@@ -17,12 +17,12 @@ use qsfs_fs::namespace::{Namespace, NamespaceError, RowDump};
 use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::id::DatafileId;
 
-/// Least size of the journals since the last checkpoint at which a new checkpoint is due.
+/// No new checkpoint is due until the journals since the last checkpoint have reached this size.
 pub const JOURNAL_BYTES_MIN: u64 = 32 << 20;
 /// The journals must also be this many times as large as the last checkpoint.
 pub const CHECKPOINT_FACTOR: u64 = 4;
-/// Beyond this size, a checkpoint is due as soon as the journals reach `1 / CHECKPOINT_FACTOR` of the last checkpoint.
-/// A takeover replays the journals, which is slower than loading a checkpoint.
+/// Once the journals exceed this size, a checkpoint is due as soon as they reach `1 / CHECKPOINT_FACTOR` of the size of
+/// the last checkpoint. The reason is that a takeover replays the journals, which is slower than loading a checkpoint.
 const LONG_JOURNAL_BYTES: u64 = 256 << 20;
 
 /// Why no checkpoint was taken. The next seal tries again.
@@ -39,7 +39,7 @@ pub enum CheckpointError {
     Write(#[from] DatafileError),
 }
 
-/// Whether a checkpoint is due.
+/// Whether the journals since the last checkpoint have grown enough that a new checkpoint is due.
 pub const fn due(journal_bytes: u64, last_checkpoint_bytes: u64) -> bool {
     if journal_bytes >= LONG_JOURNAL_BYTES {
         return journal_bytes >= last_checkpoint_bytes / CHECKPOINT_FACTOR;
@@ -48,8 +48,8 @@ pub const fn due(journal_bytes: u64, last_checkpoint_bytes: u64) -> bool {
         && journal_bytes >= last_checkpoint_bytes.saturating_mul(CHECKPOINT_FACTOR)
 }
 
-/// Opens the checkpoint gate again if no checkpoint was handed over, also after a panic. No journal is sealed while the
-/// gate is closed.
+/// Abandons the checkpoint on drop, also after a panic, unless the checkpoint was handed to the store. This matters
+/// because the store seals no journal while a checkpoint is in progress.
 struct Abandon<'a>(Option<&'a LocalStore>);
 
 impl Drop for Abandon<'_> {

@@ -11,10 +11,11 @@ use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Most released datafiles in one journal record. An id takes up to 10 bytes.
+/// Limit on the released datafiles in one journal record. An id takes up to 10 bytes.
 const RELEASED_PER_RECORD: usize = RECORD_BYTES_MAX / 16;
 
-/// What the push task tells about commits and releases, and asks before a release.
+/// Receives the push task's notices of commits and releases. Before a release, the push task asks it which datafiles
+/// are still dead.
 pub(crate) trait CommitListener: Send + Sync + 'static {
     /// Notes that metad has committed these records.
     fn committed(&self, records: &[EncodingRecord]);
@@ -41,8 +42,8 @@ pub struct DatafileSize {
     pub dead: u64,
 }
 
-/// The committed data datafiles of a volume, with their sizes. It is shared by the push task, which commits and
-/// releases, by the session, which seals, and by compaction.
+/// The committed data datafiles of a volume, with their sizes. Three parties share this set: the push task, which
+/// commits and releases datafiles; the session, which seals them; and compaction.
 #[derive(Debug)]
 pub struct CommittedData {
     namespace: Arc<Namespace>,

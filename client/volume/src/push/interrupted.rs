@@ -1,5 +1,5 @@
-//! Uploads that have stored some of their pieces and then failed. The next try continues them, because on a slow link
-//! a push that always began anew might never end.
+//! Uploads that have stored some of their pieces and then failed. The next attempt continues such an upload, because on
+//! a slow link a push that always restarted from the beginning might never end.
 
 use super::TRANSFERS_MAX;
 use super::upload::Upload;

@@ -26,13 +26,13 @@ use std::time::Duration;
 #[doc(hidden)]
 pub use crate::compat::lifecycle::*;
 
-/// Most records in one commit.
+/// Limit on the records in one commit.
 pub const COMMIT_RECORDS_MAX: usize = 64;
-/// Wait after the first failed attempt. It doubles with each further one.
+/// Pause after the first failed attempt. The pause doubles with each further failure.
 pub const BACKOFF_FIRST_MS: u64 = 250;
-/// Longest wait between attempts.
+/// Upper limit of the pause between attempts.
 pub const BACKOFF_MAX_MS: u64 = 15_000;
-/// The waits of a datafile that has not failed yet.
+/// The initial backoff of a datafile that has not failed yet.
 const RETRY_BACKOFF: Backoff = Backoff::new(
     Duration::from_millis(BACKOFF_FIRST_MS),
     Duration::from_millis(BACKOFF_MAX_MS),
@@ -62,7 +62,7 @@ pub enum PushEvent {
     Encoded(DatafileId),
     /// All `k + m` shards are durable.
     Stored(DatafileId),
-    /// The transfer failed. It is retried after a backoff.
+    /// The transfer failed. The transfer is retried after a backoff.
     TransferFailed(DatafileId),
     /// The commit was accepted.
     Committed(Vec<DatafileId>),
@@ -106,7 +106,7 @@ pub enum PushAction {
     Commit {
         /// The datafiles to commit, in the order of their ids.
         batch: Vec<DatafileId>,
-        /// The new head if a meta datafile is among them.
+        /// The new head, if the batch contains a meta datafile.
         head: Option<Head>,
     },
     /// Ask metad which of these datafiles are committed.
@@ -173,8 +173,8 @@ impl Lifecycle {
         self
     }
 
-    /// Lets the next transfer begin while this datafile is still being stored. If the result is true, the caller must
-    /// send a [`PushEvent::Tick`].
+    /// Lets the next transfer begin while this datafile is still being stored. Returns true if the datafile was not
+    /// marked before; the caller must then send a [`PushEvent::Tick`].
     pub(crate) fn nearly_stored(&mut self, id: DatafileId) -> bool {
         let entry = self.entries.get_mut(&id);
         entry.is_some_and(|entry| !std::mem::replace(&mut entry.nearly_stored, true))

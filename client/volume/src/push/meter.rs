@@ -75,7 +75,8 @@ impl PushMeter {
         self.datafiles.remove(&id);
     }
 
-    /// Adds what was stored since the last call to the total. Returns the oldest datafile that has advanced.
+    /// Adds what was stored since the last call to the total. Returns the oldest datafile whose transfer has made
+    /// progress.
     pub(super) fn count(&mut self) -> Option<DatafileId> {
         let mut oldest = None;
         for (id, progress) in &mut self.datafiles {
@@ -101,7 +102,7 @@ impl PushMeter {
             .collect()
     }
 
-    /// Gives the backlog a sample. Returns the time until the next one.
+    /// Gives the backlog a sample of the push. Returns the time until the next sample is due.
     pub(super) fn sample(&self, blocked: bool) -> Duration {
         let store = &self.context.store;
         let geometry = self.context.policy().geometry;

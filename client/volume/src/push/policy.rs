@@ -8,11 +8,11 @@ use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Records requested from metad at once.
+/// Number of records that are requested from metad at once.
 const POLICY_PAGE: usize = 512;
 
-/// Returns the suspects whose committed placement does not meet the policy. Shards on backends that are down count as
-/// stored: they return with the backend or are rebuilt.
+/// Returns the datafiles in `suspects` whose committed placement does not meet the policy. Shards on backends that are
+/// down count as stored, because they return with the backend or are rebuilt.
 pub async fn below_policy(
     context: &TransferContext,
     suspects: &BTreeSet<DatafileId>,

@@ -9,7 +9,7 @@ use qsfs_zstor::id::{DatafileId, Stream};
 use std::ops::Range;
 use std::time::Duration;
 
-/// Meta datafiles listed at once.
+/// Number of meta datafiles that are listed in one request to metad.
 const PAGE: u32 = 64;
 
 /// Releases dead data datafiles, and the meta datafiles in a range that ends at a checkpoint. Returns whether it
@@ -28,8 +28,8 @@ pub(super) async fn release(
     match &released {
         Ok(()) => {
             listener.released(&dead);
-            // Refresh, so that writers learn that this space will return. A failure does no harm, because the event
-            // loop refreshes too.
+            // Refresh the backends' free space, so that writers learn that this space will become free. A failure does
+            // no harm, because the event loop refreshes too.
             let _ = context.backends.refresh(Duration::ZERO).await;
         }
         // The datafiles only waste space until the next seal lists them again.

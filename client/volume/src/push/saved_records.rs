@@ -2,8 +2,8 @@
 //!
 //! After metad was restored from a backup it may lack the records of newer commits. Datafiles with a local copy are
 //! then pushed again. An evicted datafile exists only as shards, so metad gets the record that is saved here, which
-//! says where the shards are. A record is saved before its datafile can be evicted. Every mount writes the file anew
-//! from the records of metad, and adds the records of re-encoded datafiles.
+//! says where the shards are. A record is saved before its datafile can be evicted. Every mount rewrites the file from
+//! the records of metad, and adds the records of re-encoded datafiles.
 
 use crate::store::layout::StateDir;
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ pub const FILE: &str = "records";
 const VERSION: u8 = 1;
 /// The only frame kind: a list of records.
 const KIND_RECORDS: u8 = 1;
-/// Most records in one frame.
+/// Limit on the records in one frame.
 const FRAME_RECORDS: usize = 256;
 
 const HEADER: DatafileHeader = DatafileHeader {
@@ -59,7 +59,7 @@ struct RecordsFile {
     by_geometry: HashMap<Geometry, BTreeSet<DatafileId>>,
 }
 
-/// Records that are to replace the saved ones. All calls block.
+/// A new file of records that will replace the saved records. All calls block.
 pub(crate) struct RecordsDraft(RecordsFile);
 
 impl RecordsDraft {
@@ -163,8 +163,8 @@ impl SavedRecords {
         oldest.into_iter().take(max).copied().collect()
     }
 
-    /// `records` is metad's answer for the datafiles `asked`. Saves each record that has a new geometry. Returns how
-    /// many of the datafiles were re-encoded or released. Blocking.
+    /// Updates the saved records from `records`, which is metad's answer for the datafiles `asked`. Saves each record
+    /// that has a new geometry. Returns how many of the datafiles were re-encoded or released. Blocking.
     pub(crate) fn update(
         &self,
         asked: &[DatafileId],
@@ -193,7 +193,7 @@ impl RecordsFile {
         &mut self,
         records: impl Iterator<Item = &'a EncodingRecord>,
     ) -> Result<(), DatafileError> {
-        // Meta datafiles are never evicted.
+        // Only records of data datafiles are saved, because meta datafiles are never evicted.
         let data: Vec<&EncodingRecord> = records
             .filter(|record| record.stream == Stream::Data)
             .collect();

@@ -28,7 +28,7 @@ pub enum Spool {
 }
 
 impl Spool {
-    /// A spool for an object of at most `bytes`.
+    /// Creates a spool for an object of at most `bytes`. A large spool is an unlinked file in `dir`.
     pub fn new(media: &Arc<dyn Media>, dir: &Path, bytes: u64) -> io::Result<Self> {
         if bytes <= MEMORY_BYTES_MAX {
             return Ok(Self::Memory(RwLock::default()));
@@ -52,7 +52,7 @@ impl Spool {
         self.put(bytes.to_vec(), offset)
     }
 
-    /// As [`Self::write_at`], without a copy.
+    /// Like [`Self::write_at`], but takes ownership of the bytes to avoid a copy.
     pub(super) fn put(&self, bytes: Vec<u8>, offset: u64) -> io::Result<()> {
         match self {
             Self::Memory(parts) => {

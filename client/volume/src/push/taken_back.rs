@@ -25,8 +25,8 @@ pub struct KnownRecords {
 pub type TakenBack = Result<Vec<DatafileId>, MountError>;
 
 impl Pusher {
-    /// Queues all local datafiles again that were committed and have no record any more. metad accepts no commit of
-    /// them until another epoch is held.
+    /// Queues all local datafiles again that were committed and have no record any more. metad refuses to commit these
+    /// datafiles until the writer holds the lease under a new epoch.
     pub async fn take_back(&self, known: KnownRecords) -> TakenBack {
         let answer = self
             .ask(|answer| PushCommand::TakeBack(known, answer))

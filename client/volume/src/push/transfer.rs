@@ -28,12 +28,12 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tracing::Span;
 
-/// Most bytes of pieces that one transfer has in memory.
+/// Limit on the bytes of pieces that one transfer has in memory.
 pub const ROW_BYTES_MAX: usize = 24 << 20;
-/// Most placements that one transfer tries.
+/// Limit on the placements that one transfer tries.
 pub const PLACEMENTS_MAX: usize = 4;
 
-/// Why a transfer failed. It is retried later.
+/// Why a transfer failed. The transfer is retried later.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
     /// The datafile cannot be encoded.
@@ -89,18 +89,18 @@ pub struct TransferContext {
     pub epoch: HeldEpoch,
     /// Saved records of committed datafiles.
     pub saved_records: Arc<SavedRecords>,
-    /// Plaintext bytes whose shards were stored since the mount began, for progress.
+    /// Plaintext bytes whose shards were stored since the mount began. Used to show and detect progress.
     pub stored_bytes: Arc<AtomicU64>,
 }
 
 impl TransferContext {
-    /// The policy of the volume now.
+    /// Returns the current policy of the volume.
     pub fn policy(&self) -> Policy {
         *self.policy.lock()
     }
 
-    /// Returns whether the push of this datafile should pause for programs. That is so for copies of compaction while
-    /// the mount is in use, unless other datafiles wait or space is low.
+    /// Returns whether the push of this datafile should pause in favour of programs. It should if compaction wrote the
+    /// datafile and programs are using the mount, unless other datafiles wait to be pushed or space is low.
     pub(super) fn may_pause(&self, file: &LocalFile) -> bool {
         let space = || volume_space(&self.backends, &self.store, self.policy().geometry);
         file.copies
@@ -142,8 +142,8 @@ pub(super) async fn transfer_or_continue(
     loop {
         let stored = upload.run(context, file).await;
         if !upload.has_stored_pieces() {
-            // Clear the note, because no shard needs deleting. Otherwise every attempt during an outage would leave
-            // tombstones.
+            // Clear the note of tried placements, because no shard needs deleting. Otherwise every attempt during an
+            // outage would leave tombstones.
             unfinished::note(&context.store, id, &[]).await;
         }
         if stored.is_ok() {
@@ -162,8 +162,8 @@ pub(super) async fn transfer_or_continue(
     }
 }
 
-/// Returns the geometry of the policy, or a narrower geometry if too few backends are up and not `silent`. metad
-/// re-encodes such a datafile when the backends are back.
+/// Returns the geometry of the policy, or a narrower geometry if too few backends are up. Backends in `silent` do not
+/// count as up. metad re-encodes a narrower datafile when the backends are back.
 async fn fitting_geometry(context: &TransferContext, silent: &BTreeSet<BackendId>) -> Geometry {
     let wanted = context.policy().geometry;
     let backends = &context.backends;

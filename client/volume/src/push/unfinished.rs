@@ -1,4 +1,4 @@
-//! Gives back the space of pushes that were never committed. On a full volume, the next try needs it.
+//! Gives back the space of pushes that were never committed. On a full volume, the next attempt needs that space.
 //!
 //! ```text
 //! note in the state directory -> store shards -> commit -> remove the note
@@ -25,7 +25,8 @@ fn path(store: &LocalStore, datafile: DatafileId) -> PathBuf {
     store.dir().pushing().join(format!("{:016x}", datafile.0))
 }
 
-/// Notes the placements that a push of this datafile tries.
+/// Writes the placements that a push of this datafile has tried to a note in the state directory. A failure is only
+/// logged.
 pub(super) async fn note(store: &LocalStore, datafile: DatafileId, tried: &[EncodingRecord]) {
     let path = path(store, datafile);
     let write = async {

@@ -1,8 +1,8 @@
 //! Stores the pieces of one encoded datafile on the backends, and remembers which of them have arrived.
 //!
 //! Rows of pieces are encoded in parallel and sent to all backends at once, with a limit on the bytes in memory. A
-//! backend that was briefly unreachable gets the pieces that it lacks. If it fails again, another backend is chosen for
-//! its shard; the other shards are kept.
+//! backend that was briefly unreachable gets the pieces that it lacks. If that backend fails again, another backend is
+//! chosen for its shard; the other shards are kept.
 //!
 //! Copies that compaction has made are not at risk. While programs use the mount, they are pushed piece by piece with
 //! pauses and as background traffic, unless something waits for them.
@@ -30,14 +30,15 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 use tracing::{Instrument, Span};
 
-/// Attempts to store a piece on one backend.
+/// Limit on the attempts to store a piece on one backend.
 const PIECE_TRIES: usize = 2;
 /// If a paced step takes longer than this, it is waiting for a distant or dead backend, and the next step may begin.
 const TURN_MAX: Duration = Duration::from_millis(20);
-/// Agents delete pieces without a record after two days at the earliest. An older upload may have lost some pieces.
+/// Age limit of an upload. Agents delete pieces without a record after two days at the earliest, so an older upload may
+/// have lost some pieces.
 const AGE_MAX: Duration = Duration::from_secs(36 * 3600);
-/// An upload that has tried so many placements begins anew, which deletes the pieces that these placements have left on
-/// the backends.
+/// An upload that has tried this many placements restarts from the beginning, which deletes the pieces that these
+/// placements have left on the backends.
 const TRIED_MAX: usize = 4 * PLACEMENTS_MAX;
 
 /// The settings under which an upload began. The upload is not continued after any of them has changed.
@@ -61,7 +62,7 @@ impl Conditions {
 /// An encoded datafile on its way to the backends.
 pub(super) struct Upload {
     conditions: Conditions,
-    /// The wall clock is used because it also advances while the machine sleeps.
+    /// When the upload began. This is wall-clock time, because that clock also advances while the machine sleeps.
     begun: SystemTime,
     stripe: Stripe,
     encoder: Arc<StripeEncoder>,
@@ -111,7 +112,8 @@ impl Upload {
         !self.progress.lock().stored.is_empty()
     }
 
-    /// Returns false if the upload should begin anew, so that the pieces stored so far give their space back.
+    /// Returns false if the upload should restart from the beginning, so that the space of the pieces stored so far is
+    /// freed.
     pub(super) fn is_worth_continuing(&self) -> bool {
         let progress = self.progress.lock();
         !progress.refused && progress.tried.len() < TRIED_MAX
@@ -300,7 +302,7 @@ impl Attempt<'_> {
                 }
                 answer => Some(answer?),
             };
-            // metad may already place for a newer policy.
+            // Check the number of backends too, because metad may already place shards for a newer policy.
             if let Some(answer) = answer
                 && answer.backends.len() == kept.len()
                 && !answer
@@ -333,7 +335,8 @@ impl Attempt<'_> {
             return Err(error.into());
         }
         let kept = match kept {
-            // The upload began while no other backend was up.
+            // Both shards are on one backend, because the upload began while no other backend was up. Place the second
+            // shard again.
             [first, second] if first == second => &[*first, None],
             kept => kept,
         };
@@ -431,7 +434,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Counts each piece once as progress, with an equal part of the plaintext.
+    /// Records that a backend has stored a piece. Each piece counts as progress only once, with an equal share of the
+    /// plaintext.
     fn note_stored(&self, shard: usize, row: u32, backend: BackendId) {
         let stripe = &self.upload.stripe;
         let pieces =

@@ -17,16 +17,18 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, watch};
 use tracing::{Instrument, Span};
 
-/// Capacity of the channel for results: each transfer reports twice, and one commit or question is under way.
+/// Capacity of the channel for results: each transfer reports twice, and at most one commit or query to metad is under
+/// way.
 const RESULTS_MAX: usize = 2 * TRANSFERS_MAX + 1;
-/// Most earlier stripes of a datafile that are remembered. The commit of an older stripe has long passed its deadline.
+/// Limit on the earlier stripes of a datafile that are remembered. The commit of an even older stripe has long passed
+/// its deadline.
 const FORMER_SALTS_MAX: usize = 16;
 
 /// The result of a task that the worker started.
 enum Done {
     Encoded(DatafileId),
     Transferred(DatafileId, Result<StoredDatafile, PushFailure>),
-    /// The number is that of [`PushWorker::restores`] when the commit was sent.
+    /// A commit has ended. The number is the value of [`PushWorker::restores`] when the commit was sent.
     Committed(u64, Vec<DatafileId>, Result<(), MetadError>),
     /// metad has answered which of these datafiles it has records of. The number has the same meaning as in
     /// `Committed`.
@@ -72,7 +74,8 @@ pub(super) struct PushWorker {
     core: Lifecycle,
     meter: PushMeter,
     stored: BTreeMap<DatafileId, StoredDatafile>,
-    /// The salts of earlier stripes of the datafiles in `stored`. Their commits may have arrived late.
+    /// The salts of earlier stripes of the datafiles in `stored`. The commit of such a stripe may have reached metad
+    /// late.
     former_salts: BTreeMap<DatafileId, Vec<Salt>>,
     interrupted: Arc<InterruptedUploads>,
     /// The last error of each datafile that is not committed.
@@ -168,14 +171,15 @@ impl PushWorker {
         }
     }
 
-    /// Gives the backlog a sample, and returns the time until the next one.
+    /// Gives the backlog a sample of the push, and returns the time until the next sample is due.
     fn measure(&mut self) -> Duration {
         self.count_progress();
         self.meter.sample(!self.errors.is_empty())
     }
 
-    /// Counts stored bytes, and clears the errors of a datafile that advances and of the younger datafiles that wait
-    /// for it. A retry on a slow link takes minutes, and the push is not blocked while it stores pieces.
+    /// Counts stored bytes. Clears the error of a datafile whose transfer makes progress, and the errors of the younger
+    /// datafiles that wait for it. A retry on a slow link takes minutes, and the push must not count as blocked while
+    /// it stores pieces.
     fn count_progress(&mut self) {
         if let Some(id) = self.meter.count()
             && !self.errors.split_off(&id).is_empty()
@@ -314,7 +318,7 @@ impl PushWorker {
         }
         self.note_error(&batch, &error);
         match error {
-            // A record that exists may be that of an attempt whose answer was lost.
+            // If a record exists already, it may come from an earlier attempt whose answer was lost.
             MetadError::Unknown(_) | MetadError::Exists(_) => {
                 self.step(PushEvent::CommitUnknown(batch)).await;
             }

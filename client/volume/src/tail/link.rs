@@ -16,8 +16,8 @@ use rand::seq::SliceRandom;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// This deadline leaves time for an election of metad. It must be much shorter than the time after which agents remove
-/// a segment that is not listed.
+/// Deadline for storing the tail's list of segments in metad. It leaves time for a leader election in metad. It must be
+/// much shorter than the time after which agents remove a segment that metad does not list.
 const SET_LOG_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(crate) struct TailLink {

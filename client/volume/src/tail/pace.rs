@@ -31,15 +31,16 @@ impl TailPace {
         self.entry_bytes
     }
 
-    /// The most unsent bytes of a datafile that the tail should still send itself.
+    /// Returns the limit on the unsent bytes of a datafile that the tail should still send itself. A larger backlog is
+    /// left to the push.
     #[expect(clippy::cast_possible_truncation, reason = "the conversion saturates")]
     pub(super) fn backlog_bytes_max(&self) -> u64 {
         let bytes = |rate| (rate * BACKLOG_TIME_MAX.as_secs_f64()) as u64;
         self.bytes_per_s.map_or(u64::MAX, bytes)
     }
 
-    /// Adjusts the entry size after the members stored an entry in `time`. `allowed` is the time that the entry may
-    /// take at the user's rate limit for the tail.
+    /// Adjusts the entry size after the backends of the tail took `time` to store an entry. `allowed` is the time that
+    /// the entry may take at the user's rate limit for the tail.
     pub(super) fn note(
         &mut self,
         bytes: usize,

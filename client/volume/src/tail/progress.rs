@@ -9,7 +9,7 @@ use qsfs_zstor::id::BackendId;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Longest wait of a remote `fsync` while the tail makes no progress.
+/// A remote `fsync` fails when the tail has made no progress for this long.
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// Time between two checks whether another writer has taken over.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -45,7 +45,7 @@ pub(crate) struct TailProgress {
 }
 
 impl TailProgress {
-    /// Reads or changes the state.
+    /// Runs `work` on the locked state, and then wakes the `fsync` calls that wait for a change.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&mut TailState) -> T) -> T {
         let result = work(&mut self.state.lock());
         self.changed.notify_all();

@@ -1,13 +1,13 @@
-//! Applies the tail of another writer, and keeps its items until they are committed. A takeover makes them this mount's
-//! own.
+//! Applies the tail of another writer, and keeps its items until they are committed. At a takeover, this mount adopts
+//! the items as its own changes.
 //!
-//! If a tail is discarded, the volume continues from an earlier state than its followers show. They notice because
-//! every writer sends and pushes everything after the head, so a follower gets some operations twice, and both versions
-//! must be the same.
+//! If a tail is discarded, the volume continues from an earlier state than its followers show. The followers notice
+//! this because every writer sends and pushes everything after the head, so a follower gets some operations twice, and
+//! both versions must be the same.
 //!
 //! A tail may also be of another history than the head, if its writer was put back to an earlier image. Such a tail
-//! begins before the head, so it contains a different version of the head's last operation, and nothing after that is
-//! applied. All calls block.
+//! begins before the head, so it contains a different version of the head's last operation. Nothing after that
+//! operation is applied. All calls block.
 
 use crate::error::MountError;
 use crate::recover::replay::{MetaDatafile, checkpoint_in, visit};
@@ -26,11 +26,12 @@ use std::sync::Arc;
 pub(crate) struct TailReceiver {
     store: Arc<LocalStore>,
     namespace: Arc<Namespace>,
-    /// The last operation of the head.
+    /// Sequence number of the last operation of the head.
     committed: u64,
     /// The records after the head that were applied. The size limit of the tail also limits this map.
     records: BTreeMap<u64, Bytes>,
-    /// The received datafiles. Each is committed at the latest with the operation that is noted for it.
+    /// The received datafiles, each with the sequence number of an operation. A datafile is committed no later than
+    /// that operation.
     datafiles: BTreeMap<DatafileId, u64>,
     /// Whether the namespace has operations that are not part of the volume.
     diverged: bool,
@@ -74,12 +75,13 @@ impl TailReceiver {
         self.is_foreign = false;
     }
 
-    /// Whether reading ended at a tail of another history.
+    /// Whether reading stopped because the tail belongs to another history.
     pub(crate) const fn found_foreign_tail(&self) -> bool {
         self.is_foreign
     }
 
-    /// Notes that metad was restored, which forgets the tail.
+    /// Notes that metad was restored from a backup. A restored metad has forgotten the tail, so the received operations
+    /// need to be confirmed again.
     pub(crate) fn note_restore(&mut self) {
         self.doubted = self.records.last_key_value().map(|(last, _)| *last);
     }
@@ -134,7 +136,7 @@ impl TailReceiver {
         Ok(fits)
     }
 
-    /// Returns false if the item contradicts what was received before.
+    /// Applies one item that comes after the head. Returns false if the item contradicts what was received before.
     fn apply_item(
         &mut self,
         TailItem {
@@ -224,7 +226,7 @@ impl TailReceiver {
         Ok(all)
     }
 
-    /// Checks that the data of all records is here or in these committed datafiles.
+    /// Checks that the data of all received records was received too, or is in these committed datafiles.
     pub(crate) fn check_data(&mut self, committed: &BTreeSet<DatafileId>) -> Result<(), TailError> {
         for record in self.records.values() {
             let extents = Namespace::record_extents(record).map_err(TailError::local)?;
@@ -235,8 +237,8 @@ impl TailReceiver {
         self.check()
     }
 
-    /// Writes everything to the local store as if this mount had made the changes, and seals it. The store then accepts
-    /// writes.
+    /// Writes all received items to the local store as if this mount had made the changes, and seals them. The store
+    /// then accepts writes.
     pub(crate) fn adopt(&mut self, committed: &BTreeSet<DatafileId>) -> Result<(), MountError> {
         for id in self.datafiles.keys().filter(|id| committed.contains(id)) {
             self.store.drop_received(*id);

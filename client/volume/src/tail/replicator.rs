@@ -1,5 +1,5 @@
-//! The task of a writer that sends its tail. It works in rounds: sync the local disk, then send all operations up to
-//! there.
+//! The task of a writer that sends its tail. It works in rounds: sync the local disk, then send all operations that
+//! this sync has made durable.
 
 use super::TailOptions;
 use super::link::TailLink;
@@ -26,8 +26,8 @@ const ROUND_EVERY: Duration = Duration::from_millis(200);
 const METAD_RETRY: Duration = Duration::from_secs(2);
 /// Time between two polls of a push that the tail waits for.
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(20);
-/// A journal with so many bytes in the tail is sealed, because only its commit frees these bytes. The size is a little
-/// less than a datafile of the default size, which is sealed with the journal.
+/// A journal is sealed once it has this many bytes in the tail, because only its commit frees these bytes. The size is
+/// a little less than a datafile of the default size, which is sealed with the journal.
 const SEAL_BYTES: u64 = 60 << 20;
 /// Time after which a segment is dropped if all of it is committed.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -42,16 +42,16 @@ pub(crate) struct Replicator {
     owner: (Option<ClientId>, Epoch),
     writer: TailWriter,
     source: TailSource,
-    /// Last operation and start time of the round that is not finished.
+    /// The last operation and the start time of the round in progress.
     round: Option<(u64, u64)>,
     pace: TailPace,
-    /// How far the push was when the tail last waited for it.
+    /// The bytes that the push had stored when the tail last waited for the push.
     pushed_bytes: u64,
     last_entry: Instant,
 }
 
 impl Replicator {
-    /// Continues a log that this mount has taken over.
+    /// Creates a replicator that continues a tail log which this mount has taken over.
     pub(crate) fn new(
         context: &TransferContext,
         namespace: &Arc<Namespace>,
@@ -98,7 +98,7 @@ impl Replicator {
         self
     }
 
-    /// Drops what is committed, so that the next writer does not need the members.
+    /// Drops the committed part of the tail, so that the next writer does not need the backends that stored it.
     pub(crate) async fn finish(mut self) -> Result<(), TailError> {
         self.writer.close();
         self.writer.trim(self.pusher.status().head.datafile);
@@ -144,7 +144,7 @@ impl Replicator {
         self.progress.with(|state| state.mode != FsyncMode::Local)
     }
 
-    /// Sends at most one entry.
+    /// Does one step of the current round, or begins a new round. A step sends at most one entry.
     async fn step(&mut self) -> Result<(), TailError> {
         self.follow_epoch();
         self.tidy().await;
@@ -232,7 +232,7 @@ impl Replicator {
         PUSH_LOOK_EVERY
     }
 
-    /// Appends an entry, and returns the pause that the limit of the rate demands.
+    /// Appends an entry to the tail, and returns the pause that the rate limit demands.
     async fn send(
         &mut self,
         journal: DatafileId,
@@ -280,7 +280,8 @@ impl Replicator {
         });
     }
 
-    /// Starts a new log after metad was restored from a backup, which forgets the tail.
+    /// Starts a new log if the epoch has changed. That happens after metad was restored from a backup, because a
+    /// restored metad has forgotten the tail.
     fn follow_epoch(&mut self) {
         let (writer, held) = self.owner;
         let epoch = self.context.epoch.get();

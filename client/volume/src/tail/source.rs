@@ -13,10 +13,10 @@ use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// If most of a closed datafile is not sent yet, and at least so many bytes, the tail waits for its push. Sending the
-/// datafile twice would only slow down both the tail and the push.
+/// The tail waits for the push of a closed datafile if most of the datafile, and at least this many bytes, are not sent
+/// yet. Sending the datafile twice would only slow down both the tail and the push.
 const LEFT_TO_PUSH_BYTES: u64 = 4 << 20;
-/// Most bytes that an item takes besides its contents.
+/// Upper bound of the bytes that an item takes besides its contents.
 const ITEM_OVERHEAD_BYTES: usize = 40;
 
 /// What the next entry may contain.
@@ -24,11 +24,11 @@ const ITEM_OVERHEAD_BYTES: usize = 40;
 pub(super) struct BatchLimits {
     /// The newest operation that the entry may contain.
     pub(super) sequence: u64,
-    /// The most bytes of the entry. A single record may exceed this.
+    /// Size limit of the entry. A single record may exceed the limit.
     pub(super) bytes: usize,
     /// Whether the push is making progress, so that waiting for it makes sense.
     pub(super) push_works: bool,
-    /// Whether an `fsync` may be waiting. Otherwise a datafile that is about to be closed counts as closed.
+    /// Whether a remote `fsync` may be waiting. If not, a datafile that is about to be closed counts as closed.
     pub(super) remote_fsync: bool,
     /// If the tail lacks more than this many bytes of an open datafile, the datafile is closed and left to the push,
     /// which is quicker.
@@ -54,7 +54,8 @@ impl TailBatch {
     }
 }
 
-/// A position in the journals. The caller keeps a clone until an entry is acknowledged.
+/// A read position in the journals. The caller reads from a clone, and keeps the old position until the entry is
+/// acknowledged.
 #[derive(Clone)]
 pub(super) struct TailSource {
     store: Arc<LocalStore>,
@@ -145,7 +146,7 @@ impl TailSource {
         }
     }
 
-    /// Adds the data that an operation needs. Returns false if some is still missing.
+    /// Adds the data that an operation needs to the batch. Returns false if some of that data is still not sent.
     fn add_data(
         &mut self,
         sequence: u64,
