@@ -21,7 +21,7 @@ use qsfs_proto::api::{FollowerReport, TailReport};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// Longest line in either direction.
+/// The maximum length of a line, in either direction.
 pub const LINE_BYTES_MAX: usize = 64 << 20;
 
 /// Error code if the mount cannot be unmounted because it is in use.
@@ -33,7 +33,7 @@ pub const BUSY: &str = "BUSY";
 pub enum Request {
     /// Push everything written so far and wait until it is committed.
     Sync {
-        /// Longest wait. If absent, the wait ends after 10 minutes without progress.
+        /// The timeout of the sync. If it is absent, the sync fails after 10 minutes without progress.
         timeout_ms: Option<u64>,
         /// Succeed even if the datafiles are stored below policy.
         allow_degraded: bool,
@@ -52,7 +52,7 @@ pub enum Request {
         #[serde(with = "path")]
         path: PathBuf,
     },
-    /// Rewrite all data that has a former key.
+    /// Rewrite all data that is still encrypted with a key from before the last rotation.
     Reencrypt,
     /// Report the state of the mount.
     Report,
@@ -70,7 +70,7 @@ pub enum Request {
     Changes {
         /// Name of the first snapshot.
         from: String,
-        /// Name of the second one; the present state if absent.
+        /// Name of the second snapshot. If it is absent, the present state is used.
         to: Option<String>,
     },
     /// Make, list, compare and remove snapshots.
@@ -80,7 +80,7 @@ pub enum Request {
     },
     /// Push everything at risk, then unmount and end the process. Fails with [`BUSY`] while a process uses the mount.
     Unmount {
-        /// Longest wait for the push, as for [`Request::Sync`].
+        /// The timeout of the push, as for [`Request::Sync`].
         timeout_ms: Option<u64>,
     },
     /// Change limits of the mount. The answer is its report.
@@ -95,13 +95,13 @@ pub enum Request {
 /// What the data of a volume is used for.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SpaceReport {
-    /// By backend.
+    /// The use of space on each backend.
     pub backends: Vec<BackendSpace>,
     /// Datafiles whose live bytes are counted wrongly.
     pub miscounted: Vec<u64>,
-    /// Bytes that files were written since the mount began.
+    /// Bytes written to files since the mount began.
     pub written_bytes: u64,
-    /// Bytes that compaction has copied since then.
+    /// Bytes that compaction has copied since the mount began.
     pub copied_bytes: u64,
 }
 
@@ -112,15 +112,15 @@ pub struct BackendSpace {
     pub backend: u64,
     /// Contents of files.
     pub live_bytes: u64,
-    /// What only snapshots have.
+    /// Bytes that only snapshots refer to.
     pub snapshot_bytes: u64,
-    /// What nothing uses any more.
+    /// Bytes that no file and no snapshot refers to any more.
     pub dead_bytes: u64,
     /// Journals and checkpoints.
     pub metadata_bytes: u64,
     /// Shards of all volumes that wait for their deletion.
     pub deleting_bytes: u64,
-    /// Shards of all volumes without a record, as the last scrub found.
+    /// Shards of all volumes that have no encoding record, according to the last scrub.
     pub orphaned_bytes: u64,
 }
 
@@ -132,9 +132,9 @@ pub enum QuotaChange {
     Show,
     /// Set limits; those that are absent stay as they are.
     Set {
-        /// Most bytes; 0 for no limit.
+        /// The limit on bytes; 0 for no limit.
         bytes: Option<u64>,
-        /// Most files and directories; 0 for no limit.
+        /// The limit on the number of files and directories; 0 for no limit.
         files: Option<u64>,
     },
     /// Remove the quota.
@@ -144,11 +144,11 @@ pub enum QuotaChange {
 /// The quota of a directory and what is used of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QuotaStatus {
-    /// Most bytes; 0 for no limit.
+    /// The limit on bytes; 0 for no limit.
     pub limit_bytes: u64,
     /// Bytes of all files, without holes.
     pub used_bytes: u64,
-    /// Most files and directories; 0 for no limit.
+    /// The limit on the number of files and directories; 0 for no limit.
     pub limit_files: u64,
     /// Number of files and directories.
     pub used_files: u64,
@@ -158,33 +158,33 @@ pub struct QuotaStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum SnapshotAction {
-    /// List them.
+    /// List the snapshots.
     List,
-    /// Make one.
+    /// Make a snapshot.
     Create {
-        /// Its name; the current time if absent.
+        /// The name of the new snapshot. If it is absent, the snapshot is named after the current time.
         name: Option<String>,
     },
-    /// Remove one.
+    /// Remove a snapshot.
     Remove {
-        /// Its name.
+        /// The name of the snapshot to remove.
         name: String,
     },
-    /// Set which snapshots are made and kept by themselves.
+    /// Set the schedule by which snapshots are made and kept automatically.
     Keep {
-        /// The rule.
+        /// How many hourly, daily, weekly and monthly snapshots to keep.
         rule: KeepRule,
     },
-    /// Put a hold on one, or release the hold.
+    /// Put a hold on a snapshot, which prevents its removal, or release the hold.
     Hold {
-        /// Its name.
+        /// The name of the snapshot.
         name: String,
-        /// Whether it has a hold from now on.
+        /// True to put the hold on the snapshot, false to release the hold.
         held: bool,
     },
-    /// Set the name of the hidden directory that shows them.
+    /// Set the name of the hidden directory that shows the snapshots.
     NameDirectory {
-        /// The name.
+        /// The new name of the directory.
         name: String,
     },
 }
@@ -206,7 +206,7 @@ pub enum ChangeKind {
 /// A path that has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedPath {
-    /// How.
+    /// How the path has changed.
     pub change: ChangeKind,
     /// The path, relative to the root of the volume.
     #[serde(with = "path")]
@@ -219,16 +219,16 @@ pub struct ChangedPath {
 /// The snapshots of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Snapshots {
-    /// From the oldest to the newest; after [`SnapshotAction::Create`], only the new one.
+    /// The snapshots from the oldest to the newest. After [`SnapshotAction::Create`], this holds only the new snapshot.
     pub snapshots: Vec<SnapshotSummary>,
-    /// Which snapshots are made and kept by themselves.
+    /// The schedule by which snapshots are made and kept automatically.
     pub keep: KeepRule,
     /// Name of the hidden directory; `None` from a mount of a version that knows only `.snapshots`.
     #[serde(default)]
     pub directory: Option<String>,
 }
 
-/// A snapshot.
+/// The name, age and size of one snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotSummary {
     /// Its name.
@@ -245,7 +245,7 @@ pub struct SnapshotSummary {
     /// Bytes of all its files, without holes. Only [`SnapshotAction::List`] measures the sizes.
     #[serde(default)]
     pub bytes: Option<u64>,
-    /// Bytes that these files have in no other snapshot, nor today.
+    /// Bytes of file contents that only this snapshot has: they are in no other snapshot and not in the present state.
     #[serde(default)]
     pub unique_bytes: Option<u64>,
 }
@@ -253,7 +253,7 @@ pub struct SnapshotSummary {
 /// Progress of a push.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Progress {
-    /// Bytes stored since the request, of `total_bytes`.
+    /// How many of `total_bytes` have been stored since the request.
     pub done_bytes: u64,
     /// Bytes that were left to store at the time of the request.
     pub total_bytes: u64,
@@ -330,7 +330,7 @@ pub struct Report {
     /// What is left to push, and how fast that goes.
     #[serde(default)]
     pub backlog: BacklogStatus,
-    /// The limits; `None` from a mount of a version that has none.
+    /// The limits on rates and on data at risk. `None` if the mount runs a version without such limits.
     #[serde(default)]
     pub limits: Option<Limits>,
 }
@@ -340,7 +340,7 @@ pub struct Report {
 pub struct ExtentInfo {
     /// Offset in the file.
     pub file_offset: u64,
-    /// Length.
+    /// Length of the extent.
     pub bytes: u64,
     /// Datafile that holds it.
     pub datafile: u64,
@@ -370,7 +370,7 @@ pub struct ShardInfo {
 /// A datafile that holds bytes of a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatafileInfo {
-    /// Id.
+    /// The id of the datafile.
     pub datafile: u64,
     /// Stage of the local copy (`open`, `sealed` or `pushed`), or `remote` without one.
     pub local: String,
@@ -396,7 +396,7 @@ pub struct FileInfo {
     pub extents: Vec<ExtentInfo>,
     /// Datafiles that the extents refer to.
     pub datafiles: Vec<DatafileInfo>,
-    /// Why metad could not be asked for the shards; empty if it was.
+    /// Why the encoding records, which list the shards, could not be read from metad. Empty if they were read.
     pub records_missing: String,
 }
 
@@ -418,7 +418,7 @@ pub enum Answer {
     KitInUse,
     /// Answer to [`Request::Reencrypt`].
     Reencrypted {
-        /// Bytes that had a former key.
+        /// Bytes that were rewritten because they were encrypted with a former key.
         bytes: u64,
     },
     /// Answer to [`Request::Space`].
@@ -437,7 +437,7 @@ pub enum Answer {
     Unmounting,
     /// Answer to [`Request::Metrics`].
     Metrics {
-        /// In the text format of Prometheus.
+        /// The metrics in the text format of Prometheus.
         text: String,
     },
 }

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 /// Why a volume could not be opened, served or closed.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
-    /// Some data still has a former key.
+    /// Re-encryption did not finish, so some data is still encrypted with a former key.
     #[error("re-encryption is not complete: {0}; `qsfs key reencrypt` continues it")]
     Reencrypt(String),
     /// metad refused a call or did not answer.
@@ -32,7 +32,7 @@ pub enum MountError {
     /// The recovery kit cannot be used.
     #[error(transparent)]
     Kit(#[from] KitError),
-    /// The volume has no snapshot of this name, as far as it was pushed.
+    /// The pushed state of the volume has no snapshot of this name.
     #[error(
         "volume {volume} has no snapshot {snapshot}: `qsfs snapshot list` shows all; a new one is available elsewhere \
          after `qsfs sync`"
@@ -80,9 +80,9 @@ pub enum MountError {
         path: PathBuf,
         /// `cluster` or `volume`.
         what: &'static str,
-        /// What it belongs to.
+        /// The cluster or volume that the state directory belongs to.
         found: String,
-        /// What is being mounted.
+        /// The cluster or volume that is being mounted.
         wanted: String,
     },
     /// A file of the state directory cannot be used.
@@ -153,7 +153,7 @@ pub enum MountError {
 }
 
 impl MountError {
-    /// Adds what was asked of metad to its error.
+    /// Returns a function for `map_err` that wraps an error of metad and names the step that failed.
     pub fn metad(step: &'static str) -> impl FnOnce(MetadError) -> Self {
         move |reason| Self::Metad { step, reason }
     }
@@ -180,10 +180,11 @@ impl MountError {
     }
 }
 
-/// Returns the kind of a call to metad that has failed while a volume was opened.
+/// Returns the error kind for a call to metad that failed while a volume was being opened.
 const fn kind_for_mount(error: &MetadError) -> ErrorKind {
     match error {
-        // No majority confirmed the lease in time. Unlike after other commands, trying again is always safe.
+        // No majority confirmed the lease in time. For other commands the outcome would be unknown, but a mount can
+        // always be retried safely.
         MetadError::Unknown(_) => ErrorKind::NoQuorum,
         _ => error.kind(),
     }

@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 pub const KIT_VERSION: u32 = text::KIT_VERSION;
 /// Hexadecimal digits of one key.
 const KEY_DIGITS: usize = 64;
-/// Most bytes read of a kit file.
+/// The maximum number of bytes that are read from a kit file.
 pub const KIT_BYTES_MAX: u64 = 1 << 20;
 
 /// Why a recovery kit cannot be used.
@@ -54,7 +54,7 @@ pub enum KitError {
         /// What is wrong with it.
         reason: IdentityError,
     },
-    /// The kit does not have the present key.
+    /// The key of the volume was rotated after the kit was written, so the kit lacks the current key.
     #[error(
         "the key was rotated after this recovery kit was written; use the kit that `qsfs key rotate` wrote"
     )]

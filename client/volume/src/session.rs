@@ -5,9 +5,9 @@
 //! end:   push what is at risk -> stop -> set aside what is left if fenced -> release the lease
 //! ```
 //!
-//! Calls go one way: the session knows the parts of the `mount`, and they do not know it. What the store reports
-//! reaches the `event_loop`, which decides about sealing, pushing, eviction and checkpoints. The lease is renewed
-//! beside it (`renewal`). Whether the session follows or writes is its `role`.
+//! Calls go one way: the session calls the parts in `mount`, and the parts never call the session. The store sends its
+//! events to the `event_loop`, which decides about sealing, pushing, eviction and checkpoints. A separate task renews
+//! the lease (`renewal`). The `role` says whether the session follows or writes.
 
 mod comparison;
 mod event_loop;
@@ -84,10 +84,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use view::VolumeView;
 
-/// Longest time for which a front end may cache the names and attributes of a follower.
+/// The maximum time for which a front end may cache the names and attributes of a follower.
 pub const FOLLOWER_CACHE_MAX: Duration = Duration::from_millis(500);
 
-/// The longest wait of a new follower for the tail. The follower reads the rest while it is mounted.
+/// The maximum time that a new follower waits for its first read of the tail. The follower reads the rest while it is
+/// mounted.
 const FIRST_LOOK_MAX: Duration = Duration::from_secs(5);
 /// How long an ending session waits for jobs on the local disk.
 const JOBS_END_MAX: Duration = Duration::from_secs(10);
@@ -120,7 +121,7 @@ pub struct SessionParts {
     pub founder: Caller,
     /// Show this snapshot instead of the present state; only if `read_only`.
     pub snapshot: Option<String>,
-    /// Directories have no hidden entry `.snapshots`.
+    /// Whether to leave out the hidden entry `.snapshots` of directories.
     pub hide_snapshots: bool,
 }
 
@@ -142,15 +143,15 @@ pub struct Session {
     holder_id: ClientId,
     client_file: Arc<Mutex<ClientFile>>,
     options: TailOptions,
-    /// Owns the root directory if this session creates it.
+    /// The user who becomes the owner of the root directory, if this session creates that directory.
     founder: Caller,
     follower: Arc<tokio::sync::Mutex<Follower>>,
     age: watch::Sender<FollowerAge>,
-    /// Why the last takeover has failed, until the volume has a writer again.
+    /// Why the last takeover failed. This is cleared when the volume has a writer again.
     takeover_failure: Mutex<Option<String>>,
     views: watch::Sender<VolumeView>,
     event_loop: Mutex<Option<SessionTask<StoreEvents>>>,
-    /// Ends the task that reads the views.
+    /// Cancelling this token ends the background tasks, such as the one that polls the volume from metad.
     tasks: CancellationToken,
     /// Held while the key is replaced.
     rotating: tokio::sync::Mutex<()>,
@@ -185,7 +186,8 @@ fn fitted_settings(volume: &Volume, backends: &Backends) -> StoreSettings {
     settings
 }
 
-/// Whether journals are missing whose operations this machine has.
+/// Whether the cluster lacks journals whose operations this machine has, so that a checkpoint must replace them. Logs a
+/// warning if so.
 fn must_close_gap(report: &RecoveryReport) -> bool {
     if report.gap.is_some() {
         tracing::warn!("journals of this volume are missing; a checkpoint takes their place");
@@ -264,7 +266,7 @@ impl Session {
         *self.event_loop.lock() = Some(SessionTask::spawn(|cancelled| event_loop.run(cancelled)));
     }
 
-    /// Stops the event loop, after the jobs that it has begun.
+    /// Stops the event loop, and waits for its running jobs to finish.
     async fn stop_event_loop(&self) -> Option<StoreEvents> {
         let task = self.event_loop.lock().take();
         task?.stop().await
@@ -370,7 +372,7 @@ impl Session {
         Ok((session, opened.events))
     }
 
-    /// The lease, while this is the writer.
+    /// Returns the lease, or `None` if this session is not the writer.
     fn lease(&self) -> Option<HeldLease> {
         self.mount.role.lease()
     }
@@ -462,7 +464,7 @@ impl Session {
         if let Some(limit) = change.max_at_risk {
             self.local().backlog().set_max_at_risk(limit);
         }
-        // The push task takes a new sample, with the new upload limit.
+        // Wake the push task, so that it samples the backlog again with the new upload limit.
         self.mount.notify_pusher();
     }
 
@@ -476,7 +478,7 @@ impl Session {
         self.end_within(WaitLimit::Until(deadline), progress).await
     }
 
-    /// As [`Self::end`], with either kind of limit.
+    /// As [`Self::end`], but the limit can be a deadline or a maximum time without progress.
     pub async fn end_within(
         &self,
         limit: WaitLimit,

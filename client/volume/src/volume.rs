@@ -54,7 +54,7 @@ pub struct Volume {
     _lock: StateLock,
 }
 
-/// The tasks that a volume needs when it stays open for long.
+/// The background tasks that only a long-running volume needs: certificate renewal and reports to metad.
 struct Services {
     renewal: Renewal,
     reporter: MountReporter,
@@ -85,7 +85,7 @@ impl Volume {
         options.limits.set_rates();
         let (mut volume, services) = Self::recover(&options).await?;
         volume.session.change_limits(&options.limits);
-        // After an error, the session logs a failed push itself. The first error says more.
+        // Errors of closing are ignored below: the session logs a failed push, and the first error is more useful.
         let frontend = match start(Arc::clone(volume.filesystem())).await {
             Ok(frontend) => Arc::new(frontend),
             Err(error) => {
@@ -112,7 +112,7 @@ impl Volume {
     async fn recover(options: &VolumeOptions) -> Result<(Self, Services), MountError> {
         let (dir, lock) = prepare::lock_state(options).await?;
         let (parts, services) = prepare::prepare(options, &dir).await?;
-        // The future is large, and would make the futures of all callers large too.
+        // Box the future, because it is large and would make the futures of all callers large too.
         let session = Box::pin(Session::begin_with(parts, options.tail)).await?;
         let volume = Self {
             write_retry: WriteRetry::new(Arc::clone(session.filesystem.store())),
@@ -186,7 +186,7 @@ impl Volume {
         std::future::pending().await
     }
 
-    /// Waits until no handover or takeover is in progress, and begins no further one. A front end calls this before it
+    /// Waits until no handover or takeover is in progress, and prevents further ones. A front end calls this before it
     /// stops.
     pub async fn keep_role(&mut self) {
         if let Some((task, stop)) = self.roles.take() {
@@ -234,7 +234,7 @@ impl Volume {
         outcome
     }
 
-    /// Completes when the limit of the last push and the grace after it are over.
+    /// Completes with an error when the time limit of the last push and the grace period after it have both passed.
     async fn until_overdue(&self, options: &CloseOptions) -> MountError {
         let Some(grace) = options.grace else {
             return std::future::pending().await;

@@ -101,14 +101,14 @@ pub struct Client {
 }
 
 impl Client {
-    /// Uses this control socket.
+    /// Creates a client for the control socket at this path.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: socket.into(),
         }
     }
 
-    /// Uses the control socket of the mount that a path is in.
+    /// Creates a client for the mount that contains `path`.
     pub fn find(path: &Path) -> Result<Self, ControlError> {
         Ok(Self::new(find(path)?.socket))
     }

@@ -13,7 +13,7 @@ pub trait Call: Into<Request> {
     /// What the mount answers when the request succeeds.
     type Output;
 
-    /// Takes the output from an answer. Returns `None` for the answer to another request.
+    /// Extracts the output from an answer. Returns `None` if the answer belongs to another kind of request.
     fn output(answer: Answer) -> Option<Self::Output>;
 }
 
@@ -58,7 +58,7 @@ macro_rules! request {
 request! {
     /// Pushes everything written so far, and waits until it is committed.
     Sync {
-        /// The longest wait. Without it, the wait ends after 10 minutes without progress.
+        /// The timeout of the sync. Without a timeout, the sync fails after 10 minutes without progress.
         timeout_ms: Option<u64>,
         /// Whether datafiles that are stored below policy count as success.
         allow_degraded: bool,
@@ -91,7 +91,7 @@ request! {
 }
 
 request! {
-    /// Rewrites all data that has a former key. The answer is the number of bytes that were rewritten.
+    /// Rewrites all data that is still encrypted with a former key. The answer is the number of rewritten bytes.
     Reencrypt -> u64;
     Answer::Reencrypted { bytes } => bytes
 }
@@ -142,7 +142,7 @@ request! {
 request! {
     /// Pushes everything, unmounts and ends the process. Fails with [`super::BUSY`] while a program uses the mount.
     Unmount {
-        /// The longest wait for the push, as for [`Sync`].
+        /// The timeout of the push, as for [`Sync`].
         timeout_ms: Option<u64>,
     } -> ();
     Answer::Unmounting => ()

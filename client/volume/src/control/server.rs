@@ -11,14 +11,14 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// Longest accepted request.
+/// The maximum length of a request.
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
-/// Most requests served at the same time.
+/// The maximum number of requests that are served at the same time.
 const CONNECTIONS_MAX: usize = 32;
-/// Progress lines waiting to be written; further ones are dropped.
+/// The maximum number of progress lines that wait to be written. Further progress lines are dropped.
 const PROGRESS_MAX: usize = 16;
 
-/// Room in a line for the text around a list of changes.
+/// The bytes of a line that are reserved for the JSON around a list of changes.
 const LINE_FRAME_BYTES: usize = 128;
 
 /// Error returned to the client.
@@ -54,8 +54,8 @@ pub trait Handler: Send + Sync + 'static {
     ) -> Result<Answer, Refusal>;
 }
 
-/// Binds the socket. Replaces one left by a killed mount; the lock of the state directory ensures that no other mount
-/// uses it.
+/// Binds the control socket, replacing a socket that a killed mount left behind. The lock of the state directory
+/// ensures that no other mount uses the socket.
 pub fn bind(path: &Path) -> std::io::Result<UnixListener> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
@@ -146,7 +146,7 @@ async fn answer(stream: UnixStream, handler: Arc<dyn Handler>) -> std::io::Resul
     write_line(&mut write, &line).await
 }
 
-/// Writes the changes in as few lines as they fit into, because older clients understand only a single one.
+/// Writes the changes in as few lines as possible, because older clients understand only an answer of one line.
 async fn write_changes(
     write: &mut (impl AsyncWriteExt + Unpin),
     all: Vec<ChangedPath>,

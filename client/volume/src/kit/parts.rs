@@ -21,7 +21,8 @@ const COLUMNS: usize = 64;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KitPartError {
-    /// The numbers of a split would reveal the kit with one part, or could never restore it.
+    /// The number of needed parts is below 2, so that one part would reveal the kit, or above the number of parts, so
+    /// that the kit could never be restored.
     #[error("--needed must be at least 2, and at most --parts")]
     Threshold,
     /// The file cannot be read.

@@ -1,6 +1,6 @@
 //! Rotation of the key in a recovery kit, and the choice between kits from before and after a rotation.
 //!
-//! A rotated kit must be saved before anything is encrypted with its key. The writer then takes it over with
+//! A rotated kit must be saved before anything is encrypted with its key. The writer then switches to the new key with
 //! [`crate::session::Session::use_kit`].
 
 use super::{KitError, RecoveryKit};
@@ -19,7 +19,7 @@ impl RecoveryKit {
         }
     }
 
-    /// Whether this kit has the key of the other one, or a later rotation of it.
+    /// Whether this kit has the key of `other`, or a later rotation of that key.
     pub fn has_key_of(&self, other: &Self) -> bool {
         self.volume_id == other.volume_id && self.key.includes(self.key_id, other.key_id)
     }
@@ -38,8 +38,8 @@ impl RecoveryKit {
         Ok(())
     }
 
-    /// Loads the first readable kit of these files, or a later file if it has a rotation of that kit's key. Returns
-    /// `None` if no file exists, and the first error if no file can be read.
+    /// Loads the kit with the newest key from these files. The first readable kit is chosen, unless a later file has a
+    /// rotation of its key. Returns `None` if no file exists, and the first error if no file can be read.
     pub fn load_newest(paths: &[&Path]) -> Result<Option<Self>, KitError> {
         let mut newest: Option<Self> = None;
         let mut first_error = None;

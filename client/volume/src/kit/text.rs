@@ -1,10 +1,10 @@
 //! Text format of a recovery kit: the fields as TOML, a second copy of them in a comment, and a checksum in the last
 //! line.
 //!
-//! A kit may be the only copy of a key, and it passes through editors, mail programs and printers. Therefore the
-//! checksum is not compared with the bytes of the file but with the parsed fields written again, so that changes
-//! without meaning are accepted. Damaged fields are restored from the second copy. In a kit without one (version
-//! 1bb4389 wrote none), a single wrong character is found by trying all replacements until the checksum matches.
+//! A kit may be the only copy of a key, and it passes through editors, mail programs and printers. Therefore the fields
+//! are parsed and serialized again before the checksum is compared, so that changes of the formatting are accepted.
+//! Damaged fields are restored from the second copy. In a kit without a second copy (version 1bb4389 wrote none), a
+//! single wrong character is found by trying all replacements until the checksum matches.
 //!
 //! Invariant: everything that [`read`] returns, including the key, was verified by a checksum.
 
@@ -32,8 +32,8 @@ const CHECKSUM: &str = "# checksum ";
 const CHECKSUM_DIGITS: usize = 16;
 /// Characters per line of the second copy, few enough that mail programs do not wrap it.
 const COPY_COLUMNS: usize = 64;
-/// Characters that can occur in the fields. Others only occur in names and punctuation, which a damaged text must still
-/// have.
+/// The characters that can occur in the values of fields. Other characters occur only in field names and punctuation,
+/// which must be intact for a damaged kit to be repaired.
 const CHARACTERS: &[u8] =
     b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ+/=.:-_[]";
 
@@ -172,12 +172,13 @@ impl Fields {
         }
     }
 
-    /// The fields and their checksum, in the format of version 1bb4389.
+    /// Returns the fields and their checksum as text, without the second copy. This is the format of version 1bb4389.
     pub(super) fn to_text(&self) -> Zeroizing<String> {
         with_checksum(Zeroizing::new(format!("{HEADING}{}\n", *self.to_toml())))
     }
 
-    /// The text of a file, with the second copy. Version 1bb4389 can read it, because the copy is a comment.
+    /// Returns the text of a kit file, with the second copy. Version 1bb4389 can read the text, because the copy is a
+    /// comment.
     pub(super) fn to_file(&self) -> Zeroizing<String> {
         let body = self.to_toml();
         let copy = Zeroizing::new(format!("{}\n{CHECKSUM}{}\n", *body, self.checksum()));
@@ -204,7 +205,8 @@ impl Fields {
         checksum(&Zeroizing::new(format!("{HEADING}{}", *self.to_toml())))
     }
 
-    /// Tries every character at every position: about 150,000 texts, in less than a second.
+    /// Repairs a single wrong character, by trying every character at every position until the checksum equals
+    /// `stated`. That is about 150,000 texts, and takes less than a second.
     fn with_one_character_changed(&self, stated: &str) -> Option<Self> {
         let text = Zeroizing::new(format!("{HEADING}{}", *self.to_toml()));
         let mut bytes = Zeroizing::new(text.trim_end().as_bytes().to_vec());
@@ -291,7 +293,7 @@ fn second_copy(tidy: &str) -> Option<Fields> {
     (stated_checksum(text)? == fields.checksum()).then_some(fields)
 }
 
-/// The last checksum in the text; notes may follow it.
+/// Returns the last checksum in the text. A user's notes may follow the checksum.
 fn stated_checksum(text: &str) -> Option<String> {
     let (_, stated) = text.rsplit_once(CHECKSUM)?;
     let stated = stated.trim_start().get(..CHECKSUM_DIGITS)?;

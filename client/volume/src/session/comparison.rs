@@ -1,5 +1,5 @@
-//! Compares what this client committed with the records that metad has: at every mount, and when metad was restored
-//! from a backup under a running one.
+//! Compares what this client committed with the records that metad has. This happens at every mount, and when metad is
+//! restored from a backup while the mount runs. After such a restore, the cluster is said to have "begun anew".
 //!
 //! ```text
 //! metad refuses the epoch held, only because the cluster began anew -> acquire the lease again, announce the key
@@ -35,9 +35,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Most records given to metad again in one commit.
+/// The maximum number of saved records that are sent to metad in one commit.
 const BATCH: usize = 64;
-/// Longest wait for agents to register with the restored metadata nodes.
+/// The maximum time to wait for agents to register with the restored metadata nodes.
 const AGENTS_WAIT: Duration = Duration::from_secs(20);
 const AGENTS_LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -53,8 +53,8 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    /// Called when metad has refused the epoch of the lease. If the only reason is that the cluster began anew, this
-    /// acquires a new epoch and continues under it.
+    /// Handles metad's refusal of the epoch of the lease. If the only reason is that metad was restored from a backup,
+    /// this acquires a new epoch and continues under that epoch.
     pub(super) async fn resume(&self) -> Result<Refused, MountError> {
         let context = &self.context;
         let cluster = context.cluster.as_ref();
@@ -71,7 +71,8 @@ impl Comparison {
              records"
         );
         let lease = lease::acquire(cluster, context.volume, self.holder_id, true).await?;
-        // The backup may be from before a rotation. A kit that metad accepts must open all that is committed.
+        // The backup may be from before a key rotation, so announce the key again. Any kit that metad accepts must be
+        // able to decrypt all committed data.
         let key = context.key.lock().clone();
         keys::announce(cluster, &lease, context.store.dir(), &key).await?;
         let epoch = lease.epoch.get();
@@ -97,8 +98,8 @@ impl Comparison {
             file.set_began_anew(began_anew);
             file.clone()
         };
-        // Save the epoch before anything is committed under it. Otherwise a later mount would take it for the epoch of
-        // another writer.
+        // Save the epoch before anything is committed under it. Otherwise a later mount would mistake it for the epoch
+        // of another writer.
         file.save(context.store.dir())?;
         self.mount.compared(began_anew, &records, lost);
         context.epoch.set(epoch);
@@ -132,7 +133,8 @@ impl Comparison {
     }
 }
 
-/// Whether the cluster began anew after `held` was acquired, and no other client acquired the lease since.
+/// Whether metad was restored after the epoch `held` was acquired, and no other client has acquired the lease since.
+/// `began_anew` is the epoch at which the restored cluster started.
 fn is_free(volume: &Volume, began_anew: u64, held: Epoch, client: ClientId) -> bool {
     // An epoch up to ours means that the cluster was restored by a version that did not raise the epochs.
     let untouched = volume.epoch == Epoch(began_anew) || volume.epoch <= held;
@@ -144,7 +146,8 @@ fn is_free(volume: &Volume, began_anew: u64, held: Epoch, client: ClientId) -> b
     held < Epoch(began_anew) && (untouched || ours)
 }
 
-/// The datafiles that files use and that are not local, with their live bytes. Each must have a record. Blocking.
+/// Returns the datafiles that files use and that are not local, with their live bytes. Each of these datafiles needs a
+/// record in metad to be readable. Blocking.
 pub(super) fn live_elsewhere(
     context: &TransferContext,
     namespace: &Namespace,
@@ -158,8 +161,8 @@ pub(super) fn live_elsewhere(
         .collect())
 }
 
-/// Gives metad the saved records of these datafiles, which metad has no records of. Returns the records that metad
-/// accepted, and what is lost.
+/// Sends metad the locally saved records of the `missing` datafiles, for which metad has no records. Returns the
+/// records that metad accepted, and the contents that remain lost.
 pub(super) async fn give_saved(
     context: &TransferContext,
     epoch: Epoch,
@@ -205,8 +208,8 @@ pub(super) async fn give_saved(
     Ok((given, LostContents::find(missing, namespace).await?))
 }
 
-/// Waits until agents that joined after the backup have registered again, which gives their backends other ids. Until
-/// then their shards would seem to be missing.
+/// Waits until the agents that joined after the backup have registered again, which gives their backends new ids. Until
+/// then, the shards on those backends would seem to be missing.
 async fn await_agents(
     context: &TransferContext,
     saved: &BTreeMap<DatafileId, EncodingRecord>,
@@ -282,7 +285,8 @@ fn metad(error: MetadError) -> MountError {
     MountError::metad("give metad the records of committed datafiles again")(error)
 }
 
-/// Whether the records themselves were refused. After any other error the commit may succeed later.
+/// Whether metad refused the records themselves, so that a retry is useless. After any other error the commit may
+/// succeed later.
 const fn is_final(error: &MetadError) -> bool {
     matches!(
         error,
@@ -293,9 +297,9 @@ const fn is_final(error: &MetadError) -> bool {
     )
 }
 
-/// Updates a record so that metad accepts it. A backend that joined after the backup has another id now, so shards on
-/// backends that metad does not list are searched on the others. Also returns reports of the shards that were not
-/// found, which are then rebuilt.
+/// Updates a saved record so that the restored metad accepts it. A backend that joined after the backup has a new id
+/// now, so a shard on a backend that metad does not list is searched for on the listed backends. Also returns reports
+/// of the shards that were not found, so that they get rebuilt.
 async fn relocate(
     context: &TransferContext,
     mut record: EncodingRecord,

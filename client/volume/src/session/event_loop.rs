@@ -7,8 +7,8 @@
 //!              blocking threads: make room, evict, seal, checkpoint, compact
 //! ```
 //!
-//! The loop itself never blocks. Of each kind of job one runs at a time; one that is requested meanwhile runs
-//! afterwards.
+//! The loop itself never blocks. At most one job of each kind runs at a time. If a job is requested while it runs, it
+//! runs again afterwards.
 
 use super::mount::Mount;
 use crate::push::transfer::TransferContext;
@@ -23,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two refreshes of what is known of the backends. The cache is checked at the same interval.
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
-/// Age at which a mount that does not push asks for the backends again, if they have plenty of room.
+/// The age at which an idle mount refreshes its list of backends. This applies only while the backends have plenty of
+/// room.
 const IDLE_REFRESH_AFTER: Duration = Duration::from_secs(25);
 
 /// What the loop reacts to.
@@ -39,7 +40,7 @@ enum MountEvent {
     Tick,
 }
 
-/// Work on a thread of its own.
+/// A job that the loop runs on a blocking thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum MountJob {
     /// Evict datafiles for a write that found no space.
@@ -51,16 +52,16 @@ enum MountJob {
     Checkpoint,
     /// Make and remove scheduled snapshots.
     Snapshots,
-    /// Give back the space of dead data if that is due.
+    /// Reclaim the space of dead data, if compaction is due.
     Compact,
     /// Refresh what is known of the backends, and retry reads of the local disk that failed.
     Refresh,
 }
 
-/// What follows from an event.
+/// An action that the loop takes in response to an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FollowUp {
-    /// Let the push queue look at the store.
+    /// Wake the push queue, so that it checks the store for work.
     NotifyPusher,
     /// Renew the lease now, so that `qsfs status` shows the trouble at once.
     Report,
@@ -75,7 +76,7 @@ struct JobSchedule {
 }
 
 impl JobSchedule {
-    /// What follows from an event.
+    /// Updates the schedule for an event, and returns the actions to take now.
     fn step(&mut self, event: MountEvent) -> Vec<FollowUp> {
         use FollowUp::{NotifyPusher, Report, Run};
         let wanted = match event {
@@ -139,7 +140,7 @@ impl EventLoop {
         }
     }
 
-    /// The age up to which what is known of the backends is not refreshed.
+    /// Returns the age up to which the cached list of backends is used without a refresh.
     fn backends_max_age(&self) -> Duration {
         let TransferContext {
             backends, store, ..
@@ -151,7 +152,7 @@ impl EventLoop {
         }
     }
 
-    /// Runs until cancelled, and then until the jobs that have begun are done.
+    /// Runs until cancelled, and then waits for the running jobs to finish.
     pub(super) async fn run(mut self, cancelled: CancellationToken) -> StoreEvents {
         let mut jobs = JobSchedule::default();
         let mut running = JoinSet::new();

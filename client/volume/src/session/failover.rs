@@ -15,15 +15,15 @@ use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 
-/// A standby asks for a lease that was not renewed for so long. metad decides whether it has ended, so no clocks are
-/// compared.
+/// A standby tries to acquire a lease that was not renewed for this long. metad decides whether the lease has expired,
+/// so the clocks of different machines are never compared.
 const ASK_AFTER: Duration = Duration::from_secs(5);
-/// Pause after a takeover that failed, in which other standbys can try.
+/// The pause after a failed takeover, which gives other standbys a chance to take over.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 impl Session {
-    /// Takes over and hands over when that is due, until it is cancelled or the session is fenced. `write_back` makes
-    /// the front end write the changes that it holds back, and may block.
+    /// Takes the volume over or hands it over whenever either is due, until `cancelled` fires or the session is fenced.
+    /// `write_back` makes the front end flush its buffered changes, and may block.
     pub async fn change_roles(&self, write_back: impl Fn() + Sync, cancelled: &CancellationToken) {
         let mut views = self.views.subscribe();
         let mut last_lease = None;
@@ -134,7 +134,8 @@ impl Session {
         }
     }
 
-    /// Tells `qsfs volume handover` that its request is settled. If that fails, the next view shows the request again.
+    /// Clears the handover request in metad, which tells `qsfs volume handover` that the request is settled. If this
+    /// call fails, the next view shows the request again.
     async fn end_request(&self) {
         let end = Mutation::SetHandover {
             volume: self.volume.id,
@@ -165,7 +166,8 @@ impl Session {
             return Err(error);
         }
         self.mount.role.confirm_lease();
-        // The kernel must not append at a size that it has cached from before.
+        // Wait until the attributes in the kernel's cache have expired. Otherwise an append could use a file size from
+        // before the takeover.
         let changed_at = self.follower.lock().await.changed_at;
         tokio::time::sleep_until(
             (changed_at + FOLLOWER_CACHE_MAX + FOLLOWER_CACHE_MAX / 10).into(),
@@ -205,7 +207,7 @@ impl Session {
         self.change_role(RoleEvent::Prepared, &view).await
     }
 
-    /// Fails if only a new mount can write correctly.
+    /// Checks that this standby can become the writer. Fails if the volume must be mounted again to write correctly.
     pub(super) fn check_standby(&self, view: &VolumeView) -> Result<(), MountError> {
         let has_key = || {
             RecoveryKit::load(&self.local().dir().kit())
@@ -220,7 +222,7 @@ impl Session {
         } else if self.local().unpushed_bytes() > 0 {
             "an earlier takeover failed halfway"
         } else {
-            // If the follower is busy, the takeover checks it later.
+            // If the follower is locked now, skip this check. The takeover repeats it later.
             return self
                 .follower
                 .try_lock()

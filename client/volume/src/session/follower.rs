@@ -1,8 +1,9 @@
 //! A follower: a read-only session that applies what the writer pushes, and then its tail.
 //!
-//! After a restore of metad, the volume may lack what the follower shows, and go on differently. Inode numbers then
-//! mean other files, so the follower cannot change to that history under its programs. It keeps its state until the
-//! volume has its newest journal again.
+//! After a restore of metad, the volume may lack changes that the follower shows, and may continue with a different
+//! history. The same inode numbers then refer to other files, so the follower cannot switch to that history while
+//! programs use it. The follower keeps its state until the volume again has the newest journal that the follower
+//! applied.
 
 use super::view::VolumeView;
 use crate::cluster::{records_after, records_from};
@@ -36,8 +37,8 @@ pub(super) struct FollowerAge {
     pub(super) problem: String,
 }
 
-/// Applies the journals and the tail of another writer to the namespace. Its methods may be cancelled, so they work on
-/// the disk in place: no other thread goes on after a cancellation.
+/// Applies the journals and the tail of another writer to the namespace. Its methods may be cancelled, so they do their
+/// disk I/O with `block_in_place`: a separate thread would keep working after a cancellation.
 pub(super) struct Follower {
     context: TransferContext,
     fetcher: Arc<Fetcher>,
@@ -45,7 +46,7 @@ pub(super) struct Follower {
     /// The newest meta datafile that was applied.
     head: DatafileId,
     epoch: Epoch,
-    /// The last restore of metad after which the volume was found to have `head`.
+    /// The epoch of the last restore of metad that was checked: after that restore, the volume still had `head`.
     began_anew: u64,
     reader: TailReader,
     receiver: TailReceiver,
@@ -53,7 +54,7 @@ pub(super) struct Follower {
     pub(super) changed_at: Instant,
 }
 
-/// Applies every new view. Runs until it is dropped.
+/// Updates the follower from every new view of the volume, and publishes its age. Runs until the future is dropped.
 pub(super) async fn run(
     follower: Arc<Mutex<Follower>>,
     mut views: watch::Receiver<VolumeView>,
@@ -69,7 +70,8 @@ pub(super) async fn run(
                     problem: String::new(),
                 }
             }
-            // The writer has left out what it has pushed since this view.
+            // This is no problem: the writer has pushed changes since this view was read, and has left them out of the
+            // tail.
             Err(MountError::Tail(TailError::Gap(_))) => {}
             Err(error) => {
                 if age.problem.is_empty() {
@@ -124,7 +126,8 @@ impl Follower {
             let log = &view.tail.log;
             let probe = TailReader::new(TailLink::of(&self.context));
             match self.reader.follow(log, &mut sink).await {
-                // An idle writer does not replace a member that is gone.
+                // An idle writer does not replace an unreachable member of its tail. Ignore the error if the tail has
+                // nothing beyond what was applied.
                 Err(TailError::Member(..))
                     if probe.ends_by(log, self.namespace.applied_sequence()).await => {}
                 followed => followed?,
@@ -136,8 +139,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Fences the former writer, and makes all that it has left part of the local store. `view` must have been read
-    /// under the new lease. Returns the log to continue.
+    /// Fences the former writer, and adds all changes that it left behind to the local store. `view` must have been
+    /// read under the new lease. Returns the tail log that the new writer continues.
     pub(super) async fn take_over(
         &mut self,
         view: &VolumeView,
@@ -167,8 +170,8 @@ impl Follower {
         }
         let committed = self.committed(&view.volume).await?;
         self.receiver.check_data(&committed)?;
-        // Tell metad first: if metad refuses, this session is still a follower. After a crash in between, the local
-        // store has less than the tail, which the next mount notices.
+        // Tell metad first: if metad refuses, this session is still a follower. After a crash between this step and the
+        // next, the local store lacks changes that the tail has, and the next mount notices that.
         let log = take_over(
             TailLink::of(&self.context).as_ref(),
             log,
@@ -259,7 +262,7 @@ impl Follower {
         for record in records {
             let id = record.datafile;
             let bytes = record.plain_bytes;
-            // What a checkpoint has replaced is being released.
+            // Skip journals that a checkpoint has replaced, because they are being released.
             if id < volume.head.recover_from {
                 continue;
             }

@@ -21,20 +21,21 @@ use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 
-/// Longest wait for the standby to accept on a fast network. It reports every two seconds, and a new leader of metad
-/// has no reports yet.
+/// The maximum time to wait for the standby to accept, on a fast network. The standby reports every two seconds, and a
+/// new leader of metad has no reports yet.
 const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(12);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A handover pushes up to this many times while programs still write, so that little is left for the pause.
+/// A handover pushes up to this many times while programs still write, so that little is left to push once writes are
+/// paused.
 const EARLY_PUSHES_MAX: usize = 3;
 /// A push that is this quick shows that little is left.
 const QUICK_PUSH: Duration = Duration::from_millis(300);
-/// The longest time for which one of the early pushes may move nothing.
+/// The maximum time for which one of the early pushes may make no progress.
 const EARLY_STALL_MAX: Duration = Duration::from_secs(600);
-/// The longest time for which the last push may move nothing. Programs cannot write during that push.
+/// The maximum time for which the last push may make no progress. Programs cannot write during that push.
 const LAST_STALL_MAX: Duration = Duration::from_secs(20);
 
-/// Why the writer keeps the volume.
+/// Why a handover failed, so that the writer keeps the volume.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HandoverError {
     #[error("the mount ends")]
@@ -77,10 +78,10 @@ impl Session {
                 break;
             }
         }
-        // On a slow link, the pushes may have taken hours.
+        // Ask the standby again, because on a slow link the pushes may have taken hours.
         accepted().await?;
         block_in_place(write_back);
-        // Compaction and checkpoints would add datafiles after the last push.
+        // Stop the event loop, because compaction and checkpoints would add datafiles after the last push.
         let events = self
             .stop_event_loop()
             .await
@@ -146,7 +147,8 @@ impl Session {
         })
     }
 
-    /// Waits until the standby that is to get the volume says that it can take over. The error says why it has not.
+    /// Waits until the standby that is to get the volume reports that it can take over. If the wait times out, the
+    /// error gives the last obstacle.
     async fn until_successor_accepts(&self) -> Result<(), HandoverError> {
         let begun = Instant::now();
         let mut allowance = Duration::ZERO;
@@ -167,7 +169,7 @@ impl Session {
                 },
                 Err(error) => HandoverError::Metad(error),
             };
-            // The calls of the standby take about as long as this one.
+            // Extend the timeout on a slow network: the standby's calls to metad take about as long as this call.
             allowance = allowance.max(allowance_for(asked.elapsed()));
             if begun.elapsed() > ACCEPT_WAIT_MAX + allowance {
                 return Err(obstacle);

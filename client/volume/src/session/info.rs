@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 impl Session {
-    /// Returns `None` if the file does not exist. If metad does not answer, returns what is known locally.
+    /// Returns the extents, datafiles and shards of a file, or `None` if the file does not exist. If metad does not
+    /// answer, returns only what is known locally.
     pub async fn info(&self, path: &Path) -> Result<Option<FileInfo>, NamespaceError> {
         let namespace = self.filesystem.namespace();
         let Some(attributes) = namespace.lookup_path(path)? else {

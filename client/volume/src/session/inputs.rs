@@ -26,7 +26,8 @@ use tokio::task::block_in_place;
 /// What the session reads and recovers before it starts anything.
 pub(super) struct MountInputs {
     pub(super) view: VolumeView,
-    /// The records were read from a cluster that began anew at this epoch; 0 if it never did.
+    /// The epoch at which the cluster started after its last restore from a backup, as of the time when the records
+    /// were read. 0 if the cluster was never restored.
     pub(super) began_anew: u64,
     pub(super) backends: Arc<Backends>,
     pub(super) fetcher: Arc<Fetcher>,
@@ -44,7 +45,8 @@ impl MountInputs {
         let id = parts.volume.id;
         let mut view = VolumeView::read(cluster.as_ref(), id).await?;
         let volume = view.volume.clone();
-        // Read this before the records are listed: if the cluster begins anew later, the next renewal finds out.
+        // Read the epoch of the last restore before listing the records. If metad is restored later, the next renewal
+        // of the lease detects that.
         let began_anew = cluster.began_anew();
         let records = Arc::new(records_for_recovery(parts, &volume).await?);
         take_back_unknown(parts, &volume, &records, began_anew, standby)?;
@@ -115,7 +117,8 @@ impl MountInputs {
                 .await;
             measured.map_err(MountError::metad("list the backends"))?;
         }
-        // A follower assumes that its state belongs to the present cluster. A writer finds out with its next renewal.
+        // Fail if metad was restored during recovery, because a follower assumes that its state belongs to the present
+        // cluster. A writer detects the restore with its next renewal of the lease.
         if lease.is_none() && parts.cluster.began_anew() != began_anew {
             return Err(MountError::Metad {
                 step: "recover the volume",
@@ -156,7 +159,7 @@ async fn records_for_recovery(
         .map_err(MountError::metad("list the volume's records"))
 }
 
-/// Whether another writer has left something since this state directory was last used.
+/// Whether another writer has left records or a tail since this state directory was last used.
 fn has_other_writer(parts: &SessionParts, view: &VolumeView, records: &[EncodingRecord]) -> bool {
     let log = &view.tail.log;
     let known = parts.client_file.epoch();
@@ -180,7 +183,8 @@ fn has_followed(parts: &SessionParts, standby: bool) -> Result<bool, MountError>
     if parts.media.exists(&parts.dir.followed()) {
         return Ok(true);
     }
-    // Older versions left no mark. Their followers have no saved records, and nothing but fetched journals.
+    // Older versions wrote no marker file. Their followers are recognised by having no saved records, and no datafiles
+    // except fetched journals.
     let names = local_names(&parts.media, &parts.dir)?;
     let fetched = |name: &DatafileName| (name.stream, name.stage) == (Stream::Meta, Stage::Pushed);
     Ok((parts.read_only || standby || parts.takeover)

@@ -1,8 +1,8 @@
 //! The inventory: a new writer reads all records of its volume once, page by page, before it pushes or releases
 //! anything.
 //!
-//! It tells compaction what is committed, finds datafiles that are below policy or lost, and saves the records in the
-//! state directory. On a large volume, programs use the mount in the meantime.
+//! The inventory tells compaction what is committed, finds datafiles that are below policy or lost, and saves the
+//! records in the state directory. On a large volume, programs use the mount in the meantime.
 
 use super::comparison::{give_saved, live_elsewhere};
 use super::mount::Mount;
@@ -21,8 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::block_in_place;
 
-/// A volume whose files use fewer datafiles is mounted after its inventory, so that the mount reports lost contents
-/// from the start.
+/// If the files of a volume use fewer datafiles than this, the inventory is taken before the volume is mounted, so that
+/// the mount reports lost contents from the start.
 const SMALL_VOLUME_DATAFILES: usize = 10_000;
 /// Pause after metad did not answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
@@ -35,8 +35,9 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    /// Returns a future that yields the datafiles below policy. The future is ready at once, unless the inventory may
-    /// be taken while the volume is mounted.
+    /// Starts the inventory, and returns a future that yields the datafiles below policy. On a large volume, or after a
+    /// failed first attempt, that future takes the inventory while the volume is mounted. Otherwise the inventory is
+    /// complete when this function returns.
     pub(super) async fn begin(
         self,
     ) -> Result<BoxFuture<'static, BTreeSet<DatafileId>>, MountError> {
@@ -57,8 +58,8 @@ impl Inventory {
     }
 
     async fn take_with_retries(self) -> BTreeSet<DatafileId> {
-        // A restore in the meantime ends the attempts: the comparison that follows it lists the records, and needs the
-        // push task.
+        // Stop retrying if metad is restored in the meantime. The comparison that follows a restore lists the records
+        // itself, and it needs the push task, which waits for this function.
         while !self.is_restored() && self.context.store.fenced().is_none() {
             match self.take().await {
                 Ok(below_policy) => return below_policy,
@@ -99,7 +100,8 @@ impl Inventory {
         *self.mount.lost.lock() = lost;
         draft = self.add(&given, draft, &mut below_policy);
         block_in_place(|| {
-            // Until the records of a restored metad are verified, only the saved records may lead to existing shards.
+            // Keep the previously saved records until the records of a restored metad are verified, because they may be
+            // the only ones that refer to existing shards.
             if self.mount.store.catalog().unverified().is_pending() {
                 draft = draft.and_then(|draft| draft.with(SavedRecords::load(media, dir).values()));
             }

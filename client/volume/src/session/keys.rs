@@ -27,9 +27,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two checks of what is left to re-encrypt.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
-/// Pause after metad has not taken the secret for the label.
+/// The pause before the secret for the cluster's label is sent again, after metad has not accepted it.
 const SEND_AGAIN_AFTER: Duration = Duration::from_secs(60);
-/// Longest time in which no datafile is replaced, not counting the time of pushes that move bytes.
+/// Re-encryption fails if no datafile is replaced for this long. The time spent in pushes that make progress does not
+/// count.
 const STALL_MAX: Duration = Duration::from_secs(1_800);
 
 fn wrong_key(volume: &Volume, reason: impl ToString) -> MountError {
@@ -39,7 +40,7 @@ fn wrong_key(volume: &Volume, reason: impl ToString) -> MountError {
     }
 }
 
-/// Tells metad of the key in the state directory, if that is a later rotation than metad knows.
+/// Tells metad the id of the key in the state directory, if that key is a later rotation than the one that metad knows.
 pub(super) async fn announce(
     cluster: &dyn Cluster,
     lease: &HeldLease,
@@ -92,7 +93,7 @@ pub(super) fn send_label_secret(context: &TransferContext, cancelled: &Cancellat
 }
 
 impl Session {
-    /// Encrypts with the key of this kit from now on. It must be a rotation of the present key.
+    /// Encrypts with the key of this kit from now on. That key must be the present key or a rotation of it.
     pub async fn use_kit(&self, path: &Path) -> Result<(), MountError> {
         let _one_at_a_time = self.rotating.lock().await;
         let dir = self.local().dir();
@@ -116,7 +117,8 @@ impl Session {
         Ok(())
     }
 
-    /// Rewrites all datafiles that have a former key, and waits until they are released. Returns their bytes.
+    /// Rewrites all datafiles that are encrypted with a former key, and waits until the old datafiles are released.
+    /// Returns their total size.
     pub async fn reencrypt(
         &self,
         progress: &(dyn Fn(Progress) + Send + Sync),
@@ -126,7 +128,7 @@ impl Session {
             let limit = WaitLimit::NoProgressFor(STALL_MAX);
             self.sync_within(limit, true, &|_| {}).await.map_err(failed)
         };
-        // A push that began before the rotation still has the former key.
+        // Finish the running pushes first, because a push that began before the rotation still uses the former key.
         push().await?;
         let mut left = self.with_former_keys().await?;
         let bytes = |records: &[EncodingRecord]| {
@@ -147,7 +149,8 @@ impl Session {
                 datafiles_waiting: left.len() as u64,
                 ..Progress::default()
             });
-            // A sealed journal starts checkpoint and compaction, and its commit releases what they have replaced.
+            // Sealing a journal triggers a checkpoint and compaction. Committing the journal releases the datafiles
+            // that these two have replaced.
             let mount = Arc::clone(&self.mount);
             let sealing = tokio::task::spawn_blocking(move || mount.seal_journal());
             sealing

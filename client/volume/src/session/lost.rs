@@ -12,9 +12,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Most files named in the report.
+/// The maximum number of files that the report lists.
 const FILES_MAX: usize = 5;
-/// The most files and directories that are searched for lost contents.
+/// The maximum number of files and directories that are searched for lost contents.
 const LOOKED_AT_MAX: usize = 200_000;
 
 /// The file contents that exist nowhere any more, for the report of the mount.
@@ -22,7 +22,7 @@ const LOOKED_AT_MAX: usize = 200_000;
 pub(super) struct LostContents {
     /// The lost datafiles, with the bytes of file contents in each.
     datafiles: BTreeMap<DatafileId, u64>,
-    /// Some of the files that use them.
+    /// Some of the files that use the lost datafiles.
     files: Vec<PathBuf>,
 }
 
@@ -53,7 +53,7 @@ impl LostContents {
         self.datafiles.retain(|id, _| is_live(*id));
     }
 
-    /// The report for people; `None` if nothing is lost.
+    /// Returns a message for users about the lost contents, or `None` if nothing is lost.
     pub(super) fn text(&self) -> Option<String> {
         if self.datafiles.is_empty() {
             return None;

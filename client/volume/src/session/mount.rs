@@ -1,8 +1,8 @@
-//! The parts of a recovered mount, and the work on several of them at once: sealing, checkpoints, fencing and the
+//! The parts of a recovered mount, and the operations that involve several parts: sealing, checkpoints, fencing and the
 //! report for `status`.
 //!
 //! All calls go one way, from here to the parts; no part knows this module. The session, its event loop and the lease
-//! renewal share it.
+//! renewal share one `Mount`.
 
 use super::lost::LostContents;
 use super::role::owner::RoleOwner;
@@ -42,9 +42,10 @@ pub(super) struct Mount {
     pub(super) tail: Arc<TailProgress>,
     /// File contents that exist nowhere any more.
     pub(super) lost: Mutex<LostContents>,
-    /// Why the namespace ends before the head, for people.
+    /// A message for users that says why the namespace ends before the head. `None` if the journal has no gap.
     pub(super) gap: Option<String>,
-    /// Journals that this machine has applied are missing on the backends: a checkpoint must take their place.
+    /// Set when a checkpoint must be taken regardless of the size of the journals, for example to replace journals that
+    /// this machine has applied but that are missing on the backends.
     pub(super) checkpoint_wanted: AtomicBool,
 }
 
@@ -57,14 +58,14 @@ impl Mount {
         self.filesystem.namespace()
     }
 
-    /// Lets the push queue look at the store.
+    /// Wakes the push queue, so that it checks the store for work.
     pub(super) fn notify_pusher(&self) {
         if let Some(pusher) = self.pusher() {
             pusher.notify();
         }
     }
 
-    /// Closes what is open, so that it is sealed and pushed. Blocking.
+    /// Closes the open datafiles, so that they are sealed and pushed. Blocking.
     pub(super) fn seal(&self) {
         if self.pusher().is_some() {
             self.list_dead();
@@ -81,7 +82,7 @@ impl Mount {
         self.store.list_dead(self.committed.dead());
     }
 
-    /// Gives back the space of dead data if that is due. Blocking.
+    /// Reclaims the space of dead data, if compaction is due. Blocking.
     pub(super) fn compact(&self, cancelled: &CancellationToken) {
         if self.filesystem.write_period().is_none() || self.store.fenced().is_some() {
             return;
@@ -96,14 +97,14 @@ impl Mount {
         if self.compaction.run(cancelled)? || self.dead_data_is_left() {
             self.seal_journal();
         } else if self.namespace().snapshot_bytes() > 0 && self.compaction.stays_nearly_full()? {
-            // This is the last resort, because users may want these files back.
+            // Removing a snapshot is the last resort, because users may want its files back.
             self.remove_oldest_scheduled(cancelled);
         }
         Ok(())
     }
 
-    /// Seals a journal even if nothing was written, because the list of unused datafiles is committed with one.
-    /// Blocking.
+    /// Seals a journal even if nothing was written, because the list of unused datafiles can only be committed together
+    /// with a journal. Blocking.
     pub(super) fn seal_journal(&self) {
         if self.store.at_risk().bytes == 0 {
             self.append_released(self.committed.take_released());
@@ -111,14 +112,15 @@ impl Mount {
         self.seal();
     }
 
-    /// Whether much dead data is listed, and no journal is on its way that carries the list.
+    /// Whether enough dead data is listed to be worth a journal, and no unpushed journal exists that would carry the
+    /// list.
     fn dead_data_is_left(&self) -> bool {
         let bytes = self.committed.dead_bytes(&self.store.listed_dead());
         self.store.at_risk().bytes == 0 && self.compaction.is_worth_a_journal(bytes)
     }
 
-    /// Notes released datafiles in the journal if it is about to be pushed anyway: a record of its own would put bytes
-    /// at risk after every sync.
+    /// Notes released datafiles in the journal, but only if the journal is about to be pushed anyway. Otherwise this
+    /// note alone would put bytes at risk after every sync.
     fn journal_released(&self) {
         if self.store.at_risk().bytes == 0 || self.store.fenced().is_some() {
             return;
@@ -181,7 +183,7 @@ impl Mount {
             return false;
         }
         let first = meta.iter().find(|file| file.name.id == recover_from);
-        // The checkpoint of an earlier mount is known by its size only: no journal is so large.
+        // A checkpoint from an earlier mount is recognised only by its size: no journal is that large.
         let checkpoint_bytes = first
             .filter(|file| file.checkpoint || file.bytes >= checkpoint::JOURNAL_BYTES_MIN)
             .map_or(0, |file| file.bytes);
@@ -193,7 +195,8 @@ impl Mount {
         checkpoint::due(journal_bytes, checkpoint_bytes)
     }
 
-    /// Notes that the local state was compared with these records, of a cluster that began anew at `began_anew`.
+    /// Notes that the local state was compared with these records of metad. `began_anew` is the epoch at which the
+    /// cluster started after its last restore from a backup.
     pub(super) fn compared(&self, began_anew: u64, records: &[EncodingRecord], lost: LostContents) {
         self.committed.replace(records);
         *self.lost.lock() = lost;
@@ -235,7 +238,7 @@ impl Mount {
         }
     }
 
-    /// What is missing of the volume, for people.
+    /// Returns a message for users about missing journals or lost file contents, or `None` if nothing is missing.
     pub(super) fn missing(&self) -> Option<String> {
         self.gap.clone().or_else(|| {
             let mut lost = self.lost.lock();
@@ -245,7 +248,7 @@ impl Mount {
     }
 }
 
-/// Logs that the namespace ends before a gap in the journal, and returns the text for people.
+/// Logs that the namespace ends before a gap in the journal, and returns the same message for users.
 pub(super) fn report_gap(gap: Gap, namespace: &Namespace) -> String {
     let age = Time::now().seconds - namespace.clock().seconds;
     let text = format!(

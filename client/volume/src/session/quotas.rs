@@ -1,4 +1,4 @@
-//! Quotas of directories, on request.
+//! Shows and changes the quotas of directories, for requests on the control socket.
 
 use super::Session;
 use crate::control::{QuotaChange, QuotaStatus};
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 impl Session {
-    /// Changes the quota of a directory, and returns the one that applies to it then.
+    /// Changes the quota of a directory, and returns the quota that applies to the directory afterwards.
     pub async fn quota(
         &self,
         path: PathBuf,

@@ -1,7 +1,8 @@
 //! Keeps the saved records current while metad re-encodes datafiles to the geometry of the policy.
 //!
-//! A backup of metad from before that names shards that are deleted. For evicted datafiles, only the saved records then
-//! say where the new shards are. Nothing is asked of metad while all saved records have the geometry of the policy.
+//! A backup of metad from before the re-encoding refers to shards that have been deleted. For evicted datafiles, only
+//! the saved records then say where the new shards are. This module makes no calls to metad while all saved records
+//! have the geometry of the policy.
 
 use super::mount::Mount;
 use crate::push::transfer::TransferContext;
@@ -9,14 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::block_in_place;
 
-/// Records that are requested at once. metad re-encodes the oldest datafiles first.
+/// The number of records that are requested at once. metad re-encodes the oldest datafiles first.
 const BATCH: usize = 32;
 /// The pause while records change, or while there is nothing to do.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The longest pause, which is far less than the default time for which former shards are kept.
+/// The upper limit of the pause. It is far less than the default time for which replaced shards are kept.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Runs until it is dropped.
+/// Polls metad for the records of re-encoded datafiles and saves them. Runs until the future is dropped.
 pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
     // Until they are verified, the records of a restored metad are older than the saved records.
     let is_in_doubt =

@@ -1,7 +1,8 @@
-//! What the lease renewal asks of a session: its report, and what a refused epoch means.
+//! Connects the renewal of the lease to a session: supplies the report for each renewal, and reacts when metad refuses
+//! the epoch.
 //!
-//! Renewal begins before recovery, which may take longer than a lease lasts. Until [`LeaseRenewal::attach`] the mount
-//! is only beginning.
+//! Renewal begins before recovery, which may take longer than a lease lasts. Until [`LeaseRenewal::attach`] is called,
+//! there is no mount to report on or to stop.
 
 use super::comparison::Comparison;
 use super::mount::Mount;
@@ -14,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// A lease that is renewed until this is dropped. Until it is confirmed, dropping also releases it.
+/// A lease that is renewed until this value is dropped. Dropping also releases the lease, unless `confirm` was called.
 pub(super) struct KeptLease {
     pub(super) lease: HeldLease,
     pub(super) renewal: Arc<LeaseRenewal>,
@@ -47,7 +48,8 @@ impl KeptLease {
         }
     }
 
-    /// The session has become the writer, and releases the lease itself.
+    /// Notes that the session has become the writer. The session then releases the lease itself, and dropping this
+    /// value does not.
     pub(super) const fn confirm(&mut self) {
         self.confirmed = true;
     }
@@ -80,8 +82,8 @@ struct Attached {
 pub(super) struct LeaseRenewal {
     cluster: Arc<dyn Cluster>,
     attached: OnceLock<Attached>,
-    /// The epoch of the writer that took over; set before anything is stopped, so that a mount that is attached later
-    /// is stopped too.
+    /// The epoch of the writer that took over. It is set before anything is stopped, so that a mount that is attached
+    /// later is stopped too.
     superseded_by: Mutex<Option<Epoch>>,
     /// The same epoch, which is published after everything is stopped.
     fenced: watch::Sender<Option<Epoch>>,
@@ -148,8 +150,8 @@ impl LeaseRenewal {
         }
     }
 
-    /// Whether a renewed lease is of no use, because the cluster began anew under a running mount, or because the mount
-    /// has stopped writing on its own. A cluster that was restored by an old version still renews the lease.
+    /// Whether a renewed lease is of no use, because metad was restored from a backup while the mount ran, or because
+    /// the mount has stopped writing on its own. A cluster that was restored by an old version still renews the lease.
     pub(super) fn is_outdated(&self) -> bool {
         let attached = self.attached.get();
         attached.is_some_and(|attached| {

@@ -15,7 +15,7 @@ pub(super) mod owner;
 #[cfg(test)]
 mod tests;
 
-/// What a session is to its volume.
+/// The part that a session plays for its volume: writer, follower, or a stage in between.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Role {
     /// The session has recovered the volume, and runs nothing yet.
@@ -23,8 +23,9 @@ pub(super) enum Role {
     Starting,
     /// The session has no lease and is read-only.
     Follower {
-        /// It has handed the volume over, and its successor has not written yet. Until then it may take the volume
-        /// back even if it is no standby, because everything that its front end has cached is still true.
+        /// Whether the session has handed the volume over, and its successor has not written yet. Until the successor
+        /// writes, the session may take the volume back even if it is not a standby, because everything that its front
+        /// end has cached is still valid.
         awaits_successor: bool,
     },
     /// The session has acquired the lease, and checks whether it can write. It can still go back to following.
@@ -51,7 +52,7 @@ pub(super) enum RoleEvent {
     /// The key is announced and the epoch is saved, so the tail can be taken over.
     Prepared,
     TakeoverFailed,
-    /// The front end no longer has sizes in its cache that it got while another client wrote.
+    /// The file sizes that the front end cached while another client was the writer have expired.
     CachesExpired,
     /// The successor is ready, and little is left to push.
     WritesPaused,
@@ -76,7 +77,8 @@ pub(super) enum RoleStep {
     AcceptWrites,
     PauseWrites,
     ResumeWrites,
-    /// Lets the renewal of the lease report and fence a session that does not push.
+    /// Attaches a session that does not push to the renewal of the lease, so that the session is reported on and can be
+    /// fenced.
     HoldLeaseIdle,
     /// Stops renewing the lease, and releases it without waiting for metad.
     DropLease,
@@ -97,9 +99,9 @@ pub(super) struct RoleSettings {
 /// What the newest view of the volume says about its writer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WriterFacts {
-    /// A handover is requested from the epoch of this session.
+    /// A handover is requested, and the request refers to the epoch of this session.
     pub(super) handover_requested: bool,
-    /// A handover is requested from an earlier epoch.
+    /// A handover request from an earlier epoch still exists, although that handover is over.
     pub(super) request_is_settled: bool,
     /// Nobody holds the lease, or its holder has not renewed it for a while.
     pub(super) lease_may_be_free: bool,
@@ -128,7 +130,8 @@ impl Role {
         };
         let follower = |awaits_successor| Self::Follower { awaits_successor };
         let taking_over = |awaits_successor| Self::TakingOver { awaits_successor };
-        // The front end of a former writer caches too much to show the changes of another one.
+        // Only a standby goes on following. The front end of any other former writer caches too much to show the
+        // changes of another writer.
         let then_follow = |mut steps: Vec<RoleStep>| {
             steps.extend(settings.standby.then_some(StartFollowing));
             steps
@@ -164,7 +167,7 @@ impl Role {
         })
     }
 
-    /// Whether the session is, or was until it was fenced, the writer of the volume as far as metad is concerned.
+    /// Whether metad regards the session as the writer of the volume, or did so until the session was fenced.
     pub(super) const fn holds_lease(self) -> bool {
         match self {
             Self::Starting | Self::Follower { .. } | Self::TakingOver { .. } => false,

@@ -31,7 +31,8 @@ impl Session {
         }
     }
 
-    /// Carries out a request, commits the change, and ends the request. It may be repeated.
+    /// Makes or removes the requested snapshot, commits the change, and marks the request as done. Repeating a request
+    /// is harmless.
     pub async fn change_snapshot(
         &self,
         request: SnapshotRequest,
@@ -44,7 +45,7 @@ impl Session {
         };
         match self.snapshots(action).await {
             Ok(_) | Err(FsError::NotFound | FsError::Apply(ApplyError::Exists)) => {}
-            // A request that is not ended would block all further requests.
+            // Mark the request as done anyway, because an open request would block all further requests.
             Err(FsError::Apply(ApplyError::SnapshotHeld)) => {
                 tracing::warn!(snapshot = %request.name, "this snapshot is not removed as requested, because it has a \
                     hold");

@@ -1,4 +1,5 @@
-//! Decides when a snapshot is made by itself, and which of these are kept. Pure: no I/O.
+//! Decides when a snapshot is made automatically, and which of these scheduled snapshots are kept. This module does no
+//! I/O.
 //!
 //! As with backup programs, a rule such as `24h,7d,4w,12m` keeps the newest snapshot of each of the last 24 hours, 7
 //! days, 4 weeks and 12 months that have one. Snapshots that a user made are never removed.
@@ -12,7 +13,8 @@ const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
 /// 1970 began on a Thursday, and weeks begin on Monday.
 const DAYS_BEFORE_MONDAY: i64 = 3;
 
-/// A kind of period, and how many of them have a snapshot that is kept.
+/// A function that maps a Unix time to the number of its hour, day, week or month, and the number of such periods for
+/// which a snapshot is kept.
 type Periods = (fn(i64) -> i64, u16);
 
 fn periods(rule: &KeepRule) -> [Periods; 4] {
@@ -34,8 +36,9 @@ fn month(seconds: i64) -> i64 {
     })
 }
 
-/// Whether a snapshot is due. That is so when the last scheduled snapshot, or the creation of the volume, lies in
-/// another period of the shortest kind. A later period counts too, because a clock may have been wrong then.
+/// Whether a snapshot is due: the last scheduled snapshot, or else the creation of the volume, lies outside the current
+/// period. The period is the shortest one that the rule uses. A time in the future counts too, because the clock may
+/// have been wrong then.
 pub(super) fn is_due(
     rule: &KeepRule,
     snapshots: &[SnapshotInfo],

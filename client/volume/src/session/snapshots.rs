@@ -17,12 +17,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use time::OffsetDateTime;
 
-/// The most snapshots within one second that get an automatic name.
+/// The limit on snapshots that get an automatic name within one second.
 const SAME_NAME_MAX: u32 = 100;
 /// Error of a request whose thread panicked or was cancelled.
 const INTERRUPTED: FsError = FsError::Invalid("the request was interrupted");
 
-/// Says to a user why a request about snapshots failed.
+/// Returns a message for users that says why a request about snapshots failed.
 pub fn snapshot_error(error: &FsError) -> String {
     match error {
         FsError::NotFound => "no such snapshot: `qsfs snapshot list` shows all".to_owned(),
@@ -37,14 +37,14 @@ pub fn snapshot_error(error: &FsError) -> String {
 }
 
 impl Session {
-    /// Carries out a request of a user. What was made or removed is durable on the local disk.
+    /// Carries out a user's request about snapshots. When this returns, the change is durable on the local disk.
     pub async fn snapshots(&self, action: SnapshotAction) -> Result<Snapshots, FsError> {
         let filesystem = Arc::clone(&self.filesystem);
         let done = tokio::task::spawn_blocking(move || carry_out(&filesystem, action)).await;
         done.unwrap_or(Err(INTERRUPTED))
     }
 
-    /// Lists what has changed between two snapshots, or since one.
+    /// Lists the changes from the snapshot `from` to the snapshot `to`, or to the present state if `to` is `None`.
     pub async fn changes(
         &self,
         from: String,
@@ -56,8 +56,8 @@ impl Session {
         done.unwrap_or(Err(INTERRUPTED))
     }
 
-    /// Returns the volume to a snapshot. The volume must not be mounted. Returns the name of the snapshot that keeps
-    /// the state from before.
+    /// Rolls the volume back to a snapshot. The volume must not be mounted. Returns the name of a new snapshot that
+    /// keeps the state from before the rollback.
     pub async fn restore_snapshot(&self, name: String) -> Result<String, FsError> {
         let filesystem = Arc::clone(&self.filesystem);
         let restore = move || {
@@ -165,7 +165,8 @@ fn carry_out(filesystem: &FileSystem, action: SnapshotAction) -> Result<Snapshot
     })
 }
 
-/// Makes a snapshot with a name such as `2026-12-24T18-00-00Z` after the prefix. It sorts by time and needs no quoting.
+/// Makes a snapshot whose name is the prefix followed by the time, such as `2026-12-24T18-00-00Z`. Such names sort by
+/// time and need no quoting.
 fn create_named_by_time(
     filesystem: &FileSystem,
     prefix: &str,

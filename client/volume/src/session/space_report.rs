@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl Session {
-    /// Scans all files and snapshots, and checks the accounting.
+    /// Scans all files and snapshots, and returns how the space on each backend is used. Also checks the counters of
+    /// live bytes.
     pub async fn space_report(&self) -> Result<SpaceReport, MountError> {
         let cluster = self.context.cluster.as_ref();
         let records = all_records(cluster, self.context.volume, None).await;
@@ -39,7 +40,7 @@ impl Session {
                 backend.dead_bytes += part(record.plain_bytes.saturating_sub(used.all));
             }
         }
-        // Without an answer, these numbers stay 0.
+        // If metad does not answer, these numbers stay 0.
         for facts in cluster.backend_facts().await.unwrap_or_default() {
             let backend = backends.entry(facts.backend).or_default();
             backend.deleting_bytes = facts.deleting_bytes;

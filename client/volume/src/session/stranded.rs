@@ -1,6 +1,6 @@
-//! Keeps the report of a running mount about changes that only its machine has ([`crate::stranded`]).
+//! Keeps metad informed about changes that exist only on the machine of a running mount ([`crate::stranded`]).
 //!
-//! A writer reports them before anything has failed, because it cannot do so after its machine is lost.
+//! A writer reports such changes before anything has failed, because it cannot do so after its machine is lost.
 
 use super::mount::Mount;
 use crate::error::MountError;
@@ -14,11 +14,12 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::block_in_place;
 
-/// The age from which a change that is not in the tail is reported. Younger changes can be lost with any writer.
+/// The age from which a change that is not in the tail is reported. Losing younger changes is a normal risk of every
+/// writer.
 pub(super) const USUAL_WINDOW: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// What metad has about this state directory.
+/// The report that metad holds about this state directory, as far as this mount knows.
 #[derive(PartialEq)]
 enum Reported {
     Unknown,
@@ -50,7 +51,7 @@ impl StrandedReporter {
         })
     }
 
-    /// Runs until it is dropped.
+    /// Checks periodically for stranded changes and updates the report. Runs until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
             self.update(USUAL_WINDOW).await;
@@ -58,7 +59,7 @@ impl StrandedReporter {
         }
     }
 
-    /// Sends a report if the last one is no longer true. Changes within `window` do not count.
+    /// Sends a report if the last report is no longer true. Changes younger than `window` do not count.
     pub(super) async fn update(&self, window: Duration) {
         let mut reported = self.reported.lock().await;
         let data = match block_in_place(|| self.find(window)) {
@@ -77,7 +78,7 @@ impl StrandedReporter {
         )
         .await
         {
-            // An older metad refuses the report, and would do so again.
+            // Count a refusal as delivered: an older metad refuses the report, and would do so again.
             Ok(())
             | Err(MountError::Metad {
                 reason: MetadError::Invalid(_),

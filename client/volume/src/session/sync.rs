@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 const PROGRESS_EVERY: Duration = Duration::from_millis(250);
 /// Time that the push task gets to answer even if the deadline has passed.
 const ANSWER_WAIT_MIN: Duration = Duration::from_secs(2);
-/// Why older datafiles are below policy.
+/// The reason that users are given when datafiles from earlier pushes are below policy.
 const OLDER: &str = "backends that hold shards of them are down or lost: see `qsfs status`";
 /// Time between checks whether re-silvering has finished.
 const POLICY_LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -51,7 +51,7 @@ pub enum SyncError {
     /// Everything is committed, but older contents are lost.
     #[error("everything else is committed, but {0}")]
     Missing(String),
-    /// Everything is committed, but metad does not answer whether at full policy.
+    /// Everything is committed, but metad does not answer whether the datafiles meet the policy.
     #[error("everything is committed, but metad does not say whether at full policy: {0}")]
     Policy(MetadError),
 }
@@ -82,7 +82,7 @@ impl Session {
             .await
     }
 
-    /// As [`Self::sync`], with either kind of limit.
+    /// As [`Self::sync`], but the limit can be a deadline or a maximum time without progress.
     pub async fn sync_within(
         &self,
         limit: WaitLimit,
@@ -151,7 +151,8 @@ impl Session {
             let waiting =
                 files.filter(|file| file.name.stage == Stage::Sealed && file.name.id <= target);
             let bytes: u64 = waiting.map(|file| file.bytes).sum();
-            // The oldest datafiles are stored first, so these bytes belong to them.
+            // The oldest datafiles are stored first, so the stored but uncommitted bytes belong to the datafiles up to
+            // `target`.
             bytes.saturating_sub(backlog.uncommitted_stored_bytes())
         };
         let total_bytes = left_bytes();

@@ -1,5 +1,5 @@
-//! Verifies that the records of a restored metad still have shards. A backup names the stripes that there were when it
-//! was made, and re-encoding has replaced and deleted them since, or moves have taken their shards elsewhere.
+//! Verifies that the records of a restored metad still have shards. A backup refers to the stripes that existed when it
+//! was made. Since then, re-encoding may have replaced and deleted those stripes, or their shards may have been moved.
 //!
 //! ```text
 //! at least k shards are where the record says -> report the others; the local copy may be evicted
@@ -29,14 +29,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-/// Records whose shards are looked for at once.
+/// The number of records whose shards are probed concurrently.
 const RECORDS_AT_ONCE: usize = 32;
-/// Time for which backends that do not answer are awaited, before their shards count as gone.
+/// How long to wait for backends that do not answer, before their shards count as gone.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The pauses before the records that could not be settled are tried again.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
-/// Why a record is not settled yet.
+/// Why a record could be neither confirmed nor repaired yet, and is thus not "settled".
 #[derive(Debug, thiserror::Error)]
 enum Unsettled {
     #[error("backends that should have its shards do not answer")]
@@ -99,12 +99,13 @@ struct Verification<'a> {
     begun: Instant,
     /// The datafiles whose records are in doubt.
     left: BTreeSet<DatafileId>,
-    /// The id up to which the records of evicted datafiles were checked; `None` when all were. Long after a restore,
-    /// scrubs have checked them.
+    /// The id up to which the records of evicted datafiles were listed and checked. `None` means that nothing is left
+    /// to list: either the listing is complete, or it was skipped because the restore is so long ago that scrubs have
+    /// checked these records.
     listed_to: Option<DatafileId>,
-    /// Stripes that were stored again, and that metad has not taken yet.
+    /// The records of stripes that were stored again, and that metad has not accepted yet.
     stored: BTreeMap<DatafileId, EncodingRecord>,
-    /// The saved records, once they were needed.
+    /// The locally saved records, which are loaded on first use.
     saved: Option<BTreeMap<DatafileId, EncodingRecord>>,
 }
 
@@ -127,7 +128,8 @@ impl Verification<'_> {
         block_in_place(|| unverified.finish(&self.context.store, self.began_anew));
     }
 
-    /// Returns a datafile that is still in doubt, if there is one.
+    /// Tries once to confirm or repair all doubtful records. Returns a datafile that is still in doubt and the reason,
+    /// if there is such a datafile.
     async fn round(&mut self) -> Result<Option<(DatafileId, Unsettled)>, MetadError> {
         // Settle the local copies first, because writers may be waiting for the space that they take.
         let mut unsettled = self.settle(self.left.iter().copied().collect()).await?;
@@ -213,7 +215,8 @@ impl Verification<'_> {
             if found.is_readable(&saved) {
                 return Ok(self.replace(record, saved).await?);
             }
-            // No other record leads to these shards, so there is no reason to stop waiting.
+            // Keep waiting for the silent backends without a time limit, because only the saved record refers to these
+            // shards.
             if found.may_be_readable(&saved) {
                 return Err(Unsettled::Silent);
             }
@@ -228,7 +231,7 @@ impl Verification<'_> {
         Ok(self.report_missing(record, found).await?)
     }
 
-    /// The saved record of a later stripe of the same datafile.
+    /// Returns the locally saved record of the same datafile, if that record describes a later stripe than `record`.
     fn saved_instead_of(&mut self, record: &EncodingRecord) -> Option<EncodingRecord> {
         let store = &self.context.store;
         let load = || block_in_place(|| SavedRecords::load(store.media(), store.dir()));
@@ -255,7 +258,8 @@ impl Verification<'_> {
             }
         };
         let replaced = self.replace(record, new.clone()).await;
-        // Unless metad has refused its backends, the next try needs no upload.
+        // Remember the new stripe, so that the next attempt needs no upload, unless metad has refused the stripe's
+        // backends.
         if !matches!(
             replaced,
             Ok(()) | Err(MetadError::NotFound(_) | MetadError::PolicyUnmet(_))
@@ -323,7 +327,7 @@ async fn find_shards(context: &TransferContext, record: &EncodingRecord) -> Shar
 /// Whether a shard is on the backend that the record refers to; `None` if that backend does not answer.
 async fn probe_shard(backends: &Backends, record: &EncodingRecord, shard: usize) -> Option<bool> {
     let backend = record.shards.get(shard)?.backend;
-    // Otherwise each record would wait for a backend that hangs.
+    // Skip a backend that reads currently avoid. Otherwise each record would wait for a backend that hangs.
     if backends.avoided(backend) {
         return None;
     }

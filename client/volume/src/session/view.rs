@@ -1,4 +1,4 @@
-//! Reads the volume from metad again and again: its settings, its head, its lease and where its tail is.
+//! Polls metad for the state of the volume: its settings, its head, its lease and where its tail is.
 
 use super::mount::Mount;
 use super::{Session, fitted_settings};
@@ -10,14 +10,15 @@ use qsfs_zstor::id::{ClientId, VolumeId};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time between reads by a writer or the mount of a snapshot, and so the longest time until a new quota applies.
+/// The time between polls by a writer or by the mount of a snapshot. A new quota therefore applies after at most this
+/// time.
 const SETTINGS_EVERY: Duration = Duration::from_secs(3);
 /// Time between reads by a follower.
 const FOLLOW_EVERY: Duration = Duration::from_millis(500);
 /// Time between reads during a handover.
 const HANDOVER_EVERY: Duration = Duration::from_millis(50);
 
-/// What metad knew of the volume.
+/// The state of the volume and its tail, as one poll of metad returned it.
 #[derive(Debug, Clone)]
 pub(super) struct VolumeView {
     pub(super) volume: Volume,
@@ -64,7 +65,7 @@ impl VolumeView {
     }
 }
 
-/// Whether this is a writer, and the volume has a head that it has not committed.
+/// Whether this mount is a writer, and the volume has a head that this mount did not commit.
 fn has_foreign_head(mount: &Mount, volume: &Volume) -> bool {
     let head = volume.head.datafile;
     // Check the catalog first, because the local copy of a journal is dropped after a later journal is committed.
@@ -74,7 +75,8 @@ fn has_foreign_head(mount: &Mount, volume: &Volume) -> bool {
 }
 
 impl Session {
-    /// Applies changes of the settings, and publishes each view. The mount of a snapshot has no use for the tail.
+    /// Starts the task that polls metad, applies changed settings, and publishes each view. The mount of a snapshot
+    /// ignores the tail.
     pub(super) fn watch_volume(&self, is_snapshot: bool) {
         let context = self.context.clone();
         let store = Arc::clone(&self.store);

@@ -8,7 +8,7 @@ use qsfs_fs::namespace::Ino;
 use std::sync::Arc;
 use tokio::task::block_in_place;
 
-/// The most bytes of one write to the filesystem. The kernel sends no more in one request either.
+/// The maximum size of one write to the filesystem. The kernel sends no more in one request either.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
 impl Volume {

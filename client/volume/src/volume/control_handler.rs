@@ -21,7 +21,8 @@ const SYNC_LIMIT: WaitLimit = WaitLimit::NoProgressFor(Duration::from_secs(600))
 /// Upper limit of requested timeouts.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Time during which a busy mount is tried again. Programs such as `df` and file managers use every mount for a moment.
+/// For how long the unmount of a busy mount is retried. Programs such as `df` and file managers use every mount for a
+/// moment.
 const BUSY_PATIENCE: Duration = Duration::from_secs(1);
 /// Pause between two attempts to unmount.
 const BUSY_LOOK_EVERY: Duration = Duration::from_millis(50);

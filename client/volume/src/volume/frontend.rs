@@ -14,8 +14,9 @@ pub trait Frontend: Send + Sync + 'static {
         None
     }
 
-    /// Writes the changes that the front end holds back to the filesystem, and drops the file contents that it caches.
-    /// Returns the number of files. The volume calls this before a handover, a requested snapshot and an eviction.
+    /// Writes the front end's buffered changes to the filesystem, and drops the file contents that the front end
+    /// caches. Returns the number of files affected. The volume calls this before a handover, a requested snapshot and
+    /// an eviction.
     fn flush(&self) -> io::Result<usize> {
         Ok(0)
     }
@@ -28,7 +29,7 @@ pub trait Frontend: Send + Sync + 'static {
     }
 }
 
-/// Why a front end goes on serving programs.
+/// Why a front end could not stop serving programs.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DetachError {

@@ -38,7 +38,7 @@ pub struct VolumeOptions {
     pub hide_snapshots: bool,
     /// The options for the tail and for failover.
     pub tail: TailOptions,
-    /// The most bytes of local datafiles. If `None`, a default applies.
+    /// The limit on the total size of local datafiles. If `None`, a default applies.
     pub cache_limit_bytes: Option<u64>,
     /// The limits of rates and of data at risk that differ from the defaults.
     pub limits: LimitsChange,
@@ -80,7 +80,7 @@ impl VolumeOptions {
     }
 }
 
-/// How long the last push of a volume may take, and who watches it.
+/// The time limits of the last push of a volume, and the means to watch or abort that push.
 #[non_exhaustive]
 pub struct CloseOptions {
     /// When the push is given up. What is not pushed then stays in the state directory.
@@ -94,7 +94,7 @@ pub struct CloseOptions {
 }
 
 impl CloseOptions {
-    /// Returns options with this limit and nothing else.
+    /// Returns options with this limit, without a grace period and without a progress callback.
     pub fn new(limit: WaitLimit) -> Self {
         Self {
             limit,

@@ -19,14 +19,14 @@ pub(super) struct MountReporter {
 }
 
 impl MountReporter {
-    /// Runs until it is dropped.
+    /// Updates the gauges and sends a report to metad periodically. Runs until the future is dropped.
     pub(super) async fn run(self, session: Arc<Session>) {
         // The newest report that metad has got, and when it was sent.
         let mut delivered: Option<(ProcessReport, Instant)> = None;
         loop {
             let session = Arc::clone(&session);
             let snapshots = reported_reads::encode(session.filesystem.snapshots_being_read());
-            // The report takes locks that are held while the disk is used.
+            // Use a blocking thread, because the report takes locks that are held during disk I/O.
             let Ok(state) = tokio::task::spawn_blocking(move || session.report()).await else {
                 return;
             };
@@ -54,7 +54,7 @@ impl MountReporter {
             };
             delivered.take_if(|(old, at)| *old != without_clock || at.elapsed() >= REPEAT_AFTER);
             let now = Instant::now();
-            // The lease renewal logs it if metad cannot be reached.
+            // A failure is not logged here, because the lease renewal already logs that metad cannot be reached.
             if delivered.is_none() && self.metad.report(report).await.is_ok() {
                 delivered = Some((without_clock, now));
             }

@@ -1,10 +1,11 @@
 //! Retries writes that were refused because the local disk is full, or because the backends still hold deleted data.
 //!
-//! A refused write is repeated when space may have been freed, for as long as the push moves bytes. If the push has
-//! moved nothing for [`WRITER_WAIT_MAX`], or the backends have freed nothing for [`RETURN_WAIT_MAX`], the write fails.
+//! A refused write is repeated when space may have been freed, for as long as the push makes progress. If the push has
+//! made no progress for [`WRITER_WAIT_MAX`], or the backends have freed nothing for [`RETURN_WAIT_MAX`], the write
+//! fails.
 //!
-//! Only writes wait. For any other change, the kernel locks the directory until it is answered, which would also block
-//! `ls` and `stat`.
+//! Only writes wait. For any other change, the kernel locks the directory until the request is answered, so waiting
+//! would also block `ls` and `stat`.
 
 use crate::store::WRITER_WAIT_MAX;
 use futures::future::BoxFuture;
@@ -15,9 +16,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tracing::Span;
 
-/// Most data of the writes that wait at the same time. Further writes fail at once.
+/// The limit on the total bytes of all waiting writes. Further writes fail at once.
 const WAITING_BYTES_MAX: usize = 1 << 30;
-/// Most writes that wait at the same time, however small they are.
+/// The limit on the number of waiting writes, however small they are.
 const WAITING_MAX: usize = 4096;
 
 /// Repeats writes that were refused for lack of space, within a limit on the memory of the waiting writes.
@@ -28,10 +29,11 @@ pub struct WriteRetry {
     memory: Arc<Semaphore>,
 }
 
-/// Longest wait for the space of deleted data: the backends delete it after ten seconds, and report that.
+/// The maximum time to wait for the backends to free the space of deleted data. They delete the data after ten seconds,
+/// and then report the free space.
 const RETURN_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Returns how long a write that has failed for lack of space waits for it, or `None` after any other outcome.
+/// Returns how long a write that failed for lack of space may wait for space, or `None` for any other outcome.
 fn wait_for_space<T>(outcome: &Result<T, FsError>) -> Option<Duration> {
     match outcome {
         Err(FsError::Store(StoreError::NoSpace(_))) => Some(WRITER_WAIT_MAX),
@@ -41,7 +43,7 @@ fn wait_for_space<T>(outcome: &Result<T, FsError>) -> Option<Duration> {
 }
 
 impl WriteRetry {
-    /// Whether a write has failed for lack of space that may soon be there.
+    /// Whether a retry is worthwhile: the write failed for lack of space, and space may soon be freed.
     pub fn is_worthwhile<T>(outcome: &Result<T, FsError>) -> bool {
         wait_for_space(outcome).is_some()
     }
@@ -54,8 +56,8 @@ impl WriteRetry {
         }
     }
 
-    /// Repeats a refused write of `bytes` bytes until it succeeds or no room is coming. `outcome` is the result of the
-    /// first attempt.
+    /// Repeats a refused write of `bytes` bytes until it succeeds or no more space is expected. `outcome` is the result
+    /// of the first attempt.
     ///
     /// Each pause is passed through `interruptible`, which returns `None` if the program was interrupted. Then this
     /// returns `None` too, and nothing was written.

@@ -24,7 +24,8 @@ use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 
-/// The longest wait for metad to drop the segments of a tail that is committed. Otherwise the next writer drops them.
+/// The maximum time to wait for metad to drop the committed segments of the tail. After a timeout, the next writer
+/// drops them.
 const FINISH_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Holds the role of a session, with everything that exists only in some roles.
@@ -37,7 +38,7 @@ pub(in crate::session) struct RoleOwner {
 struct RoleState {
     role: Role,
     lease: Option<KeptLease>,
-    /// Stays set after the session has stopped, so that its report still shows the head.
+    /// The push queue. It stays set after the session has stopped, so that the session's report still shows the head.
     pusher: Option<Pusher>,
     following: Option<SessionTask<Option<()>>>,
     pushing: Option<PushTasks>,
@@ -99,7 +100,8 @@ impl RoleOwner {
         }
     }
 
-    /// Ends the tasks and the renewal of the lease, without waiting. Both refer to the mount that holds this owner.
+    /// Ends the tasks and the renewal of the lease, without waiting. This breaks a reference cycle: both refer to the
+    /// mount, which holds this `RoleOwner`.
     pub(in crate::session) fn abandon(&self) {
         let state = std::mem::take(&mut *self.state.lock());
         drop(state);
@@ -340,7 +342,7 @@ impl Session {
             age.current_at = Instant::now();
             age.problem = problem.to_owned();
         });
-        // The next writer may use these ids again if they were released.
+        // Evict the datafiles after the head, because the next writer may use their ids again if they were released.
         for file in store
             .catalog()
             .all()

@@ -1,7 +1,7 @@
 //! Makes and removes the scheduled snapshots of a writer.
 //!
-//! A snapshot stays while it has a hold, or while this mount or another one is reading it. The other mounts name the
-//! snapshots that they read in their reports to metad, which is asked only when there is something to remove.
+//! A snapshot stays while it has a hold, or while any mount is reading it. The other mounts list the snapshots that
+//! they read in their reports to metad. The writer asks metad for these reports only when it has a snapshot to remove.
 
 use super::create_named_by_time;
 use crate::cluster::Cluster;
@@ -19,14 +19,14 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-/// Longest time that one round spends on quotas and on the rows of removed snapshots, so that the next snapshot is not
-/// late. The next round goes on with them.
+/// The maximum time that one round spends on quotas and on deleting the rows of removed snapshots, so that the next
+/// snapshot is not late. The next round continues that work.
 const CLEANUP_MAX: Duration = Duration::from_secs(60);
 
-/// A snapshot is overdue after this time, in which it is tried twice more.
+/// A due snapshot counts as overdue after this time, which allows for two more attempts.
 const LATE_MAX: Duration = Duration::from_secs(25);
 
-/// What the schedule needs besides the filesystem.
+/// The state of the snapshot schedule that is not stored in the filesystem.
 pub(in crate::session) struct SnapshotKeeper {
     cluster: Arc<dyn Cluster>,
     /// The time since which a snapshot is due but not made, and why the last attempt has failed.
@@ -41,7 +41,7 @@ impl SnapshotKeeper {
         }
     }
 
-    /// The snapshot that is due, if several attempts have not made it.
+    /// Returns how late the due snapshot is and why, once several attempts to make it have not succeeded.
     pub(in crate::session) fn overdue(&self, now: Instant) -> Option<OverdueSnapshot> {
         let (since, problem) = self.due.lock().clone()?;
         let late = now.duration_since(since);
@@ -99,7 +99,7 @@ impl Mount {
         let snapshots = self.filesystem.snapshots()?;
         let unwanted = surplus(&filesystem.namespace().keep_rule()?, &snapshots);
         let unused = self.unused(unwanted, cancelled)?;
-        // The rule may have changed while the other mounts were waited for.
+        // Read the rule again, because it may have changed during the wait for the reports of the other mounts.
         for snapshot in surplus(&filesystem.namespace().keep_rule()?, &snapshots) {
             if unused.contains(&snapshot) {
                 filesystem.remove_unused_snapshot(snapshot.number, Time::now())?;
@@ -163,7 +163,8 @@ impl Mount {
         })
     }
 
-    /// Asks twice, because a reader that has just begun, and a new leader of metad, need one round of reports.
+    /// Removes from the list the snapshots that other mounts are reading. Asks metad twice, because a new reader shows
+    /// up only after one round of reports, and a new leader of metad needs such a round too.
     async fn leave_out_read_elsewhere<'a>(
         &self,
         mut snapshots: Vec<&'a SnapshotInfo>,

@@ -1,13 +1,14 @@
-//! How a mount tells the writer which snapshots it is reading: its report to metad lists each of them as a kind of
-//! request without a count. All versions of metad keep these entries, and `qsfs top` does not show them.
+//! How a mount tells the writer which snapshots it is reading. The mount's report to metad lists each snapshot as a
+//! pseudo operation `read-snapshot-N` with a count of zero. All versions of metad keep these entries, and `qsfs top`
+//! does not show them.
 
 use qsfs_proto::api::{OperationTotal, ProcessReport};
 use qsfs_zstor::id::VolumeId;
 use std::collections::BTreeSet;
 
 const PREFIX: &str = "read-snapshot-";
-/// The most snapshots in a report, which must stay below 64 KiB. The report lists the oldest snapshots, because they
-/// are removed first.
+/// The maximum number of snapshots in a report, which must stay below 64 KiB. The report lists the oldest snapshots,
+/// because they are removed first.
 const SNAPSHOTS_MAX: usize = 512;
 
 /// The entries for the report of a mount that reads the snapshots with these numbers.
