@@ -1,5 +1,5 @@
-//! Names that a release has offered and that the product no longer uses. Each module here is re-exported by the module
-//! of the same name.
+//! Deprecated names that an earlier release exported and that QSFS itself no longer uses. Each module here is
+//! re-exported by the module of the same name.
 
 pub(crate) mod unpushed {
     use crate::unpushed::{ChangedFile, ExportConnection, UnpushedEpoch};

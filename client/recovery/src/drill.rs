@@ -13,7 +13,7 @@ pub use schedule::{DrillScheduler, DueDrill};
 use qsfs_volume::control::{Client, ControlError, Report, requests};
 use std::time::{Duration, SystemTime};
 
-/// Longest delay with which a follower shows the writer's changes.
+/// The maximum delay with which a follower shows the writer's changes.
 const FOLLOWER_DELAY: Duration = Duration::from_secs(5);
 
 /// Prepares a live mount for the comparison: a writer pushes its changes. Returns the time from which changes may

@@ -24,11 +24,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use stripes::{BadStripe, StripeChecker};
 
-/// Most times that the newest namespace is read. The writer may release a datafile between reading the namespace and
-/// listing the records, which looks like a missing record.
+/// The maximum number of times that the newest namespace is read. It is read again because the writer may release a
+/// datafile after the namespace is read and before the records are listed, which looks like a missing record.
 const LOOKS_MAX: usize = 4;
-/// Older versions counted datafile ids from 1, and could use an id twice. Higher ids are unique, so the contents of
-/// their datafiles need no comparison with the journal.
+/// The highest datafile id that may have been used twice. Older versions counted ids from 1, and could reuse an id.
+/// Higher ids are unique, so the contents of their datafiles need no comparison with the journal.
 const COUNTED_ID_MAX: DatafileId = DatafileId(1 << 28);
 
 /// How thoroughly a volume is checked, and whether it is repaired.
@@ -39,7 +39,7 @@ pub struct FsckOptions<'a> {
     pub read_percent: f64,
     /// Whether bad shards are reported to metad. The check then waits until they are rebuilt.
     pub repair: bool,
-    /// Is called with the bytes that were checked so far, and with the total.
+    /// A callback that gets the bytes checked so far and the total bytes.
     pub progress: &'a dyn Fn(u64, u64),
 }
 

@@ -72,7 +72,7 @@ pub struct Consent {
     pub accept_loss: bool,
 }
 
-/// What happens with a finished plan.
+/// What the caller must do with a finished plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
     /// Nothing is changed, because data would be lost.
@@ -83,7 +83,8 @@ pub enum Decision {
     Apply,
 }
 
-/// The records and heads of all volumes. They are those of the newest backup until a kit leads to newer ones.
+/// The records and heads to restore for all volumes. They start as those of the newest backup, and are replaced for
+/// each volume whose kit allows a newer state to be salvaged.
 #[derive(Debug)]
 pub struct RecoveryPlan {
     records: BTreeMap<VolumeId, Vec<EncodingRecord>>,
@@ -92,8 +93,8 @@ pub struct RecoveryPlan {
 }
 
 impl RecoveryPlan {
-    /// Begins with the records and heads of a backup. Records of other volumes than `volumes` are left out, because
-    /// these volumes were deleted after the backup.
+    /// Starts a plan with the records and heads of a backup. Records of volumes that are not in `volumes` are left out,
+    /// because those volumes were deleted after the backup.
     pub fn from_backup(
         volumes: &[Volume],
         records: Vec<EncodingRecord>,
@@ -115,7 +116,8 @@ impl RecoveryPlan {
         }
     }
 
-    /// Leaves a volume as the backup has it. `found` are its stripes: a newer journal among them means a loss.
+    /// Keeps a volume as it is in the backup. `found` holds the volume's stripes on the backends. If they include a
+    /// journal that is newer than the backup, the plan reports a loss.
     pub fn keep_backup(&mut self, volume: VolumeId, found: &[&FoundStripe]) -> VolumePlan {
         let records = self.records.entry(volume).or_default();
         let newest_journal = records

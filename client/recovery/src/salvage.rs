@@ -1,8 +1,9 @@
 //! Finds the newest complete state of a volume among the stripes on the backends, when metad is lost.
 //!
-//! The backends also have stripes that were never committed: of interrupted pushes, and of writers that were taken
-//! over. These may have the same ids as committed ones. So journals are linked by their sequence numbers, and data of
-//! another epoch than the journal that refers to it must match the checksum there.
+//! The backends also have stripes that were never committed: those of interrupted pushes, and those of writers that
+//! lost the volume in a takeover. Such stripes may have the same ids as committed stripes. Therefore journals are
+//! linked by their sequence numbers. If a journal refers to data from a different epoch, that data must match the
+//! checksum in the journal.
 
 mod chain;
 
@@ -60,12 +61,12 @@ pub struct Salvage<'a> {
 /// The best stripe of each datafile and epoch. Within an epoch, all stripes of a datafile have the same contents.
 type Stripes<'a> = BTreeMap<(DatafileId, Epoch), &'a FoundStripe>;
 
-/// The datafiles that a state uses. Each has the epoch of the last meta datafile that refers to it, and one of its
-/// extents if that meta datafile is a journal.
+/// The datafiles that a state uses. Each datafile maps to the epoch of the last meta datafile that refers to it and, if
+/// that meta datafile is a journal, to one extent of the datafile.
 type DataUses = BTreeMap<DatafileId, (Epoch, Option<DataExtent>)>;
 
 impl Salvage<'_> {
-    /// Searches the stripes of the volume. Blocks while it replays journals.
+    /// Searches the stripes of the volume for its newest complete state. Blocks while it replays journals.
     pub async fn run(&self, found: &[&FoundStripe]) -> Result<Salvaged, MountError> {
         let mut found = found.to_vec();
         found.sort_by_key(|one| {
@@ -88,7 +89,8 @@ impl Salvage<'_> {
         for (_, one) in metas.range((known.recover_from, Epoch(0))..) {
             spans.extend(self.fetch_meta(one).await?);
         }
-        // A writer commits nothing after the next one has begun.
+        // A writer commits nothing after the next writer has begun. So a journal after the known head cannot be the
+        // head if its epoch is older than the known epoch.
         let may_be_head = |id, epoch| id <= known.datafile || epoch >= self.volume.epoch;
         let links = predecessors(&spans);
         let mut heads: Vec<_> = links
@@ -137,7 +139,8 @@ impl Salvage<'_> {
         }
     }
 
-    /// Fetches a meta datafile; `None` if it cannot be read.
+    /// Fetches a meta datafile into the scratch directory, and returns its range of operations. Returns `None` if it
+    /// cannot be read.
     async fn fetch_meta(&self, found: &FoundStripe) -> Result<Option<MetaSpan>, MountError> {
         let Some(record) = &found.record else {
             return Ok(None);
@@ -279,7 +282,8 @@ impl Salvage<'_> {
         Ok(state)
     }
 
-    /// Chooses the version of a datafile that a meta datafile of this epoch refers to. `versions` has the newest first.
+    /// Chooses the version of a datafile that a meta datafile of this epoch refers to. `versions` is sorted from the
+    /// newest to the oldest.
     async fn choose<'a>(
         &self,
         versions: &[&'a FoundStripe],

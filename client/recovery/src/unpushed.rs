@@ -52,7 +52,7 @@ pub struct ChangedFile {
 /// Files that changed since the last push, with access to their contents.
 #[derive(Debug)]
 pub struct Unpushed {
-    /// The datafiles they were read from.
+    /// The datafiles from which the changes were read.
     pub kept: UnpushedEpoch,
     /// The changed files, sorted by path.
     pub changed: Vec<ChangedFile>,
@@ -63,7 +63,8 @@ pub struct Unpushed {
 }
 
 impl Unpushed {
-    /// Reads the journals. `scratch` must be an empty directory and exist as long as the result. Blocks.
+    /// Reads the journals and finds the changed files. `scratch` must be an empty directory, and must exist for as long
+    /// as the result is used. Blocks.
     pub fn load(
         media: &Arc<dyn Media>,
         state: &StateDir,
@@ -116,7 +117,8 @@ impl Unpushed {
         })
     }
 
-    /// Sets where contents are read from that are only on the backends. Without this call they cannot be read.
+    /// Sets the source of the contents that exist only on the backends. Without this call, those contents cannot be
+    /// read.
     pub fn set_remote(&self, remote: Remote) {
         self.source.set_remote(remote);
     }

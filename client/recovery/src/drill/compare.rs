@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Most bytes that are read of each file in the sample.
+/// The maximum number of bytes that are read from each file in the sample.
 const SAMPLE_BYTES: u64 = 1 << 20;
 
 /// Why a comparison has failed. Paths are relative to the root of the volume.
@@ -38,7 +38,8 @@ pub enum ComparisonError {
 }
 
 impl ComparisonError {
-    /// A failed comparison is the finding of a drill, not a failure to run it.
+    /// Returns the kind of this error. A failed comparison counts as a finding of the drill, not as a failure to run
+    /// the drill.
     pub const fn kind(&self) -> qsfs_proto::ErrorKind {
         qsfs_proto::ErrorKind::FindingsRemain
     }
@@ -49,7 +50,7 @@ impl ComparisonError {
 pub struct TreeComparison {
     /// The root of the recovered tree.
     pub copy: PathBuf,
-    /// The root of the live tree. Without it, the copy is only read.
+    /// The root of the live tree. If it is `None`, the copy is read but not compared with anything.
     pub live: Option<PathBuf>,
     /// Files that have changed since this time may differ.
     pub since: SystemTime,
@@ -110,8 +111,8 @@ impl TreeComparison {
         })
     }
 
-    /// Checks that `look` gives the same for a path in both trees, and returns the value of the copy. Returns `None` if
-    /// the file is gone or this user may not read it.
+    /// Checks that the function `look` returns the same value for a path in both trees, and returns the value from the
+    /// copy. Returns `None` if the file is gone or this user may not read it.
     fn same<T: PartialEq>(
         &self,
         path: &Path,
@@ -180,7 +181,7 @@ fn names(dir: &Path) -> io::Result<BTreeSet<OsString>> {
 }
 
 fn read(path: &Path, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
-    // The file may have become a link or a pipe.
+    // Neither follow links nor block, because the file may have been replaced by a symlink or a pipe.
     let mut file = File::options()
         .read(true)
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)

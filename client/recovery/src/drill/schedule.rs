@@ -12,9 +12,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Shortest time between two polls of the schedule.
+/// The minimum time between two polls of the schedule.
 const POLL_MIN: Duration = Duration::from_secs(5);
-/// Longest time between two polls of the schedule.
+/// The maximum time between two polls of the schedule.
 const POLL_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Debug, thiserror::Error)]
@@ -48,14 +48,14 @@ pub struct DueDrill {
 pub struct DrillScheduler {
     /// The state directory of the mount.
     pub state_dir: StateDir,
-    /// The cluster file of the mount. Without it, the kit leads to the cluster.
+    /// The cluster file of the mount. If it is `None`, the addresses and the identity in the kit are used.
     pub cluster_file: Option<PathBuf>,
     /// Returns the command that carries out a drill and records its result.
     pub command: fn(DueDrill) -> io::Result<Command>,
 }
 
 impl DrillScheduler {
-    /// Runs until the future is dropped.
+    /// Polls the schedule and runs the drills that are due, until the future is dropped.
     pub async fn run(self) {
         let mut pause = POLL_MIN;
         loop {
@@ -68,7 +68,7 @@ impl DrillScheduler {
         }
     }
 
-    /// Returns the time until the next poll.
+    /// Runs a drill if one is due. Returns the time until the next poll.
     async fn run_if_due(&self) -> Result<Duration, PollError> {
         let mount = Client::new(self.state_dir.control_socket());
         let report = mount.call(requests::Report).await?;

@@ -1,6 +1,6 @@
-//! Looks for two histories that were mixed, as writers of older versions could leave them after a fork.
+//! Detects a volume in which two histories are mixed. Writers of older versions could leave such a volume after a fork.
 //!
-//! The shards of such a volume are whole. But its journals hold an operation twice, or a datafile does not have the
+//! The shards of such a volume are intact. But its journals hold an operation twice, or a datafile does not have the
 //! bytes that the journal describes.
 
 use qsfs_fs::namespace::Operation;
@@ -20,8 +20,9 @@ type ExtentSamples = BTreeMap<DatafileId, [DataExtent; 2]>;
 /// Adds the contradictions in the journals since the checkpoint to `problems`, and returns the datafiles whose bytes
 /// differ from what the journal says.
 ///
-/// In `read_percent` percent of the datafiles, two extents are compared. `stored_crc` reads an extent and returns its
-/// checksum, or `None` if it skips the extent.
+/// For `read_percent` percent of the live datafiles, the first and the last extent are read, and each is checked
+/// against its checksum in the journal. `stored_crc` reads an extent and returns its checksum, or `None` if it skips
+/// the extent.
 pub(super) async fn check(
     session: &Session,
     read_percent: f64,

@@ -1,4 +1,5 @@
-//! Checks the stripes of a volume on the backends, and has them repaired.
+//! Checks the stripes of a volume on the backends. For a repair, it reports bad shards to metad and waits until they
+//! are rebuilt.
 
 use super::{FsckOptions, FsckReport};
 use futures::stream::{self, StreamExt};
@@ -17,11 +18,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// Most stripes that are checked at once.
+/// The maximum number of stripes that are checked concurrently.
 const STRIPES_MAX: usize = 8;
 const REPORTS_PER_REQUEST: usize = 512;
 const REPAIR_LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Time without progress of any rebuild after which a repair is left to the cluster.
+/// If no rebuild makes progress for this long, the check stops waiting and leaves the repair to the cluster.
 const REPAIR_STALL_MAX: Duration = Duration::from_secs(30);
 
 /// A stripe that has bad shards or unreadable chunks, or is below the policy.
@@ -189,8 +190,8 @@ impl StripeChecker<'_> {
         Ok(bad)
     }
 
-    /// Whether rebuilds run and the backends have stored something since the last call. On a slow link, one shard takes
-    /// minutes.
+    /// Whether rebuilds are running and the used space of the backends has changed since the last call. This detects
+    /// progress on a slow link, where one shard takes minutes.
     async fn rebuilds_progress(&self, used_bytes: &mut Vec<u64>) -> bool {
         let cluster = &self.context.cluster;
         let Ok(facts) = cluster.backend_facts().await else {

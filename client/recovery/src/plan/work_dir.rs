@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 pub struct WorkDir(PathBuf);
 
 impl WorkDir {
-    /// Chooses the directory without creating it. Its name has the time of the cluster's label, because the progress
-    /// of an earlier disaster must not be used.
+    /// Chooses the directory without creating it. The directory's name includes the timestamp of the cluster's label,
+    /// so that the saved progress of an earlier recovery is not used.
     pub fn beside(data: &Path, label_time_ms: u64) -> io::Result<Self> {
         let data = std::path::absolute(data)?;
         Ok(Self(
@@ -24,7 +24,8 @@ impl WorkDir {
         &self.0
     }
 
-    /// Creates the directory if necessary. Only this user can read it, because it gets keys and decrypted journals.
+    /// Creates the directory if necessary. Only this user can read it, because it will hold keys and decrypted
+    /// journals.
     pub fn create(&self) -> io::Result<()> {
         fs::DirBuilder::new()
             .recursive(true)

@@ -3,7 +3,7 @@
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::collections::BTreeMap;
 
-/// The operations in a meta datafile.
+/// The range of operations in a meta datafile, by their sequence numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MetaSpan {
     pub(super) id: DatafileId,
@@ -35,9 +35,10 @@ pub(super) fn predecessors(spans: &[MetaSpan]) -> Links {
         let fits = |other: &MetaSpan| {
             other.id < span.id && other.epoch <= span.epoch && other.last + 1 >= first
         };
-        // The checkpoint of a former writer comes last: it may have operations that the takeover did not get. If it was
-        // never committed, the journals before it are still there. Among such checkpoints, one that ends later may be
-        // of a history that a restore of metad has ended.
+        // Rank the checkpoint of a former writer lowest, because it may have operations that the new writer did not get
+        // in the takeover. If that checkpoint was never committed, the journals before it are still there. Among such
+        // checkpoints, prefer one that ends right before this span: a checkpoint that ends later may belong to a
+        // history that a restore of metad cut off.
         let rank = |other: &MetaSpan| {
             let is_certain = other.first.is_some() || other.epoch == span.epoch;
             (

@@ -14,12 +14,13 @@ use std::path::PathBuf;
 #[derive(Debug, Default)]
 pub(super) struct JournalChanges {
     inodes: BTreeSet<Ino>,
-    /// New names from renames, whose records do not contain the inode.
+    /// The new names that renames created. Names are kept because the record of a rename does not contain the inode.
     names: BTreeSet<(Ino, Vec<u8>)>,
 }
 
 impl JournalChanges {
-    /// Evaluates a journal record if it was replayed.
+    /// Notes the inodes and names that a journal record changes, and verifies its extents. Ignores a record that was
+    /// not replayed.
     pub(super) fn note(
         &mut self,
         record: &[u8],

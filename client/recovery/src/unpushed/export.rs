@@ -56,8 +56,8 @@ enum ExportError {
 }
 
 impl Unpushed {
-    /// Copies all changed files to `target`. Blocks, so it must not be called by a thread of the runtime. `runtime`
-    /// runs fetches.
+    /// Copies all changed files to `target`. Blocks, so it must not be called by a thread of the runtime. Fetches from
+    /// the backends run on `runtime`.
     pub fn export(&self, target: &Path, runtime: &Handle) -> Exported {
         let mut export = Export {
             from: self,
@@ -227,7 +227,8 @@ impl Export<'_> {
             let gid = Gid::from_raw(attributes.gid);
             rustix::fs::chownat(CWD, to, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         } else {
-            // The file would run with the rights of the exporting user, not of its owner.
+            // Drop the setuid and setgid bits, because the file would run with the rights of the exporting user, not of
+            // its owner.
             mode &= !(libc::S_ISUID | libc::S_ISGID);
         }
         let namespace = self.from.filesystem.namespace();
@@ -283,7 +284,7 @@ fn publish(part: &Path, to: &Path) -> Result<(), ExportError> {
     match rustix::fs::renameat_with(CWD, part, CWD, to, RenameFlags::NOREPLACE) {
         Ok(()) => Ok(()),
         Err(rustix::io::Errno::EXIST) => Err(ExportError::Taken),
-        // Not supported by every filesystem. A hard link does not replace anything either.
+        // Not every filesystem supports `NOREPLACE`. Fall back to a hard link, which never replaces a file either.
         Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => {
             fs::hard_link(part, to)?;
             Ok(fs::remove_file(part)?)
@@ -292,7 +293,8 @@ fn publish(part: &Path, to: &Path) -> Result<(), ExportError> {
     }
 }
 
-/// Whether an earlier export wrote this file. It sets the times last, so a file with the right times is complete.
+/// Whether an earlier export wrote this file. An export sets the times last, so a file with the right times is
+/// complete.
 fn is_same(found: &fs::Metadata, attributes: &Attributes) -> bool {
     let time = Time {
         seconds: found.mtime(),

@@ -1,7 +1,8 @@
 //! The records of a volume as a former writer knew them.
 //!
 //! After a restore from a backup, metad lacks the records of that writer's newest datafiles, and the next writer may
-//! have used their ids. The shards are still on the backends, and the saved records say where.
+//! have reused their ids. The shards are still on the backends, and the records that the former writer saved locally
+//! say where.
 
 use async_trait::async_trait;
 use qsfs_proto::api::{
@@ -35,7 +36,8 @@ impl Cluster for FormerRecords {
         for id in datafiles {
             let known = listed.iter().find(|record| record.datafile == *id);
             let record = match (known, self.saved.get(id)) {
-                // metad knows better if shards were moved after the record was saved.
+                // Prefer metad's record unless it is older than the saved record, because shards may have moved since
+                // the record was saved.
                 (Some(known), Some(saved))
                     if known.epoch == saved.epoch && known.version >= saved.version =>
                 {
@@ -56,7 +58,7 @@ impl Cluster for FormerRecords {
         self.cluster.released_record(volume, datafile).await
     }
 
-    /// Refuses everything: a report about a shard could be applied to another datafile with the same id.
+    /// Refuses every mutation, because a report about a shard could be applied to another datafile with the same id.
     async fn mutate(&self, _: Mutation, _: Duration) -> Result<Applied, MetadError> {
         Err(MetadError::Denied("an export changes nothing".to_owned()))
     }

@@ -1,4 +1,4 @@
-//! Reads contents from the backends that are no longer local.
+//! Reads file contents that are no longer local from the backends.
 
 use super::UnpushedEpoch;
 use super::former_records::FormerRecords;
@@ -29,8 +29,8 @@ pub struct Remote {
     /// `None` if the cluster cannot be used; `why_not` has the reason.
     fetcher: Option<(Arc<Fetcher>, Epoch)>,
     why_not: String,
-    /// Datafiles that could not be read. The other files in them fail at once instead of waiting for the deadline
-    /// again.
+    /// The datafiles that could not be read, with the reason. Further reads from these datafiles fail at once instead
+    /// of waiting for the deadline again.
     failed: Arc<Mutex<HashMap<DatafileId, String>>>,
 }
 
@@ -44,7 +44,7 @@ impl Remote {
         }
     }
 
-    /// Reads nothing. The reason appears in error messages.
+    /// Returns a `Remote` whose reads all fail. `why_not` appears in the error messages.
     pub fn none(why_not: String) -> Self {
         Self {
             why_not,
@@ -130,7 +130,8 @@ impl ExportConnection {
         })
     }
 
-    /// Reads what the writer of `kept` had committed, even if metad was restored from a backup that lacks it. Blocking.
+    /// Returns a reader for the data that the writer of `kept` had committed. The reader works even if metad was
+    /// restored from a backup that lacks the records of that data. Blocking.
     pub fn remote(&self, media: &Arc<dyn Media>, state: &StateDir, kept: &UnpushedEpoch) -> Remote {
         let dir = match kept.aside {
             true => &StateDir::new(&kept.dir),

@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-/// Most datafiles kept open.
+/// The maximum number of datafiles that are kept open.
 const HANDLES_MAX: usize = 64;
 
 /// A read-only [`Store`] over local datafiles and the backends.
@@ -41,8 +41,8 @@ impl ContentSource {
         };
         let head = names.iter().filter(pushed(Stream::Meta)).max();
         let head = head.map_or(DatafileId(0), |head| head.id);
-        // Committed datafiles up to the head are still shared with the mount. Ids after the head were used twice: here,
-        // and by the writer that took over.
+        // Committed datafiles up to the head are still shared with the mount. Ids after the head are ambiguous: both
+        // the former writer and the writer that took over have used them.
         let shared = names_in(&media, &state.datafiles())?;
         let shared = shared
             .iter()
