@@ -15,13 +15,14 @@ const PASSING_FLAGS: u32 = 0x29;
 pub struct DaemonAddresses {
     /// The address to bind.
     pub listen: SocketAddr,
-    /// `None` if the daemon listens on a specific address, or if the choice is the user's.
+    /// The address that others connect to. `None` if the daemon listens on a specific address, or if no address could
+    /// be chosen automatically, so that the user must give one.
     pub advertise: Option<String>,
 }
 
-/// Completes the addresses that the user gave. Without `listen`, the daemon listens on `port` of all interfaces, with
-/// IPv6 if others reach it that way. A daemon that listens on all interfaces advertises the address that leads to the
-/// cluster of the token, or else the only one of this machine.
+/// Fills in defaults for the addresses that the user did not give. Without `listen`, the daemon listens on `port` of
+/// all interfaces, with IPv6 if others reach it that way. A daemon that listens on all interfaces advertises the local
+/// address of its route to the cluster in the token, or else the only address of this machine.
 pub fn complete(
     (listen, port): (Option<SocketAddr>, u16),
     advertise: Option<String>,
@@ -62,11 +63,12 @@ pub fn all_interfaces() -> IpAddr {
     }
 }
 
-/// Chooses the address to advertise: the `routed` one, or the only one. IPv4 comes first on a machine that has both.
+/// Chooses the address to advertise: `routed`, which is the source address towards the cluster, or else the machine's
+/// only address. IPv4 is preferred on a machine that has both IPv4 and IPv6.
 fn choose(routed: Option<IpAddr>, ipv4: &[Ipv4Addr], ipv6: &[Ipv6Addr]) -> Option<IpAddr> {
     match (routed, ipv4, ipv6) {
-        // The kernel prefers a temporary address as the source. A lasting address of the same network is reached as
-        // well.
+        // The kernel prefers a temporary address as the source. Advertise a permanent address in the same network
+        // instead, which is just as reachable.
         (Some(IpAddr::V6(source)), _, _) if !ipv6.contains(&source) => {
             let same_network = |ip: &&Ipv6Addr| ip.segments()[..4] == source.segments()[..4];
             Some((*ipv6.iter().find(same_network).unwrap_or(&source)).into())
@@ -126,7 +128,8 @@ fn lasting_ipv6_addresses() -> Vec<Ipv6Addr> {
         .collect()
 }
 
-/// The addresses that will not last, from lines of address, interface index, prefix length, scope, flags and name.
+/// Returns the addresses that will not last, from the text of `/proc/net/if_inet6`. Each line has the address,
+/// interface index, prefix length, scope, flags and name.
 fn passing_addresses(table: &str) -> Vec<Ipv6Addr> {
     let passing = |line: &str| {
         let mut fields = line.split_whitespace();

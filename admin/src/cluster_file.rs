@@ -28,8 +28,8 @@ pub fn user_path() -> anyhow::Result<PathBuf> {
     Ok(config.join("qsfs/cluster.toml"))
 }
 
-/// Determines the identity to use, and the cluster file it comes from. The identity of the kit is used if there
-/// is no cluster file, or if the one at the default path belongs to another cluster.
+/// Determines the identity to use, and the cluster file it comes from. The identity of the kit is used if there is no
+/// cluster file, or if the cluster file at the default path belongs to another cluster.
 pub fn resolve_identity(
     cluster: Option<&Path>,
     kit: Option<&RecoveryKit>,

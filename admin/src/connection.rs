@@ -21,11 +21,12 @@ const RENEWAL_DEADLINE: Duration = Duration::from_secs(3);
 /// Time limit for a single metad to answer.
 const SINGLE_NODE_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Time limit of status commands for an answer from a majority. A new leader is elected much sooner, and
-/// monitoring systems usually give up after ten seconds.
+/// How long status commands wait for an answer from a majority. A new leader is elected much sooner, and monitoring
+/// systems usually give up after ten seconds.
 const STATUS_DEADLINE: Duration = Duration::from_secs(8);
 
-/// The timing of a client whose reads have this time limit on a fast network. A slow link prolongs it.
+/// Returns the timing for a client whose reads have this time limit on a fast network. The client extends the limit on
+/// a slow link.
 fn reads_within(read: Duration) -> Timing {
     Timing {
         read,
@@ -34,7 +35,7 @@ fn reads_within(read: Duration) -> Timing {
 }
 
 fn new_client(context: &Context, timing: Timing) -> Result<MetadClient, MetadError> {
-    // metad needs a client id to apply each request exactly once. It is only used for this run.
+    // metad needs a client id to apply each request exactly once. This id is used only for this run.
     let own = ClientId::random(&mut rand::rng());
     MetadClient::with_timing(
         context.endpoints().to_vec(),
@@ -52,7 +53,8 @@ pub struct ClusterConnection {
 }
 
 impl ClusterConnection {
-    /// Opens the cluster file (`--cluster`, `$QSFS_CLUSTER`, home, `/etc`).
+    /// Opens the cluster file. It is searched for in this order: `--cluster`, `$QSFS_CLUSTER`, the home directory,
+    /// `/etc`.
     pub fn open(cluster: Option<&Path>) -> anyhow::Result<Self> {
         Self::with_timing(cluster, Timing::default())
     }
@@ -118,8 +120,8 @@ impl ClusterConnection {
         &self.client
     }
 
-    /// Lists the metadata nodes, and saves their addresses in the cluster file, so that it works as long as one
-    /// of them exists.
+    /// Lists the metadata nodes, and saves their addresses in the cluster file, so that the file works as long as one
+    /// of these nodes exists.
     pub async fn members(&self) -> anyhow::Result<Vec<Member>> {
         let members = self.client.members().await?;
         let mut endpoints: Vec<String> = members
@@ -174,8 +176,8 @@ impl ClusterConnection {
     }
 }
 
-/// Renews the certificate of the cluster file if it is due, as daemons do with theirs. On failure the command
-/// continues: the current certificate is still valid, or the command itself reports the problem.
+/// Renews the certificate of the cluster file if renewal is due, as daemons do with their certificates. On failure the
+/// command continues: the current certificate is still valid, or the command itself reports the problem.
 pub async fn renew_if_due(cluster: Option<&Path>) {
     let Ok(path) = Context::locate(cluster) else {
         return;
@@ -212,8 +214,8 @@ pub async fn renew_if_due(cluster: Option<&Path>) {
     }
 }
 
-/// Directory for kits and local data of mounts of a cluster: the one in the cluster file, or one below the
-/// user's state directory.
+/// Returns the directory for the kits and the local data of the mounts of a cluster. That is the directory set in the
+/// cluster file, or else a subdirectory of the user's state directory.
 pub fn state_dir(context: &Context) -> anyhow::Result<PathBuf> {
     if let Some(dir) = context.state_dir() {
         return Ok(dir.to_owned());

@@ -30,7 +30,7 @@ pub fn with_known(context: Context, kit: Option<&RecoveryKit>) -> Context {
     let kit = kit.filter(|kit| kit.cluster == context.cluster());
     let of_kit = kit.map_or(&[][..], |kit| &kit.endpoints);
     let saved = load_addresses(&context);
-    // Newest first, because every address without a node costs time.
+    // Put the newest addresses first, because trying an address without a node costs time.
     let mut all = context.endpoints().to_vec();
     for address in saved.iter().chain(of_kit) {
         if !all.contains(address) {

@@ -1,4 +1,5 @@
-//! The push before a pod, a mount or a machine ends. The caller cannot wait for ever, so the push fails when it stalls.
+//! The last push before a pod, a mount or a machine shuts down. The caller cannot wait forever, so the push fails when
+//! it stalls.
 
 use crate::units;
 use qsfs_volume::control::{Client, ControlError, Progress, requests};
@@ -6,7 +7,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Longest time in which the push moves nothing. systemd gives `umount` 90 seconds, and the kubelet gives a call 120.
+/// The maximum time for which the push may make no progress. systemd gives `umount` 90 seconds, and the kubelet gives a
+/// call 120 seconds.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// The outcome of a push that has done all that it can.
@@ -28,7 +30,7 @@ pub fn describe(step: &Progress) -> String {
     }
 }
 
-/// Pushes everything that was written so far, for as long as bytes move.
+/// Pushes everything that was written so far. Waits for as long as the push makes progress, and fails if it stalls.
 pub async fn run(client: &Client, mut show: impl FnMut(&Progress)) -> anyhow::Result<PushOutcome> {
     let request = requests::Sync {
         timeout_ms: None,

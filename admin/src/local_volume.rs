@@ -67,7 +67,8 @@ pub async fn check_volume(options: &VolumeOptions) -> anyhow::Result<()> {
         return Ok(());
     };
     if context.identity().expires_ms()? <= now_ms() {
-        // The mount may have a newer certificate, or reports that this one has expired.
+        // Skip the check with an expired certificate. The mount either has a newer certificate, or reports the expiry
+        // itself.
         return Ok(());
     }
     let client = context.client(ClientId::random(&mut rand::rng()))?;

@@ -20,13 +20,14 @@ use std::collections::BTreeMap;
 pub struct ChosenPolicy {
     /// The policy to set.
     pub policy: Policy,
-    /// Set if a better policy would be possible with the backends that are lost.
+    /// A warning for the user, if a better policy would be possible with the backends that are lost.
     pub warning: Option<String>,
 }
 
-/// Completes what the user has asked for to a policy that the backends can meet.
+/// Chooses a policy that the backends can meet, and fills in the parts that the user has not specified.
 ///
-/// Backends that are down count, because a policy is for years and an outage is not. metad refuses to count lost ones.
+/// Backends that are down count, because a policy lasts for years and an outage does not. Lost backends do not count,
+/// because metad refuses to count them.
 pub async fn choose(
     connection: &ClusterConnection,
     geometry: Option<Geometry>,

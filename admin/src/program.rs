@@ -1,4 +1,4 @@
-//! Starts this program again as a child process. Every command that does so begins here.
+//! Runs the current executable as a child process. Every command that does so uses this module.
 
 use crate::CommandError;
 use qsfs_proto::ErrorKind;
@@ -15,7 +15,8 @@ pub fn command() -> std::io::Result<std::process::Command> {
     path().map(std::process::Command::new)
 }
 
-/// Returns the command `qsfs --cluster CLUSTER WORDS`. Signals for the process group of the caller do not reach it.
+/// Returns the command `qsfs --cluster CLUSTER WORDS`. The child gets its own process group, so signals to the caller's
+/// group do not reach it.
 pub fn with_cluster(cluster: &Path, words: &[&str]) -> std::io::Result<Command> {
     let mut command = Command::from(command()?);
     command

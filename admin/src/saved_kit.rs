@@ -7,13 +7,13 @@ use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::{VolumeId, VolumeName};
 use std::path::{Path, PathBuf};
 
-/// Path at which the saved kit of a volume waits while another volume has its name.
+/// Returns the path to which the saved kit of a volume is moved while another volume has that volume's name.
 fn set_aside_path(saved: &Path, id: VolumeId) -> PathBuf {
     saved.with_file_name(format!("{id}.kit"))
 }
 
-/// Moves away the kit of another volume that is saved at this path. The kit is kept, because that volume may be brought
-/// back.
+/// If the kit of another volume is saved at this path, moves that kit aside. The kit is not deleted, because its volume
+/// may be undeleted.
 pub fn set_aside(saved: &Path) -> anyhow::Result<()> {
     if !saved.exists() {
         return Ok(());
@@ -26,7 +26,7 @@ pub fn set_aside(saved: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("renaming {} to {}", saved.display(), aside.display()))
 }
 
-/// Moves the saved kit of a volume that was renamed or brought back to the path for its new name. Returns whether this
+/// After a volume was renamed or undeleted, moves its saved kit to the path for the new name. Returns whether this
 /// machine has a kit of the volume.
 pub fn restore(state_dir: &Path, old: &Volume, name: &VolumeName) -> anyhow::Result<bool> {
     let wanted = connection::kit_path(state_dir, name);

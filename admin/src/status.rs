@@ -47,7 +47,7 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
             "; start the nodes that do not answer (`qsfs metad serve`): {silent}"
         );
     }
-    // The former leader no longer leads.
+    // Without a quorum there is no leader, even if this node still remembers one.
     status.quorum.leader.clear();
     status.findings.insert(0, finding);
     status.verdict = StatusVerdict::Critical;

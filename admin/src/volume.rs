@@ -16,20 +16,21 @@ use std::time::Duration;
 /// New values for the settings of a volume. A setting whose field is `None` stays as it is.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SettingsChange {
-    /// The longest time until written data is pushed.
+    /// The maximum time until written data is pushed.
     pub push_interval: Option<Duration>,
     /// The size in bytes at which a datafile is sealed.
     pub datafile_size: Option<u64>,
-    /// The most bytes that all files may have together; 0 is unlimited.
+    /// The limit on the total bytes of all files; 0 means no limit.
     pub quota: Option<u64>,
-    /// When `fsync` returns.
+    /// The fsync mode, which decides what `fsync` waits for.
     pub fsync: Option<FsyncMode>,
     /// Whether the recovery kit can recover the whole cluster.
     pub kit_recovers_cluster: Option<bool>,
 }
 
 impl SettingsChange {
-    /// Sets what is not part of [`VolumeSettings`], whose format is fixed.
+    /// Sends metad the new fsync mode and `kit_recovers_cluster`. These two are not part of [`VolumeSettings`], whose
+    /// format is fixed.
     pub async fn set_others(
         &self,
         connection: &ClusterConnection,

@@ -9,7 +9,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tonic::{Code, Response, Status};
 
-/// The limit of concurrent calls is above the number of pods on a node, and below the runtime's blocking threads.
+/// The limit on concurrent calls. It is above the number of pods on a node, and below the number of the runtime's
+/// blocking threads.
 const RUNNING_MAX: usize = 256;
 
 pub(crate) type Reply<T> = Result<Response<T>, Status>;
@@ -21,7 +22,7 @@ pub(crate) struct Calls<S> {
     running: Arc<Semaphore>,
 }
 
-/// Names that are busy until this is dropped.
+/// A lock on the names of volumes or snapshots. Other calls for these names are refused until it is dropped.
 struct Claim {
     busy: BusyNames,
     names: Vec<String>,
@@ -56,7 +57,8 @@ impl<S: Send + Sync + 'static> Calls<S> {
         })
     }
 
-    /// Runs `work` while `names` are busy. The work has a thread of its own and may block.
+    /// Runs `work`, and refuses other calls for `names` in the meantime. The work has a thread of its own and may
+    /// block.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         names: Vec<String>,
@@ -105,8 +107,8 @@ fn code_of(kind: ErrorKind) -> Code {
     }
 }
 
-/// Whether a mount has failed because another writer has the volume, or because volume or key are not what they were.
-/// The error may come from the driver that runs the mounts.
+/// Whether a mount failed because another writer has the volume, the volume no longer exists, or the key is wrong. The
+/// error may be a gRPC status from the driver that runs the mounts.
 pub(crate) fn is_refusal(error: &anyhow::Error) -> bool {
     match error.downcast_ref::<Status>() {
         Some(status) => [

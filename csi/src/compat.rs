@@ -1,7 +1,7 @@
-//! The messages, clients and servers under their released names.
+//! The gRPC messages, clients and servers under the names that they had in an earlier release.
 //!
-//! Aliases cannot keep these names working: the fields had other names, and one message stood for several of the
-//! specification. So they are generated from a frozen copy of the released definitions.
+//! Aliases cannot keep these names working: the fields had other names, and one message stood for several messages of
+//! the CSI specification. So the types are generated from a frozen copy of the released definitions.
 
 #[expect(deprecated, reason = "this is where the former names are kept")]
 pub use released::*;

@@ -1,4 +1,5 @@
-//! The controller's calls on existing volumes. A volume exists for Kubernetes once the secret of its name has its kit.
+//! The controller's calls on existing volumes. For Kubernetes, a volume exists once the secret with the volume's name
+//! holds its recovery kit.
 
 use crate::kit_files::{KIT, save_kit};
 use crate::kubernetes::{KubernetesApi, Secret};
@@ -23,7 +24,7 @@ use tonic::Status;
 pub(crate) const VOLUME: &str = "volume";
 /// Kind of the secret that keeps a kit while `qsfs volume undelete` can bring its volume back.
 pub(crate) const DELETED: &str = "deleted";
-/// Cache of a volume that the controller opens.
+/// The cache limit for a volume that the controller opens.
 const CACHE_BYTES: u64 = 1 << 30;
 /// Time limit for pushing a full cache.
 const LAST_PUSH_MAX: Duration = Duration::from_secs(1_800);
@@ -55,7 +56,7 @@ pub(crate) fn describe(
     }
 }
 
-/// Applies a deletion that may have happened before.
+/// Applies a deletion, and succeeds also if the volume is already gone.
 pub(crate) async fn apply_deletion(
     connection: &ClusterConnection,
     deletion: Mutation,
@@ -66,8 +67,8 @@ pub(crate) async fn apply_deletion(
     }
 }
 
-/// Opens `VOLUME` for writing, or `VOLUME@SNAPSHOT`, with the certificate of the kit. The directory is removed
-/// afterwards.
+/// Opens `VOLUME` for writing, or `VOLUME@SNAPSHOT` for reading, with the certificate of the kit, and runs `work`.
+/// `dir` holds the local state, and is removed afterwards.
 pub(crate) async fn open(
     source: &str,
     kit: &RecoveryKit,
@@ -90,7 +91,7 @@ pub(crate) async fn open(
 }
 
 impl Provisioner {
-    /// Reads the cluster file again, because Kubernetes replaces it.
+    /// Connects to the cluster. The cluster file is read each time, because Kubernetes replaces it.
     pub(crate) fn connect(&self) -> Result<ClusterConnection> {
         ClusterConnection::open(self.cluster.as_deref())
     }

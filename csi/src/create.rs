@@ -30,7 +30,7 @@ use qsfs_volume::session::Session;
 use qsfs_zstor::id::{KeyId, VolumeId};
 use tonic::Status;
 
-/// Field of the secret with the parameters and the source.
+/// The field of the secret that holds the parameters and the source of the creation request.
 const REQUEST: &str = "request";
 /// Field of the secret with the id of a volume that is not finished.
 const ATTEMPT: &str = "attempt";
@@ -123,7 +123,8 @@ impl Provisioner {
         }
         let volume = connection.client().volume_by_id(id).await?;
         let filled = self.fill(&connection, &volume, &parameters, source).await;
-        // Kubernetes repeats the call after this code even if the claim is gone, so no attempt is left behind.
+        // Return `Unavailable`: after this code Kubernetes repeats the call even if the claim is gone, so no unfinished
+        // volume is left behind.
         let kit = filled.map_err(|error| Status::unavailable(qsfs_admin::message(&error)))?;
         secret.set(KIT, &kit.to_text());
         secret.set(ATTEMPT, "");

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-/// The first address that `--metrics auto` tries. The other daemons have the ports below it.
+/// The first address that `--metrics auto` tries. The other daemons use the ports below this port.
 const DEFAULT_METRICS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 18_200);
 
 /// What a driver serves, and where it keeps its state.

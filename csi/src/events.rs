@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// The cluster is asked less often than the mounts, because that crosses the network.
+/// The time between polls of the cluster. The cluster is polled less often than the mounts, because those calls cross
+/// the network.
 const ASK_CLUSTER_EVERY: Duration = Duration::from_secs(60);
 /// An event is posted again after this time, because Kubernetes forgets it after an hour.
 const REPEAT_AFTER: Duration = Duration::from_secs(1_800);
 
-/// Runs until it is dropped.
+/// Polls the staged volumes for problems and posts them as events. Runs until the future is dropped.
 pub(crate) async fn run(calls: Arc<Calls<NodeDriver>>, api: KubernetesApi) {
     let mounts = &calls.service.mounts;
     let mut posted = BTreeMap::<(EventSubject, String, String), Instant>::new();

@@ -1,4 +1,4 @@
-//! Where the driver has a recovery kit: in a secret, and in a directory that only its own user can read.
+//! The places where the driver keeps a recovery kit: a secret, and a directory that only the driver's user can read.
 
 use anyhow::Context as _;
 use std::fs;

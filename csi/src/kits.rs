@@ -12,7 +12,8 @@ use std::time::Duration;
 const LOOK_EVERY: Duration = Duration::from_secs(3_600);
 
 impl Provisioner {
-    /// Runs until it is dropped.
+    /// Periodically renews the kits in the secrets, and deletes the kits of volumes that are gone for good. Runs until
+    /// the future is dropped.
     pub(crate) async fn keep_kits(self) {
         loop {
             if let Err(error) = self.update_kits().await {

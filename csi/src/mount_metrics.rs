@@ -26,7 +26,8 @@ pub(crate) async fn render(mounts: &Mounts) -> String {
             MOUNT_UP.set([&name], u64::from(matches!(answer, Ok(Some(_)))));
         }
     });
-    // The other metrics of this process come from pushing what mounts left behind, and belong to no staged volume.
+    // Of this process's own metrics, keep only `qsfs_mount_up`. The others come from pushing data that mounts left
+    // behind, and belong to no staged volume.
     let own = qsfs_metrics::render();
     let up = own.lines().filter(|line| line.contains("qsfs_mount_up"));
     up.map(|line| format!("{line}\n"))
@@ -34,7 +35,8 @@ pub(crate) async fn render(mounts: &Mounts) -> String {
         .collect()
 }
 
-/// The text of each metric. Prometheus wants its description once, and all its samples together.
+/// The text of each metric, by name. Prometheus requires that a metric is described only once, and that all its samples
+/// are together.
 #[derive(Default)]
 struct MetricsPage {
     families: BTreeMap<String, String>,

@@ -82,7 +82,8 @@ impl Mounts {
                 "the recovery kit is missing; the storage class needs csi.storage.k8s.io/node-stage-secret-name"))?;
         let kit = RecoveryKit::parse(text, Path::new("in the secret"))
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        // A reader must neither show nor delete what a fenced writer has left here.
+        // A read-only mount gets a separate directory, because it must neither show nor delete the changes that a
+        // fenced writer has left on this node.
         let suffix = if request.volume_capability.as_ref().is_some_and(is_read_only) {
             ".ro"
         } else {
@@ -141,7 +142,7 @@ impl Mounts {
         }
     }
 
-    /// The requests of the pods that have a volume, or whose changes are still being pushed.
+    /// Returns the publish requests of the pods that use a volume, or whose changes are still being pushed.
     pub(crate) fn published(&self, volume: &StagedVolume) -> Vec<csi::NodePublishVolumeRequest> {
         let read = |file| csi::NodePublishVolumeRequest::decode(&fs::read(file).ok()?[..]).ok();
         let all = entries(&self.dir.join("published")).filter_map(read);
@@ -149,8 +150,8 @@ impl Mounts {
             .collect()
     }
 
-    /// Whether the kubelet may still use the staging path. After a reboot nothing is mounted, and the kubelet stages
-    /// again what it needs, but may never unstage the rest.
+    /// Whether the kubelet may still use the staging path. After a reboot nothing is mounted. The kubelet then stages
+    /// the volumes that it needs again, but may never unstage the others.
     pub(crate) fn is_wanted(&self, volume: &StagedVolume) -> bool {
         is_mounted(&volume.request.staging_target_path)
             || self
@@ -159,8 +160,8 @@ impl Mounts {
                 .any(|pod| is_mounted(&pod.target_path))
     }
 
-    /// Starts the mount. It never gets `--takeover`: the lease of a dead node ends by itself, and a living writer must
-    /// keep the volume.
+    /// Starts the mount, always without `--takeover`: the lease of a dead node expires by itself, and a living writer
+    /// must keep the volume.
     async fn mount(&self, volume: &StagedVolume) -> Result<()> {
         let capability = volume.request.volume_capability.clone().unwrap_or_default();
         let mut options = capability.mount.clone().unwrap_or_default().mount_flags;
@@ -228,7 +229,8 @@ impl Mounts {
         create_private_dir(&self.dir.join("staged"))?;
         atomic_file::replace(&file, &request.encode_to_vec(), FileMode::Private)?;
         let mounted = self.mount(&volume).await;
-        // Kubernetes does not unstage after a refusal, so the key would stay here.
+        // Clean up after a failed first mount. Kubernetes does not unstage after a refusal, so the key would otherwise
+        // stay on this node.
         if mounted.is_err() && is_new && !is_mounted(&request.staging_target_path) {
             fs::remove_dir_all(&volume.dir.0)?;
             fs::remove_file(file)?;

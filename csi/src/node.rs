@@ -48,8 +48,8 @@ fn detach(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Where a mount is made read-only before it is bound to its target. A later change of flags would not reach other
-/// mount namespaces.
+/// Returns the intermediate path at which a mount is made read-only before it is bound to its target. A later change of
+/// flags would not reach other mount namespaces.
 fn read_only_step(target: &Path) -> PathBuf {
     target.with_added_extension("ro")
 }
@@ -77,7 +77,8 @@ impl NodeDriver {
             .map(drop)?)
     }
 
-    /// Kubernetes counts the pod as gone after this call, and waits for nothing else. So its changes must be pushed.
+    /// Removes the bind mount of a pod and pushes the pod's changes. The push must happen here, because Kubernetes
+    /// counts the pod as gone after this call, and waits for nothing else.
     pub(crate) async fn unpublish(&self, request: &csi::NodeUnpublishVolumeRequest) -> Result<()> {
         let target = path(&request.target_path)?;
         for dir in [target, &read_only_step(target)] {
@@ -133,7 +134,7 @@ impl NodeDriver {
                 "the volume is not staged at {staging:?}; delete the pod"
             ))
         })?;
-        // Kubernetes does not stage again when a mount has died.
+        // Restart the mount if it has died, because Kubernetes does not stage the volume again in that case.
         self.stage(&volume.request).await?;
         let capability = request.volume_capability.clone().unwrap_or_default();
         let staged_flags = statvfs(staging)?.flags();
@@ -169,7 +170,8 @@ impl NodeDriver {
         if !read_only {
             return bind(staging, target, MsFlags::empty());
         }
-        // These flags have the same values in both sets, and a remount would clear them.
+        // Carry these flags over, because a remount would clear them. They have the same values in `FsFlags` and
+        // `MsFlags`.
         let kept = MsFlags::from_bits_truncate(
             (staged_flags & (FsFlags::ST_NOSUID | FsFlags::ST_NODEV | FsFlags::ST_NOEXEC)).bits(),
         );

@@ -1,4 +1,5 @@
-//! What is wrong with a volume on this node. It becomes the condition of the volume, and events of its pods.
+//! Finds the problems of a volume on this node. They are reported as the condition of the volume, and as events of its
+//! pods.
 
 use crate::mounts::StagedVolume;
 use crate::volume_dir::ANSWER_MAX;
@@ -10,7 +11,8 @@ use std::fmt;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Problem {
-    /// The `reason` of the Kubernetes event: the name of a finding, or a word of the driver.
+    /// The `reason` of the Kubernetes event: the name of a finding of the cluster, or a name that the driver defines,
+    /// such as `MountDead`.
     pub(crate) reason: String,
     pub(crate) text: String,
 }
@@ -53,7 +55,8 @@ pub(crate) async fn in_cluster(volume: &StagedVolume) -> Vec<Problem> {
     }
 }
 
-/// Returns the space of the mount that a pod has at this path, if the mount answers, and the problem of that mount.
+/// Checks the mount that a pod has at this path. Returns its `statvfs` result if the mount answers, and its problem if
+/// it has one.
 pub(crate) async fn at_path(
     volume: &StagedVolume,
     path: &str,

@@ -1,4 +1,4 @@
-//! Checks and interprets the fields of requests. Pure.
+//! Checks and interprets the fields of requests. This module does no I/O.
 
 use crate::v1::volume_capability::access_mode::Mode;
 use crate::v1::{CapacityRange, VolumeCapability};
@@ -77,7 +77,7 @@ pub(crate) fn unsupported(
         }))
 }
 
-/// The quota in the range that is closest to `wanted`. 0 is no quota.
+/// Returns the quota in the range that is closest to `wanted`. A quota of 0 means no limit.
 pub(crate) fn quota_within(range: Option<CapacityRange>, wanted: u64) -> Result<u64, Status> {
     let range = range.unwrap_or_default();
     match (

@@ -1,4 +1,5 @@
-//! The three gRPC services: what they offer, and which names each call holds while it runs.
+//! The three gRPC services: the capabilities that they offer, and which volume or snapshot names each call locks while
+//! it runs.
 
 use crate::calls::{Calls, Reply};
 use crate::controller::Provisioner;
@@ -69,7 +70,8 @@ impl csi::identity_server::Identity for PluginIdentity {
         }))
     }
 
-    /// Does not ask the cluster: a restart of the driver would not help against its outage.
+    /// Always reports the driver as healthy, without asking the cluster: restarting the driver would not help during an
+    /// outage of the cluster.
     async fn probe(&self, _: Request<csi::ProbeRequest>) -> Reply<csi::ProbeResponse> {
         Ok(Response::new(csi::ProbeResponse {}))
     }

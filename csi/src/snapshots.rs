@@ -16,8 +16,8 @@ use tonic::Status;
 const SNAPSHOT: &str = "snapshot";
 const WRITER_WAIT_MAX: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// A writer whose lease has ended may only be cut off. The controller does not fence it before Kubernetes would move
-/// its pods.
+/// How long a lease must have been expired before the controller opens the volume itself. The writer may only be cut
+/// off from the network, and the controller must not fence it before Kubernetes would move its pods.
 const WRITER_GONE_MS: u64 = 300_000;
 
 fn snapshot_in(secret: &Secret) -> csi::Snapshot {

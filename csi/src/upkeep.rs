@@ -1,5 +1,5 @@
-//! What the driver that runs the mounts does without being called: after its start, after a crash of a mount, and
-//! before its end.
+//! Background work of the driver that runs the mounts: after the driver starts, after a mount crashes, and before the
+//! driver ends.
 
 use crate::calls::{Calls, is_refusal};
 use crate::mounts::Mounts;
@@ -13,23 +13,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Pushes before the end. The second push has what the pods wrote during the first.
+/// The number of pushes before the driver ends. The second push covers what the pods wrote during the first.
 const LAST_PUSHES: usize = 2;
 
-/// Mounts again what is staged, and pushes and removes what is left behind. Runs until it is dropped.
+/// Restarts the dead mounts of staged volumes, and pushes and removes the directories of volumes that are no longer
+/// staged. Runs until the future is dropped.
 pub(crate) async fn run(calls: Arc<Calls<NodeDriver>>) {
     tokio::join!(keep_mounted(&calls), keep_clean(&calls));
 }
 
-/// When a staged volume whose mount does not run is mounted again.
+/// The rule for whether the dead mount of a staged volume is restarted.
 #[derive(Debug, Clone, Copy)]
 enum Remount {
-    /// The volume was staged before this driver started.
+    /// Restart the mount in any case. This applies to a volume that was staged before this driver started.
     Always,
-    /// Only if the volume has a pod or unpushed changes. Otherwise its lease would just hold up other nodes, and the
-    /// next pod on this node mounts it.
+    /// Restart the mount only if the volume has a pod or unpushed changes. Otherwise its lease would just hold up other
+    /// nodes, and the next pod on this node mounts the volume anyway.
     IfNeeded,
-    /// Another node has taken the volume. Its pods here are dead, and must not get the lease when it is free.
+    /// Do not restart the mount, because another node has taken the volume. The volume's pods on this node are dead,
+    /// and must not get the lease when it is free.
     Never,
 }
 
@@ -57,7 +59,8 @@ async fn keep_mounted(calls: &Calls<NodeDriver>) {
     }
 }
 
-/// Looks after a staged volume whose mount does not run. Returns the rule for the next time.
+/// Handles a staged volume whose mount does not run: mounts it again if `rule` says so, or unstages it if the kubelet
+/// no longer uses it. Returns the rule for the next round.
 async fn restore(mounts: &Mounts, name: &str, rule: Remount) -> Result<Remount> {
     let Some(volume) = mounts.find(name)? else {
         return Ok(Remount::IfNeeded);

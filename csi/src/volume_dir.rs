@@ -20,9 +20,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// Time for an answer of a mount or the cluster.
+/// The timeout for an answer from a mount or from the cluster.
 pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Time for the process of a mount to end after its last push.
+/// The maximum time to wait for the process of a mount to end after its last push.
 const END_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,7 +41,8 @@ impl VolumeDir {
         Client::new(self.state().control_socket())
     }
 
-    /// Commands inherit this lock, because they go on when the driver is killed.
+    /// Locks the directory against concurrent mounts and unmounts. Child processes inherit this lock, because they keep
+    /// running when the driver is killed.
     pub(crate) fn lock(&self) -> Result<File> {
         create_private_dir(&self.0)?;
         let lock = File::open(&self.0)?;
@@ -76,7 +77,8 @@ impl VolumeDir {
     /// of the stranded data instead.
     pub(crate) async fn push(&self) -> Result<()> {
         let pushed = last_push::run(&self.client(), |_| {}).await;
-        // Whatever the mount gives as its reason, Kubernetes must take the call for half done, and repeat it.
+        // Use the same error kind whatever reason the mount gives, so that Kubernetes regards the call as half done and
+        // repeats it.
         match pushed
             .map_err(|error| CommandError::new(ErrorKind::Other, qsfs_admin::message(&error)))?
         {
@@ -100,8 +102,8 @@ impl VolumeDir {
         }
     }
 
-    /// Pushes what a former mount has left, and removes the directory. Changes that can no longer enter the volume
-    /// stay, and are a finding.
+    /// Pushes the changes that a former mount has left, and removes the directory. If some changes can no longer be
+    /// pushed, the directory stays, and the changes are reported to metad as stranded data.
     pub(crate) async fn vacate(&self) -> Result<()> {
         let _lock = self.lock()?;
         drop(self.wait_until_unused()?);
@@ -115,7 +117,7 @@ impl VolumeDir {
                 {
                     self.keep_aside()?
                 }
-                // The volume may be brought back.
+                // Keep the changes, because the volume may be undeleted.
                 Err(error) if qsfs_admin::kind_of(&error) == ErrorKind::NoSuchVolume => {}
                 pushed => pushed?,
             }

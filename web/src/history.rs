@@ -1,4 +1,4 @@
-//! The numbers of the last day, for the charts. They are kept in a file whose loss does no harm.
+//! The samples of the last day, for the charts. They are kept in a file whose loss does no harm.
 
 use parking_lot::Mutex;
 use qsfs_disk::atomic_file::{self, FileMode};
@@ -8,9 +8,11 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Time after the start of a node in which the cluster usually has a leader and reports of all agents.
+/// The delay between the start of a node and its first sample. By then the cluster usually has a leader and reports
+/// from all agents.
 pub(crate) const FIRST_SAMPLE_AFTER: Duration = Duration::from_secs(60);
-/// This interval does not divide the default push interval, so that data at risk is not always seen in the same phase.
+/// The time between samples. It does not divide the default push interval, so that data at risk is not always sampled
+/// at the same point between two pushes.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(240);
 pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 
@@ -39,7 +41,7 @@ impl ChartHistory {
         }
     }
 
-    /// The samples of the last day, followed by one of the present status.
+    /// Returns the samples of the last day, followed by a new sample of `status`.
     pub(crate) fn until(&self, status: &Status) -> Vec<ChartSample> {
         let at_ms = now_ms();
         let backends = &status.backends;

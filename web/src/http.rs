@@ -16,13 +16,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// Number of ports that are tried from a default port on, because a machine may run many mounts.
+/// The number of consecutive ports that are tried, starting at a default port, because a machine may run many mounts.
 pub(crate) const DEFAULT_PORTS: u16 = 200;
-/// Most open connections. One more closes the oldest, so that idle ones cannot lock others out.
+/// The maximum number of open connections. A further connection closes the oldest, so that idle connections cannot lock
+/// other clients out.
 const CONNECTIONS_MAX: usize = 128;
-/// Lifetime of a connection.
+/// The maximum lifetime of a connection.
 const CONNECTION_DEADLINE: Duration = Duration::from_secs(30);
-/// Most bytes of the head of a request.
+/// The maximum size of the request line and headers.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -100,7 +101,7 @@ impl HttpAddress {
     }
 }
 
-/// Runs `serve` for every connection, within the limits.
+/// Runs `serve` for every connection, within the limits on the number and the lifetime of connections.
 pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     serve: impl Fn(TcpStream) -> F,

@@ -28,7 +28,7 @@ fn document(title: &str, body: &Markup) -> String {
     page.into_string()
 }
 
-/// A message in which commands stand between backticks.
+/// Renders a message, and formats the commands between backticks as code.
 fn message(text: &str) -> Markup {
     html! {
         @for (position, part) in text.split('`').enumerate() {
@@ -147,7 +147,7 @@ fn storage(status: &Status) -> Markup {
     }
 }
 
-/// A line over one day, with a gap wherever samples are missing.
+/// Renders a line chart of one day, with a gap wherever samples are missing.
 fn chart(
     title: &str,
     samples: &[ChartSample],

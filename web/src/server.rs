@@ -1,7 +1,8 @@
 //! Serves the web page over HTTPS.
 //!
-//! A visitor is a client of the cluster, by a ticket or by a certificate. The page asks metad for the status under that
-//! client's identity and name. So it shows what `qsfs status` would show to that client, and nothing to a fenced one.
+//! A visitor authenticates as a client of the cluster, with a ticket or a certificate. The page asks metad for the
+//! status under that client's identity and name. So the page shows what `qsfs status` would show to that client, and
+//! shows nothing to a fenced client.
 
 use crate::history::{self, ChartHistory};
 use crate::http::{self, HttpAddress};
@@ -45,7 +46,8 @@ struct WebSite {
     history: ChartHistory,
 }
 
-/// Serves the page of the node in a data directory for as long as the process runs. The node itself works without it.
+/// Serves the web page of the metadata node with this data directory, for as long as the process runs. The node also
+/// works without the page.
 pub async fn serve_page(data: &Path, address: HttpAddress) -> anyhow::Result<()> {
     // If the directory cannot be read, the node itself reports why.
     let Ok((node, _, authority)) = DataDir::read(data) else {
@@ -84,8 +86,8 @@ pub async fn serve_page(data: &Path, address: HttpAddress) -> anyhow::Result<()>
     Ok(())
 }
 
-/// The TLS server, and the fingerprint of its certificate. Unlike the cluster it also allows classical key exchange,
-/// for older browsers.
+/// Returns the TLS server and the fingerprint of its certificate. Unlike connections within the cluster, this server
+/// also allows classical (not post-quantum) key exchange, for older browsers.
 fn acceptor(
     file: &Path,
     node: &NodeFile,
@@ -119,7 +121,7 @@ fn acceptor(
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(clients)
         .with_single_cert(chain, PrivateKeyDer::from_pem_slice(pem.as_bytes())?)?;
-    // A resumed session would outlive the certificate of its client.
+    // Disable session resumption, because a resumed session would outlive the certificate of its client.
     config.send_tls13_tickets = 0;
     Ok((
         Arc::new(config).into(),

@@ -12,18 +12,18 @@ use qsfs_zstor::placement::{Candidate, capacity_per_shard};
 use qsfs_zstor::policy::Policy;
 use std::collections::BTreeMap;
 
-/// Records that are listed at once.
+/// The number of records that are listed in one request.
 const PAGE: u32 = 1_024;
 
 /// What a volume has on the backends.
 #[derive(Debug, Default)]
 struct StoredData {
-    /// After compression and encryption, without parity.
+    /// The size of the data after compression and encryption, without parity.
     object_bytes: u64,
     shard_bytes: BTreeMap<BackendId, u64>,
 }
 
-/// Fails if the backends cannot store the volume with this policy, even when its present shards are deleted.
+/// Fails if the backends cannot store the volume with this policy, even after the volume's present shards are deleted.
 pub async fn check_space(
     connection: &ClusterConnection,
     volume: &Volume,
@@ -56,7 +56,7 @@ pub async fn check_space(
     let needed = stored.object_bytes + unpushed_bytes;
     let new_room = room(&backends, policy);
     let usable = new_room.saturating_sub(reserve_bytes(new_room));
-    // A volume that is full may always change to a policy that leaves it as much room.
+    // Even a full volume may change to a policy that leaves it at least as much room as its present policy.
     if needed <= usable || new_room >= room(&backends, volume.policy).max(needed) {
         return Ok(());
     }

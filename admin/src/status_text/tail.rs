@@ -12,7 +12,7 @@ fn short_time(ms: u64) -> String {
     }
 }
 
-/// Describes the changes that would be lost with the writer.
+/// Describes the changes that would be lost if the writer's machine failed now.
 pub fn window(tail: &TailReport) -> String {
     match tail.window_ms {
         0 => "nothing".to_owned(),

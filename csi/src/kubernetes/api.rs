@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Enough for a list of 100,000 snapshots.
+/// The maximum size of an answer. It is enough for a list of 100,000 snapshots.
 const ANSWER_BYTES_MAX: usize = 128 << 20;
 
 /// A client of the Kubernetes API. It connects anew for each call.
@@ -24,7 +24,7 @@ const ANSWER_BYTES_MAX: usize = 128 << 20;
 pub struct KubernetesApi {
     /// The namespace of the secrets.
     pub namespace: String,
-    /// `None` outside a pod; every call fails then.
+    /// The host of the API. It is `None` outside a pod, and every call then fails.
     pub host: Option<String>,
     /// The port of the API, which speaks HTTPS.
     pub port: u16,

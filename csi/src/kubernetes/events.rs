@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use std::collections::HashMap;
 
-/// Kubernetes refuses longer messages in the newer form of events.
+/// The maximum length of an event's message. Kubernetes refuses longer messages in the newer form of events.
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
 /// The object that an event is about.
@@ -20,7 +20,8 @@ pub(crate) struct EventSubject {
 }
 
 impl EventSubject {
-    /// The pod of a volume context, which the kubelet fills in for `podInfoOnMount`.
+    /// Returns the pod that a volume context refers to. The kubelet adds the pod to the context if `podInfoOnMount` is
+    /// set.
     pub(crate) fn pod(context: &HashMap<String, String>) -> Option<Self> {
         let field = |name| {
             context

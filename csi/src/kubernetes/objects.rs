@@ -31,7 +31,7 @@ pub(super) struct SecretList {
     pub(super) items: Option<Vec<Secret>>,
 }
 
-/// A secret keeps the fields that QSFS does not know, because an update replaces the whole object.
+/// A Kubernetes secret. It preserves the fields that QSFS does not know, because an update replaces the whole object.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Secret {
     pub(super) metadata: ObjectMeta,
@@ -81,7 +81,7 @@ impl Secret {
     }
 }
 
-/// Bytes that JSON has as base64. Go writes no bytes as `null` or as an empty string.
+/// Bytes that are encoded as base64 in JSON. Go encodes an empty value as `null` or as an empty string.
 struct Base64(Vec<u8>);
 
 impl Serialize for Base64 {

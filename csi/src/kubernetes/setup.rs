@@ -52,8 +52,9 @@ pub async fn keep_secrets(api: &KubernetesApi, authority: &Path) {
     }
 }
 
-/// Sets up the data directory of a pod, unless that is done. `admin` is the cluster file of the admin, which does not
-/// exist before the first metadata node has created the cluster.
+/// Sets up the data directory of a pod by joining or creating the cluster, unless the directory is already set up.
+/// `admin` is the path of the admin's cluster file, which does not exist until the first metadata node has created the
+/// cluster.
 pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> anyhow::Result<()> {
     let JoiningPod {
         role,
@@ -92,7 +93,7 @@ pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> an
         );
         command.arg("bootstrap");
     }
-    // A pod that has lost its disk joins as a new node.
+    // The name gets a random suffix, so that a pod that has lost its disk joins as a new node.
     let name = format!("{pod}-{:04x}", rand::random::<u16>());
     command
         .args([
