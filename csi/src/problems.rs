@@ -75,7 +75,8 @@ pub(crate) async fn at_path(
     (None, Some(Problem::new("MountDead", text)))
 }
 
-/// Returns the problem of a pod that has ended, but stays until its changes are pushed.
+/// Returns a `PushPending` problem, which explains that an ended pod stays until its changes are pushed. Returns `None`
+/// if everything is pushed, or if the mount gives no report.
 pub(crate) async fn pending_push(volume: &StagedVolume) -> Option<Problem> {
     let report = volume.dir.report().await.ok()??;
     let mut text = format!(

@@ -141,7 +141,7 @@ pub struct Mounted {
     pub mountpoint: PathBuf,
     /// Path of the control socket.
     pub control_socket: PathBuf,
-    /// Epoch of the lease.
+    /// The epoch of the session at the time when the mount became ready.
     pub epoch: Epoch,
     /// Unpushed datafiles of this client that recovery kept separately, because another writer had taken over in the
     /// meantime.

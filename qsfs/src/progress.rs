@@ -28,7 +28,7 @@ pub(crate) fn push(verb: &str) -> ProgressBar {
     bar.with_style(style).with_prefix(verb.to_owned())
 }
 
-/// Creates a spinner with a message.
+/// Creates a spinner that turns by itself. The spinner is hidden if stderr is not a terminal.
 pub(crate) fn spinner(message: &str) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(None, target());
     bar.set_message(message.to_owned());

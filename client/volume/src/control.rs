@@ -288,7 +288,7 @@ pub struct Report {
     /// Mount point.
     #[serde(with = "path")]
     pub mountpoint: PathBuf,
-    /// State directory.
+    /// The directory in which the mount keeps its local store and namespace.
     #[serde(with = "path")]
     pub state_dir: PathBuf,
     /// Process id.

@@ -90,7 +90,7 @@ pub enum MountError {
     StateFile {
         /// What was attempted, as a verb phrase.
         step: &'static str,
-        /// Path of the file.
+        /// The file on which `step` failed.
         path: PathBuf,
         /// The cause, and what to do about it.
         reason: String,

@@ -59,7 +59,8 @@ impl ClientFile {
         }
     }
 
-    /// Id of this client, which holds the lease.
+    /// Parses the id under which this client takes the lease. `path` names the file in the error if the id is
+    /// malformed.
     pub fn client(&self, path: &Path) -> Result<ClientId, MountError> {
         self.client
             .parse()

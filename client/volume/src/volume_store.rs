@@ -145,7 +145,7 @@ impl VolumeStore {
         })
     }
 
-    /// How much compaction may copy at once.
+    /// Returns how many bytes compaction may copy in one rewrite, given the space that is left for copies.
     pub fn copy_bytes_max(&self) -> u64 {
         let room = self.room_for_copies();
         room.left_bytes

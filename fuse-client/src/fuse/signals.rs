@@ -10,8 +10,8 @@ use std::time::Duration;
 
 /// A read or sync that is answered within this time is never interrupted, as on a local disk.
 const BRIEF_WAIT: Duration = Duration::from_millis(200);
-/// If we cannot tell which signal the caller got, the signal may be harmless. A request is then not interrupted within
-/// this time.
+/// How long a request must have waited before it is interrupted, if we cannot tell which signal the caller got. This is
+/// longer than `BRIEF_WAIT` because the signal may be harmless.
 const BRIEF_WAIT_FOR_UNKNOWN_SIGNAL: Duration = Duration::from_millis(600);
 
 /// The bit of a signal in the masks of `/proc/PID/status`.

@@ -1,6 +1,7 @@
 //! Log filters, in the syntax of `RUST_LOG`.
 
-/// Targets that filters of users may contain, each with the target under which a library logs that code.
+/// Pairs of log targets: a target that users may name in a filter, and the target of the library that does the
+/// corresponding work.
 const LIBRARY_TARGETS: [(&str, &str); 15] = [
     ("qsfs::address", "qsfs_admin::address"),
     ("qsfs::certificate", "qsfs_admin::cluster_file"),

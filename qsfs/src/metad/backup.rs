@@ -256,7 +256,8 @@ async fn recover(data: PathBuf, apply: bool, cluster: Option<&Path>) -> anyhow::
 
 fn begun(restored: &Restored, data: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     let mut file = super::cluster_file(cluster, data);
-    // Do not replace the cluster file of another cluster that the environment names.
+    // The environment may name the cluster file of another cluster. Keep that file, and write to the data directory
+    // instead.
     if cluster.is_none()
         && Context::load(&file).is_ok_and(|old| old.cluster() != restored.context.cluster())
     {

@@ -173,7 +173,7 @@ impl FileSystem {
         self.snapshot_state.restoring.load(Ordering::Acquire)
     }
 
-    /// Sets the flag `restoring` from the rows.
+    /// Reads from the namespace whether a snapshot is being restored, and caches the answer in `restoring`.
     pub(super) fn note_restore(&self) -> Result<(), FsError> {
         self.namespace.while_locked(|| {
             let restoring = self.namespace.is_restoring()?;

@@ -144,7 +144,7 @@ impl From<RowError> for ApplyError {
 
 type Outcome = Result<(), ApplyError>;
 
-/// State while one operation is applied.
+/// The draft and the meta row that one operation changes, with the time and sequence number of that operation.
 pub(super) struct Application<'a, 'd> {
     draft: &'d mut Draft<'a>,
     meta: &'d mut MetaRow,

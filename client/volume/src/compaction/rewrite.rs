@@ -27,7 +27,8 @@ const PUSH_STALL_MAX: Duration = Duration::from_secs(20);
 /// Time between two polls of the push queue.
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// The state of one rewrite.
+/// What compaction needs while it copies live extents: the cancellation token, the reserved disk space, and the values
+/// that decide when it pauses.
 struct Rewrite<'a> {
     cancelled: &'a CancellationToken,
     claim: SpaceClaim<'a>,

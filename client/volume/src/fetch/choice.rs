@@ -63,7 +63,7 @@ pub(super) struct RowOffers {
     pub(super) offers: Vec<Offer>,
     /// Number of pieces that a reconstruction needs.
     pub(super) data_shards: usize,
-    /// Number of wanted data pieces of the row that are neither `Here` nor `Coming`.
+    /// Number of wanted data pieces of the row whose supply is neither `Supply::Here` nor `Supply::Coming`.
     pub(super) open_wants: usize,
     pub(super) piece_bytes: f64,
     pub(super) link_bytes_per_s: f64,

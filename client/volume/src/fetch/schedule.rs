@@ -576,7 +576,8 @@ impl Plan {
         class == Class::Read || self.link_load[class as usize] < self.link_window
     }
 
-    /// The shards to request for a want; `None` if too few are left.
+    /// Returns the shards to request in order to get one wanted piece of the row. The list is empty if nothing is to be
+    /// requested now. Returns `None` if too few shards are left.
     fn choose(&self, row: &mut Row, want_index: usize) -> Option<Vec<usize>> {
         let want = &row.wants[want_index].want;
         let shard = want.piece.shard;

@@ -115,7 +115,8 @@ impl CommittedData {
         new.filter_map(|id| Some(committed.get(&id)?.plain)).sum()
     }
 
-    /// Returns the datafiles that the counters call dead but no scan has confirmed, with their sizes.
+    /// Returns the datafiles, with their sizes, that have no live bytes according to the counters of the namespace, but
+    /// that no scan of all files has found unused yet.
     pub fn unconfirmed(&self) -> Result<BTreeMap<DatafileId, DatafileSize>, NamespaceError> {
         let mut dead = self.datafiles.lock().clone();
         let unused = self.unused.lock().clone();

@@ -47,7 +47,7 @@ pub struct Sealed {
     pub stream: Stream,
     /// Whether this meta datafile is a complete checkpoint, from which recovery can begin.
     pub checkpoint: bool,
-    /// For a meta datafile: all data datafiles up to this id must be committed before it.
+    /// For a meta datafile: the highest id of the data datafiles that must all be committed before this meta datafile.
     pub barrier: DatafileId,
     /// For a meta datafile: the committed data datafiles that no file uses any more once this datafile is the head.
     pub dead: Vec<DatafileId>,

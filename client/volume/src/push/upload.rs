@@ -188,7 +188,7 @@ struct Attempt<'a> {
     upload: &'a Upload,
     context: &'a TransferContext,
     file: &'a LocalFile,
-    /// Makes paced steps run one at a time.
+    /// The lock with which `paced` runs the steps of a push one at a time, unless the push is urgent.
     turn: tokio::sync::Mutex<()>,
 }
 

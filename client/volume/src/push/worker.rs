@@ -371,7 +371,8 @@ impl PushWorker {
         let done = self.done.clone();
         let volume = context.volume;
         let epoch = context.epoch.get();
-        // The span has the level `warn` because the warnings within it rely on its ids.
+        // Give the span the level `warn`, so that warnings still show the volume, datafile and epoch when lower levels
+        // are filtered out.
         let span = tracing::warn_span!("push", %volume, datafile = %id, %epoch);
         let interrupted = Arc::clone(&self.interrupted);
         let push = async move {

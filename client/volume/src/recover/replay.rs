@@ -34,7 +34,8 @@ pub struct Gap {
     pub known_here: bool,
 }
 
-/// Opens the namespace and replays the journal. Rebuilds the namespace if the journal does not fit.
+/// Opens the namespace and replays the journal. Rebuilds the namespace if it cannot be opened, if the replay fails, or
+/// if the namespace and the journal end at different operations.
 pub(super) fn load_namespace(
     dir: &StateDir,
     store: &LocalStore,

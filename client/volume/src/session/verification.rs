@@ -64,7 +64,8 @@ impl ShardsFound {
     }
 }
 
-/// Verifies the records after each restore. Runs until it is dropped.
+/// After each restore of metad from a backup, verifies that the encoding records still have their shards. Runs until
+/// the future is dropped.
 pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
     let mut states = mount.store.catalog().unverified().subscribe();
     loop {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// The limit of a sync without a timeout.
+/// How long a sync waits without progress if the request specifies no timeout.
 const SYNC_LIMIT: WaitLimit = WaitLimit::NoProgressFor(Duration::from_secs(600));
 /// Upper limit of requested timeouts.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);

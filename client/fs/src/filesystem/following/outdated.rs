@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 /// Maximum number of ranges that are kept for one file. Beyond that, all ranges are merged into a single range that
 /// covers them.
 const RANGES_MAX: usize = 64;
-/// Once this many files are listed, changes of attributes alone add no further file. Changes of contents, which are
-/// noted only for open files, still do.
+/// The number of outdated files at which the list stops accepting files of which only the attributes have changed. A
+/// file whose contents have changed is always added; such changes are noted only for open files.
 const FILES_MAX: usize = 1 << 16;
 
 /// The changes of one file's contents. The attributes of the file are always outdated too.

@@ -69,8 +69,8 @@ impl UnverifiedCopies {
         self.state.subscribe()
     }
 
-    /// Applies `change` only while the verification for the restore at the time `began_anew` is pending. Does nothing
-    /// if that verification has finished, or if the cluster was restored again since.
+    /// Applies `change` if the verification that follows a restore of metad is still pending. `began_anew` is the time
+    /// of that restore. Does nothing if the verification has finished, or if metad was restored again since.
     pub(crate) fn update(&self, began_anew: u64, change: impl FnOnce(&mut Unverified)) {
         self.state.send_modify(|state| {
             if state.began_anew == Some(began_anew) {
