@@ -259,8 +259,8 @@ async fn mount(
     Ok(mounted?)
 }
 
-/// Unmounts, pushes what is at risk and closes the volume, within the shutdown timeout. It unmounts first, because the
-/// push may wait for an unreachable cluster, and a process killed during that time must not leave a dead mount.
+/// Unmounts, pushes the backlog and closes the volume, within the shutdown timeout. It unmounts first, because the push
+/// may wait for an unreachable cluster, and a process killed during that time must not leave a dead mount.
 async fn shut_down(
     options: &MountOptions,
     more: &RunOptions,

@@ -96,14 +96,14 @@ pub(crate) enum QsfsCommand {
     Volume(volume::VolumeCommand),
     /// Mount a volume
     Mount(Box<mount::MountArguments>),
-    /// Push data at risk, then unmount
+    /// Push all changes, then unmount
     Umount(umount::UmountArguments),
     /// The program runs as the helper of umount(8).
     #[command(skip)]
     UmountHelper(UmountHelperArguments),
     /// Push now, and wait until everything written before is committed
     Sync(sync::SyncArguments),
-    /// Show or change the upload and download limits of a running mount, and how much it may have at risk
+    /// Show or change the upload and download limits of a running mount, and how much data may wait to be pushed
     Limit(limit::LimitArguments),
     /// Make, list, compare, restore and remove snapshots
     #[command(subcommand)]

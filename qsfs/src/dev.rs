@@ -7,8 +7,8 @@
 //!   D/links/                with `--link`: the process that emulates the network
 //! ```
 //!
-//! Every process has its own process group, so that Ctrl-C reaches only the foreground `qsfs dev`. It then
-//! stops the others in order: the mount (after pushing data at risk), the agents, the metadata nodes.
+//! Every process has its own process group, so that Ctrl-C reaches only the foreground `qsfs dev`. It then stops the
+//! others in order: the mount (after pushing its changes), the agents, the metadata nodes.
 
 mod layout;
 mod links;
@@ -74,11 +74,11 @@ pub(crate) enum DevCommand {
         #[command(flatten)]
         data: DataDirectory,
     },
-    /// Push data at risk, unmount, and stop all processes
+    /// Push all changes, unmount, and stop all processes
     Down {
         #[command(flatten)]
         data: DataDirectory,
-        /// Do not wait until data at risk is pushed
+        /// Do not wait until all changes are pushed
         #[arg(long)]
         no_push: bool,
     },
@@ -112,7 +112,7 @@ pub(crate) struct UpArguments {
     /// Keep the temporary data directory at the end
     #[arg(long)]
     keep: bool,
-    /// Do not wait at the end until data at risk is pushed
+    /// Do not wait at the end until all changes are pushed
     #[arg(long)]
     no_push: bool,
     #[command(flatten)]
@@ -268,8 +268,8 @@ async fn start(layout: &DevLayout, names: &[String]) -> anyhow::Result<()> {
     })
 }
 
-/// Whether the process is running. After an unmount, the process of a mount continues until it has pushed data
-/// at risk; this waits for it to exit, because another mount can only start then.
+/// Whether the process is running. After an unmount, the process of a mount continues until it has pushed its changes.
+/// This function waits for it to exit, because another mount can only start then.
 async fn is_running(layout: &DevLayout, member: &DevMember) -> anyhow::Result<bool> {
     let process = DevProcess::of(layout, member);
     let deadline = Instant::now() + stop::push_timeout(layout);

@@ -69,7 +69,7 @@ fn heading(datafile: &DatafileInfo, bytes: u64) -> String {
     };
     let committed = match datafile.committed {
         true => format!("committed at {}", datafile.geometry),
-        false => "AT RISK: only on this machine".to_owned(),
+        false => "not pushed yet".to_owned(),
     };
     format!(
         "datafile {}: {} of this file, {cached}, {committed}",

@@ -198,7 +198,7 @@ pub(crate) fn describe(report: &Report) -> String {
         false => "",
     };
     format!(
-        "upload limit: {upload}\ndownload limit: {download}\nat most at risk: {at_risk}\nto push: {}{slowed}\n",
+        "upload limit: {upload}\ndownload limit: {download}\nbacklog limit: {at_risk}\nto push: {}{slowed}\n",
         units::transfer_left(left_bytes, bytes_per_s, eta_s)
     )
 }

@@ -1,4 +1,4 @@
-//! `qsfs umount`: push data at risk, then unmount. A mount that is in use stays mounted.
+//! `qsfs umount`: push all changes, then unmount. A mount that is in use stays mounted.
 
 pub(crate) mod helper;
 
@@ -25,7 +25,7 @@ const NAMED_PROCESSES_MAX: usize = 8;
 pub(crate) struct UmountArguments {
     /// Directory the volume is mounted at
     dir: PathBuf,
-    /// Maximum time for pushing data at risk, in seconds [default: until the push has moved nothing for 10 minutes]
+    /// Maximum time for the push, in seconds [default: until the push has moved nothing for 10 minutes]
     #[arg(long, value_name = "S", value_parser = crate::units::parse_seconds)]
     timeout: Option<u64>,
 }
@@ -39,7 +39,7 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
         Ok(found) => found,
         // A mount whose process is dead cannot push anything.
         Err(_) if detach_dead_mount(&arguments.dir)? => anyhow::bail!(
-            "the process of the mount had died; {} is now detached. Data at risk is still in its state directory: \
+            "the process of the mount had died; {} is now detached. Unpushed data is still in its state directory: \
              mount the volume again to push it",
             arguments.dir.display()
         ),
@@ -110,7 +110,7 @@ pub(crate) fn detach(root: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Adds to an error how much data remains at risk, and where.
+/// Adds to an error how much data is not pushed, and where that data is.
 async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
     let kind = error.kind();
     let mut text = format!("not everything could be pushed: {error}");
@@ -124,7 +124,7 @@ async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
             None => "the next mount with this state directory pushes them",
         };
         text = format!(
-            "{text}; {} remain at risk in {}: {then}",
+            "{text}; {} are not pushed and remain in {}: {then}",
             units::bytes(report.at_risk_bytes),
             report.state_dir.display()
         );
@@ -168,7 +168,7 @@ async fn is_pushing(client: &Client, deadline: Instant) -> bool {
     matches!(answer, Ok(Ok(report)) if report.backlog.moving)
 }
 
-/// Pushes data at risk, accepting datafiles below policy if the running backends allow no better.
+/// Pushes all changes, accepting datafiles below policy if the running backends allow no better.
 pub(crate) async fn push_at_risk(dir: &Path, patience: Duration) -> anyhow::Result<()> {
     let deadline = CommandDeadline::new(Some(patience));
     let found = control::find(dir)?;

@@ -11,8 +11,8 @@ use std::time::Duration;
 /// The delay between the start of a node and its first sample. By then the cluster usually has a leader and reports
 /// from all agents.
 pub(crate) const FIRST_SAMPLE_AFTER: Duration = Duration::from_secs(60);
-/// The time between samples. It does not divide the default push interval, so that data at risk is not always sampled
-/// at the same point between two pushes.
+/// The time between samples. It does not divide the default push interval, so that the backlog is not always sampled at
+/// the same point between two pushes.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(240);
 pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 

@@ -78,7 +78,7 @@ pub enum Request {
         /// What to do.
         action: SnapshotAction,
     },
-    /// Push everything at risk, then unmount and end the process. Fails with [`BUSY`] while a process uses the mount.
+    /// Push all changes, then unmount and end the process. Fails with [`BUSY`] while a process uses the mount.
     Unmount {
         /// The timeout of the push, as for [`Request::Sync`].
         timeout_ms: Option<u64>,
@@ -301,9 +301,9 @@ pub struct Report {
     pub fenced_by: Option<u64>,
     /// Committed head.
     pub head: u64,
-    /// Bytes at risk.
+    /// Bytes that are not pushed yet, even if they are in the tail.
     pub at_risk_bytes: u64,
-    /// Age of the oldest byte at risk.
+    /// Age of the oldest byte that is not pushed.
     pub at_risk_age_s: u64,
     /// Datafiles waiting for their commit.
     pub datafiles_waiting: u64,
@@ -330,7 +330,7 @@ pub struct Report {
     /// What is left to push, and how fast that goes.
     #[serde(default)]
     pub backlog: BacklogStatus,
-    /// The limits on rates and on data at risk. `None` if the mount runs a version without such limits.
+    /// The limits on rates and on the backlog. `None` if the mount runs a version without such limits.
     #[serde(default)]
     pub limits: Option<Limits>,
 }

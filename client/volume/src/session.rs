@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! begin: acquire the lease -> recover -> take over the tail -> take the inventory -> start the push
-//! end:   push what is at risk -> stop -> set aside what is left if fenced -> release the lease
+//! end:   push the backlog -> stop -> set aside what is left if fenced -> release the lease
 //! ```
 //!
 //! Calls go one way: the session calls the parts in `mount`, and the parts never call the session. The store sends its
@@ -468,8 +468,8 @@ impl Session {
         self.mount.notify_pusher();
     }
 
-    /// Pushes what is at risk until the deadline, stops all tasks and releases the lease. An error says what could not
-    /// be pushed: it stays in the state directory, and the next mount pushes it.
+    /// Pushes the backlog until the deadline, stops all tasks and releases the lease. An error says what could not be
+    /// pushed: it stays in the state directory, and the next mount pushes it.
     pub async fn end(
         &self,
         deadline: Instant,

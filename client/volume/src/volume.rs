@@ -3,7 +3,7 @@
 //! ```text
 //! open:  lock the state directory -> check kit, volume and certificate -> session (lease, recovery) -> front end
 //!        -> control socket, certificate renewal, reports, changes of the role, snapshot requests
-//! close: push what is at risk while time permits -> release the lease -> unlock the state directory
+//! close: push the backlog while time permits -> release the lease -> unlock the state directory
 //! ```
 
 mod contents;

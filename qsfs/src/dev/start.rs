@@ -61,7 +61,7 @@ pub(super) async fn run(arguments: UpArguments) -> anyhow::Result<()> {
             }
         }
         Err(error) => {
-            // No data can be at risk in a cluster that was never complete.
+            // A cluster that was never complete has no data to push.
             let _ = stop::all(&layout, true).await;
             Err(error)
         }

@@ -1,4 +1,4 @@
-//! Stops a dev cluster: the mount first, after pushing data at risk, then the agents, the metadata nodes and the links.
+//! Stops a dev cluster: the mount first, after pushing its changes, then the agents, the metadata nodes and the links.
 
 use super::layout::{DevLayout, MemberKind};
 use super::process::{DevProcess, is_running_for};
@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time limit for pushing data at risk.
+/// Time limit for the last push of the mount.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Time limit for pushing with `--link`, which is more than the 20 minutes of backlog that a mount allows.
@@ -19,7 +19,7 @@ const PUSH_TIMEOUT_WITH_LINK: Duration = Duration::from_secs(30 * 60);
 /// Time limit for a process to exit after SIGTERM.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time limit for pushing the data at risk of this cluster.
+/// Returns the time limit for the last push, which is longer behind slow links.
 pub(super) fn push_timeout(layout: &DevLayout) -> Duration {
     match layout.options().link {
         Some(_) => PUSH_TIMEOUT_WITH_LINK,

@@ -122,7 +122,7 @@ fn push_evict_fetch(cluster: &DevCluster, tree: &Path) {
         volume.datafiles > 3 && volume.below_policy == 0,
         "{volume:?}"
     );
-    wait_for("nothing at risk", || {
+    wait_for("an empty backlog", || {
         let volume = cluster.volume()?;
         holds(volume.at_risk_bytes == 0, format!("{volume:?}"))
     });

@@ -20,8 +20,8 @@ const SLOWEST_LINK_BYTES_PER_S: u64 = 250_000;
 /// The part of the allowed time that the backlog may fill, in percent. The rest is a margin in case the rate was
 /// overestimated.
 const USED_TIME_PERCENT: u64 = 80;
-/// A datafile takes at most `1 / DATAFILE_PART` of the limit, because all its bytes are at risk and take local space
-/// until the whole datafile is stored.
+/// A datafile takes at most `1 / DATAFILE_PART` of the limit, because all its bytes count as not pushed and take local
+/// space until the whole datafile is stored.
 const DATAFILE_PART: u64 = 8;
 /// Writers get at least `1 / SLOWEST_PART` of the rate of the push, also above the limit.
 const SLOWEST_PART: u64 = 4;

@@ -1,7 +1,7 @@
 //! Copies live data to new datafiles, and lets the files refer to the copies.
 //!
 //! Programs have priority. While they use the mount, copying pauses after every part, unless programs write faster than
-//! compaction copies, or space is low. Copies never fill the push queue, where they would keep new data at risk.
+//! compaction copies, or space is low. Copies never fill the push queue, where they would delay the push of new data.
 
 use super::{Compaction, CompactionError, pause_after};
 use crate::space_check::{SpaceClaim, VolumeSpace};

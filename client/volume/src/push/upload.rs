@@ -4,8 +4,8 @@
 //! backend that was briefly unreachable gets the pieces that it lacks. If that backend fails again, another backend is
 //! chosen for its shard; the other shards are kept.
 //!
-//! Copies that compaction has made are not at risk. While programs use the mount, they are pushed piece by piece with
-//! pauses and as background traffic, unless something waits for them.
+//! Copies that compaction has made hold only data that is committed already. While programs use the mount, they are
+//! pushed piece by piece with pauses and as background traffic, unless something waits for them.
 
 use super::spool::Spool;
 use super::transfer::{

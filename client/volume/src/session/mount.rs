@@ -120,7 +120,7 @@ impl Mount {
     }
 
     /// Notes released datafiles in the journal, but only if the journal is about to be pushed anyway. Otherwise this
-    /// note alone would put bytes at risk after every sync.
+    /// note alone would leave unpushed bytes after every sync.
     fn journal_released(&self) {
         if self.store.at_risk().bytes == 0 || self.store.fenced().is_some() {
             return;

@@ -1,4 +1,4 @@
-//! The sealed and pushed local datafiles, and how many of their bytes are at risk.
+//! The sealed and pushed local datafiles, and how many of their bytes are not pushed yet.
 
 mod unverified;
 

@@ -62,7 +62,7 @@ impl LocalStore {
         Some((space.free_bytes + evictable_bytes).saturating_sub(reserve_bytes(space.total_bytes)))
     }
 
-    /// Creates a datafile for copies of committed data, which does not count as at risk.
+    /// Creates a datafile for copies of committed data. Its bytes do not count as unpushed.
     pub fn write_copies(self: &Arc<Self>) -> Result<CopyWriter, StoreError> {
         self.check_writable()?;
         Ok(CopyWriter {

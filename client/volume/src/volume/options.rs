@@ -40,7 +40,7 @@ pub struct VolumeOptions {
     pub tail: TailOptions,
     /// The limit on the total size of local datafiles. If `None`, a default applies.
     pub cache_limit_bytes: Option<u64>,
-    /// The limits of rates and of data at risk that differ from the defaults.
+    /// The limits of rates and of the backlog that differ from the defaults.
     pub limits: LimitsChange,
     /// How long [`super::Volume::close`] waits for a push that makes no progress.
     pub shutdown_timeout: Duration,

@@ -291,7 +291,7 @@ async fn scheduled_snapshots_are_removed_only_if_no_other_space_returns() {
     session.stop().await;
 }
 
-/// On a slow connection, new data stayed at risk until all copies before it in the queue were pushed.
+/// On a slow connection, new data stayed unpushed until all copies before it in the queue were pushed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_do_not_pile_up_in_the_push_queue() {
     const DATAFILE_BYTES: u64 = 100_000;
