@@ -66,7 +66,7 @@ pub async fn for_kit(
                 .endpoints()
                 .to_vec();
             warn(&format!(
-                "the cluster does not answer ({error:#}), so the kit names the metadata nodes known on this machine, \
+                "the cluster does not answer ({error:#}), so the kit lists the metadata nodes known on this machine, \
                  which may be outdated: {}; write a new kit with `qsfs key export-kit` when the cluster answers",
                 known.join(", ")
             ));

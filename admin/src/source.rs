@@ -4,7 +4,7 @@ use qsfs_zstor::id::{IdError, VolumeName};
 use std::fmt;
 use std::str::FromStr;
 
-/// `VOLUME` or `VOLUME@SNAPSHOT`.
+/// The source of a mount, written as `VOLUME` or `VOLUME@SNAPSHOT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountSource {
     /// The name of the volume, which has no `@`.

@@ -59,7 +59,8 @@ impl Provisioner {
     }
 
     async fn delete_unused_kits(&self, connection: &ClusterConnection) -> Result<()> {
-        // Removed volumes are listed before the others, so that a volume that is brought back meanwhile is seen.
+        // Removed volumes are listed before the existing volumes, so that a volume that is brought back meanwhile is
+        // seen.
         let secrets = self.api.list(DELETED).await?;
         let removed = connection
             .client()

@@ -1,5 +1,5 @@
-//! The directory of one volume on a node, with the kit and the state directory of the mount. It is removed only when it
-//! has no changes that exist nowhere else.
+//! The directory of one volume on a node, with the kit and the state directory of the mount. The directory is never
+//! removed while it has the only copy of a change.
 
 use crate::kit_files::create_private_dir;
 use anyhow::Result;

@@ -65,7 +65,7 @@ const FOLLOWER_TTL: Duration = qsfs_volume::session::FOLLOWER_CACHE_MAX;
 /// Pause between checks whether the worker threads have ended.
 const JOIN_LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// Options of [`mount`].
+/// Where a filesystem is mounted, and with which name and flags.
 #[derive(Debug, Clone)]
 pub struct FuseOptions {
     /// An empty directory; see [`check_mount_point`].

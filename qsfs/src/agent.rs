@@ -19,10 +19,9 @@ const PORT: u16 = 7410;
 /// Data directory of the agent that the service runs.
 pub(crate) const DATA_DIR: &str = "/var/lib/qsfs/agent";
 
-/// Connections that the server of an agent's backends accepts.
+/// The number of connections that an agent's server accepts. The limit of open files must allow for them.
 const CONNECTIONS: u64 = 1_024;
 
-/// Subcommands of `qsfs agent`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AgentCommand {
     /// Join a cluster with the disks of this node, and serve them

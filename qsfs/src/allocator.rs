@@ -1,7 +1,8 @@
 //! Settings of the C library's memory allocator.
 //!
-//! Pieces of 1 MiB are allocated and freed all the time. Returning each to the kernel costs a zeroed page fault per 4
-//! KiB of the next one: a fifth of the CPU time of a push at 4+4. So the allocator keeps freed memory, up to a limit.
+//! Pieces of 1 MiB are allocated and freed all the time. If each piece were returned to the kernel, the next piece
+//! would cost a page fault per 4 KiB. That is a fifth of the CPU time of a push at 4+4. So the allocator keeps freed
+//! memory, up to a limit.
 
 /// Free memory at the top of an arena that is kept instead of being returned to the kernel.
 #[cfg(target_env = "gnu")]
@@ -13,7 +14,7 @@ const OWN_PAGES_BYTES: i32 = 16 << 20;
 #[cfg(target_env = "gnu")]
 const ARENAS: i32 = 2;
 
-/// Configures the allocator. Must be called before a second thread exists. Optional: it only affects speed.
+/// Configures the allocator. Must be called before a second thread exists. The settings affect only speed.
 #[cfg(target_env = "gnu")]
 pub(crate) fn tune() {
     for (option, value) in [

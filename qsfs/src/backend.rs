@@ -18,7 +18,6 @@ use qsfs_zstor::id::BackendId;
 use std::path::Path;
 use std::time::Duration;
 
-/// Subcommands of `qsfs backend`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendCommand {
     /// List all backends
@@ -36,7 +35,7 @@ pub(crate) enum BackendCommand {
         #[command(flatten)]
         agent: RunningAgent,
     },
-    /// Put a new disk in the place of a dead or working one, on the machine of its agent
+    /// Replace the disk of a backend, whether it is dead or still works; run this on the machine of its agent
     Replace {
         /// Backend id, as shown by `qsfs backend list`
         id: u64,
@@ -46,7 +45,7 @@ pub(crate) enum BackendCommand {
         #[command(flatten)]
         agent: RunningAgent,
     },
-    /// Change how much a backend may store, on the machine of its agent
+    /// Change how much a backend may store; run this on the machine of its agent
     Resize {
         /// Backend id, as shown by `qsfs backend list`
         id: u64,
@@ -56,7 +55,7 @@ pub(crate) enum BackendCommand {
         #[command(flatten)]
         agent: RunningAgent,
     },
-    /// Rebuild the shards of a backend that is down now, without waiting for its return
+    /// Stop waiting for a backend that is down, and rebuild its shards now
     GiveUp {
         /// Backend id, as shown by `qsfs backend list`
         id: u64,
@@ -86,7 +85,7 @@ pub(crate) enum BackendCommand {
 }
 
 pub(crate) async fn run(command: &BackendCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
-    // The machine of an agent needs no cluster file.
+    // Connect only if the subcommand needs it, because the machine of an agent may have no cluster file.
     let connect = || ClusterConnection::open(cluster);
     match command {
         BackendCommand::List { json } => list(&connect()?, *json).await,
@@ -150,11 +149,12 @@ async fn give_up(connection: &ClusterConnection, id: u64, apply: bool) -> anyhow
     )
 }
 
-/// Fails as metad would, so that no plan is printed that cannot be carried out.
+/// Checks that all volumes can meet their policies without this backend. metad makes the same check, but only after the
+/// plan would have been printed.
 async fn check_policies_without(connection: &ClusterConnection, id: u64) -> Result<(), MetadError> {
     let client = connection.client();
     let mut volumes = client.volumes().await?;
-    // An older metad has no removed volumes.
+    // An older metad does not know this request, and keeps no removed volumes.
     if let Ok(removed) = client.removed_volumes().await {
         volumes.extend(removed.volumes.into_iter().map(|removed| removed.volume));
     }

@@ -18,7 +18,6 @@ use std::path::{Path, PathBuf};
 /// Directory with the certificate, below the data directory of a metad or an agent.
 const IDENTITY_DIR: &str = "identity";
 
-/// Subcommands of `qsfs certificate`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificateCommand {
     /// Show the owner and the expiry of a certificate
@@ -36,14 +35,14 @@ pub(crate) enum CertificateCommand {
         /// File with a join token for the same role, needed if the certificate has expired; - is standard input
         #[arg(long, value_name = "FILE")]
         token_file: Option<PathBuf>,
-        /// Data directory of a metadata node on this machine, running or not, whose certificate authority signs
-        /// the new certificate; creates the admin's cluster file if it is missing
+        /// Data directory of a metadata node on this machine, which need not run. Its certificate authority signs the
+        /// new certificate. The admin's cluster file is created if it is missing
         #[arg(long, value_name = "DATA", conflicts_with_all = ["token_file", "data"])]
         authority: Option<PathBuf>,
     },
 }
 
-/// Selects a certificate.
+/// The options that select a certificate: that of a daemon, or that of the cluster file.
 #[derive(Debug, Args)]
 pub(crate) struct IdentityArguments {
     /// Data directory of a metadata node or an agent [default: use the cluster file]
@@ -169,8 +168,8 @@ async fn renew_cluster_file(
     Ok(kept.identity().clone())
 }
 
-/// Creates a missing cluster file for the admin. Read access to the data of a metad suffices, because it holds
-/// the certificate authority.
+/// Creates a missing cluster file for the admin. Read access to the data of a metad suffices, because that directory
+/// holds the certificate authority.
 async fn create_admin_file(path: &Path, data: &Path) -> anyhow::Result<Identity> {
     let admin = cluster_file::create(path, data, ADMIN).await?;
     print(&format!("new cluster file: {}\n", path.display()))?;

@@ -196,7 +196,8 @@ pub(crate) enum QsfsCommand {
 struct CommandNeeds {
     /// A daemon logs at `info` by default, and other commands log at `warn`.
     is_daemon: bool,
-    /// A certificate that is due is renewed first. The daemons of a cluster and mounts do that while they run.
+    /// Whether the certificate is renewed before the command runs, if renewal is due. The daemons of a cluster and
+    /// mounts renew their certificates while they run.
     renews_certificate: bool,
 }
 

@@ -14,7 +14,6 @@ use qsfs_proto::join::{Joiner, join};
 use qsfs_proto::token::JoinToken;
 use std::path::Path;
 
-/// Subcommands of `qsfs client`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClientCommand {
     /// Join a cluster as a client, and write a cluster file for this machine
@@ -31,11 +30,11 @@ pub(crate) enum ClientCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Shut a client out for good, such as a stolen laptop
+    /// Permanently refuse the certificate of a client, such as a stolen laptop
     Fence {
         /// Name as in `qsfs client list`; the digits at its end may be left out
         name: String,
-        /// Do not fence the certificates in the recovery kits that it has
+        /// Do not fence the certificates in the client's recovery kits
         #[arg(long)]
         keep_kits: bool,
         /// Carry out the plan; without this option it is only printed

@@ -11,7 +11,6 @@ use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
 use std::path::{Path, PathBuf};
 
-/// Arguments of `qsfs csi`.
 #[derive(Debug, Args)]
 pub(crate) struct CsiArguments {
     /// Create and delete volumes and snapshots; needs a cluster file
@@ -66,7 +65,7 @@ struct ClassArguments {
 
 fn parse_parameters(options: &[String]) -> anyhow::Result<ClassParameters> {
     let arguments = ClassArguments::try_parse_from(options).map_err(|error| {
-        // A storage class has neither dashes nor a command line.
+        // Adapt the message of clap to a storage class, whose parameters have no dashes and no usage line.
         let text = error.to_string().replace("--", "").replace("error: ", "");
         anyhow::anyhow!("{}", text.split("Usage:").next().unwrap_or_default().trim())
     })?;

@@ -17,10 +17,10 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-/// Raises the limit of open files to the maximum, because every datafile is one and their number is not
-/// limited. Warns if the limit stays low.
+/// Raises the limit of open files to the maximum, because every datafile needs a descriptor and the number of datafiles
+/// is not limited. Warns if the limit stays low.
 pub(crate) fn raise_open_file_limit(connections: u64) {
-    // Reserve for datafiles and the runtime.
+    // The additional descriptors are for datafiles and the runtime.
     let wanted = connections + 4096;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
         return;
@@ -122,7 +122,7 @@ pub(crate) fn log_to_stderr(arguments: &Cli) {
         .init();
 }
 
-/// Hides a single message of openraft: it reports for every read each voter that did not confirm the leader in
+/// Hides one message of openraft, which is logged for every read and every voter that did not confirm the leader in
 /// time. metad logs refused reads itself, with the reason and at a limited rate.
 #[derive(Debug, Clone, Copy)]
 struct ReadTimeoutFilter;

@@ -35,7 +35,6 @@ use tokio::time::Instant;
 /// Polling interval while a mount is ending.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Arguments of `qsfs dev`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct DevArguments {
@@ -45,7 +44,6 @@ pub(crate) struct DevArguments {
     up: UpArguments,
 }
 
-/// Subcommands of `qsfs dev`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DevCommand {
     /// Start a cluster and mount its volume, in the foreground (same as `qsfs dev DIR`)
@@ -82,7 +80,7 @@ pub(crate) enum DevCommand {
         #[arg(long)]
         no_push: bool,
     },
-    /// Emulate the network of a cluster with --link, which starts this process itself
+    /// Emulate the network of a cluster with --link; `qsfs dev` starts this process itself
     #[command(hide = true)]
     CarryLinks {
         /// Directory of this process
@@ -90,7 +88,7 @@ pub(crate) enum DevCommand {
     },
 }
 
-/// Selects a dev cluster.
+/// The option that selects a dev cluster by its data directory.
 #[derive(Debug, Args)]
 pub(crate) struct DataDirectory {
     /// Data directory of the cluster, as printed when it started [default: that of $QSFS_CLUSTER, or of the only
@@ -99,7 +97,6 @@ pub(crate) struct DataDirectory {
     data_dir: Option<PathBuf>,
 }
 
-/// Arguments of `qsfs dev up`.
 #[derive(Debug, Args)]
 pub(crate) struct UpArguments {
     /// Directory to mount the volume at; created if missing
@@ -169,7 +166,7 @@ pub(crate) struct DevClusterOptions {
 }
 
 impl DevClusterOptions {
-    /// The locations with agents, followed by that of the client.
+    /// Returns the locations that have agents, followed by the location of the client.
     fn location_names(&self) -> Vec<String> {
         let sites = (1..=self.locations).map(|number| format!("loc{number}"));
         sites.chain([layout::CLIENT_LOCATION.to_owned()]).collect()

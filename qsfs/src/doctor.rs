@@ -19,9 +19,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Largest difference between two clocks that is no problem, as for the finding `METAD_CLOCK`.
+/// The largest tolerated difference between two clocks. The finding `METAD_CLOCK` uses the same limit.
 const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;
-/// Least free space on a disk that QSFS works on.
+/// A disk that QSFS works on must have at least this much free space.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// This time limit allows for a round trip of 600 ms and several lost packets.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
@@ -159,7 +159,7 @@ fn wrong_clock(process: &ProcessReport) -> Option<String> {
     let difference_ms = process.clock_ms.abs_diff(process.received_ms);
     (difference_ms > CLOCK_DIFFERENCE_MAX_MS).then(|| {
         format!(
-            "the clock of {} {} differs from that of the leader by {}; set the wrong one: \
+            "the clock of {} {} differs from that of the leader by {}; correct the wrong clock: \
              timedatectl set-ntp true",
             process.role,
             process.name,

@@ -19,7 +19,6 @@ use std::path::Path;
 use std::time::{Instant, SystemTime};
 use tokio::task::spawn_blocking;
 
-/// Arguments of `qsfs drill`.
 #[derive(Debug, Args)]
 pub(crate) struct DrillArguments {
     #[command(flatten)]
@@ -35,7 +34,6 @@ pub(crate) struct DrillArguments {
     json: bool,
 }
 
-/// Runs `qsfs drill`.
 pub(crate) async fn run(arguments: &DrillArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
     let connection = ClusterConnection::without_file(scratch.context.clone())?;

@@ -11,7 +11,6 @@ use qsfs_proto::ErrorKind;
 use qsfs_recovery::fsck::{FsckOptions, FsckReport, check};
 use std::path::Path;
 
-/// Arguments of `qsfs fsck`.
 #[derive(Debug, Args)]
 pub(crate) struct FsckArguments {
     #[command(flatten)]
@@ -35,7 +34,6 @@ fn parse_percent(text: &str) -> Result<f64, ParseError> {
         .ok_or_else(|| ParseError::new("write a number from 0 to 100"))
 }
 
-/// Runs `qsfs fsck`.
 pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
     let bar = progress::bytes("reading names");

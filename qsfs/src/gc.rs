@@ -9,7 +9,6 @@ use qsfs_proto::ErrorKind;
 use qsfs_volume::control::{BackendSpace, SpaceReport};
 use std::path::Path;
 
-/// Arguments of `qsfs gc`.
 #[derive(Debug, Args)]
 pub(crate) struct GcArguments {
     #[command(flatten)]

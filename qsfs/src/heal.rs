@@ -9,7 +9,6 @@ use qsfs_proto::api::{MetadError, Mutation, RepairChange, RepairLimit};
 use qsfs_zstor::id::LocationName;
 use std::path::Path;
 
-/// Subcommands of `qsfs heal`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum HealCommand {
     /// Show how many shards remain to be rebuilt, the rate, and what repairs wait for
@@ -18,7 +17,7 @@ pub(crate) enum HealCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Hold all rebuilds, moves and re-encoding, also running ones, until `qsfs heal resume`
+    /// Pause all rebuilds, moves and re-encoding, including running ones, until `qsfs heal resume`
     Pause,
     /// Continue repairs where they were paused
     Resume,

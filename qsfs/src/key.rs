@@ -15,14 +15,13 @@ use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::VolumeName;
 use std::path::{Path, PathBuf};
 
-/// Subcommands of `qsfs key`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyCommand {
     /// Encrypt new data of a volume with a new key, and write a new recovery kit; run it on the machine of the writer
     Rotate(rotate::RotateArguments),
     /// Rewrite all data of a volume that still has a former key
     Reencrypt(crate::volume_access::VolumeAccess),
-    /// Split a recovery kit into parts, some of which suffice to restore it
+    /// Split a recovery kit into parts, a chosen number of which restore it
     Split(split::SplitArguments),
     /// Restore a recovery kit from its parts
     Combine(split::CombineArguments),
@@ -43,7 +42,6 @@ pub(crate) enum KeyCommand {
     },
 }
 
-/// Runs a subcommand of `qsfs key`.
 pub(crate) async fn run(command: &KeyCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
         KeyCommand::Rotate(arguments) => rotate::run(arguments, cluster).await,
@@ -70,7 +68,7 @@ async fn export(volume: &VolumeName, path: &Path, cluster: Option<&Path>) -> any
     check_new(path, "--kit")?;
     let connection = ClusterConnection::open(cluster)?;
     let base = connection.state_dir()?;
-    // The kit of a volume that metad does not know can be exported too.
+    // Ignore a failed lookup, so that the kit of a volume that metad does not know can be exported too.
     let state_dir = crate::volume::rename::follow(connection.context(), volume).await;
     let state_dir = state_dir.unwrap_or_else(|_| connection::mount_state_dir(&base, volume));
     let kept = saved_kit(&base, &StateDir::new(state_dir), volume)?;
@@ -79,7 +77,8 @@ async fn export(volume: &VolumeName, path: &Path, cluster: Option<&Path>) -> any
     print(&format!("recovery kit: {}\n", path.display()))
 }
 
-/// Loads the copy of the kit that `volume create` saved on this machine, or the one of a mount if its key is newer.
+/// Loads the copy of the kit that `volume create` saved on this machine, or the kit of a mount if that kit has a newer
+/// key.
 fn saved_kit(
     base: &Path,
     state_dir: &StateDir,
@@ -97,8 +96,8 @@ fn saved_kit(
     })
 }
 
-/// Checks a kit, using its own certificate to prove that the kit suffices. If that certificate has expired, the
-/// one of the cluster file is used.
+/// Checks a kit. Connects with the kit's own certificate, to prove that the kit suffices. If that certificate has
+/// expired, the certificate of the cluster file is used.
 async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     let (kit, damaged) = RecoveryKit::load_checked(path)?;
     let ended = kit.identity.expires_ms()? <= qsfs_proto::clock::now_ms();
@@ -165,8 +164,8 @@ fn matching_cluster_file(kit: &RecoveryKit, cluster: Option<&Path>) -> Option<(P
     (context.cluster() == kit.cluster).then_some((path, context))
 }
 
-/// Returns a note if the kit does not list all current metadata nodes. A kit that lists none of them is a
-/// failure: it cannot find the cluster from a machine that has nothing else, which is its purpose.
+/// Returns a note if the kit does not list all current metadata nodes. A kit that lists none of them is a failure: a
+/// kit must be able to find the cluster from a machine that has nothing else.
 fn check_endpoints(
     path: &Path,
     kit: &RecoveryKit,
@@ -184,7 +183,7 @@ fn check_endpoints(
         0 => Err(CommandError::new(
             ErrorKind::FindingsRemain,
             format!(
-                "{} has the right key, but all metadata nodes it names ({}) were replaced, so it cannot find the \
+                "{} has the right key, but all metadata nodes it lists ({}) were replaced, so it cannot find the \
                  cluster by itself; {refresh}",
                 path.display(),
                 kit.endpoints.join(", ")

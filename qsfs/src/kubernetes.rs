@@ -6,10 +6,9 @@ use clap::{Args, Subcommand};
 use qsfs_csi::kubernetes::{self, JoiningPod, KubernetesApi};
 use std::path::{Path, PathBuf};
 
-/// Subcommands of `qsfs kubernetes`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum KubernetesCommand {
-    /// Join a pod to the cluster, with the zone of its node as location, unless it has joined
+    /// Join a pod to the cluster unless it has already joined; the zone of its node becomes its location
     Join(JoinArguments),
     /// Keep the cluster files in the secrets qsfs-admin and qsfs-provisioner current, until stopped
     Secrets {
@@ -30,7 +29,6 @@ pub(crate) enum KubernetesCommand {
     },
 }
 
-/// Arguments of `qsfs kubernetes join`.
 #[derive(Debug, Args)]
 pub(crate) struct JoinArguments {
     /// What the pod runs
@@ -39,7 +37,7 @@ pub(crate) struct JoinArguments {
     /// Name of the pod; a metadata node whose name ends with -0 creates the cluster if the cluster file does not exist
     #[arg(long)]
     pod: String,
-    /// Name of its Kubernetes node
+    /// Name of the Kubernetes node that runs the pod
     #[arg(long)]
     node: String,
     /// The label of the node that becomes the location
@@ -64,7 +62,7 @@ pub(crate) struct ApiArguments {
     /// Host of the Kubernetes API
     #[arg(long, value_name = "HOST", env = "KUBERNETES_SERVICE_HOST")]
     api_host: Option<String>,
-    /// Its port
+    /// Port of the Kubernetes API
     #[arg(
         long,
         value_name = "PORT",

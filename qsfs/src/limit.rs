@@ -1,4 +1,5 @@
-//! `qsfs limit`, and the same options of `qsfs mount`: how much of its link a mount uses, and how much may wait for it.
+//! `qsfs limit`, and the same options of `qsfs mount`: how much of its link a mount uses, and how much data may wait to
+//! be pushed.
 
 use crate::output::{print, print_json};
 use crate::parse_error::ParseError;
@@ -13,7 +14,6 @@ use qsfs_volume::control::{
 use std::fmt::Display;
 use std::path::PathBuf;
 
-/// Arguments of `qsfs limit`.
 #[derive(Debug, Args)]
 pub(crate) struct LimitArguments {
     /// Directory inside the mount
@@ -29,15 +29,15 @@ pub(crate) struct LimitArguments {
 /// The limits of a mount, as options.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct LimitOptions {
-    /// Most bytes per second sent to the backends, such as 1MB, 8Mbit, or by time of day 08:00=1MB,23:00=off
-    /// [a new mount has: off]
+    /// Maximum rate of uploads to the backends, such as 1MB or 8Mbit, or by time of day 08:00=1MB,23:00=off [a new
+    /// mount has: off]
     #[arg(long, value_name = "RATE")]
     upload_limit: Option<Limit>,
-    /// The same for what is fetched from the backends [a new mount has: off]
+    /// Maximum rate of downloads from the backends, written like --upload-limit [a new mount has: off]
     #[arg(long, value_name = "RATE")]
     download_limit: Option<Limit>,
-    /// Slow writers down so that no more waits to be pushed than the link carries in a time (2h), than a size (5GB),
-    /// or than the cache holds (off) [a new mount has: 20min]
+    /// Limit on the data that waits to be pushed, enforced by slowing writers down: what the link carries in a
+    /// duration (2h), a size (5GB), or what the cache holds (off) [a new mount has: 20min]
     #[arg(long, value_name = "DURATION|SIZE|off", value_parser = parse_max_at_risk)]
     max_at_risk: Option<MaxAtRisk>,
 }
@@ -171,7 +171,7 @@ pub(crate) async fn change(client: &Client, change: LimitsChange) -> anyhow::Res
     }
 }
 
-/// The limits of a mount and what it has left to push, a line each.
+/// Describes the limits of a mount and what it has left to push, in one line each.
 pub(crate) fn describe(report: &Report) -> String {
     let Some(Limits {
         upload,

@@ -9,7 +9,6 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// Subcommands of `qsfs location`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum LocationCommand {
     /// List all locations

@@ -41,7 +41,6 @@ const CLUSTER_FILE: &str = "cluster.toml";
 /// Number of agent tokens that a bootstrap prints.
 const AGENT_TOKENS: usize = 4;
 
-/// Subcommands of `qsfs metad`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MetadCommand {
     /// Create a cluster with this node as its first member, and print join tokens
@@ -67,7 +66,7 @@ pub(crate) enum MetadCommand {
         /// Data directory
         #[arg(long, default_value = DATA_DIR)]
         data: PathBuf,
-        /// New address to listen on, from now on; `qsfs metad set-address` tells the cluster
+        /// New address to listen on from now on; use `qsfs metad set-address` to tell the cluster
         #[arg(long, value_name = "ADDRESS:PORT")]
         listen: Option<SocketAddr>,
         #[command(flatten)]
@@ -136,7 +135,7 @@ impl NodeArguments {
 /// What a node does when it is set up.
 #[derive(Debug, Args)]
 pub(crate) struct AfterSetup {
-    /// End when the node is set up, so that a service can run it [default without --data]
+    /// Exit when the node is set up, so that a service can run it [default without --data]
     #[arg(long)]
     no_serve: bool,
     /// Serve in the foreground when the node is set up [default with --data]
@@ -422,7 +421,7 @@ fn bootstrap_summary(done: &Bootstrapped) -> String {
     text
 }
 
-/// Saves a copy of the cluster file at the default path, unless that of another cluster is there. A failure is only
+/// Saves a copy of the cluster file at the default path, unless the file of another cluster is there. A failure is only
 /// logged.
 fn save_user_copy(context: &Context) -> String {
     let Ok(own) = qsfs_admin::cluster_file::user_path() else {
@@ -447,7 +446,8 @@ async fn show_settings(
 ) -> anyhow::Result<()> {
     let old = connection.client().settings().await?;
     let settings = arguments.apply_to(old.clone());
-    // Separate requests to metad: send none if one would be refused.
+    // The settings are changed by separate requests to metad. Check them first, so that none is changed if one would be
+    // refused.
     check(&settings)?;
     if let Some(life) = arguments.certificate_life {
         check_certificate_life(life)?;
@@ -470,7 +470,7 @@ async fn show_settings(
     let mut shown = serde_json::to_value(&settings)?;
     shown["certificate_life_ms"] = connection.client().certificate_life_ms().await?.into();
     match connection.client().removed_volumes().await {
-        // A metadata node of an older program, which deletes volumes at once.
+        // An older metad has no such setting, because it deletes volumes at once.
         Err(MetadError::Invalid(_)) => {}
         removed => shown["volume_grace_ms"] = removed?.grace_ms.into(),
     }

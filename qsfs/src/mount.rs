@@ -38,7 +38,6 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-/// Arguments of `qsfs mount`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MountArguments {
     /// Name of the volume, or VOLUME@SNAPSHOT for a snapshot
@@ -238,7 +237,7 @@ fn stop_on_signals(end_at_once: CancellationToken) -> anyhow::Result<Cancellatio
     Ok(shutdown)
 }
 
-/// Warns at every mount about data that an earlier mount could not push, because it is not in the volume.
+/// Warns at every mount about data that an earlier mount could not push, because that data is not in the volume.
 fn report_fenced_data(state_dir: &Path) {
     match fenced_data::list(state_dir) {
         Ok(kept) => {
@@ -296,7 +295,7 @@ async fn background(
     cluster: Option<&Path>,
     log_level: Option<&str>,
 ) -> anyhow::Result<()> {
-    // Report errors that are known already before the process is started.
+    // Check the options here, so that their errors are reported before the background process is started.
     let options = options(&arguments, cluster)?;
     let mount_point = check_mount_point(&arguments.dir)?.path;
     std::fs::create_dir_all(&options.state_dir)

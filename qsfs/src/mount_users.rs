@@ -1,7 +1,7 @@
 //! Finds processes that use a mount, from their entries in `/proc`: open files, working and root directories,
 //! mappings.
 //!
-//! This sends no requests to any filesystem, because a dead one elsewhere on the machine must not block it.
+//! This sends no requests to any filesystem, because a dead mount elsewhere on the machine must not block the search.
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::BTreeMap;
@@ -132,7 +132,7 @@ fn parse(pid: i32, line: &str) -> Option<MapsLine> {
         ino,
         mapping: Mapping {
             link: format!("/proc/{pid}/map_files/{start:x}-{end:x}").into(),
-            // Resolved from the root of that process, which may run in a container.
+            // Resolve the path from the root of that process, which may run in a container.
             path: format!("/proc/{pid}/root{path}").into(),
         },
     })

@@ -12,7 +12,7 @@ pub(crate) struct TextTable {
 }
 
 impl TextTable {
-    /// Creates a table with these headings.
+    /// Creates a table without rows.
     pub(crate) fn new(headings: &[&str]) -> Self {
         Self {
             rows: vec![headings.iter().map(|text| (*text).to_owned()).collect()],

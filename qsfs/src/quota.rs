@@ -7,7 +7,6 @@ use clap::Subcommand;
 use qsfs_volume::control::{Client, QuotaChange, QuotaStatus, find, requests};
 use std::path::{Path, PathBuf};
 
-/// Subcommands of `qsfs quota`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum QuotaCommand {
     /// Limit what a directory may hold, with everything below it

@@ -26,7 +26,6 @@ use qsfs_zstor::record::EncodingRecord;
 use source::LabelKeys;
 use std::path::Path;
 
-/// Arguments of `qsfs recover`.
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArguments {
     /// HOST:PORT of any agent, or the directory of any backend; the agents must run
@@ -39,12 +38,11 @@ pub(crate) struct RecoverArguments {
     /// Carry out the plan; without this option it is only printed
     #[arg(long)]
     apply: bool,
-    /// Carry it out even if it lists something as missing
+    /// Carry out the plan even if it lists something as missing
     #[arg(long, requires = "apply")]
     accept_loss: bool,
 }
 
-/// Runs `qsfs recover`.
 pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let label = arguments
         .keys
@@ -122,7 +120,7 @@ async fn make_plan(
     let file = work_dir.clear_scratch()?.join("backup");
     let (records, heads) = match source::fetch_backup(label, clients, &file).await {
         Ok(()) => qsfs_metad::stored_backup::records(&file)?,
-        // The kits suffice without a backup.
+        // Continue without a backup, because the kits suffice for a recovery.
         Err(_) => Default::default(),
     };
     let stripes = find_stripes(

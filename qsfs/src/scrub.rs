@@ -11,7 +11,6 @@ use qsfs_zstor::id::BackendId;
 use serde_json::json;
 use std::path::Path;
 
-/// Subcommands of `qsfs scrub`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScrubCommand {
     /// Show running scrubs, when the last ones ended, and what they found
@@ -26,7 +25,7 @@ pub(crate) enum ScrubCommand {
         #[arg(long, value_name = "ID")]
         backend: Option<u64>,
     },
-    /// Hold all scrubs, also running ones, until `qsfs scrub resume`
+    /// Pause all scrubs, including running ones, until `qsfs scrub resume`
     Pause,
     /// Continue scrubs where they were paused
     Resume,

@@ -1,7 +1,8 @@
-//! The user `qsfs`, as which the package runs the agent. Root sets the agent up, and gives that user its directories.
+//! The user `qsfs`, under which the package runs the agent. Root sets the agent up, and makes that user the owner of
+//! the agent's directories.
 //!
-//! Only directories from the command line are given away. The agent can write its configuration, so root must not
-//! follow the paths in there.
+//! Only directories from the command line change their owner. The agent can write its own configuration, so root must
+//! not follow the paths in that file.
 
 use crate::agent::DATA_DIR;
 use anyhow::Context as _;
@@ -12,7 +13,7 @@ use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 const NAME: &str = "qsfs";
-/// This directory belongs to the filesystem of a disk.
+/// This directory keeps its owner, because it belongs to the filesystem of a disk.
 const LOST_AND_FOUND: &str = "lost+found";
 
 pub(crate) struct ServiceUser(User);
@@ -33,7 +34,7 @@ impl ServiceUser {
         })
     }
 
-    /// Gives the user a directory with all that root has made in it.
+    /// Makes the user the owner of a directory and of everything that root has created in it.
     pub(crate) fn give(&self, dir: &Path) -> anyhow::Result<()> {
         let give = || -> io::Result<PathBuf> {
             let real = dir.canonicalize()?;
@@ -41,7 +42,7 @@ impl ServiceUser {
         };
         let real = give().with_context(|| {
             format!(
-                "giving {} to the user {NAME}, as which the service runs; use chown",
+                "giving {} to the user {NAME}, under which the service runs; use chown",
                 dir.display()
             )
         })?;
@@ -59,7 +60,8 @@ impl ServiceUser {
         Ok(())
     }
 
-    /// A directory comes after its entries, so that the user cannot replace them meanwhile.
+    /// Changes the owner of a tree. A directory is changed after its entries, so that the user cannot replace the
+    /// entries meanwhile.
     fn give_tree(&self, path: &Path) -> io::Result<()> {
         let found = path.symlink_metadata()?;
         if found.uid() == self.0.uid.as_raw() || path.ends_with(LOST_AND_FOUND) {

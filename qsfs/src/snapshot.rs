@@ -14,7 +14,6 @@ use qsfs_volume::control::{
 use qsfs_volume::session::{Session, snapshot_error};
 use std::path::Path;
 
-/// Subcommands of `qsfs snapshot`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
     /// Keep the present state of a volume under a name
@@ -50,7 +49,7 @@ pub(crate) enum SnapshotCommand {
         volume: VolumeAccess,
         /// Name of the snapshot
         name: String,
-        /// Do it, instead of only saying what would happen
+        /// Carry out the plan; without this option it is only printed
         #[arg(long)]
         apply: bool,
     },
@@ -79,11 +78,11 @@ pub(crate) enum SnapshotCommand {
     Directory {
         #[command(flatten)]
         volume: VolumeAccess,
-        /// Use this name instead of .snapshots, for files that need that name themselves. It must begin with a dot
+        /// Use this name instead of .snapshots, if your own files need that name. It must begin with a dot
         #[arg(long)]
         name: Option<String>,
     },
-    /// Show or set which snapshots are made and kept by themselves
+    /// Show or set which snapshots are made and kept automatically
     Schedule {
         #[command(flatten)]
         volume: VolumeAccess,
@@ -143,7 +142,7 @@ fn keep_text(rule: &KeepRule) -> String {
 }
 
 impl VolumeAccess {
-    /// [`Self::session`] for a command on snapshots.
+    /// Like [`Self::session`], for a command on snapshots.
     async fn open<T>(
         &self,
         cluster: Option<&Path>,

@@ -21,7 +21,6 @@ use std::time::Duration;
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Arguments of `qsfs status`.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArguments {
     /// Print JSON; the fields are stable
@@ -30,7 +29,7 @@ pub(crate) struct StatusArguments {
     /// Refresh every second until interrupted
     #[arg(long)]
     watch: bool,
-    /// Show everything in full, also each backend and retired ones
+    /// Show all details, including every backend, even retired ones
     #[arg(long)]
     all: bool,
 }

@@ -17,11 +17,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Most bytes from the end of each log file.
+/// At most this many bytes are taken from the end of each log file.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Name in the archive, and the command whose output it has.
+/// The commands whose output is collected, each with its file name in the archive.
 const COMMANDS: [(&str, &str); 11] = [
     ("status.json", "qsfs status --json"),
     ("doctor.txt", "qsfs doctor"),
@@ -39,13 +39,13 @@ const COMMANDS: [(&str, &str); 11] = [
     ),
 ];
 
-/// Arguments of `qsfs support-bundle`.
 #[derive(Debug, Args)]
 pub(crate) struct BundleArguments {
     /// Archive to write
     #[arg(default_value = "qsfs-support.tar")]
     file: PathBuf,
-    /// A log to add to those of the services and of mounts with a default state directory; may be repeated
+    /// Another log file to include, besides those of the services and of mounts with a default state directory; may be
+    /// repeated
     #[arg(long = "log", value_name = "FILE")]
     logs: Vec<PathBuf>,
 }
@@ -127,7 +127,7 @@ fn end_of(log: &Path) -> io::Result<Vec<u8>> {
         file.metadata()?.len().saturating_sub(LOG_BYTES_MAX),
     ))?;
     file.take(LOG_BYTES_MAX).read_to_end(&mut bytes)?;
-    // Kits and cluster files, given by mistake.
+    // Refuse a kit or a cluster file that was given as a log by mistake.
     if String::from_utf8_lossy(&bytes).contains("PRIVATE KEY") {
         return Err(io::Error::other("the file contains a key"));
     }

@@ -7,7 +7,6 @@ use qsfs_volume::control::{Client, find, requests};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Arguments of `qsfs sync`.
 #[derive(Debug, Args)]
 pub(crate) struct SyncArguments {
     /// Directory inside the mount

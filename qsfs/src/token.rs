@@ -52,7 +52,6 @@ pub(crate) fn read_file(file: &Path) -> anyhow::Result<String> {
     Ok(text::decode(&bytes).to_string())
 }
 
-/// Subcommands of `qsfs token`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
     /// Print a new join token, valid for one use
@@ -98,7 +97,6 @@ impl From<TokenRole> for Role {
     }
 }
 
-/// Runs a subcommand of `qsfs token`.
 pub(crate) async fn run(command: &TokenCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     let connection = ClusterConnection::open(cluster)?;
     match command {

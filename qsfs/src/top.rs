@@ -11,7 +11,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// Arguments of `qsfs top`.
 #[derive(Debug, Args)]
 pub(crate) struct TopArguments {
     /// Print one measurement and end
@@ -75,7 +74,7 @@ pub(crate) async fn run(arguments: &TopArguments, cluster: Option<&Path>) -> any
     };
     let mut before = mounts().await?;
     loop {
-        // Long enough for a new report of every mount that is in use.
+        // Wait long enough for every mount that is in use to send a new report.
         tokio::time::sleep(REPORT_INTERVAL * 3 / 2).await;
         let now = mounts().await?;
         let mut rows: Vec<_> = now

@@ -20,7 +20,6 @@ const END_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of processes that an error lists.
 const NAMED_PROCESSES_MAX: usize = 8;
 
-/// Arguments of `qsfs umount`.
 #[derive(Debug, Args)]
 pub(crate) struct UmountArguments {
     /// Directory the volume is mounted at
@@ -132,8 +131,8 @@ async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
     CommandError::new(kind, text).into()
 }
 
-/// Waits until the mount is gone and its process has removed its socket. It does so after releasing the lease,
-/// so that the next mount, here or elsewhere, can acquire the volume.
+/// Waits until the mount is gone and its process has removed its socket. The process removes the socket after releasing
+/// the lease, so that the next mount, here or elsewhere, can acquire the volume.
 ///
 /// The mount may first push a checkpoint or copies of compaction that it has made meanwhile. With `finish_slow_push`,
 /// the time for that is not limited while bytes move.

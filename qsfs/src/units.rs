@@ -25,7 +25,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, ParseError> {
     })
 }
 
-/// [`parse_duration`] in whole seconds, rounded up.
+/// Like [`parse_duration`], but returns whole seconds, rounded up.
 pub(crate) fn parse_seconds(text: &str) -> Result<u64, ParseError> {
     text.parse()
         .or_else(|_| Ok(millis(parse_duration(text)?).div_ceil(1_000)))

@@ -29,14 +29,13 @@ use removed::Removal;
 /// A longer push interval is probably a mistake.
 const USUAL_PUSH_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Subcommands of `qsfs volume`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeCommand {
     /// Create a volume and write its recovery kit
     Create(CreateArguments),
     /// List all volumes
     List {
-        /// List removed volumes that can be brought back instead
+        /// Instead, list the removed volumes that can be brought back
         #[arg(long)]
         deleted: bool,
         /// Print JSON
@@ -74,7 +73,7 @@ pub(crate) enum VolumeCommand {
     Rename {
         /// Name of the volume
         name: VolumeName,
-        /// Its new name
+        /// New name of the volume
         new_name: VolumeName,
         /// Carry out the plan; without this option it is only printed
         #[arg(long)]
@@ -101,7 +100,6 @@ pub(crate) enum VolumeCommand {
     },
 }
 
-/// Arguments of `qsfs volume create`.
 #[derive(Debug, Args)]
 pub(crate) struct CreateArguments {
     /// Name of the volume
@@ -171,7 +169,7 @@ impl VolumeSettingArguments {
 fn warn_of_push_interval(name: &VolumeName, settings: &VolumeSettings) {
     if settings.push_interval_ms > units::millis(USUAL_PUSH_INTERVAL_MAX) {
         notice(&format!(
-            "warning: the push interval is {}. For so long, changes may be only on the client and in the tail, where \
+            "warning: the push interval is {}. For that long, changes may be only on the client and in the tail, where \
              the policy does not protect them. To shorten it: qsfs volume set {name} --push-interval 15m",
             units::seconds(settings.push_interval_ms / 1_000)
         ));
@@ -284,7 +282,7 @@ fn policy_summary(policy: &Policy) -> String {
         "policy {}, survives the loss of any {} locations and of any {} nodes; {:.2} bytes stored per byte",
         policy.geometry,
         policy.survive_locations,
-        // A location has at least one node.
+        // A policy that survives the loss of some locations also survives the loss of as many nodes.
         policy.survive_nodes.max(policy.survive_locations),
         total as f64 / data as f64
     )

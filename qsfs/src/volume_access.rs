@@ -20,7 +20,7 @@ const FIND_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How to reach a volume: through its mount on this machine, or else directly.
 #[derive(Debug, Args)]
 pub(crate) struct VolumeAccess {
-    /// Name of the volume, or a directory in its mount with a slash, such as ./mnt
+    /// Name of the volume, or the path of a directory in its mount; a path must contain a slash, as in ./mnt
     #[arg(value_name = "VOLUME")]
     volume: PathBuf,
     /// Recovery kit, if the volume is not mounted [default: as for `qsfs mount`]
@@ -58,7 +58,7 @@ pub(crate) async fn mount_of(
     let mut read_only = None;
     let mut silent = None;
     for root in roots {
-        // The kernel waits for a stopped mount without a limit.
+        // Ask on another thread and with a timeout, because the kernel waits for a stopped mount without a limit.
         let asked = root.clone();
         let found = tokio::task::spawn_blocking(move || find(&asked));
         let Ok(found) = tokio::time::timeout(FIND_WAIT_MAX, found).await else {
@@ -98,7 +98,7 @@ impl VolumeAccess {
         self.volume.to_string_lossy()
     }
 
-    /// The control socket of its mount on this machine, if there is one.
+    /// Returns the control socket of the volume's mount on this machine, if there is one.
     pub(crate) async fn mount(&self, cluster: Option<&Path>) -> anyhow::Result<Option<Client>> {
         mount_of(&self.volume, cluster).await
     }

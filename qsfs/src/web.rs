@@ -9,7 +9,7 @@ use std::path::Path;
 
 pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<()> {
     let connection = ClusterConnection::open(cluster)?;
-    // The page is wanted most when there is no majority.
+    // Use a stale read, because the page is needed most when there is no majority.
     let client = connection.client().stale();
     let members = client.members().await?;
     let processes = client.processes().await?;

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// Maximum wait of any command. The mount has the same limit.
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Without a timeout, a command gives up after so long without progress. The mount does the same.
+/// Without a timeout, a command gives up after this long without progress. The mount does the same.
 const NO_PROGRESS_MAX: Duration = Duration::from_secs(600);
 /// Time limit for the mount to say whether its push moves.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -70,7 +70,7 @@ pub(crate) async fn write_back(
     loop {
         match timeout_at(until, &mut written).await {
             Ok(outcome) => return outcome.context(NO_ANSWER)?,
-            // The mount takes the pages only as fast as it pushes them.
+            // Keep waiting while the push moves, because the mount accepts the pages only as fast as it pushes them.
             Err(_) if !deadline.is_total && push_moves(&client).await => until += NO_PROGRESS_MAX,
             Err(_) => return Err(timeout_error(&found.root)),
         }
@@ -97,7 +97,7 @@ fn start_thread<T: Send + 'static>(
     call: impl FnOnce() -> T + Send + 'static,
 ) -> anyhow::Result<oneshot::Receiver<T>> {
     let (done, is_done) = oneshot::channel();
-    // The runtime would wait for its own threads at exit.
+    // Use a plain thread, because the runtime would wait for its own blocking threads at exit.
     std::thread::Builder::new()
         .name("pages".into())
         .spawn(move || done.send(call()).ok())

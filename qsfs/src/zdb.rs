@@ -31,7 +31,6 @@ const PASSWORD_BYTES_MAX: usize = 128;
 /// Permitted sizes of a datafile.
 const DATAFILE_BYTES: std::ops::RangeInclusive<u64> = (512 << 10)..=(4 << 30);
 
-/// Subcommands of `qsfs zdb`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ZdbSubcommand {
     /// Serve a 0-db that zdbfs, zstor and redis clients can use (protocol of 0-db 2.0)
@@ -84,7 +83,6 @@ impl std::fmt::Display for ListenArgument {
     }
 }
 
-/// Arguments of `qsfs zdb serve`.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArguments {
     #[command(flatten)]
@@ -168,7 +166,6 @@ fn datafile_size(text: &str) -> Result<u64, ParseError> {
     }
 }
 
-/// Runs a subcommand of `qsfs zdb`.
 pub(crate) async fn run(command: ZdbSubcommand) -> anyhow::Result<()> {
     match command {
         ZdbSubcommand::Serve(arguments) => run_server(*arguments).await,

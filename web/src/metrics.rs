@@ -14,13 +14,13 @@ const FIRST_PORT: u16 = 17_400;
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum DaemonRole {
-    /// `qsfs metad`
+    /// A metadata node, run by `qsfs metad`.
     Metad,
-    /// `qsfs agent`
+    /// A storage agent, run by `qsfs agent`.
     Agent,
-    /// `qsfs mount`
+    /// A mount, run by `qsfs mount`.
     Mount,
-    /// `qsfs zdb`
+    /// A standalone 0-db, run by `qsfs zdb`.
     Zdb,
 }
 

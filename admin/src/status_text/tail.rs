@@ -20,7 +20,7 @@ pub fn window(tail: &TailReport) -> String {
     }
 }
 
-/// Describes the data at risk briefly enough for a table, also for a volume without a tail.
+/// Describes the data at risk briefly enough for a table. For a volume without a tail, that is all unpushed data.
 pub fn at_risk_cell(volume: &VolumeStatus) -> String {
     match &volume.tail {
         _ if volume.at_risk_unknown => "unknown".to_owned(),

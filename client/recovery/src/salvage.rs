@@ -265,14 +265,14 @@ impl Salvage<'_> {
             let chosen = self.choose(&versions, epoch, extent).await;
             if let (Some(one), 2..) = (chosen, versions.len()) {
                 state.notes.push(format!(
-                    "datafile {id} was stored in {} epochs; that of epoch {} fits the journal and is used",
+                    "datafile {id} was stored in {} epochs; the version of epoch {} fits the journal and is used",
                     versions.len(),
                     one.stripe.ids().epoch
                 ));
             }
             if !chosen.is_some_and(|one| one.readable) {
                 state.problems.push(format!(
-                    "datafile {id} has too few shards; `qsfs fsck` will name its files"
+                    "datafile {id} has too few shards; `qsfs fsck` will list the affected files"
                 ));
             }
             state

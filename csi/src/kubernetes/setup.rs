@@ -18,7 +18,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// A pod of a metadata node or an agent that is about to start.
 #[derive(Debug, Clone)]
 pub struct JoiningPod {
-    /// `metad` or `agent`.
+    /// What the pod runs: `metad` or `agent`.
     pub role: String,
     /// The name of the pod. The metadata node whose name ends with `-0` may create the cluster.
     pub pod: String,

@@ -120,7 +120,7 @@ pub(super) async fn run(
     let mut plan = format!("refuse the certificate {} for good", client.name);
     for kit in &names[1..] {
         plan.push_str(&format!(
-            "\nand {kit}, of a recovery kit that it has; other copies of that kit then need a \
+            "\nand {kit}, which is in one of its recovery kits; other copies of that kit then need a \
                                 cluster file"
         ));
     }

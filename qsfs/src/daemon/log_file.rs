@@ -81,8 +81,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// Starts a new file if `more` bytes would exceed the size limit. If that fails, the next attempt follows
-    /// after as many bytes again.
+    /// Starts a new file if `more` bytes would exceed the size limit. If that fails, the next attempt is made when the
+    /// file has grown by the limit again.
     fn rotate_before(&mut self, more: u64) {
         self.bytes += more;
         if self.bytes_max.is_none_or(|most| self.bytes <= most) {

@@ -1,6 +1,6 @@
 //! Log filters, in the syntax of `RUST_LOG`.
 
-/// Pairs of log targets: a target that users may name in a filter, and the target of the library that does the
+/// Pairs of log targets: a target that users may give in a filter, and the target of the library that does the
 /// corresponding work.
 const LIBRARY_TARGETS: [(&str, &str); 15] = [
     ("qsfs::address", "qsfs_admin::address"),

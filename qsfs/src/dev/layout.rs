@@ -18,7 +18,6 @@ pub(super) const CLIENT_LOCATION: &str = "client";
 /// Maximum number of agents per location; there are fewer if the location has fewer backends.
 const AGENTS_PER_LOCATION: u32 = 2;
 
-/// Kind of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum MemberKind {
@@ -30,7 +29,7 @@ pub(super) enum MemberKind {
 /// One process of a dev cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DevMember {
-    /// `metad-1`, `agent-loc1-2`, `mount`.
+    /// The name of the process, such as `metad-1`, `agent-loc1-2` or `mount`.
     pub(super) name: String,
     pub(super) kind: MemberKind,
     /// Simulated location.
@@ -130,8 +129,8 @@ impl DevLayout {
     fn save(&self) -> anyhow::Result<()> {
         let file = Self::file(&self.dir);
         let text = toml::to_string_pretty(&self.plan)?;
-        // The cluster cannot start without this file, and every start writes it. A power failure must leave
-        // either the old or the new text.
+        // The cluster cannot start without this file, and every start writes it. A power failure must leave either the
+        // old text or the new text.
         write_private(&file, text.as_bytes()).with_context(|| format!("writing {}", file.display()))
     }
 
@@ -248,7 +247,7 @@ fn agents(options: &DevClusterOptions) -> Vec<DevMember> {
     let per_location = options.backends.min(AGENTS_PER_LOCATION);
     for location in 1..=options.locations {
         for agent in 1..=per_location {
-            // Distributes backends evenly; the first agent gets an odd one.
+            // Distribute the backends evenly. If their number is odd, the first agent gets one more.
             let backends = (options.backends + per_location - agent) / per_location;
             agents.push(DevMember {
                 name: format!("agent-loc{location}-{agent}"),

@@ -29,15 +29,16 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::process::Command;
 
-/// Bytes of a connection that the gateway holds on each side. With more, a sender could not tell whether its bytes
-/// move.
+/// Bytes of a connection that the gateway buffers on each side. With a larger buffer, a sender could not tell whether
+/// its bytes move.
 const GATEWAY_BUFFER_BYTES: u32 = 16 << 10;
-/// The segments of a loopback connection must be much smaller than that buffer.
+/// The TCP segment size of the gateway. The segments of a loopback connection must be much smaller than
+/// `GATEWAY_BUFFER_BYTES`.
 const GATEWAY_SEGMENT_BYTES: u32 = 1_460;
 /// Pause of the gateway after it could not accept a connection, for example because it has too many.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Checks the value of `--link`. The text is what the data directory keeps.
+/// Checks the value of `--link`, and returns the text that is saved in the data directory.
 pub(super) fn parse_profile(text: &str) -> Result<String, qsfs_wan::WanError> {
     text.parse::<LinkProfile>()?;
     Ok(text.trim().to_lowercase())
@@ -102,7 +103,7 @@ pub(super) fn command_at(
     Ok(command)
 }
 
-/// The process `links`, whose directory is `dir`. It runs until it is killed.
+/// Runs the process `links`, whose directory is `dir`, until it is killed.
 pub(super) async fn carry(dir: &Path) -> anyhow::Result<()> {
     let started = open_network(dir);
     match &started {
@@ -113,7 +114,7 @@ pub(super) async fn carry(dir: &Path) -> anyhow::Result<()> {
         }
         .send(),
     }
-    // The parent shows the error.
+    // After a failure, end without an error, because the parent shows the error that was reported above.
     if started.is_ok() {
         std::future::pending::<()>().await;
     }
@@ -160,7 +161,7 @@ async fn serve_gateway(listener: TcpListener, network: Arc<EmulatedNetwork>, cli
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        // If either side fails, the other one is closed, which tells the caller.
+        // Errors are not logged: the connection is closed, which tells the caller that it failed.
         if let Ok(inside) = network.hosts()[client].enter(TcpSocket::new_v4) {
             tokio::spawn(forward(outside, inside));
         }

@@ -56,7 +56,7 @@ impl DevProcess {
         }
     }
 
-    /// `D/NAME`.
+    /// Returns the directory of the process, `D/NAME`.
     pub(super) fn dir(&self) -> &Path {
         &self.dir
     }
@@ -65,12 +65,12 @@ impl DevProcess {
         &self.name
     }
 
-    /// `D/NAME/data`.
+    /// Returns the data directory of the daemon, `D/NAME/data`.
     pub(super) fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// `D/NAME/log`.
+    /// Returns the file that gets the output of the process, `D/NAME/log`.
     pub(super) fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
@@ -99,8 +99,8 @@ impl DevProcess {
         Ok(child)
     }
 
-    /// Like [`Self::spawn`], for a command that sends a [`StartReport`]. If it reports a failure, this waits for its
-    /// end.
+    /// Like [`Self::spawn`], for a command that sends a [`StartReport`]. If the command reports a failure, this
+    /// function waits until the command has ended.
     pub(super) async fn spawn_and_hear(
         &self,
         mut command: Command,
@@ -144,8 +144,8 @@ impl DevProcess {
     fn signal(&self, signal: Signal) -> bool {
         let running = self.pid().and_then(ProcessId::of);
         if let Some(running) = running {
-            // Saved before the signal is sent: an exiting process loses its command line long before it closes
-            // its files.
+            // Save the identity of the process before the signal is sent, because an exiting process loses its command
+            // line long before it closes its files.
             if let Err(error) = std::fs::write(self.stopping_file(), running.to_string()) {
                 tracing::warn!(
                     name = self.name,

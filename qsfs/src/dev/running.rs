@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// The data directory of the dev cluster to which a process of this user belongs. Its standard error is `D/NAME/log`.
+/// Returns the data directory of the dev cluster to which a process of this user belongs. Such a process is recognised
+/// by its standard error, which is `D/NAME/log`.
 fn cluster_of(process: &Path) -> Option<PathBuf> {
     let is_own = process.metadata().ok()?.uid() == nix::unistd::geteuid().as_raw();
     let log = process

@@ -208,12 +208,12 @@ async fn start_new(
         })
         .await?;
     }
-    // After the metadata nodes, so that the token of every agent has the addresses of all three.
+    // The agents join after the metadata nodes, so that each agent's token has the addresses of all three nodes.
     for member in layout.of_kind(MemberKind::Agent) {
         let child = join(layout, member, &connection).await?;
         children.push((member.name.clone(), child));
     }
-    // The first volume needs all backends. On a busy machine, one may count as lost until the others have
+    // The first volume needs all backends. On a busy machine, a backend may count as lost until the others have
     // connected to it.
     wait_backends(layout, &connection, children, |verdict| {
         verdict == Verdict::Up
@@ -411,7 +411,7 @@ async fn start_mount(layout: &DevLayout, member: &DevMember) -> anyhow::Result<C
     })
 }
 
-/// `dev start NAME`.
+/// Starts one process of an existing cluster, for `dev start NAME`.
 pub(super) async fn start_member(layout: &DevLayout, member: &DevMember) -> anyhow::Result<()> {
     if member.kind != MemberKind::Mount {
         let mut child = spawn_existing(layout, member)?.context("it is already running")?;

@@ -24,7 +24,8 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 const PINGS_DEADLINE: Duration = Duration::from_secs(15);
 /// The round trip is the shortest of this many pings.
 const PINGS: usize = 3;
-/// A rate is measured for this many round trips, which TCP needs to reach it, but within the two limits below.
+/// A rate is measured for this many round trips, because TCP needs them to reach its full rate. The two limits below
+/// bound that time.
 const ROUND_TRIPS: u32 = 10;
 const TRANSFER_TIME_MIN: Duration = Duration::from_secs(1);
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(4);
@@ -32,11 +33,11 @@ const TRANSFER_TIME_MAX: Duration = Duration::from_secs(4);
 const DISTANT_MS: f64 = 150.0;
 /// On a fast link, a transfer ends early with this many bytes.
 const TRANSFER_BYTES_MAX: usize = 32 << 20;
-/// If all transfers in turn would take longer, several locations are measured at once.
+/// If measuring one location after the other would take longer than this, several locations are measured at once.
 const TOTAL_TIME_MAX: Duration = Duration::from_secs(10);
 /// Requests that are sent before the first answer. Each answer then allows two more.
 const FIRST_REQUESTS: usize = 128;
-/// Most requests of one write.
+/// Maximum number of requests that are sent with one write.
 const BATCH_REQUESTS: usize = 64;
 /// An agent takes requests of up to 4 KiB from a client that has selected no namespace.
 const PADDING_BYTES: usize = 4_000;
@@ -76,7 +77,7 @@ pub(super) async fn measure(
     let at_once = locations_at_once(round_trips.iter().flatten().copied());
     let located = agents.iter().zip(round_trips);
     let links = stream::iter(located).map(async |((location, address), round_trip)| {
-        // Down first: after an upload, its queue would delay the requests.
+        // Measure the download first, because the queue that an upload leaves would delay the requests.
         let down_bytes_per_s = rate(address, tls, Direction::Down, round_trip).await;
         let up_bytes_per_s = rate(address, tls, Direction::Up, round_trip).await;
         LocationLink {
@@ -103,7 +104,7 @@ fn locations_at_once(round_trips: impl Iterator<Item = Duration>) -> usize {
 async fn connect(address: &str, tls: &Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
-    // What is unsent at the end is dropped, so that it does not slow the next measurement.
+    // Discard unsent bytes when the connection is closed, so that they do not slow the next measurement.
     socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
     qsfs_link::use_bbr(&stream);
     let name = AGENT_SERVER_NAME.try_into().map_err(io::Error::other)?;
@@ -125,8 +126,8 @@ async fn round_trip(address: &str, tls: &Arc<ClientConfig>) -> io::Result<Durati
     Ok(shortest)
 }
 
-/// Measures the bytes per second in one direction. Each transfer has a new connection, because an agent closes one
-/// that has selected no namespace after ten seconds.
+/// Measures the bytes per second in one direction. Each transfer has a new connection, because an agent closes a
+/// connection that has selected no namespace after ten seconds.
 async fn rate(
     address: &str,
     tls: &Arc<ClientConfig>,

@@ -15,7 +15,6 @@ use qsfs_volume::session::Session;
 use qsfs_volume::store::layout::StateDir;
 use std::path::{Path, PathBuf};
 
-/// Arguments of `qsfs key rotate`.
 #[derive(Debug, Args)]
 pub(crate) struct RotateArguments {
     #[command(flatten)]
@@ -32,7 +31,7 @@ pub(super) async fn run(arguments: &RotateArguments, cluster: Option<&Path>) -> 
     let Some(mount) = arguments.volume.mount(cluster).await? else {
         let command = async |session: &Session| {
             rotate(arguments, session.local().dir(), cluster, async |path| {
-                // The kind is dropped, because exit code 13 would say that the key was not rotated.
+                // Drop the kind of the error, because exit code 13 would say that the key was not rotated.
                 session
                     .use_kit(&path)
                     .await
@@ -77,7 +76,7 @@ async fn rotate(
     if let Some(connection) = &connection {
         kit.volume = connection.client().volume_by_id(kit.volume_id).await?.name;
         kit.endpoints = endpoints::for_kit(connection, Some(&kit), notice).await;
-        // The certificate of the old kit may be fenced.
+        // Request a new certificate for the new kit, because the certificate of the old kit may be fenced.
         if arguments.apply && connection.context().identity().role() == Role::Admin {
             kit.identity = connection.kit_identity(kit.volume_id).await?;
         }

@@ -9,7 +9,6 @@ use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::kit::parts::{self, KitPart, KitSplit};
 use std::path::PathBuf;
 
-/// Arguments of `qsfs key split`.
 #[derive(Debug, Args)]
 pub(crate) struct SplitArguments {
     /// Recovery kit to split; the parts are written beside it, as FILE.part1 and so on
@@ -23,7 +22,6 @@ pub(crate) struct SplitArguments {
     needed: u8,
 }
 
-/// Arguments of `qsfs key combine`.
 #[derive(Debug, Args)]
 pub(crate) struct CombineArguments {
     /// Files of the parts

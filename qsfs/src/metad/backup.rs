@@ -49,7 +49,6 @@ pub(crate) enum BackupCommand {
     },
 }
 
-/// Arguments of `qsfs metad restore`.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArguments {
     /// Backup to restore; the key of the certificate authority is read from FILE.ca-key.pem
@@ -161,7 +160,8 @@ async fn restore(arguments: RestoreArguments, cluster: Option<&Path>) -> anyhow:
     apply(file, &arguments.node, cluster).await
 }
 
-/// Agents and kits know only the addresses of the lost nodes.
+/// Warns if the new node has none of the former addresses, because agents and kits know only the addresses of the lost
+/// nodes.
 pub(crate) fn warn_of_new_address(
     label: &ClusterLabel,
     node: &super::NodeArguments,
@@ -256,7 +256,7 @@ async fn recover(data: PathBuf, apply: bool, cluster: Option<&Path>) -> anyhow::
 
 fn begun(restored: &Restored, data: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     let mut file = super::cluster_file(cluster, data);
-    // The environment may name the cluster file of another cluster. Keep that file, and write to the data directory
+    // The environment may point to the cluster file of another cluster. Keep that file, and write to the data directory
     // instead.
     if cluster.is_none()
         && Context::load(&file).is_ok_and(|old| old.cluster() != restored.context.cluster())

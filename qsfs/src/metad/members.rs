@@ -30,7 +30,7 @@ pub(crate) enum MembersCommand {
         /// Name of the new leader [default: any other voter that answers]
         name: Option<NodeName>,
     },
-    /// Tell the cluster the new address of a node, at which it already answers
+    /// Tell the cluster the new address of a node; the node must already answer there
     SetAddress {
         /// Name of the node
         name: NodeName,
@@ -161,7 +161,7 @@ async fn transfer(connection: &ClusterConnection, name: Option<&NodeName>) -> an
     print(&format!("metad {} is now the leader\n", to.name))
 }
 
-/// Makes another node the leader. Waits until it leads and `also` holds for its list of members.
+/// Makes `to` the leader. Waits until `to` leads and `also` returns true for the list of members.
 async fn transfer_and_wait(
     connection: &ClusterConnection,
     to: &Member,
@@ -179,7 +179,7 @@ async fn transfer_and_wait(
                 if also(&members) {
                     return Ok(());
                 }
-                "it has no contact to a majority yet".to_owned()
+                "it has no contact with a majority yet".to_owned()
             }
             Ok(members) => {
                 let leader = members.iter().find(|member| member.leader);

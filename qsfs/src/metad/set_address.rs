@@ -29,7 +29,8 @@ pub(super) async fn run(
              elsewhere, start it with `qsfs metad serve --listen {address}`"
         );
     }
-    // If the other nodes cannot reach the new address, they must be able to correct it.
+    // Require a majority without this node, so that the change can be undone if the other nodes cannot reach the new
+    // address.
     let voters = members.iter().filter(|member| member.voter).count();
     if !member.leader && VotersLeft::without(&members, member.id).answering <= voters / 2 {
         bail!(

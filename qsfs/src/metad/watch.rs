@@ -16,7 +16,6 @@ const SCHEMA_VERSION: u32 = 1;
 /// Interval for checking whether the watch is interrupted.
 const TROUBLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Arguments of `qsfs metad watch`.
 #[derive(Debug, Args)]
 pub(crate) struct WatchArguments {
     /// Log index after which to start [default: now]
@@ -28,7 +27,7 @@ pub(crate) struct WatchArguments {
     /// Do not show changes of encoding records
     #[arg(long)]
     no_records: bool,
-    /// Number of log indexes with changes after which to stop [default: run until interrupted]
+    /// Stop after this many log indexes with changes [default: run until interrupted]
     #[arg(long, value_name = "N")]
     count: Option<u64>,
     /// Print one JSON object per line, including progress

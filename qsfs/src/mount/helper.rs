@@ -13,8 +13,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
 
-/// How long new attempts begin while the cluster does not answer. After a power failure all machines start at once.
-/// systemd gives a mount 90 seconds, and one attempt takes up to 30.
+/// For how long the mount is retried while the cluster does not answer. After a power failure all machines start at
+/// once. systemd gives a mount 90 seconds, and one attempt takes up to 30 seconds.
 const CLUSTER_WAIT: Duration = Duration::from_secs(50);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -95,8 +95,8 @@ impl HelperArguments {
     }
 }
 
-/// The name that was typed. If the working directory has an entry of that name, mount(8) passes the real path of the
-/// entry instead. At boot that directory is `/`, which has entries such as `data` and `home`.
+/// Returns the volume name as the user typed it. If the working directory has an entry of that name, mount(8) passes
+/// the real path of the entry instead. At boot that directory is `/`, which has entries such as `data` and `home`.
 fn typed_source(source: &Path, working_dir: &Path) -> Result<OsString, clap::Error> {
     let entries = std::fs::read_dir(working_dir)
         .into_iter()

@@ -4,12 +4,12 @@ use crate::parse_error::ParseError;
 use nix::unistd::{getgid, getuid};
 use qsfs_fuse_client::fuse::{Access, MoreMountFlags, MountFlags};
 
-/// Options with an effect, as an error lists them.
+/// The options that have an effect, as the error for an unknown option lists them.
 const KNOWN: &str = "ro, rw, noatime, relatime, strictatime, nodiratime, lazytime, allow_other, allow_root, dev, \
                      nodev, suid, nosuid, exec, noexec, sync, async, dirsync, nosymfollow, nosnapdir, remount, \
                      max_read=BYTES, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT";
 
-/// Options that mount(8) or systemd carry out, or that say what is always so.
+/// Options that need no action here: mount(8) or systemd carries them out, or they describe what every mount does.
 const HANDLED_ELSEWHERE: [&str; 11] = [
     "",
     "auto",

@@ -26,7 +26,7 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
             )
         })?;
     let mut present = ParsedOptions::default();
-    // The mount table shows `strictatime` by naming neither `noatime` nor `relatime`.
+    // The mount table shows `strictatime` by listing neither `noatime` nor `relatime`.
     (present.flags.relatime, present.more_flags.strictatime) = (true, true);
     let shown = volume.options();
     let present = present.with(&shown);
@@ -62,7 +62,7 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
     }
     if limits != LimitsChange::default() {
         limit::change(&Client::find(dir)?, limits).await?;
-        // Limits alone need no privileges.
+        // A remount that changes only limits needs no privileges, so call the kernel only if a flag changes.
         if (wanted.flags, wanted.more_flags, read_only)
             == (present.flags, present.more_flags, was_read_only)
         {

@@ -6,21 +6,22 @@ use clap::Args;
 use qsfs_proto::api::FsyncMode;
 use qsfs_volume::tail::TailOptions;
 
-/// Lowest limit of the rate. With less, the first entry alone would take minutes.
+/// The lowest rate limit that is accepted. At a lower rate, the first entry alone would take minutes.
 const RATE_MIN: u64 = 10_000;
 
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct TailArguments {
-    /// Follow the writer read-only, and become the writer as soon as the volume has none
+    /// Follow the writer read-only, and take over as soon as the volume has no writer
     #[arg(long)]
     pub(super) standby: bool,
     /// When fsync returns: local, remote (at two locations), or remote,degrade=30s [default: as set for the volume]
     #[arg(long, value_name = "MODE", value_parser = parse_fsync)]
     fsync: Option<FsyncMode>,
-    /// Most bytes per second for the tail, such as 5MB; `off` sends none unless fsync needs it [default: no limit]
+    /// Maximum bytes per second for the tail, such as 5MB; `off` sends no tail unless fsync needs it [default: no
+    /// limit]
     #[arg(long, value_name = "SIZE|off", value_parser = parse_rate)]
     tail_rate: Option<TailRate>,
-    /// Take over even if the tail of the former writer cannot be read; what it had not pushed is lost
+    /// Take over even if the tail of the former writer cannot be read; what that writer had not pushed is lost
     #[arg(long, conflicts_with = "standby")]
     discard_tail: bool,
 }

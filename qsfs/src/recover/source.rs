@@ -32,7 +32,7 @@ impl LabelKeys {
             .collect()
     }
 
-    /// Opens the label at `source`, and returns the newest one that any of its agents has.
+    /// Opens the label at `source`, asks the agents that it lists for their labels, and returns the newest label.
     pub(crate) async fn open(
         &self,
         source: &str,

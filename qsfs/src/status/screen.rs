@@ -10,13 +10,13 @@ use qsfs_proto::status::{Finding, Status, StatusVerdict, VolumeStatus};
 use std::cmp::Reverse;
 
 const COLUMNS: usize = 80;
-/// One line is left for the prompt.
+/// Lines that the status may take. The last line of the screen is left for the prompt.
 const LINES: usize = 23;
-/// Lines that the tables keep however many findings there are.
+/// The tables get at least this many lines, however many findings there are.
 const TABLE_LINES_MIN: usize = 8;
 const FOLLOWER_LINES_MAX: usize = 3;
 const UPLOAD_LINES_MAX: usize = 2;
-/// Most characters of a name in a table.
+/// Maximum number of characters of a name in a table.
 const NAME_COLUMNS: usize = 16;
 
 fn cut(text: &str, columns: usize) -> String {
@@ -139,7 +139,7 @@ fn at_risk(volumes: &[VolumeStatus]) -> String {
         all.at_risk_age_s = all.at_risk_age_s.max(volume.at_risk_age_s);
         all.at_risk_unknown |= volume.at_risk_unknown;
     }
-    // One volume without a tail makes all that is not pushed count.
+    // If a volume with unpushed data has no tail, the sum has no tail either, so all unpushed data counts as at risk.
     let mut written = volumes
         .iter()
         .filter(|volume| volume.at_risk_bytes > 0 || volume.at_risk_unknown);

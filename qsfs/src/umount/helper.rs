@@ -22,9 +22,10 @@ use tokio::time::Instant;
 const FAILURE: u8 = 32;
 /// Time for the mount to say where its socket is.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Time for its process to release the lease and end. It goes on while another mount namespace has a copy of the mount.
+/// Time for the process of the mount to release the lease and end. That process keeps running while another mount
+/// namespace has a copy of the mount.
 const END_MAX: Duration = Duration::from_secs(5);
-/// Time between two lines about what is left.
+/// Time between two progress lines.
 const SHOW_EVERY: Duration = Duration::from_secs(5);
 
 /// Unmount a QSFS volume for umount(8), and wait until its changes are pushed
@@ -84,7 +85,8 @@ impl UmountHelperArguments {
             .unwrap_or(FAILURE))
     }
 
-    /// `None` if nobody asks for a push, or if the mount is dead, hangs or belongs to another user.
+    /// Finds the mount whose push to wait for. Returns `None` if the options ask not to wait, or if the mount is dead,
+    /// hangs or belongs to another user.
     async fn find_mount(&self) -> Option<(MountedVolume, MountLocation)> {
         if self.force || self.lazy || self.namespace.is_some() {
             return None;
@@ -101,7 +103,7 @@ impl UmountHelperArguments {
     }
 }
 
-/// Returns the exit code.
+/// Unmounts the volume, waits for its last push, and returns the exit code.
 pub(crate) async fn run(arguments: &UmountHelperArguments) -> anyhow::Result<u8> {
     let mount = arguments.find_mount().await;
     // The unmount comes first, so that nothing is written after the push.
@@ -109,7 +111,8 @@ pub(crate) async fn run(arguments: &UmountHelperArguments) -> anyhow::Result<u8>
     let Some((volume, found)) = mount else {
         return Ok(code);
     };
-    // A person wants to hear at once that the mount is busy. A shutdown goes on regardless, so it needs the push.
+    // On a terminal, report at once that the mount is busy. A shutdown continues even if the unmount fails, so without
+    // a terminal the changes are still pushed.
     if code != exit::OK && std::io::stderr().is_terminal() {
         return Ok(code);
     }

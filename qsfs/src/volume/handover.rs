@@ -9,7 +9,7 @@ use qsfs_zstor::id::VolumeName;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Without a timeout, the request is withdrawn when the writer has committed nothing for so long.
+/// Without a timeout, the request is withdrawn when the writer has committed nothing for this long.
 const NO_PROGRESS_MAX: Duration = Duration::from_secs(600);
 
 pub(super) async fn run(
@@ -73,7 +73,7 @@ pub(super) async fn run(
     print(&format!("{writer} is the writer of {name} now\n"))
 }
 
-/// Why the writer has kept the volume, or taken it back.
+/// Explains why the writer has kept the volume, or has taken it back.
 async fn refusal(
     connection: &ClusterConnection,
     name: &VolumeName,
@@ -151,7 +151,7 @@ async fn next_writer(
             .tail(before.id)
             .await?
             .unwrap_or_default();
-        // Either the writer has given up, or its successor is ready.
+        // A request that is gone means that either the writer has given up, or its successor is ready.
         if tail.handover.is_none() {
             let volume = connection.client().volume_by_id(before.id).await?;
             let lease = volume.lease.filter(|_| volume.epoch > before.epoch);

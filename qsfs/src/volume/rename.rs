@@ -12,7 +12,8 @@ use qsfs_zstor::id::{ClientId, VolumeId, VolumeName};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Longest wait for metad if a state directory has the name of the volume. It is nearly always the right one.
+/// Longest wait for metad if a state directory has the name of the volume. That directory nearly always belongs to the
+/// volume.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(
@@ -67,7 +68,7 @@ pub(crate) async fn follow(context: &Context, name: &VolumeName) -> anyhow::Resu
 }
 
 /// Returns the default state directory of a volume or of one of its snapshots, and renames that directory and the saved
-/// kit to the present name of the volume. They hold its key, and perhaps data that is not pushed yet.
+/// kit to the present name of the volume. Both hold the volume's key, and perhaps data that is not pushed yet.
 ///
 /// The state directory of another volume is never moved, because it may be mounted. While it has the wanted name, the
 /// volume keeps the directory that it has, or gets one that is named after its id.
@@ -81,20 +82,22 @@ pub(crate) async fn follow_source(
     let named = connection::mount_state_dir(&base, &format!("{name}{suffix}"));
     let saved_kit = connection::kit_path(&base, name);
     let mut dirs = beside(&named);
-    // The mount explains an expired certificate.
+    // With an expired certificate, skip the lookup: the mount reports the expiry.
     let has_expired = context.identity().expires_ms()? <= crate::units::now_ms();
     if has_expired || (dirs.is_empty() && beside(&saved_kit).is_empty()) {
         return Ok(named);
     }
     let client = context.client(ClientId::random(&mut rand::rng()))?;
     let volume = if named.exists() {
-        // The mount checks whose directory it is, and explains other errors better.
+        // If the lookup fails, use the existing directory. The mount checks which volume it belongs to, and explains
+        // errors better.
         match tokio::time::timeout(LOOKUP_WAIT_MAX, client.volume(name)).await {
             Ok(Ok(volume)) => volume,
             _ => return Ok(named),
         }
     } else {
-        // Without an answer, a new state directory would hide the old one.
+        // Wait for the answer, because a new state directory would hide the directory that has the volume's former
+        // name.
         client.volume(name).await?
     };
     follow_kit(&saved_kit, volume.id)?;
@@ -115,7 +118,7 @@ pub(crate) async fn follow_source(
         }
         (None, None) => Ok(named),
         (None, Some(other)) => match other.namesake(&volume) {
-            // The mount sets the state of a deleted volume aside.
+            // The directory belongs to a deleted volume. The mount sets that state aside, so the name can be used.
             Some(id)
                 if matches!(
                     client.volume_by_id(id).await,

@@ -17,17 +17,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Maximum number of damaged keys that a message names.
+/// Maximum number of damaged keys that a message lists.
 const NAMED_KEYS_MAX: usize = 10;
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
-/// Arguments of `qsfs zdb import`.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArguments {
     /// Address or socket of the running 0-db to copy; it is only read
     #[arg(value_name = "ADDRESS:PORT|unix:PATH")]
     source: ListenArgument,
-    /// Data directory to copy to: a new one, or one of an earlier import from the same source
+    /// Data directory to copy to; it must be new, or hold an earlier import from the same source
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
     /// File with the admin password of the source, if it has one; only the admin can read the passwords of

@@ -20,9 +20,9 @@ pub enum ComparisonError {
     /// A file that has not changed cannot be read.
     #[error("/{path} cannot be read in the {tree} volume")]
     Unreadable {
-        /// The file or directory.
+        /// Path of the file or directory that cannot be read.
         path: PathBuf,
-        /// `recovered` or `live`.
+        /// The tree in which the read failed: `recovered` or `live`.
         tree: &'static str,
         /// The error of the mount.
         source: io::Error,
@@ -30,7 +30,7 @@ pub enum ComparisonError {
     /// A file that has not changed differs between the trees.
     #[error("/{path} has another {what} than in the live volume")]
     Differs {
-        /// The file or directory.
+        /// Path of the file or directory that differs.
         path: PathBuf,
         /// The property that differs, such as `content`.
         what: &'static str,

@@ -1,7 +1,7 @@
 //! Decides whether a process may keep the set-group-id bit of a file when it sets the file's ACL.
 //!
 //! The kernel sends this decision only in an extended request, whose flags fuser does not pass on. The process waits
-//! for its answer, so its groups and capabilities can be read from `/proc`.
+//! for our answer, so its groups and capabilities can be read from `/proc`.
 
 use crate::fuse::caller_identity::status_fields;
 use std::fs;
