@@ -10,7 +10,7 @@ pub enum Class {
     Urgent,
     /// A read for which a program waits.
     Read,
-    /// The push of data that exists only on the client.
+    /// The push of new data from a client to the backends.
     Push,
     /// Data that a program will probably read soon.
     ReadAhead,
@@ -51,7 +51,7 @@ impl Class {
 pub struct SharedClass(Arc<AtomicUsize>);
 
 impl SharedClass {
-    /// Starts with this class.
+    /// Creates a shared value that starts as `class`.
     pub fn new(class: Class) -> Self {
         Self(Arc::new(AtomicUsize::new(class as usize)))
     }

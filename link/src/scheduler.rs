@@ -14,7 +14,7 @@ pub fn scheduler() -> &'static Scheduler {
     &SCHEDULER
 }
 
-/// Decides what a process sends next, and keeps it within the owner's limits.
+/// Decides what a process sends next, and keeps its traffic within the rate limits that the user has set.
 #[derive(Debug)]
 pub struct Scheduler {
     windows: Mutex<Windows<IpAddr>>,

@@ -6,7 +6,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
-/// A peer with a shorter round trip is in the local network, where the system's choice is good.
+/// A peer with a shorter round trip than this is in the local network, where the system's default congestion control
+/// works well.
 const DISTANT: Duration = Duration::from_millis(1);
 /// The state of a connection that was reset or has timed out.
 const TCP_CLOSE: u8 = 7;
@@ -63,7 +64,8 @@ pub struct TcpState {
 }
 
 impl TcpState {
-    /// Asks the kernel about a socket. Fails if it is no open TCP connection, or if the kernel does not report enough.
+    /// Asks the kernel about a socket. Fails if the socket is not an open TCP connection, or if the kernel does not
+    /// report enough.
     #[expect(unsafe_code, reason = "none of our libraries offers TCP_INFO")]
     pub fn of(socket: &impl AsFd) -> io::Result<Self> {
         let mut info = RawTcpInfo::default();
@@ -117,7 +119,8 @@ pub fn use_bbr(socket: &impl AsFd) {
 pub(crate) fn restart_bbr(socket: &impl AsFd) {
     let socket = SockRef::from(socket);
     let name = socket.tcp_congestion().unwrap_or_default();
-    // The kernel ignores the choice of the algorithm that is in use. Every kernel has Reno.
+    // Switch to Reno and back, because the kernel ignores a request for the algorithm that is already in use. Every
+    // kernel has Reno.
     if name.starts_with(b"bbr") && socket.set_tcp_congestion(b"reno").is_ok() {
         let _ = socket.set_tcp_congestion(b"bbr");
     }

@@ -13,10 +13,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// An allowance is valid for this long. Until then, small writes need no further question to the kernel.
+/// An allowance is valid for this long. Until then, small writes do not query the kernel again.
 const ALLOWANCE_LIFE: Duration = Duration::from_millis(50);
-/// Ten seconds after its smallest round trip, BBR sends almost nothing for 200 ms and a round trip to measure the
-/// empty path. Our windows measure it at less cost, so BBR is restarted before that.
+/// Ten seconds after its smallest round trip, BBR sends almost nothing for 200 ms and a round trip to measure the empty
+/// path. Our windows measure the empty path at less cost, so BBR is restarted before the ten seconds are over.
 const BBR_RESTART_AFTER: Duration = Duration::from_secs(7);
 
 /// A TCP stream whose writes wait while the window of its peer and class is full. Reads are not affected.
@@ -72,10 +72,12 @@ impl PacedStream {
 
     fn decide(&mut self) -> Decision {
         let Ok(state) = TcpState::of(&self.stream) else {
-            // The write reports a broken connection. On an old kernel, only its own congestion control applies.
+            // Send without a limit. If the connection is broken, the write reports the error. If the kernel is too old
+            // to report the state, only the kernel's congestion control applies.
             return Decision::Send(usize::MAX);
         };
-        // Without a queue, the buffer may be too short for our windows, and only BBR limits the rate.
+        // Restart BBR only if there is a queue. Otherwise the router's buffer may be too short for our windows to see a
+        // queue, and only BBR limits the rate.
         let has_queue = state.round_trip > state.round_trip_min + QUEUE_TARGET / 2;
         if has_queue && self.bbr_started_at.elapsed() > BBR_RESTART_AFTER {
             restart_bbr(&self.stream);

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 /// A request that waits looks at the limit this often, because the owner or the time of day may change it.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// While a request waits, the debt that it may exceed grows at this part of the limit, so that no class starves.
+/// While a request waits, the debt at which it is admitted grows at this fraction of the rate limit, so that no class
+/// starves.
 const AGING: f64 = 0.125;
 
 /// A rate limit that several transfers share. More urgent classes go first, and each class in the order of arrival.
@@ -39,8 +40,8 @@ impl Debt {
 
     /// How long a request that has `waited` must still wait, unless other requests are admitted meanwhile.
     fn wait(&self, bytes_per_s: f64, class: Class, waited: Duration) -> Duration {
-        // Classes that may run into more debt keep the less urgent ones out. Even the last class may have some debt,
-        // so that timers that fire late do not lower the rate.
+        // A more urgent class is admitted at a higher debt, so it keeps the less urgent classes waiting. Even the last
+        // class may have some debt, so that timers that fire late do not lower the rate.
         let allowed_kib = match class {
             Class::Urgent => 1024.0,
             Class::Read => 256.0,

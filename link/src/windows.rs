@@ -22,14 +22,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use window::Window;
 
-/// A receiver delays the acknowledgement of a single packet.
+/// A connection may always have this many packets in flight, because a receiver delays the acknowledgement of a single
+/// packet.
 const SEGMENTS_MIN: usize = 2;
 /// Largest allowance, so that a fast connection also reports its round trip regularly.
 const ALLOWANCE_MAX: usize = 512 << 10;
 /// Shortest and longest pause of a connection whose window is full.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(5);
-/// A connection counts as sending, and a class as waiting, for a round trip and this long after it last asked.
+/// After a connection has asked for an allowance, it counts as sending, and its class as waiting, for a round trip plus
+/// this time.
 const LINGER: Duration = Duration::from_millis(50);
 /// After a pause of this length, the link may have changed, and a flow starts with a new window.
 const IDLE: Duration = Duration::from_secs(10);

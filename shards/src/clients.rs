@@ -1,4 +1,4 @@
-//! Connections to all backends, and single pieces.
+//! Connections to all backends, and reads of single pieces through them.
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
@@ -14,7 +14,8 @@ use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceHeader, PieceKey, verify_piece}
 use std::collections::BTreeMap;
 
 const _: () = assert!(qsfs_zdb::server::PEEK_BYTES == PIECE_HEADER_BYTES);
-/// Headers in one request. A hard disk seeks to all of them before its silence counts as a failure.
+/// Maximum number of headers in one request. A hard disk must be able to seek to all of them before its silence counts
+/// as a failure.
 const PEEK_KEYS: usize = 256;
 /// Whole pieces that are read at once from a backend that cannot send headers alone.
 const GETS_MAX: usize = 8;
@@ -22,11 +23,11 @@ const GETS_MAX: usize = 8;
 /// Why a piece cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PieceFault {
-    /// Its backend does not answer.
+    /// The backend of the piece does not answer.
     Unreachable,
-    /// Its backend does not have it.
+    /// The backend does not have the piece.
     Missing,
-    /// It does not verify.
+    /// The piece fails verification.
     Corrupt,
 }
 
@@ -37,7 +38,7 @@ fn tls(identity: &Identity) -> Result<ClientTls, TlsError> {
     })
 }
 
-/// A client of an agent whose backends are not known.
+/// Returns a client of an agent that selects no backend, for a caller that does not know the agent's backends.
 pub fn agent_client(endpoint: &str, identity: &Identity) -> Result<ZdbClient, TlsError> {
     Ok(ZdbClient::new(ClientConfig {
         tls: Some(tls(identity)?),
@@ -45,14 +46,15 @@ pub fn agent_client(endpoint: &str, identity: &Identity) -> Result<ZdbClient, Tl
     }))
 }
 
-/// The backends for one job. One that has failed is not asked again, so that it costs one timeout only.
+/// The clients of all backends for one job. A backend that has failed is not asked again, so that it costs only one
+/// timeout.
 pub struct ShardClients {
     clients: BTreeMap<BackendId, ZdbClient>,
     failed: Mutex<BTreeMap<BackendId, ClientError>>,
 }
 
 impl ShardClients {
-    /// Connects when a backend is first used.
+    /// Creates the clients. Each client connects when its backend is first used.
     pub fn new(backends: &[Backend], identity: &Identity) -> Result<Self, TlsError> {
         let tls = tls(identity)?;
         let connect = |address: &BackendAddress| {
@@ -74,7 +76,7 @@ impl ShardClients {
         })
     }
 
-    /// Makes all requests traffic of this class.
+    /// Sends all requests in this class of traffic.
     #[must_use]
     pub fn in_class(mut self, class: Class) -> Self {
         for client in self.clients.values_mut() {
@@ -134,7 +136,7 @@ impl ShardClients {
         Ok((header, value.slice(PIECE_HEADER_BYTES..)))
     }
 
-    /// Reads the headers of these pieces, each with its bytes.
+    /// Reads the headers of these pieces. Returns each header both decoded and as raw bytes.
     pub(crate) async fn headers(
         &self,
         backend: BackendId,
@@ -150,7 +152,7 @@ impl ShardClients {
                         .into_iter()
                         .map(|start| start.ok_or(PieceFault::Missing)),
                 ),
-                // An attached 0-db, or an older agent.
+                // An attached 0-db or an older agent does not know `PEEK`, so read the whole pieces.
                 Err(ClientError::Refused { .. }) => {
                     let start = async |key| {
                         self.get(backend, key)

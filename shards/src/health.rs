@@ -19,12 +19,13 @@ const ROWS_MAX: usize = 3;
 #[derive(Debug)]
 pub struct StripeHealth {
     stripe: Stripe,
-    /// By shard and piece.
+    /// The faults, indexed by shard and then by piece.
     bad: Vec<BTreeMap<u32, PieceFault>>,
 }
 
 impl StripeHealth {
-    /// Reads the headers of all pieces, which have the hashes of their payloads; with `payloads`, also these.
+    /// Checks a stripe. Reads the headers of all pieces, which have the hashes of the payloads. If `payloads` is set,
+    /// reads and verifies the payloads too.
     pub async fn check(
         clients: &ShardClients,
         record: &EncodingRecord,
@@ -95,7 +96,7 @@ impl<'a> Findings<'a> {
         })
     }
 
-    /// Notes what was found of a piece, and returns its bytes if it is good.
+    /// Records the result of reading a piece, and returns its bytes if the piece is good.
     fn add(
         &mut self,
         shard: usize,
@@ -155,7 +156,7 @@ impl<'a> Findings<'a> {
         }
     }
 
-    /// A shard whose pieces do not have the hash in its record is corrupt as a whole.
+    /// Completes the check. A shard whose pieces do not give the hash in the record counts as corrupt as a whole.
     fn finish(mut self) -> StripeHealth {
         for (index, shard) in self.record.shards.iter().enumerate() {
             if self

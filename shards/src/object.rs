@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::Range;
 
-/// Verified payloads.
+/// The verified payloads of pieces, by shard and row.
 pub(crate) type Pieces = BTreeMap<PieceRef, Bytes>;
 
 fn index(offset: u64) -> usize {
@@ -25,13 +25,13 @@ fn index(offset: u64) -> usize {
 
 /// An object that is encoded in memory.
 pub struct NewObject {
-    /// Its ids and sizes.
+    /// The ids and sizes of the object.
     pub stripe: Stripe,
     rows: Vec<Vec<EncodedPiece>>,
 }
 
 impl NewObject {
-    /// The salt in `ids` must be new.
+    /// Encrypts `plain` and encodes it into the pieces of a stripe. The salt in `ids` must be new.
     pub fn encode(
         key: &VolumeKey,
         ids: ObjectIds,
@@ -64,7 +64,7 @@ impl NewObject {
         })
     }
 
-    /// Its record, with one backend for each shard.
+    /// Returns the encoding record of the object. `backends` has one backend for each shard.
     pub fn record(&self, backends: &[BackendId]) -> Result<EncodingRecord, ShardsError> {
         let mut hashes = ShardHashes::new(&self.stripe);
         self.rows
@@ -76,7 +76,7 @@ impl NewObject {
             .record(&hashes.all().unwrap_or_default(), backends)?)
     }
 
-    /// Stores all pieces where its record says.
+    /// Stores all pieces on the backends that `record` lists.
     pub async fn store(
         &self,
         clients: &ShardClients,
@@ -102,7 +102,7 @@ impl NewObject {
 pub struct StoredObject<'a> {
     clients: &'a ShardClients,
     record: &'a EncodingRecord,
-    /// Its header.
+    /// The authenticated header, which describes the chunks.
     pub header: ObjectHeader,
     opener: ChunkOpener,
     /// The pieces of the last read. The next chunk begins in one of them.
@@ -146,7 +146,8 @@ impl<'a> StoredObject<'a> {
 }
 
 impl ShardClients {
-    /// Reads a range of an object. Uses the `pieces` that are known, and replaces them by those of this range.
+    /// Reads a range of an object. Pieces that are in `pieces` are not fetched again. Afterwards, `pieces` holds the
+    /// pieces of this range.
     async fn read(
         &self,
         record: &EncodingRecord,
@@ -188,8 +189,8 @@ impl ShardClients {
         }
     }
 
-    /// Deletes the pieces of a stripe as far as it can, and returns whether all are gone. It needs the rights of an
-    /// admin.
+    /// Deletes as many pieces of a stripe as possible, and returns whether all are gone. The caller needs the rights of
+    /// an admin.
     pub async fn delete(&self, record: &EncodingRecord) -> Result<bool, ShardsError> {
         let stripe = Stripe::of(record)?;
         let mut all_gone = true;

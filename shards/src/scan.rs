@@ -16,24 +16,24 @@ use std::sync::Arc;
 /// Frame kind in files of saved progress.
 pub(crate) const KIND_PROGRESS: u8 = 1;
 
-/// The cursor after a page, and the headers in it. That of a damaged piece is empty.
+/// The cursor after a page, and the headers of the page's pieces. The header of a damaged piece is empty.
 type SavedPage = (Bytes, Vec<Bytes>);
 
 /// Pieces of one shard on one backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FoundShard {
-    /// The backend.
+    /// The backend on which the pieces were found.
     pub backend: BackendId,
-    /// Index in the stripe.
+    /// Index of the shard in its stripe.
     pub shard: u32,
-    /// `None` if pieces are missing.
+    /// The hash of the shard, or `None` if pieces are missing.
     pub hash: Option<ShardHash>,
 }
 
 /// What one backend has.
 #[derive(Default)]
 pub struct BackendContents {
-    /// Its shards.
+    /// The shards on the backend, each with its stripe.
     pub shards: Vec<(Stripe, FoundShard)>,
     /// Number of pieces whose header is damaged.
     pub damaged: u64,
@@ -71,7 +71,8 @@ impl BackendContents {
     }
 }
 
-/// Opens or creates a file of saved progress. It is never synced, so it ends at its first damaged frame.
+/// Opens or creates a file of saved progress, and passes its frames to `visit`. The file is never synced, so a torn
+/// write at its end is cut off. A damaged file is replaced by an empty file.
 pub(crate) fn open_progress(
     path: &Path,
     mut visit: impl FnMut(&[u8]),
@@ -155,7 +156,7 @@ async fn next_page(
         .filter_map(|entry| PieceKey::from_bytes(&entry.key))
         .collect();
     let mut found = clients.headers(backend, &keys).await;
-    // Fails if the backend has failed meanwhile.
+    // Fail if the backend has failed meanwhile, so that its unread pieces are not saved as damaged.
     clients.client(backend)?;
     found.retain(|header| *header != Err(PieceFault::Missing));
     Ok(Some((

@@ -1,7 +1,7 @@
 //! Makes encoding records from the shards that a scan has found.
 //!
-//! A record needs the hashes of all shards. That of a missing shard comes from an earlier record, or else from reading
-//! the whole stripe.
+//! A record needs the hashes of all shards. The hash of a missing shard comes from an earlier record, or else from
+//! reading the whole stripe.
 
 use crate::scan::{FoundShard, KIND_PROGRESS, open_progress};
 use crate::{ShardClients, ShardsError};
@@ -20,11 +20,11 @@ const READS_MAX: usize = 32;
 /// A stripe on the backends.
 #[derive(Debug, Clone)]
 pub struct FoundStripe {
-    /// Its ids and sizes.
+    /// The ids and sizes of the stripe.
     pub stripe: Stripe,
-    /// Its record; `None` if too few shards are left to know all hashes.
+    /// The encoding record, or `None` if too few shards are left to know all hashes.
     pub record: Option<EncodingRecord>,
-    /// Whether all of it can be read now.
+    /// Whether the whole stripe can be read now.
     pub readable: bool,
     /// Number of its shards that are complete.
     pub complete: usize,
@@ -32,8 +32,8 @@ pub struct FoundStripe {
     pub contradicting: Vec<FoundShard>,
 }
 
-/// Makes the records. `known` has earlier records by their salts. Missing shards are assigned to `backends`, to be
-/// rebuilt.
+/// Makes a record for each stripe in `found`. `known` has earlier records by their salts. Missing shards are assigned
+/// to `backends`, where they will be rebuilt.
 pub async fn assemble(
     clients: &ShardClients,
     found: HashMap<Stripe, Vec<FoundShard>>,
@@ -120,7 +120,8 @@ fn agreed_hashes(stripe: &Stripe, shards: &[FoundShard]) -> Vec<Option<ShardHash
         .collect()
 }
 
-/// Computes the hashes of all shards, from those whose copies do not contradict each other.
+/// Computes the hashes of all shards by reading the stripe. Reads only shards whose copies do not contradict each
+/// other.
 async fn read_hashes(
     clients: &ShardClients,
     stripe: &Stripe,
@@ -173,8 +174,8 @@ async fn read_hashes(
     hashes.all()
 }
 
-/// A shard that was not found is put where it probably is: where it was before, or else on a backend that did not
-/// answer.
+/// Returns the record of a stripe, with a backend for each shard. A shard that was not found is assigned to the backend
+/// that probably has it: its former backend, or else a backend that did not answer.
 fn place(
     stripe: &Stripe,
     hashes: &[ShardHash],

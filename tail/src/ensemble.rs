@@ -18,7 +18,7 @@ const AVOID_FOR: Duration = Duration::from_secs(30);
 /// The members for a new segment.
 pub(crate) struct Ensemble {
     pub(crate) members: Vec<BackendId>,
-    /// Whether they survive one loss.
+    /// Whether the members survive the loss of a location, or of a node if only that was asked for.
     pub(crate) redundant: bool,
 }
 
@@ -33,7 +33,8 @@ impl EnsembleChooser {
         self.failed.insert(backend, Instant::now());
     }
 
-    /// Without a redundant pair, it chooses two nodes of one location, or one backend.
+    /// Chooses the first two backends that answer and do not fail together. If there is no such pair, chooses two nodes
+    /// of one location, or a single backend.
     pub(crate) async fn choose(
         &mut self,
         cluster: &dyn TailCluster,
@@ -93,12 +94,12 @@ impl EnsembleChooser {
     }
 }
 
-/// Whether two backends survive the loss of one location, or else of one node.
+/// Whether two backends are at different locations. Unless `across_locations` is set, different nodes suffice.
 pub(crate) fn are_apart(one: &Site, other: &Site, across_locations: bool) -> bool {
     one.location != other.location || (!across_locations && one.node != other.node)
 }
 
-/// The first backend of the first nodes of each location.
+/// Keeps at most `PROBES_PER_LOCATION` backends of each location, and at most one backend of each node.
 fn few_nodes(sites: Vec<Site>) -> Vec<Site> {
     let mut chosen: Vec<Site> = Vec::new();
     for site in sites {

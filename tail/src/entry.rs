@@ -1,4 +1,4 @@
-//! Entries: lists of items, each sealed as one message.
+//! The entries of a tail. An entry is a list of items that is sealed as one message.
 
 use crate::protocol;
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// A journal record, or file contents that the next record needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TailItem {
-    /// Sequence number of that record.
+    /// Sequence number of the record, or of the record that needs the contents.
     pub sequence: u64,
     /// Datafile and offset of file contents; `None` for the record.
     pub place: Option<(DatafileId, u64)>,
@@ -22,11 +22,11 @@ pub struct TailItem {
 /// Identifies an entry.
 #[derive(Debug, Clone, Copy)]
 pub struct EntryId {
-    /// Its volume.
+    /// The volume that the tail belongs to.
     pub volume: VolumeId,
-    /// Its segment.
+    /// The segment that holds the entry.
     pub segment: SegmentId,
-    /// Its number there, from 0.
+    /// Position of the entry in its segment, counted from 0.
     pub number: u64,
 }
 
@@ -40,7 +40,7 @@ impl EntryId {
         }
     }
 
-    /// Makes the entry.
+    /// Encodes and encrypts the items as the entry with this id.
     pub fn seal(self, key: &VolumeKey, items: &[TailItem]) -> Result<Bytes, ChunkError> {
         Ok(self
             .place()

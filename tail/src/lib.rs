@@ -34,7 +34,7 @@ use std::time::Duration;
 pub trait TailCluster: Send + Sync + 'static {
     /// Id of the volume.
     fn volume(&self) -> VolumeId;
-    /// Its present key.
+    /// Returns the current key of the volume.
     fn key(&self) -> VolumeKey;
     /// The backends that may become members, the preferred ones first.
     fn candidates(&self) -> Vec<Site>;
@@ -44,7 +44,7 @@ pub trait TailCluster: Send + Sync + 'static {
         backend: BackendId,
         request: ReplicaRequest,
     ) -> Result<ReplicaAnswer, ReplicaError>;
-    /// Like [`Self::call`], but fails if the backend is silent for this long. By default, that is the whole time of the
+    /// Like [`Self::call`], but fails if the backend is silent for this long. By default, this time limits the whole
     /// call. A cluster that can see bytes move allows a slow request more time.
     async fn call_within(
         &self,
@@ -68,13 +68,13 @@ pub enum TailError {
     /// metad refused or did not answer.
     #[error("tell metad where the tail is: {0}")]
     Metad(#[from] MetadError),
-    /// There is nothing to write to.
+    /// No backend is available as a member, or no segment is open.
     #[error("no agent is available for the tail")]
     NoMembers,
-    /// Too many bytes or segments.
+    /// The tail has reached its limit of bytes or segments.
     #[error("the tail has reached its limit and waits for the next push")]
     Limit,
-    /// An item does not follow those before it.
+    /// An item does not continue the items before it.
     #[error("the operations before number {0} are missing")]
     Gap(u64),
     /// The client itself failed.
@@ -83,7 +83,7 @@ pub enum TailError {
 }
 
 impl TailError {
-    /// An error of the client itself.
+    /// Wraps an error of the client itself, as opposed to an error of a member or of metad.
     pub fn local(error: impl ToString) -> Self {
         Self::Local(error.to_string())
     }

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 /// Largest entry.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
-/// An answer takes no further entries when it has so many bytes.
+/// No further entries are added to an answer once it has this many bytes.
 pub const READ_BYTES: usize = 1 << 20;
 
 /// A request about a segment of the caller's volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaRequest {
-    /// The segment.
+    /// The segment that the action applies to.
     pub segment: SegmentId,
-    /// What to do.
+    /// What the member is asked to do.
     pub action: ReplicaAction,
 }
 
@@ -29,11 +29,11 @@ pub enum ReplicaAction {
     Create,
     /// Store the entry with this number, which must be the next one.
     Append(u64, Bytes),
-    /// Say which entries there are.
+    /// Report which entries the segment has.
     Inspect,
     /// Refuse all further entries.
     Fence,
-    /// Return entries from this number on, or from the first one that is left.
+    /// Return the entries from this number on. If that entry was deleted, begin with the first entry that is left.
     Read(u64),
     /// The entries before this number may be deleted.
     Trim(u64),
@@ -55,7 +55,7 @@ impl ReplicaAction {
 pub struct ReplicaAnswer {
     /// Number of the first entry that is not deleted.
     pub first: u64,
-    /// Number after that of the last entry.
+    /// Number that the next entry will get.
     pub next: u64,
     /// The entries that were read.
     pub entries: Vec<Bytes>,
@@ -64,13 +64,13 @@ pub struct ReplicaAnswer {
 /// Why a member did not carry out a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReplicaError {
-    /// See [`ReplicaAction::Fence`].
+    /// The segment accepts no more entries; see [`ReplicaAction::Fence`].
     #[error("another writer took over")]
     Fenced,
-    /// The segment does not exist there.
+    /// The member does not have the segment.
     #[error("it has no copy of the tail")]
     Unknown,
-    /// Tails have all the space that they may take.
+    /// The tails on this backend have used up the space that they may take.
     #[error("it has no space for tails")]
     Full,
     /// The disk or the connection failed, or the request is invalid.
@@ -79,7 +79,7 @@ pub enum ReplicaError {
 }
 
 impl ReplicaError {
-    /// Any other error.
+    /// Wraps an error that has no variant of its own.
     pub fn failed(error: impl ToString) -> Self {
         Self::Failed(error.to_string())
     }

@@ -11,23 +11,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the other members may take when one has answered. They only matter if that one turns out to be damaged.
+/// How long to wait for the other members after the first member has answered. They are needed only if the first member
+/// turns out to be damaged.
 const OTHERS_WAIT: Duration = Duration::from_millis(300);
 
-/// Takes the items of one entry. After an error, it gets the same entry again next time.
+/// Receives the items of one entry. If the sink returns an error, the next read passes it the same entry again.
 pub type ItemSink<'a> = &'a mut (dyn FnMut(Vec<TailItem>) -> Result<(), TailError> + Send);
 
-/// Members with the number after the last entry that is to be read from them, the highest first.
+/// Members of a segment, each with the entry number at which reading from it ends. The highest number comes first.
 type MemberEnds = Vec<(BackendId, u64)>;
 
 /// Which segments a takeover may leave out if none of their members can be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MayDiscard {
-    /// None.
+    /// No segment may be left out.
     Nothing,
-    /// Those on which no `fsync` has relied.
+    /// Segments on which no `fsync` has relied may be left out.
     NotRequired,
-    /// All.
+    /// Every segment may be left out.
     Everything,
 }
 
@@ -38,7 +39,7 @@ pub struct TailReader {
 }
 
 impl TailReader {
-    /// A reader that has read nothing.
+    /// Creates a reader that starts at the beginning of every segment.
     pub fn new(cluster: Arc<dyn TailCluster>) -> Self {
         Self {
             cluster,
@@ -46,7 +47,7 @@ impl TailReader {
         }
     }
 
-    /// Reads the new entries of the newest writer that all members have.
+    /// Reads the new entries of the newest writer. Only entries that all members have are read.
     pub async fn follow(&mut self, log: &TailLog, sink: ItemSink<'_>) -> Result<(), TailError> {
         self.positions
             .retain(|id, _| log.segments.iter().any(|segment| segment.id == *id));
@@ -95,7 +96,7 @@ impl TailReader {
     }
 
     /// Fences all segments and reads them to their ends. The log must have been read after the lease was acquired.
-    /// Segments that are discarded leave it. [`take_over`] must follow before anything is written.
+    /// Discarded segments are removed from the log. [`take_over`] must follow before anything is written.
     pub async fn recover(
         &mut self,
         log: &mut TailLog,
@@ -228,7 +229,7 @@ impl TailReader {
             if answer.first <= *position && answer.entries.is_empty() {
                 return Err(bad("its copy of the tail ends early"));
             }
-            // Entries that were deleted are committed.
+            // Skip entries that the member has deleted, because they are committed.
             *position = answer.first.max(*position);
             for (number, entry) in (*position..end).zip(answer.entries) {
                 let items = EntryId {
@@ -253,15 +254,16 @@ impl TailReader {
     }
 }
 
-/// Makes the log that of a new writer, which continues after the operation `sequence`. A member that was not read may
-/// have later ones.
+/// Assigns the log to a new writer, which continues after the operation `sequence`. The old segments are limited to
+/// that operation, because a member that was not read may have later operations.
 pub async fn take_over(
     cluster: &dyn TailCluster,
     mut log: TailLog,
     (client, epoch): (ClientId, Epoch),
     sequence: u64,
 ) -> Result<TailLog, TailError> {
-    // A volume that never had a tail may be on metadata nodes that do not know them.
+    // Store the log only if it was stored before. A volume that never had a tail may be on metadata nodes that do not
+    // support tails.
     let is_stored = log.writer.replace(client).is_some();
     (log.epoch, log.version) = (epoch, 0);
     for segment in &mut log.segments {

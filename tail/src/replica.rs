@@ -15,15 +15,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Most segments on one backend.
+/// Maximum number of segments on one backend.
 const SEGMENTS_MAX: usize = 4_096;
 
 /// How much of a backend's disk tails may take.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaLimits {
-    /// Most bytes of all tails.
+    /// Maximum size of all tails together.
     pub bytes_max: u64,
-    /// Bytes of the disk that are left to shards. Only a push frees the space of a tail.
+    /// Bytes of the disk that tails must leave free for shards, because only a push frees the space of a tail.
     pub free_bytes_min: u64,
 }
 
@@ -79,7 +79,7 @@ impl ReplicaStore {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// All segments, also damaged ones.
+    /// Lists all segments, including damaged segments.
     pub fn segments(&self) -> Vec<(VolumeId, SegmentId)> {
         self.segments.lock().keys().copied().collect()
     }

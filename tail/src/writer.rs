@@ -12,17 +12,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Most bytes of one tail, all copies together.
+/// Maximum size of one tail, counting all its copies.
 pub const STORED_BYTES_MAX: u64 = 1 << 30;
-/// Time between attempts to replace members that do not survive one loss.
+/// Time between attempts to find better members while the open segment is not redundant.
 const IMPROVE_EVERY: Duration = Duration::from_secs(5);
 
 /// What new segments must provide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TailDemand {
-    /// Survive the loss of a location, not only of a node.
+    /// Whether a segment must survive the loss of a location, not only of a node.
     pub across_locations: bool,
-    /// `fsync` waits for the tail.
+    /// Whether `fsync` waits for the tail.
     pub remote_fsync: bool,
 }
 
@@ -45,7 +45,7 @@ struct JournalEntries {
 /// The writer of one epoch.
 pub struct TailWriter {
     cluster: Arc<dyn TailCluster>,
-    /// Has all segments that are needed. metad may list further ones.
+    /// The list of segments. It has all segments that are needed; metad may list more.
     log: TailLog,
     open: Option<OpenSegment>,
     uncommitted: BTreeMap<(SegmentId, DatafileId), JournalEntries>,
@@ -93,8 +93,9 @@ impl TailWriter {
         self.uncommitted.values().map(|entries| entries.bytes).sum()
     }
 
-    /// Makes sure that a segment is open, on the best members that there are. Returns true if it is safer than the one
-    /// before: then the caller must begin again at the head, because an entry is of no use without those before it.
+    /// Makes sure that a segment is open, on the best available members. Returns true if the new segment is safer than
+    /// the previous segment. The caller must then send everything from the head again, because an entry is of no use
+    /// without the entries before it.
     pub async fn open(&mut self, demand: TailDemand) -> Result<bool, TailError> {
         if self.open.as_ref().is_some_and(|open| open.demand != demand) {
             self.close();
@@ -155,7 +156,7 @@ impl TailWriter {
         Ok(self.quality > before)
     }
 
-    /// Ends the open segment. metad learns it with the next change.
+    /// Ends the open segment. metad learns of the end with the next change of the log.
     pub fn close(&mut self) {
         if let (Some(open), Some(last)) = (self.open.take(), self.log.segments.last_mut()) {
             last.acknowledged = Some(open.next);
@@ -184,7 +185,7 @@ impl TailWriter {
             .seal(&self.cluster.key(), items)
             .map_err(TailError::local)?;
         let bytes = (entry.len() * segment.members.len()) as u64;
-        // Before it is sent: followers may see it although the answer is lost.
+        // Note the entry before it is sent, because followers may see it even if the answer is lost.
         let entries = self.uncommitted.entry((segment.id, journal)).or_default();
         *entries = JournalEntries {
             end: number + 1,
@@ -198,8 +199,8 @@ impl TailWriter {
         Ok(bytes)
     }
 
-    /// Frees the entries of the journals up to the head, and returns whether there were any. It does not wait: agents
-    /// remove what is left when its segment is dropped.
+    /// Frees the entries of the journals up to the head, and returns whether there were any. Does not wait for the
+    /// members: agents remove any remaining entries when the segment is dropped.
     pub fn trim(&mut self, head: DatafileId) -> bool {
         let committed = self
             .uncommitted
@@ -220,7 +221,7 @@ impl TailWriter {
         !ends.is_empty()
     }
 
-    /// Takes closed segments off the list that [`Self::trim`] has emptied, so that a takeover does not need their
+    /// Removes the closed segments that [`Self::trim`] has emptied from the log, so that a takeover does not need their
     /// members.
     pub async fn drop_empty_segments(&mut self) -> Result<(), TailError> {
         let needed = self.needed_segments();

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 /// The time that our packets should spend in queues. It is long enough to bridge the jitter of a wireless network.
 pub(crate) const QUEUE_TARGET: Duration = Duration::from_millis(25);
-/// A shorter queue that does not drain may be our own: on a slow link, the smallest windows suffice for it.
+/// A queue that does not drain counts as other people's only beyond this length. On a slow link, even our smallest
+/// windows can cause a shorter queue.
 const FOREIGN_QUEUE_MIN: Duration = Duration::from_millis(100);
 const PERIOD_S: u64 = 10;
 /// Periods for which the smallest round trip is remembered.
@@ -16,8 +17,8 @@ const PERIODS_KEPT: u64 = 60;
 /// A drain lasts two round trips and this long, because the kernel's smoothed round trip follows with a delay.
 const DRAIN_EXTRA: Duration = Duration::from_millis(800);
 
-/// The smallest round trip of each of the last `PERIODS` periods that has a sample, with its number. The newest is
-/// last.
+/// The smallest round trip in each of the last `PERIODS` periods, with the number of the period. Periods without a
+/// sample are left out. The newest period is last.
 #[derive(Debug, Default)]
 struct Minima<const PERIODS: u64>(VecDeque<(u64, Duration)>);
 
@@ -45,7 +46,7 @@ impl<const PERIODS: u64> Minima<PERIODS> {
 #[derive(Debug, Default)]
 pub(super) struct Baseline {
     long: Minima<PERIODS_KEPT>,
-    /// Two periods always include a whole drain.
+    /// The minima of the last two periods, which always include a whole drain.
     recent: Minima<2>,
 }
 
@@ -55,7 +56,7 @@ impl Baseline {
         self.recent.add(now, round_trip);
     }
 
-    /// Takes this round trip as the one without our queue, because the route or other people's traffic has changed.
+    /// Replaces the recent measurements by this round trip, because the route or other people's traffic has changed.
     pub(super) fn restart(&mut self, now: Duration, round_trip: Duration) {
         self.recent.0.clear();
         self.add(now, round_trip);
@@ -77,7 +78,7 @@ impl Baseline {
     }
 
     /// The queue that we may add. If other traffic fills the buffer anyway, giving way would not help anybody, and
-    /// would stop our transfers. Then we may add half as much again.
+    /// would stop our transfers. In that case we may also add half of the queue that the other traffic causes.
     pub(super) fn allowed_queue(&self) -> Duration {
         let foreign = self.without_us().saturating_sub(self.empty());
         QUEUE_TARGET + foreign.saturating_sub(FOREIGN_QUEUE_MIN) / 2

@@ -11,7 +11,8 @@ const BYTES_MIN: f64 = 6_144.0;
 const BYTES_MAX: f64 = 67_108_864.0;
 /// Every window grows by this much per round trip, and shrinks in proportion to its size. So windows become equal.
 const INCREASE_BYTES: f64 = 750.0;
-/// The part of the error that is corrected per round trip. More would oscillate, because measurements are late.
+/// The fraction of the error that is corrected per round trip. With a higher gain the window would oscillate, because
+/// measurements arrive late.
 const GAIN: f64 = 0.5;
 /// While there is no queue, the growth per round trip rises by this much per round trip, up to the maximum.
 const BOOST_STEP: f64 = 0.05;
@@ -21,13 +22,13 @@ const BOOST_FIRST: f64 = 1.0;
 /// For a new window, a queue shows when the round trip has grown by this part. With few packets in flight, handshakes
 /// and delayed acknowledgements cause shorter delays on an empty link.
 const FIRST_QUEUE_PART: f64 = 0.25;
-/// A shorter queue counts as none.
+/// A queue that is shorter than this is ignored as noise.
 const QUEUE_NOISE: Duration = QUEUE_TARGET
     .checked_div(3)
     .expect("the divisor is not zero");
 /// Shorter round trips count as this long, because connections are not observed more often.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
-/// A queue that the smallest window does not shorten in two round trips and this time is not ours.
+/// If the smallest window does not shorten a queue within two round trips plus this time, the queue is not ours.
 const HELPLESS_TIME: Duration = Duration::from_millis(100);
 /// The part of its window that a flow keeps while it yields.
 const YIELDING_PART: f64 = 0.125;
@@ -95,7 +96,8 @@ impl Window {
     pub(super) fn bytes(&self, now: Duration, baseline: &Baseline) -> usize {
         let mut bytes = self.yielding_bytes.unwrap_or(self.bytes);
         if self.drains(now, baseline, Duration::ZERO) {
-            // What looks like other people's queue may be what the last drain has left of ours.
+            // Aim a little below the round trip without us, because what looks like other people's queue may be a
+            // remainder of our own queue that the last drain has left.
             let drained = (baseline.empty() + baseline.without_us() * 3) / 4;
             bytes *= DRAIN_PART * drained.div_duration_f64(self.round_trip).min(1.0);
         }
@@ -116,7 +118,8 @@ impl Window {
     /// Changes the window by a new sample of the round trip, in proportion to the time since the last sample.
     pub(super) fn adjust(&mut self, now: Duration, round_trip: Duration, baseline: &Baseline) {
         let elapsed = now - std::mem::replace(&mut self.adjusted_at, now);
-        // The short round trips of a drain, which are seen until a little after it, do not mean that the link has room.
+        // Ignore samples during a drain and shortly after it: their short round trips do not mean that the link has
+        // room.
         if self.drains(now, baseline, self.round_trip * 2) {
             return;
         }
@@ -129,7 +132,7 @@ impl Window {
         let goal = baseline.without_us() + allowed_queue;
         let was_full = self.full_at.is_some_and(|at| at + self.round_trip() >= now);
         if round_trip <= goal && !was_full {
-            // A window that is not used has not shown that the link carries more.
+            // Do not grow a window that was not full, because it has not shown that the link carries more.
             return;
         }
         let mut tolerated = allowed_queue / 2;

@@ -26,7 +26,7 @@ const fn header(first: u64) -> DatafileHeader {
 struct EntryFile {
     first: u64,
     file: Datafile,
-    /// Where its durable entries are.
+    /// The offsets of the durable entries in the file.
     offsets: Vec<u64>,
 }
 
@@ -61,7 +61,8 @@ impl SegmentFiles {
         Ok(segment)
     }
 
-    /// Fails if anything is damaged: a copy that seemed to end early would make a takeover lose entries.
+    /// Opens and verifies a copy. Fails if anything is damaged, because a copy that seemed to end early would make a
+    /// takeover lose entries.
     pub(super) fn open(media: &Arc<dyn Media>, dir: PathBuf) -> Result<Self, ReplicaError> {
         let mut segment = Self::empty(media, dir);
         for name in media.list(&segment.dir).map_err(ReplicaError::failed)? {
@@ -209,7 +210,7 @@ impl SegmentFiles {
                 .remove(self.files[0].file.path())
                 .map_err(ReplicaError::failed)?;
             self.files.pop_front();
-            // One by one, so that a crash leaves no hole.
+            // Sync after each removal, so that a crash leaves no gap between the remaining files.
             self.media
                 .sync_dir(&self.dir)
                 .map_err(ReplicaError::failed)?;
