@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 /// The permissions of a replaced file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileMode {
-    /// Its owner only (0600): keys, passwords and what contains them.
+    /// Only the owner may access the file (0600). Use this for files with keys or passwords.
     Private,
     /// The default of the process's umask.
     Umask,
@@ -35,7 +35,7 @@ pub enum FileMode {
 pub struct ReplaceError {
     /// The step that failed, as a verb phrase.
     pub step: &'static str,
-    /// The file or directory it failed on.
+    /// The file or directory on which the step failed.
     pub path: PathBuf,
     /// The error of the operating system.
     #[source]
@@ -126,8 +126,8 @@ pub fn sync_parent(media: &dyn Media, path: &Path) -> Result<(), ReplaceError> {
         .map_err(ReplaceError::at("sync the directory", dir))
 }
 
-/// Gives a file that root has made to the owner of its directory, so that a service with a user of its own can use it.
-/// Follows no symbolic link, and does nothing for other users.
+/// Gives a file that root has made to the owner of its directory, so that a service with a user of its own can use the
+/// file. Follows no symbolic link, and does nothing for other users.
 pub fn give_to_directory_owner(path: &Path) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     let owner = dir.unwrap_or(Path::new(".")).metadata()?;

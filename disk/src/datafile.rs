@@ -67,7 +67,7 @@ pub enum DatafileError {
     Io {
         /// What was attempted.
         step: &'static str,
-        /// The file.
+        /// Path of the file on which the step failed.
         path: PathBuf,
         /// The error of the operating system.
         #[source]
@@ -76,7 +76,7 @@ pub enum DatafileError {
     /// The file has no valid header. If it also has no frames, a crash interrupted its creation.
     #[error("{path} has no valid datafile header ({reason}); its length is {bytes} bytes", path = path.display())]
     NoHeader {
-        /// The file.
+        /// Path of the file without a header.
         path: PathBuf,
         /// Why the header is invalid.
         reason: &'static str,
@@ -88,7 +88,7 @@ pub enum DatafileError {
     /// The header belongs to another datafile.
     #[error("{path} is not the expected datafile: found {found:?}, expected {expected:?}", path = path.display())]
     Foreign {
-        /// The file.
+        /// Path of the file that was opened.
         path: PathBuf,
         /// The header that was found.
         found: DatafileHeader,
@@ -99,7 +99,7 @@ pub enum DatafileError {
     #[error("{path} has datafile format version {found}; this program reads version {known}: use a newer \
         program", path = path.display())]
     Version {
-        /// The file.
+        /// Path of the file that was opened.
         path: PathBuf,
         /// The version in the file.
         found: u32,
@@ -109,7 +109,7 @@ pub enum DatafileError {
     /// Stored bytes fail their checksum. They are never returned.
     #[error("{path} is damaged at byte {offset} ({bytes} bytes)", path = path.display())]
     Damaged {
-        /// The file.
+        /// Path of the damaged file.
         path: PathBuf,
         /// Offset of the first damaged byte.
         offset: u64,
@@ -119,9 +119,9 @@ pub enum DatafileError {
     /// The offset is outside the used part of the file.
     #[error("{path} has no frame at byte {offset}", path = path.display())]
     NoFrame {
-        /// The file.
+        /// Path of the file that was read.
         path: PathBuf,
-        /// The offset.
+        /// The offset that was requested.
         offset: u64,
     },
     /// The payload is larger than [`FRAME_PAYLOAD_MAX`].
@@ -135,7 +135,7 @@ pub enum DatafileError {
     #[error("{path} rejects writes because an earlier write or sync failed; check the disk, then close and reopen the \
         file", path = path.display())]
     Stopped {
-        /// The file.
+        /// Path of the stopped file.
         path: PathBuf,
     },
 }
@@ -377,7 +377,8 @@ impl Datafile {
 
     /// Release preallocated space that is not used.
     pub fn trim(&mut self) -> Result<(), DatafileError> {
-        // Not `allocated`, which lacks the zeros that the file had when it was opened.
+        // Measure the file instead of using `allocated`, which does not count the zeros that the file had when it was
+        // opened.
         let length = self.shared.file.length();
         if length.map_err(|source| self.shared.io("measure", source))? > self.length {
             self.shared
@@ -425,7 +426,7 @@ impl Datafile {
         Ok(())
     }
 
-    /// `rest_crcs` are the checksums of the frames' parts, or empty if unknown.
+    /// Appends frames. `rest_crcs` are the checksums of the frames' parts, or empty if unknown.
     fn append_frames(
         &mut self,
         frames: &[FrameParts<'_>],

@@ -68,12 +68,13 @@ pub struct ClientConfig {
     pub password: Option<Password>,
     /// `None` for plain text, which is only for servers without TLS and for tests.
     pub tls: Option<ClientTls>,
-    /// Deadline to connect, and again to do the TLS handshake and select the namespace. Some round trips are added.
+    /// Time limit for connecting. The same limit applies again to the TLS handshake with the selection of the
+    /// namespace. Some round trips are added.
     pub connect_timeout: Duration,
     /// How long a connection may move no byte while an operation waits. Some round trips are added.
     pub request_timeout: Duration,
-    /// Most connections for each class of traffic. [`Class::Urgent`] has only one, and so have all classes while the
-    /// client moves less than 8 MB/s.
+    /// Maximum number of connections for each class of traffic. [`Class::Urgent`] has only one connection, and so does
+    /// every class while the client moves less than 8 MB/s.
     pub connections: usize,
     /// Limit for the total size of values in transit, for each class of traffic.
     pub inflight_bytes: usize,
@@ -101,7 +102,7 @@ pub enum ClientError {
     /// No connection could be made, or it broke before the operation was sent. Nothing was changed.
     #[error("backend {endpoint} cannot be reached: {reason}")]
     Unreachable {
-        /// The backend.
+        /// Address of the backend that cannot be reached.
         endpoint: String,
         /// What failed.
         reason: String,
@@ -109,7 +110,7 @@ pub enum ClientError {
     /// No answer arrived. A change may or may not have been made.
     #[error("backend {endpoint} did not answer ({reason}); the outcome is unknown")]
     Timeout {
-        /// The backend.
+        /// Address of the backend that did not answer.
         endpoint: String,
         /// The connection was silent for too long, or it broke.
         reason: String,
@@ -117,13 +118,13 @@ pub enum ClientError {
     /// The quota is reached or the disk is full.
     #[error("backend {endpoint} has no space left")]
     Full {
-        /// The backend.
+        /// Address of the backend that is full.
         endpoint: String,
     },
     /// The namespace rejects writes: it is locked, frozen, read-only or write-once.
     #[error("backend {endpoint} rejects writes: {text}")]
     ReadOnly {
-        /// The backend.
+        /// Address of the backend that rejected the write.
         endpoint: String,
         /// The error text of the server.
         text: String,
@@ -131,7 +132,7 @@ pub enum ClientError {
     /// The server rejected the request.
     #[error("backend {endpoint} rejected the request: {text}")]
     Refused {
-        /// The backend.
+        /// Address of the backend that rejected the request.
         endpoint: String,
         /// The error text of the server.
         text: String,
@@ -139,7 +140,7 @@ pub enum ClientError {
     /// The server has the key, but the value fails its checksum.
     #[error("backend {endpoint} has corrupt data for this key: {text}")]
     Corrupt {
-        /// The backend.
+        /// Address of the backend with the corrupt value.
         endpoint: String,
         /// The error text of the server.
         text: String,
@@ -149,7 +150,7 @@ pub enum ClientError {
 /// Information about a namespace from NSINFO.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NsInfo {
-    /// Its name.
+    /// The name with which the namespace is selected.
     pub name: String,
     /// Number of live keys.
     pub entries: u64,
@@ -179,18 +180,18 @@ impl NsInfo {
 /// One key of a scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanEntry {
-    /// The key.
+    /// The key, as raw bytes.
     pub key: Bytes,
-    /// Length of its value.
+    /// Length of the value in bytes.
     pub bytes: u64,
-    /// When it was set, in Unix seconds.
+    /// When the key was set, in Unix seconds.
     pub timestamp: u64,
 }
 
 /// A page of a scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanPage {
-    /// Pass this to the next call.
+    /// The cursor to pass to [`ZdbClient::scan`] for the next page.
     pub cursor: Bytes,
     /// Keys in the order of the server.
     pub entries: Vec<ScanEntry>,
@@ -373,8 +374,8 @@ impl ZdbClient {
         }
     }
 
-    /// Get the first [`PEEK_BYTES`](crate::server::PEEK_BYTES) of up to 1,023 values from an agent, which does not
-    /// verify them.
+    /// Get the first [`PEEK_BYTES`](crate::server::PEEK_BYTES) of up to 1,023 values from an agent, without
+    /// verification.
     pub async fn peek(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, ClientError> {
         let request = Request::new(&[&[&b"PEEK"[..]], keys].concat());
         match self.send(request, Class::Read, Retry::Once).await? {

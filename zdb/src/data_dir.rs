@@ -128,7 +128,8 @@ enum Marker {
     Damaged,
 }
 
-/// Prepares a directory for serving. An empty one becomes a data directory; one with other contents is refused.
+/// Prepares a directory for serving. An empty directory becomes a data directory, and a directory with other contents
+/// is refused.
 pub fn prepare(data: &Path) -> Result<(), DataDirError> {
     match read_marker(data)? {
         Marker::Served => Ok(()),
@@ -156,7 +157,7 @@ pub fn prepare(data: &Path) -> Result<(), DataDirError> {
     }
 }
 
-/// Prepares a directory for an import from `source`: a new one, or one with an earlier import from the same
+/// Prepares a directory for an import from `source`. The directory must be new, or hold an earlier import from the same
 /// source that was not served yet.
 pub fn begin_import(data: &Path, source: &str) -> Result<(), DataDirError> {
     match read_marker(data)? {

@@ -77,19 +77,19 @@ pub const DEFAULT_NAMESPACE: &str = "default";
 /// Who assigns the keys of a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
-    /// The client.
+    /// The client chooses the keys.
     User,
-    /// The server: 8-byte little-endian ids, counted up.
+    /// The server assigns the keys: 8-byte little-endian ids, counted up.
     Sequential,
 }
 
 /// When acknowledged writes become durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SyncPolicy {
-    /// Before they are acknowledged. One sync serves all waiting writes.
+    /// Writes are synced before they are acknowledged. One sync serves all waiting writes.
     #[default]
     Always,
-    /// At most this long after they are acknowledged: a machine crash loses what was acknowledged
+    /// Writes are synced at most this long after they are acknowledged, so a machine crash loses what was acknowledged
     /// since the last sync. The original 0-db behaves like this; it never syncs by itself.
     Interval(Duration),
 }
@@ -97,7 +97,7 @@ pub enum SyncPolicy {
 /// Options of an engine.
 #[derive(Debug, Clone)]
 pub struct EngineOptions {
-    /// The disk.
+    /// The filesystem that holds the namespaces: the real disk, or a simulation in tests.
     pub media: Arc<dyn Media>,
     /// Where namespaces created by clients (NSNEW) and `default` are stored. `None`: only the
     /// program adds namespaces.
@@ -167,8 +167,8 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Open the namespaces in the root directory. One that fails to open is logged and skipped,
-    /// except `default`.
+    /// Open the namespaces in the root directory. A namespace that fails to open is logged and skipped, except
+    /// `default`.
     fn open_all(&self, media: &Arc<dyn Media>, root: &Path) -> Result<(), EngineError> {
         let names = media.list(root);
         for name in names.map_err(EngineError::io("list directory", root))? {

@@ -52,15 +52,15 @@ pub enum ImportError {
     /// The source sent an unexpected answer.
     #[error("unexpected answer to {command} from {endpoint}")]
     Answer {
-        /// The source.
+        /// Address of the source.
         endpoint: String,
-        /// The command it was sent.
+        /// The command that the source answered.
         command: &'static str,
     },
     /// The source rejects the admin password.
     #[error("{endpoint} rejected the admin password: {text}")]
     Admin {
-        /// The source.
+        /// Address of the source.
         endpoint: String,
         /// The error text of the source.
         text: String,
@@ -68,14 +68,14 @@ pub enum ImportError {
     /// Some namespaces need passwords that are unknown.
     #[error("the passwords of these namespaces are required: {}", names.join(", "))]
     Passwords {
-        /// The namespaces.
+        /// Names of the namespaces whose passwords are unknown.
         names: Vec<String>,
     },
     /// Frozen namespaces cannot be read.
     #[error("these namespaces are frozen and cannot be read: {}; unfreeze them at the source (NSSET NAME freeze \
         0)", names.join(", "))]
     Frozen {
-        /// The namespaces.
+        /// Names of the frozen namespaces.
         names: Vec<String>,
     },
     /// The name of a namespace is not UTF-8.
@@ -93,7 +93,7 @@ pub enum ImportError {
          or later first"
     )]
     IdSize {
-        /// Length of its ids.
+        /// The length of the source's ids, as the source reports it.
         found: String,
     },
 }
@@ -115,13 +115,13 @@ pub type OnImportProgress<'a> = &'a (dyn Fn(ImportProgress<'_>) + Sync);
 /// The result for one namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Imported {
-    /// Its name.
+    /// The name of the namespace, at the source and in the copy.
     pub name: String,
     /// Number of keys in the copy.
     pub keys: u64,
-    /// Total length of their values.
+    /// Total length of the values in the copy.
     pub bytes: u64,
-    /// Its settings, as far as the source reports them.
+    /// The settings of the namespace, as far as the source reports them.
     pub settings: NamespaceSettings,
     /// Number of keys that the last comparison found changed. If it is not 0, the source is being
     /// written to.
@@ -227,7 +227,8 @@ fn target(
     let mode = described.settings.mode;
     if let Some(old) = engine.namespace(name) {
         let is_other_mode = old.settings().mode != mode && !old.is_unused();
-        // Ids at the source never decrease, so it was created again since the last import.
+        // Ids at the source never decrease. If the copy is ahead, the source's namespace was created again since the
+        // last import.
         let is_ahead = mode == Mode::Sequential && old.usage()?.next_id > described.next_id;
         if is_other_mode || is_ahead {
             engine.remove_namespace(name)?;

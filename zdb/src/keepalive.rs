@@ -16,7 +16,7 @@ const ASKED_EVERY: Duration = Duration::from_secs(10);
 /// Unanswered probes after which the connection is closed.
 const QUESTIONS: u32 = 6;
 
-/// Enable TCP keepalive on a connection.
+/// Make the kernel probe an idle connection, and close it if the peer no longer answers.
 pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     let asking = TcpKeepalive::new()
         .with_time(SILENCE)

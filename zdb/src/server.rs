@@ -70,11 +70,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Who may create, change and remove namespaces.
 #[derive(Debug, Clone)]
 pub enum Admin {
-    /// Every connection.
+    /// Every connection is an admin.
     Everyone,
-    /// Connections that authenticate with this password (AUTH).
+    /// Connections that authenticate with this password (AUTH) are admins.
     Password(Password),
-    /// No connection; only the program that runs the engine.
+    /// No connection is an admin. Only the program that runs the engine manages namespaces.
     Nobody,
 }
 
@@ -166,7 +166,7 @@ pub enum ModeError {
          mode or with another data directory"
     )]
     Used {
-        /// The namespace.
+        /// Name of the namespace in the wrong mode.
         name: String,
         /// The mode of the namespace.
         found: &'static str,
@@ -178,7 +178,7 @@ pub enum ModeError {
     Engine(#[from] EngineError),
 }
 
-/// Change all namespaces to the configured mode. Fails if one with entries has another mode.
+/// Change all namespaces to the configured mode. Fails if a namespace with entries has another mode.
 pub fn apply_mode(engine: &Engine, mode: RunningMode) -> Result<(), ModeError> {
     let RunningMode::Only(wanted) = mode else {
         return Ok(());
@@ -189,7 +189,7 @@ pub fn apply_mode(engine: &Engine, mode: RunningMode) -> Result<(), ModeError> {
     };
     let mut others = namespaces(engine);
     others.retain(|namespace| namespace.settings().mode != wanted);
-    // Check all of them first, so that an error leaves everything unchanged.
+    // Check all namespaces first, so that an error leaves everything unchanged.
     if let Some(used) = others.iter().find(|namespace| !namespace.is_unused()) {
         return Err(ModeError::Used {
             name: used.name().to_owned(),
@@ -223,7 +223,7 @@ fn namespaces(engine: &Engine) -> Vec<Arc<Namespace>> {
 /// A socket that accepts connections.
 #[derive(Debug)]
 pub enum Listener {
-    /// TCP.
+    /// A TCP socket, whose connections use TLS if the server is configured for it.
     Tcp(TcpListener),
     /// A unix socket.
     Unix(UnixListener),
@@ -334,7 +334,8 @@ async fn accept_all(
         let stream = match accepted {
             Ok(stream) => stream,
             Err(error) => {
-                // Out of file descriptors, or the client is already gone. Keep serving the others.
+                // The process is out of file descriptors, or the client is already gone. Keep serving the other
+                // clients.
                 tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
                 continue;

@@ -23,13 +23,13 @@ pub(crate) mod placement {
         capacity_per_shard(free_bytes, geometry)
     }
 
-    /// [`safest_policy`] with its error as text.
+    /// Like [`safest_policy`], but returns the error as text.
     #[deprecated = "use `safest_policy`"]
     pub fn best_survival(geometry: Geometry, candidates: &[Candidate]) -> Result<Policy, String> {
         safest_policy(geometry, candidates).map_err(|error| error.to_string())
     }
 
-    /// [`exact_policy`] with its error as text.
+    /// Like [`exact_policy`], but returns the error as text.
     #[deprecated = "use `exact_policy`"]
     pub fn policy_for_geometry(
         geometry: Geometry,
@@ -39,7 +39,7 @@ pub(crate) mod placement {
         exact_policy(geometry, survive, candidates).map_err(|error| error.to_string())
     }
 
-    /// [`exact_policy`] with its error as text.
+    /// Like [`exact_policy`], but returns the error as text.
     #[deprecated = "use `exact_policy`"]
     pub fn strictly_meets(
         geometry: Geometry,
@@ -49,7 +49,7 @@ pub(crate) mod placement {
         exact_policy(geometry, survive, candidates).map_err(|error| error.to_string())
     }
 
-    /// [`smallest_policy`] with its error as text.
+    /// Like [`smallest_policy`], but returns the error as text.
     #[deprecated = "use `smallest_policy`"]
     pub fn smallest_geometry(
         survive: RequiredSurvival,

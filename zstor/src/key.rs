@@ -29,7 +29,7 @@ pub const VOLUME_KEY_BYTES: usize = 32;
 #[derive(Clone)]
 pub struct VolumeKey {
     current: Zeroizing<[u8; VOLUME_KEY_BYTES]>,
-    /// The oldest first.
+    /// The secrets from before rotations, the oldest first.
     former: Zeroizing<Vec<[u8; VOLUME_KEY_BYTES]>>,
 }
 
@@ -71,7 +71,7 @@ impl VolumeKey {
     }
 
     /// The id of this key if it replaces the key with the id `former`. Because ids form a chain, a kit need not list
-    /// the former ones.
+    /// the former ids.
     pub fn id_after(&self, former: KeyId) -> KeyId {
         let mut hasher = blake3::Hasher::new_derive_key(KEY_ID_CONTEXT);
         hasher.update(self.expose()).update(former.as_bytes());

@@ -23,7 +23,8 @@ pub const PIECE_BYTES_MAX: usize = 1 << 20;
 pub const PIECE_VERSION: u16 = 1;
 
 const MAGIC: [u8; 8] = *b"QSFSPIEC";
-/// zstd or stored, AES-256-GCM, Reed-Solomon over GF(2^8) with polynomial 0x11d, systematic Vandermonde.
+/// The id of the only codec: chunks are compressed with zstd or stored as they are, encrypted with AES-256-GCM, and
+/// encoded with a systematic Vandermonde Reed-Solomon code over GF(2^8) with the polynomial 0x11d.
 const CODEC: u8 = 1;
 const HASH_AT: usize = 104;
 const ZERO_AT: usize = 136;
@@ -64,7 +65,7 @@ pub enum PieceError {
     /// The payload's hash does not match.
     #[error("piece payload is damaged (BLAKE3 does not match)")]
     PayloadDamaged,
-    /// A valid piece, but not the requested one.
+    /// The piece is valid, but is not the requested piece.
     #[error("found piece {found} under the key of piece {wanted}")]
     Misplaced {
         /// Key according to the header.
@@ -72,7 +73,7 @@ pub enum PieceError {
         /// Requested key.
         wanted: PieceKey,
     },
-    /// The requested piece, but of a stripe with other sizes than its record.
+    /// The piece has the requested key, but the sizes of its stripe differ from those in the record.
     #[error("the stripe sizes in piece {0} differ from those in its record")]
     OtherStripe(PieceKey),
 }
@@ -118,7 +119,8 @@ impl PieceKey {
         out
     }
 
-    /// Parses a 0-db key. `None`: the key is not a piece's; other programs may store values in an attached 0-db.
+    /// Parses a 0-db key. Returns `None` if the key does not belong to a piece, because other programs may store values
+    /// in an attached 0-db.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; Self::BYTES] = bytes.try_into().ok()?;
         if bytes[0..2] != Self::PREFIX {

@@ -9,33 +9,33 @@ use serde::{Deserialize, Serialize};
 pub enum ShardState {
     /// Stored, and not reported as missing or corrupt.
     Stored,
-    /// Its backend answered that pieces of it are missing.
+    /// The backend answered that pieces of the shard are missing.
     Missing,
-    /// A piece of it failed verification.
+    /// A piece of the shard failed verification.
     Corrupt,
 }
 
 /// One shard of a stripe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
-    /// Backend that stores it.
+    /// The backend that stores the shard.
     pub backend: BackendId,
     /// Hash of the whole shard.
     pub hash: ShardHash,
-    /// Its reported condition.
+    /// The condition of the shard, as last reported.
     pub state: ShardState,
 }
 
 /// Everything that is needed, besides the volume key, to read a datafile back from its shards.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncodingRecord {
-    /// Volume it belongs to.
+    /// The volume that the datafile belongs to.
     pub volume: VolumeId,
-    /// Datafile it encodes.
+    /// The datafile that this record describes.
     pub datafile: DatafileId,
     /// Stream of the datafile.
     pub stream: Stream,
-    /// Writer epoch under which it was encoded.
+    /// The epoch of the writer that encoded the datafile.
     pub epoch: Epoch,
     /// Salt of the encoding attempt.
     pub salt: Salt,

@@ -193,9 +193,9 @@ impl FrameHeader {
         payload.len() == self.payload_bytes as usize && crc32fast::hash(payload) == self.payload_crc
     }
 
-    /// True if changing one byte makes the payload valid. It was then written completely, because a
-    /// torn write lacks more. Only short payloads are tried: with a long one, some change matches
-    /// any content by chance.
+    /// True if changing one byte makes the payload valid. Such a payload was written completely, because a torn write
+    /// lacks more than one byte. Only short payloads are tried: with a long one, some change matches any content by
+    /// chance.
     pub(super) fn has_one_bad_byte(&self, payload: &[u8]) -> bool {
         // A payload that was cut within its last bytes has zeros from there on.
         let is_cut = |changed: &[u8]| {

@@ -28,7 +28,7 @@ const PAGE: u64 = PAGE_BYTES as u64;
 /// Payload for void frames, long enough for any shift.
 static ZEROS: [u8; PAGE_BYTES + FRAME_HEADER] = [0; PAGE_BYTES + FRAME_HEADER];
 
-/// The direct I/O handle of a file.
+/// Whether a file supports direct I/O, and the handle for it. This is found out on first use.
 #[derive(Debug, Default)]
 pub(super) enum DirectIo {
     /// Not tried yet.

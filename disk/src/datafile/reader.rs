@@ -147,9 +147,9 @@ impl SharedFile {
 /// A verified frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// Its offset.
+    /// Offset of the frame in the file.
     pub offset: u64,
-    /// The frame kind.
+    /// The kind that the writer gave the frame.
     pub kind: u8,
     /// The payload, including the prefix.
     pub payload: Bytes,
@@ -189,7 +189,7 @@ impl DatafileReader {
         self.verified(offset, buffer)
     }
 
-    /// Read a part of the payload of a frame without verifying it. It is for data with a checksum of its own.
+    /// Read a part of the payload of a frame without verifying it. Use this for data with a checksum of its own.
     pub fn read_unverified(
         &self,
         offset: u64,
@@ -371,7 +371,7 @@ impl Iterator for Frames {
 pub struct FrameInfo<'a> {
     /// Offset of the frame.
     pub offset: u64,
-    /// The frame kind.
+    /// The kind that the writer gave the frame.
     pub kind: u8,
     /// The prefix of the payload, verified.
     pub prefix: &'a [u8],

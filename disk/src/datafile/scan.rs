@@ -14,12 +14,12 @@ use bytes::Bytes;
 /// Maximum number of possibly torn frames that are searched for a single wrong byte.
 const BAD_BYTE_SEARCHES_MAX: usize = 64;
 
-/// What to do with valid frames after a torn one. Neither was ever known to be durable.
+/// What to do with valid frames after a torn frame. None of these frames was ever known to be durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tail {
-    /// Cut them off as well, so that a prefix of the appended frames remains. For logs.
+    /// Cut the valid frames off as well, so that a prefix of the appended frames remains. Logs need this.
     Cut,
-    /// Keep them and cover the torn bytes with a void frame. For stores whose frames are
+    /// Keep the valid frames and cover the torn bytes with a void frame. This suits stores whose frames are
     /// independent.
     Keep,
 }
@@ -59,7 +59,7 @@ pub struct ScanReport {
 pub struct FrameView<'a> {
     /// Offset of the frame.
     pub offset: u64,
-    /// The frame kind.
+    /// The kind that the writer gave the frame.
     pub kind: u8,
     /// Length of the prefix.
     pub prefix_bytes: usize,
@@ -68,7 +68,7 @@ pub struct FrameView<'a> {
 }
 
 struct InvalidRegion {
-    /// The frame was written completely and has a wrong byte since.
+    /// The frame was written completely, and one of its bytes was damaged later.
     has_bad_byte: bool,
     offset: u64,
     end: u64,

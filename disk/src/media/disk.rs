@@ -151,7 +151,7 @@ impl MediaFile for DiskFile {
         let flags = rustix::io::ReadWriteFlags::NOWAIT;
         match rustix::io::preadv2(&self.0, &mut slices, offset, flags) {
             Ok(bytes) => Ok(Some(bytes)),
-            // Not in memory, or the filesystem does not support this flag.
+            // The data is not in memory, or the filesystem does not support this flag.
             Err(rustix::io::Errno::AGAIN | rustix::io::Errno::OPNOTSUPP) => Ok(None),
             Err(errno) => Err(errno.into()),
         }
@@ -162,7 +162,7 @@ impl MediaFile for DiskFile {
     }
 
     fn past_cache(&self) -> Option<Box<dyn MediaFile>> {
-        // Open it through its descriptor, because another file may have its name by now.
+        // Open the file through its descriptor, because another file may have its name by now.
         let same = format!("/proc/self/fd/{}", self.0.as_raw_fd());
         let mut options = OpenOptions::new();
         options.write(true).custom_flags(libc::O_DIRECT);
@@ -203,7 +203,8 @@ impl MediaFile for DiskFile {
     }
 
     fn start_write_out(&self) {
-        // Only the flags that wait take a write error from the file, so the next sync still gets it.
+        // The result can be ignored. Only the flags that wait consume a write error, so the next sync still reports the
+        // error.
         let _ = self.sync_range(0, 0, libc::SYNC_FILE_RANGE_WRITE);
     }
 

@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 /// Maximum size of an answer: twice the largest value or page of keys.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// Maximum number of parts in an answer, because each takes more memory than bytes.
+/// Maximum number of parts in an answer, because a parsed part takes more memory than its bytes on the wire.
 const ANSWER_PARTS_MAX: usize = 1 << 18;
 
 pub(super) const LINE_END: &[u8] = b"\r\n";
@@ -43,7 +43,8 @@ pub(super) async fn read_answer(stream: &mut (impl AsyncBufRead + Unpin)) -> io:
     redis::parse_redis_value(&raw).map_err(invalid)
 }
 
-/// Appends a line to `raw`. Returns its type and its number; a negative one stands for nil and is left out.
+/// Reads a header line and appends it to `raw`. Returns the type and the number in the line. A negative number stands
+/// for nil and is returned as `None`.
 async fn read_header(
     stream: &mut (impl AsyncBufRead + Unpin),
     raw: &mut Vec<u8>,

@@ -55,7 +55,7 @@ impl Drop for ZdbConnection {
 }
 
 impl ZdbConnection {
-    /// Connect, do the handshakes and select the namespace. The time for that follows the round trip.
+    /// Connect, do the handshakes and select the namespace. The time limits grow with the round trip.
     pub(super) async fn open(
         config: &ClientConfig,
         class: Class,
@@ -108,7 +108,8 @@ impl ZdbConnection {
         }
     }
 
-    /// False if the connection has ended, or if this machine no longer has its address. Also updates the round trip.
+    /// False if the connection has ended, or if this machine no longer has the connection's local address. Also updates
+    /// the round trip.
     pub(super) fn is_usable(&mut self, meter: &TrafficMeter) -> bool {
         if self.checked_at.elapsed() >= CHECK_EVERY
             && let Some(tcp) = self.tcp.upgrade()
@@ -122,8 +123,8 @@ impl ZdbConnection {
         !self.driver.is_finished()
     }
 
-    /// Tells the server how urgent its answers are. A server that does not know the command treats them as reads, and
-    /// the original 0-db, which has no TLS, is not asked.
+    /// Tells the server how urgent its answers are. A server that does not know the command treats the answers as
+    /// reads. The command is not sent to the original 0-db, which has no TLS.
     async fn name_class(&self, config: &ClientConfig, class: Class) {
         if config.tls.is_some() && class != Class::Read {
             let request = Request::new(&[b"CLASS", class.name().as_bytes()]);
@@ -237,7 +238,7 @@ async fn dial(
     Ok((Box::new(stream), Some(tcp)))
 }
 
-/// Counts the bytes of a stream in the client's meter, and those that arrive also in `received_bytes`.
+/// Counts the bytes of a stream in the client's meter. Bytes that arrive are also counted in `received_bytes`.
 fn metered(
     stream: Box<dyn AsyncStream>,
     meter: &Arc<TrafficMeter>,

@@ -46,7 +46,7 @@ struct Caller {
     outcome: oneshot::Sender<Outcome>,
 }
 
-/// The callers whose requests were begun, oldest first.
+/// The callers whose requests were at least partly written and are not answered yet, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Unanswered {
     callers: Mutex<VecDeque<Caller>>,
@@ -74,7 +74,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// The last argument is not copied.
+    /// Encodes a request whose last argument is `last`, without copying that argument.
     pub(super) fn with_last(arguments: &[&[u8]], last: Bytes) -> Self {
         let mut head = format!("*{}\r\n", arguments.len() + 1).into_bytes();
         for argument in arguments {
@@ -90,7 +90,7 @@ impl Request {
     pub(super) fn new(arguments: &[&[u8]]) -> Self {
         match arguments {
             [before @ .., last] => Self::with_last(before, Bytes::copy_from_slice(last)),
-            // The server refuses it as an unknown command.
+            // An empty request is sent with an empty command name, which the server refuses as unknown.
             [] => Self::with_last(&[], Bytes::new()),
         }
     }
@@ -106,7 +106,7 @@ impl Request {
     }
 }
 
-/// Clones send over the same stream.
+/// The handle through which callers send requests. Clones send over the same stream.
 #[derive(Debug, Clone)]
 pub(super) struct Pipeline(mpsc::Sender<(Request, Caller)>);
 
@@ -119,7 +119,8 @@ impl Pipeline {
         (Self(sender), Driver(queue))
     }
 
-    /// If the caller gives up, a request that was begun is still written completely, and its answer is dropped.
+    /// Sends a request and waits for its answer. If the caller gives up, a request that was begun is still written
+    /// completely, and its answer is dropped.
     pub(super) async fn send(&self, request: Request, patience: Duration) -> Outcome {
         let (outcome, answer) = oneshot::channel();
         let bytes = request.bytes();
@@ -135,7 +136,7 @@ impl Pipeline {
 }
 
 impl Driver {
-    /// Runs until the connection ends or `watchdog` returns, and tells the callers that still wait why.
+    /// Runs until the connection ends or `watchdog` returns. The callers that still wait then get the reason.
     pub(super) async fn run(
         mut self,
         stream: impl AsyncRead + AsyncWrite,
@@ -145,7 +146,7 @@ impl Driver {
         let (read, write) = tokio::io::split(stream);
         let broken = |ended: io::Result<()>| Some(Interruption::Broken(ended.err()?.to_string()));
         let interruption = tokio::select! {
-            // The server may have said why it closes the connection.
+            // Poll the reader first, because the server may have said why it closes the connection.
             biased;
             ended = deliver_answers(read, unanswered) => broken(ended),
             ended = write_requests(write, &mut self.0, unanswered) => broken(ended),

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Rate from which a client uses more than one connection of a class. Below it, several connections only divide the
-/// rate: each piece takes longer, and the last one of a transfer leaves most of the link idle.
+/// rate: each piece takes longer, and the last piece of a transfer leaves most of the link idle.
 const FAST_BYTES_PER_S: f64 = 8e6;
 /// Shortest time over which the rate is measured.
 const SAMPLE_TIME: Duration = Duration::from_millis(100);

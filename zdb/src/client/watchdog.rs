@@ -61,7 +61,8 @@ impl TcpHandle {
 struct Progress {
     received: (u64, u32),
     acknowledged_bytes: u64,
-    /// Acknowledgements beyond this count are for later requests. The kernel of a frozen server sends those, too.
+    /// Acknowledgements beyond this count are for later requests. They do not count as progress, because the kernel of
+    /// a frozen server sends them too.
     acknowledged_max: u64,
 }
 

@@ -15,8 +15,8 @@ const EARLY_ROTATION_PART: u64 = 8;
 /// its full size.
 const FILL_AHEAD_BYTES: u64 = 1 << 20;
 const FILL_AHEAD_PART: u64 = 8;
-/// After a large append, so many small ones do not extend it. A shard usually ends with a small
-/// piece, and the next large one would overwrite the zeros.
+/// After a large append, this many small appends do not extend the datafile. A shard usually ends with a small piece,
+/// and the next large piece would overwrite the zeros.
 const SMALL_APPENDS_AFTER_LARGE: u8 = 4;
 
 impl DatafileStore {
@@ -152,8 +152,7 @@ impl DatafileStore {
         let fresh = match fresh {
             Ok(fresh) => fresh,
             Err(error) => {
-                // No acknowledged entry is in it. If it cannot be removed, the next open finds it
-                // empty.
+                // The new file has no acknowledged entry. If it cannot be removed, the next open finds it empty.
                 let _ = self.media.remove(&path);
                 return Err(error.into());
             }
@@ -162,7 +161,7 @@ impl DatafileStore {
             if writer.active.is_stopped() {
                 self.stop(error.to_string());
             }
-            // Otherwise there was only no space for the mark, and the old datafile stays active.
+            // If the old datafile was not stopped, only the space for its mark was missing, and it stays active.
             let _ = self.media.remove(&path);
             return Err(error.into());
         }

@@ -47,7 +47,7 @@ impl NamespaceCatalog {
         std::mem::take(self).by_name.into_values()
     }
 
-    /// Names, `default` first.
+    /// Returns the names in listing order, with `default` first.
     pub(super) fn names(&self) -> Vec<String> {
         let mut names: Vec<String> = self.places.iter().flatten().cloned().collect();
         names.sort_by_key(|name| name != DEFAULT_NAMESPACE);

@@ -54,7 +54,7 @@ pub(super) struct CompactionOutput {
 struct CompactionPass<'a> {
     reader: &'a DatafileReader,
     victim: u32,
-    /// Bytes of its live entries.
+    /// Bytes of the live entries in the datafile.
     live_bytes: u64,
     /// The datafile that receives the copies.
     output: Option<CompactionOutput>,
@@ -191,7 +191,8 @@ impl DatafileStore {
         let was_cut = self.manifest_bytes(victim) > reader.durable_bytes();
         self.write_manifest(|file| file != victim || was_cut)?;
         let began = Instant::now();
-        // Before the space is free: a waiting SET that counted it twice would go on and be rejected.
+        // Reset this before the space is freed. Otherwise a waiting SET would count the space twice, stop waiting and
+        // be rejected.
         self.written_copy_bytes.store(0, Ordering::Release);
         match self.media.remove(reader.path()) {
             // A flush has already removed it.
@@ -251,7 +252,7 @@ impl DatafileStore {
                 }
             }
             drop(state);
-            // This must not stop half way, so only use the pause.
+            // Call `keep_going` only for its pause and ignore the result, because this work must not stop half way.
             let _ = keep_going(began.elapsed());
         }
         Ok(())

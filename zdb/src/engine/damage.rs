@@ -11,7 +11,7 @@ const DAMAGE_REPORTS_MAX: usize = 10_000;
 /// Bytes that were durable and now fail their checksum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamageReport {
-    /// The datafile.
+    /// Path of the damaged datafile.
     pub path: PathBuf,
     /// Offset of the first damaged byte.
     pub offset: u64,

@@ -60,7 +60,7 @@ impl DatafileStore {
             self.remove_all_snapshots();
             saved = stored.save(&self.media, &self.dir);
         }
-        // Also after an error: the new file may already be in place.
+        // Update the identity even after an error, because the new file may already be in place.
         if let Ok(now) = identities(&self.media, &self.dir)
             && now.0 == identity.0
         {

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 /// A datafile takes at most this fraction of the disk, and so does the reserve for deletions.
 const DISK_PART: u64 = 64;
-/// But a datafile may always have this size.
+/// The size of a datafile is never reduced below this, however small the disk is.
 const DATAFILE_BYTES_MIN: u64 = 1 << 20;
 /// How long a measurement of the free space is reused.
 const MEASUREMENT_VALID_MS: u64 = 20;
@@ -49,7 +49,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct FreeSpace {
     /// The last measurement, less what was planned since.
     bytes: u64,
-    /// In milliseconds since the store was opened; 0: never.
+    /// When the space was measured, in milliseconds since the store was opened; 0 means never.
     measured_at_ms: u64,
 }
 
@@ -152,16 +152,16 @@ impl DatafileStore {
         self.free_bytes() < self.reserve_bytes + self.datafile_bytes.saturating_mul(datafiles)
     }
 
-    /// At the last measurement, was so little space left that all garbage must be removed?
+    /// Whether the last measurement found so little space that all garbage must be removed.
     pub(super) fn was_low_on_space(&self) -> bool {
-        // Includes the reserve.
+        // The requested bytes already include the reserve.
         let wanted = self.requested_bytes.load(Ordering::Relaxed);
         let least = self.reserve_bytes + self.datafile_bytes.saturating_mul(LOW_SPACE_DATAFILES);
         self.last_free_bytes.load(Ordering::Relaxed) <= least.max(wanted)
     }
 
-    /// At the last measurement, was there space to copy this many bytes and still leave the reserve
-    /// for deletions?
+    /// Whether the last measurement found enough space to copy this many bytes and still leave the reserve for
+    /// deletions.
     pub(super) fn had_space_to_copy(&self, bytes: u64) -> bool {
         let free = self.last_free_bytes.load(Ordering::Relaxed);
         // A datafile without live entries is removed without copying.
@@ -193,7 +193,7 @@ impl DatafileStore {
             0 => (self.reserve_bytes - self.datafile_bytes) / 4,
             _ => self.reserve_bytes,
         };
-        // Entry headers and padding.
+        // Allow 512 bytes per operation for the entry header and padding.
         reserve + (bytes + operations.len() * 512) as u64
     }
 }

@@ -11,7 +11,7 @@ pub(super) const KIND_SET: u8 = 1;
 pub(super) const KIND_DELETE: u8 = 2;
 /// The counters of the namespace at the time of writing. Every datafile starts with them.
 pub(super) const KIND_COUNTERS: u8 = 3;
-/// A value was set and the previous one is kept as history; the header names its version.
+/// A value was set and the previous value is kept as history. The header has the version of the previous value.
 pub(super) const KIND_SET_LINKED: u8 = 4;
 /// Copies of the headers of earlier entries, see [`super::header_copies`].
 pub(super) const KIND_HEADER_COPIES: u8 = 5;
@@ -31,7 +31,7 @@ pub(super) struct EntryHeader<'a> {
     pub(super) version: u64,
     /// The previous version, if it is kept ([`KIND_SET_LINKED`]).
     pub(super) previous: Option<u64>,
-    /// Unix seconds.
+    /// When the entry was written, in Unix seconds.
     pub(super) timestamp: u32,
     pub(super) deleted: bool,
     pub(super) key: &'a [u8],

@@ -45,7 +45,7 @@ pub enum EngineError {
     /// The directory of the namespace was removed or replaced after it was opened.
     #[error("the namespace directory {dir} is gone or was replaced", dir = dir.display())]
     Gone {
-        /// The directory.
+        /// The path at which the directory was opened.
         dir: PathBuf,
     },
     /// A sync failed. It is unknown which of the last writes are on disk, so the namespace rejects
@@ -58,7 +58,7 @@ pub enum EngineError {
     /// Another process has locked the directory.
     #[error("directory {dir} is in use by another process", dir = dir.display())]
     InUse {
-        /// The directory.
+        /// Path of the locked directory.
         dir: PathBuf,
     },
     /// The mode of a namespace is fixed by its first write.
@@ -71,7 +71,7 @@ pub enum EngineError {
         dir = dir.display()
     )]
     SettingsLost {
-        /// The directory.
+        /// Path of the directory without settings.
         dir: PathBuf,
     },
     /// The key has no such version, or the version is no longer kept.
@@ -98,7 +98,7 @@ pub enum EngineError {
     /// The engine has the maximum number of namespaces.
     #[error("the limit of {limit} namespaces is reached: remove one first")]
     TooManyNamespaces {
-        /// The maximum.
+        /// The number of namespaces that an engine may have.
         limit: usize,
     },
     /// An operation on a file or directory failed.
@@ -106,7 +106,7 @@ pub enum EngineError {
     Io {
         /// What was attempted.
         step: &'static str,
-        /// The file or directory.
+        /// The file or directory on which the step failed.
         path: PathBuf,
         /// The error of the operating system.
         #[source]

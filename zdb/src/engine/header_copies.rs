@@ -22,8 +22,8 @@ use std::ops::Range;
 const DUE_BYTES: usize = 4 << 10;
 /// Size of a disk block that can be lost.
 const PAGE_BYTES: u64 = 4 << 10;
-/// More headers than this are pending only in a datafile of an older program that wrote no copies.
-/// They are dropped then.
+/// Pending headers are dropped when they exceed this size. That happens only in a datafile of an older program that
+/// wrote no copies.
 const UNCOPIED_BYTES_MAX: usize = 4 << 20;
 
 /// The headers that must be copied.

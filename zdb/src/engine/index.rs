@@ -33,7 +33,7 @@ use user::UserKeyTable;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PhysicalEntry {
     pub(super) version: u64,
-    /// The previous version, if the entry names one.
+    /// The previous version, if the entry refers to one.
     pub(super) previous: Option<u64>,
     pub(super) location: EntryLocation,
     pub(super) value_bytes: u32,
@@ -97,7 +97,7 @@ impl KeyTable {
         }
     }
 
-    /// The entry of a key. If there is none, insert this one.
+    /// Returns the entry of a key. If the key has no entry, inserts the given entry.
     fn get_or_put(
         &mut self,
         key: &[u8],

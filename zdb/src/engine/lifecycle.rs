@@ -82,7 +82,7 @@ impl Namespace {
         refuse_changes(&settings)?;
         let _exclusive = self.shared.exclusive()?;
         let mut writer = store.writer.lock();
-        // Entries published later would reappear.
+        // Wait for pending entries, because entries that were published after the flush would reappear.
         store.wait_for_pending();
         store.check_running()?;
         match store.rotate(&mut writer) {
@@ -217,8 +217,8 @@ pub(super) fn remove_deleted(media: &Arc<dyn Media>, dir: &Path) -> Result<(), E
         .map_err(EngineError::io("remove directory", dir))
 }
 
-/// Load the settings of a namespace, or store the given ones if it is new or they are to replace
-/// the old.
+/// Load the settings of a namespace. The given settings are stored instead if the namespace is new, or if they are
+/// meant to replace the stored settings.
 pub(super) fn load_settings(
     media: &Arc<dyn Media>,
     options: &NamespaceOptions,
@@ -231,7 +231,7 @@ pub(super) fn load_settings(
     match StoredSettings::load(media, dir)? {
         None if !options.create => return Err(EngineError::Gone { dir: dir.clone() }),
         None if has_datafiles(media, dir) => {
-            // Settings are stored before the first datafile is created, so they were lost.
+            // The settings must have been lost, because they are stored before the first datafile is created.
             return Err(EngineError::SettingsLost { dir: dir.clone() });
         }
         None => {}

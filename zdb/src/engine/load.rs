@@ -35,7 +35,7 @@ pub(super) struct LoadedNamespace {
     pub(super) next_file: u32,
     /// Headers of the last datafile that have no copy yet.
     pub(super) header_copies: HeaderCopies,
-    /// The datafiles named by the manifest.
+    /// The datafiles that the manifest lists.
     pub(super) manifest_files: BTreeMap<u32, ManifestEntry>,
 }
 

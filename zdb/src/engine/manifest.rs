@@ -4,10 +4,9 @@
 //! A datafile does not show that another one is missing or that its own end is lost. Without the
 //! manifest, such a namespace would return older values and deleted keys, and assign ids twice.
 //!
-//! The manifest holds for every datafile the length that was durable when it was written; the
-//! datafile may have grown since. A datafile is taken off the manifest before it is removed. The
-//! manifest also holds the salt of its header, without which nothing in the datafile can be
-//! verified.
+//! The manifest holds for every datafile the length that was durable when it was written; the datafile may have grown
+//! since. A datafile is taken off the manifest before it is removed. The manifest also holds the salt of each
+//! datafile's header, without which nothing in the datafile can be verified.
 
 use super::EngineError;
 use super::entry::NamespaceCounters;
@@ -34,7 +33,7 @@ const ROW_2_BYTES: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct ManifestEntry {
     pub(super) durable_bytes: u64,
-    /// The salt in its header; 0 if unknown.
+    /// The salt in the header of the datafile; 0 if unknown.
     pub(super) salt: u32,
 }
 
@@ -165,7 +164,7 @@ impl DatafileStore {
         files.retain(|file, _| keep(*file));
         let manifest = Manifest { files, counters };
         let row = (KIND_LIST_2, &manifest.encode()[..]);
-        // The last free space is for writes, which may already have been admitted.
+        // Write no manifest if space is low: the last free space is for writes, which may already have been admitted.
         let written = match self.was_low_on_space() {
             true => Err(EngineError::NoSpace),
             false => save_file(&self.media, &self.dir, NAME, HEADER, row),

@@ -22,11 +22,11 @@ use std::thread::JoinHandle;
 /// How to open a namespace.
 #[derive(Debug, Clone)]
 pub struct NamespaceOptions {
-    /// Its name.
+    /// The name with which clients select the namespace.
     pub name: String,
-    /// Its directory, which must have no other files.
+    /// The directory of the namespace, which must have no other files.
     pub dir: PathBuf,
-    /// Create the namespace if the directory has none. Otherwise a missing namespace is
+    /// Create the namespace if it does not exist in the directory. Otherwise a missing namespace is
     /// [`EngineError::Gone`].
     pub create: bool,
     /// Settings of a new namespace, and with `replace_settings` also of an existing one.
@@ -78,7 +78,7 @@ pub struct Usage {
 /// Metadata of a key, available without reading its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyStat {
-    /// The key.
+    /// The key, as raw bytes.
     pub key: Bytes,
     /// Length of the value.
     pub bytes: u32,
@@ -91,7 +91,7 @@ pub struct KeyStat {
 /// A page of keys in scan order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KeyPage {
-    /// The keys.
+    /// The keys of this page, with their metadata.
     pub keys: Vec<KeyStat>,
     /// Position to pass to the next call; `None` at the end.
     pub next: Option<u64>,

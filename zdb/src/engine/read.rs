@@ -15,9 +15,9 @@ use std::sync::Arc;
 pub struct KeyVersion {
     /// The version number: starts at 1, higher is newer. Compaction does not change it.
     pub version: u64,
-    /// When it was set, in Unix seconds.
+    /// When this version was set, in Unix seconds.
     pub timestamp: u32,
-    /// The value.
+    /// The verified value of this version.
     pub value: Bytes,
     /// The previous version, if it is kept.
     pub previous: Option<u64>,
@@ -26,11 +26,11 @@ pub struct KeyVersion {
 /// An entry as stored in a datafile.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RawEntry {
-    /// The key.
+    /// The key that the entry sets or deletes.
     pub key: Bytes,
     /// The version of the entry.
     pub version: u64,
-    /// The previous version, if the entry names one.
+    /// The previous version, if the entry refers to one.
     pub previous: Option<u64>,
     /// When the key was set or deleted, in Unix seconds.
     pub timestamp: u32,

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub(super) const MARKER: &str = "namespace";
-/// A copy of the settings.
+/// Name of the file with a second copy of the settings.
 const COPY: &str = "namespace.copy";
 /// Name of the settings file once the namespace is deleted and its files are being removed.
 pub(super) const DELETED: &str = "namespace.deleted";
@@ -25,7 +25,7 @@ const KIND_SETTINGS: u8 = 1;
 /// [`KIND_SETTINGS`] preceded by the number of history versions, flags and the flush version.
 const KIND_SETTINGS_2: u8 = 2;
 
-/// Most versions that a key can keep as history.
+/// Maximum number of versions that a key can keep as history.
 pub const HISTORY_VERSIONS_MAX: u32 = 65_535;
 
 /// The settings of a namespace that an admin can change.
@@ -35,7 +35,7 @@ pub struct NamespaceSettings {
     pub mode: Mode,
     /// Quota in bytes of live values; 0 is unlimited.
     pub maxsize_bytes: u64,
-    /// Required to select the namespace, or, if it is public, to write to it.
+    /// The password that is required to select the namespace or, if the namespace is public, to write to it.
     pub password: Option<String>,
     /// The namespace can be read without its password.
     pub public: bool,

@@ -1,6 +1,5 @@
-//! Coordination between the namespaces of an engine. Only one compacts at a time. If one runs out
-//! of disk space, the others on the same disk compact too, even if they are idle, but keep the
-//! history of their keys.
+//! Coordination between the namespaces of an engine. Only one namespace compacts at a time. If a namespace runs out of
+//! disk space, the others on the same disk compact too, even if they are idle, but keep the history of their keys.
 
 use super::threads::NamespaceInner;
 use parking_lot::Mutex;
@@ -30,7 +29,7 @@ impl SharedDisk {
 }
 
 impl NamespaceInner {
-    /// Ask the other namespaces on this disk to free space. Returns those that are compacting.
+    /// Ask the other namespaces on this disk to free space. Returns the namespaces that are compacting.
     pub(super) fn ask_others_for_space(self: &Arc<Self>) -> Vec<Arc<Self>> {
         let device = |shared: &Self| shared.store.identity.read().0.device;
         let all: Vec<_> = self.shared_disk.all.lock().clone();

@@ -27,8 +27,7 @@ const KIND_END: u8 = 2;
 /// Size at which a block is written.
 const BLOCK_BYTES: usize = 256 << 10;
 const FIXED: usize = 32;
-/// A snapshot is written when it would cover more than this fraction of a full datafile that is not
-/// covered yet.
+/// A snapshot is written when the part of a datafile that no snapshot covers exceeds `1 / DUE_PART` of a full datafile.
 const DUE_PART: u64 = 64;
 
 /// The metadata of an entry, without its value.
@@ -382,7 +381,7 @@ impl DatafileStore {
 
     fn write_snapshot_if_due(&self, file: u32, reader: &DatafileReader) {
         let covered = reader.len();
-        // A snapshot must not name entries that may be lost in a crash.
+        // A snapshot must not list entries that may be lost in a crash.
         let is_durable = reader.durable_bytes() >= covered;
         let known = self.state.read().snapshots.get(&file).copied();
         let behind = covered.saturating_sub(known.unwrap_or(0));
@@ -401,8 +400,8 @@ impl DatafileStore {
                 "cannot write the snapshot of a datafile; the datafile is read at the next start"
             );
         }
-        // Also if there is no snapshot: the datafile is damaged or the disk is full, so retrying
-        // does not help.
+        // Count the datafile as covered even if no snapshot was written. In that case the datafile is damaged or the
+        // disk is full, so retrying does not help.
         self.state.write().snapshots.insert(file, covered);
         let gone = !self.state.read().readers.contains_key(&file);
         if gone {
@@ -412,7 +411,7 @@ impl DatafileStore {
 
     pub(super) fn remove_snapshot(&self, file: u32) {
         self.state.write().snapshots.remove(&file);
-        // The next open removes it.
+        // If the removal fails, the next open removes the snapshot.
         if let Err(error) = remove(&self.media, &self.dir, file) {
             tracing::debug!(file, %error, "cannot remove the snapshot of a removed datafile");
         }

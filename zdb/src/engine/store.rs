@@ -48,7 +48,7 @@ pub(super) struct DatafileStore {
     /// The last write to this namespace found little free space. Only then are older versions of
     /// keys dropped: they are not given up for the writes of others.
     pub(super) needs_space: AtomicBool,
-    /// Datafiles named by the stored manifest.
+    /// The datafiles that the stored manifest lists.
     pub(super) manifest_files: Mutex<BTreeMap<u32, ManifestEntry>>,
     pub(super) state: RwLock<StoreState>,
     pub(super) writer: Mutex<ActiveDatafile>,
@@ -58,7 +58,7 @@ pub(super) struct DatafileStore {
     pub(super) flushed_before: AtomicU64,
     /// The error that stopped writing.
     pub(super) stopped: RwLock<Option<String>>,
-    /// Together with `pending_done`: signals that pending entries were published or failed.
+    /// The lock for the condition variable `pending_done`, which signals that pending entries were published or failed.
     pub(super) pending_lock: Mutex<()>,
     pub(super) pending_done: Condvar,
     pub(super) damaged: Mutex<Vec<DamageReport>>,
@@ -356,7 +356,7 @@ impl DatafileStore {
             let bytes = old.file_usage(*file).total_bytes;
             state.index.add_bytes(*file, bytes);
         }
-        // Datafiles that could not be read have no reader; the manifest still names them.
+        // Datafiles that could not be read have no reader; the manifest still lists them.
         let unreadable: Vec<u32> = self.manifest_files.lock().keys().copied().collect();
         state.blocked.clear();
         drop(state);
@@ -418,7 +418,7 @@ fn choose_active(
         let made = Datafile::create(media, &path, file_header(number));
         let made = made.and_then(|mut fresh| write_counters(&mut fresh).map(|()| fresh));
         if made.is_err() {
-            // No acknowledged entry is in it.
+            // The file can be removed, because it has no acknowledged entry.
             let _ = media.remove(&path);
         }
         loaded.last = Some((number, made?));

@@ -1,6 +1,6 @@
-//! The threads of a namespace. One commits writes. A second one syncs what the first appended; it
-//! is started when large values arrive fast. A third one writes snapshots and compacts; it runs
-//! only while there is work.
+//! The threads of a namespace. The commit thread appends writes. The sync thread syncs what the commit thread has
+//! appended, and is started when large values arrive fast. The background thread writes snapshots and compacts, and
+//! runs only while there is work.
 
 use super::pipeline::Pipeline;
 use super::queue::{CommitQueue, NextWork, QueuedBatch};
@@ -296,7 +296,8 @@ impl NamespaceInner {
         }
         self.store.write_snapshots(&pace);
         let more = self.store.compact_step(&pace)?;
-        // The interrupting operation waits for this lock and may create new work.
+        // Run again after an interruption, because the interrupting operation waits for this lock and may create new
+        // work.
         let again = interrupted();
         drop(exclusive);
         Ok(more || (again && !self.is_closing()))

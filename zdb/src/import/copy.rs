@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 const CONNECTIONS: usize = 8;
 /// Number of keys that are compared at a time.
 const PAGE_KEYS: usize = 1000;
-/// If a value changes on every attempt, the next comparison handles it.
+/// Attempts to copy one value. If the value changes on every attempt, the next comparison handles it.
 const ATTEMPTS_MAX: usize = 3;
-/// Error of the original for a cursor whose key was overwritten, in a sequential namespace.
+/// The error with which the original refuses a cursor whose key was overwritten in a sequential namespace.
 const CURSOR_INVALID: &str = "Invalid key format";
 
 /// Copies one namespace.
@@ -204,7 +204,7 @@ impl<'a> NamespaceCopier<'a> {
     ) -> Result<KeyStatus, ImportError> {
         self.damaged.lock().remove(key);
         let here = match self.target.get(key).await {
-            // Copy it again.
+            // A corrupt copy counts as missing, so that the value is copied again.
             Err(EngineError::Corrupt(_)) => None,
             here => here?,
         };
@@ -232,8 +232,8 @@ impl<'a> NamespaceCopier<'a> {
             if sum.is_none_or(|sum| sum.matches(&value)) {
                 return self.store(client, key, &value, timestamp, is_here).await;
             }
-            // The original returns damaged values without an error. If the check succeeds, the
-            // value changed just now.
+            // The value does not match its checksum. Ask the source to check it, because the original returns damaged
+            // values without an error. If the check succeeds, the value was changed between the two requests.
             if client.check(key).await? == Some(false) {
                 if !self.accepts_damaged {
                     return self.skip_damaged(client, key).await;

@@ -1,4 +1,4 @@
-//! Commands that only the servers of agents know, so that these need no second port.
+//! Commands that only the servers of agents know, so that an agent needs no second port.
 //!
 //! | command | needs the right to | meaning |
 //! | --- | --- | --- |

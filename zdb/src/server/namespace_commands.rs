@@ -38,7 +38,7 @@ fn find(session: &ClientSession, name: &[u8]) -> Option<Arc<Namespace>> {
     session.server.engine.namespace(name)
 }
 
-/// Find the namespace that a request names.
+/// Find the namespace that a request refers to.
 pub(super) fn named(session: &ClientSession, name: &Bytes) -> Result<Arc<Namespace>, RespValue> {
     find(session, checked_name(name)?).ok_or_else(|| RespValue::error("Namespace not found"))
 }
@@ -227,7 +227,7 @@ pub(super) async fn flush(session: &ClientSession) -> Result<RespValue, RespValu
         return Err(RespValue::error("Flushing public namespace denied"));
     }
     session.writable()?;
-    // Protections of single keys also apply to all keys.
+    // A flush deletes all keys, so it is refused wherever the deletion of a single key would be.
     if settings.locked {
         return Err(engine_error(&EngineError::Locked));
     }

@@ -196,7 +196,7 @@ impl ClientSession {
             ZdbCommand::Data => datafile_commands::data(self, request).await,
             ZdbCommand::Mirror | ZdbCommand::Master => server_commands::mirror(self),
             ZdbCommand::Asterisk => Err(RespValue::error("This is not a valid command")),
-            // Handled by the caller.
+            // The caller handles these commands itself.
             ZdbCommand::Set
             | ZdbCommand::SetX
             | ZdbCommand::Del

@@ -17,7 +17,7 @@ const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// have filled socket buffers, gave a good rate.
 const STALL_MAX: Duration = Duration::from_secs(3);
 
-/// True if a transfer is too slow that moved `bytes` in `elapsed` and nothing during the last
+/// Whether a transfer is too slow. The transfer has moved `bytes` in the time `elapsed`, and nothing during the last
 /// `stalled`.
 pub(super) fn is_too_slow(elapsed: Duration, bytes: u64, stalled: Duration) -> bool {
     if stalled >= STALL_MAX {

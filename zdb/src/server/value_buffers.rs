@@ -42,7 +42,7 @@ fn allocate() -> Vec<BytesMut> {
         unsafe_code,
         reason = "madvise has no safe form; this advice changes nothing but what a page fault brings"
     )]
-    // SAFETY: the range is of memory that is ours; its contents stay what they are.
+    // SAFETY: we own the memory of this range, and the advice does not change its contents.
     let advised = unsafe {
         libc::madvise(
             rest.as_mut_ptr().cast(),

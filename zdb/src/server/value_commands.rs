@@ -52,14 +52,14 @@ pub(super) const WORM_DELETE: &str = "Cannot delete a key when namespace is in w
 pub(super) struct Values {
     pub(super) namespace: Arc<Namespace>,
     pub(super) keys: Vec<Bytes>,
-    /// Send them as an array.
+    /// Whether the values are sent as an array.
     pub(super) array: bool,
 }
 
 impl Values {
     /// Length of the value of a key.
     pub(super) fn answer_bytes(&self, key: &[u8]) -> usize {
-        // Errors are short.
+        // An error counts as 0 bytes, because its answer is short.
         let stat = self.namespace.stat(key).ok().flatten();
         stat.map_or(0, |stat| stat.bytes as usize)
     }
@@ -173,7 +173,7 @@ pub(super) async fn check(
     })
 }
 
-/// LENGTH and KEYTIME.
+/// Answer LENGTH or KEYTIME from the metadata of a key.
 pub(super) fn stat(
     session: &ClientSession,
     request: &[Bytes],
@@ -187,8 +187,7 @@ pub(super) fn stat(
     }))
 }
 
-/// `HISTORY key [version]`. Each answer names the previous version, which can be passed to the next
-/// call.
+/// `HISTORY key [version]`. Each answer contains the previous version, which can be passed to the next call.
 pub(super) async fn history(
     session: &ClientSession,
     request: &[Bytes],

@@ -133,10 +133,10 @@ pub(super) struct AnswerWriter<W> {
     answers: Arc<AnswerQueue>,
     unfinished_writes: Arc<UnfinishedWrites>,
     server: Arc<Server>,
-    /// Taken from the queue, but its outcome is still pending.
+    /// An answer that was taken from the queue, but whose outcome is still pending.
     next: Option<QueuedAnswer>,
     outgoing: Outgoing,
-    /// Memory reservations of buffered answers, released when those are sent.
+    /// Memory reservations of buffered answers, released when the answers are sent.
     held: Vec<MemoryPermit>,
 }
 

@@ -28,7 +28,7 @@ const CONTEXTS_MAX: usize = 8;
 /// A chunk that could not be sealed or opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
-    /// Empty, or more than the chunk size.
+    /// The plaintext is empty, or longer than the chunk size.
     #[error("chunk {chunk} has {got} bytes of plaintext instead of 1 to {max}")]
     PlainBytes {
         /// Chunk number.
@@ -122,8 +122,8 @@ pub struct ChunkSealer {
 }
 
 impl ChunkSealer {
-    /// The salt in `ids` must have been drawn for this attempt. Panics if `chunk_bytes` is 0 or above
-    /// [`CHUNK_BYTES_MAX`].
+    /// Derives the key of an encoding attempt. The salt in `ids` must have been drawn for this attempt. Panics if
+    /// `chunk_bytes` is 0 or above [`CHUNK_BYTES_MAX`].
     pub fn new(key: &VolumeKey, ids: &ObjectIds, chunk_bytes: u32) -> Self {
         assert!(
             (1..=CHUNK_BYTES_MAX).contains(&chunk_bytes),
@@ -207,7 +207,7 @@ pub struct ChunkOpener {
 }
 
 impl ChunkOpener {
-    /// `ids` identifies the encoding attempt.
+    /// Derives the key of the encoding attempt that `ids` identifies.
     pub fn new(key: &VolumeKey, ids: &ObjectIds) -> Self {
         Self {
             aead: aead_key(key, ids),

@@ -14,16 +14,16 @@ const VERSION: u8 = 1;
 /// Set in the number of a message, so that its key is never that of a datafile.
 const MESSAGE_BIT: u64 = 1 << 63;
 
-/// What a message belongs to.
+/// The place that a message belongs to. A message can be opened only at the place that it was sealed for.
 #[derive(Debug, Clone, Copy)]
 pub struct MessagePlace {
-    /// Its volume.
+    /// The volume whose key encrypts the message.
     pub volume: VolumeId,
-    /// Epoch of its writer.
+    /// Epoch of the writer that sealed the message.
     pub epoch: Epoch,
-    /// The series of messages that it is in.
+    /// The series that the message is part of, such as a segment of the tail.
     pub series: u32,
-    /// Its number there.
+    /// Position of the message in its series.
     pub number: u64,
 }
 
@@ -38,7 +38,7 @@ impl MessagePlace {
         }
     }
 
-    /// Seals 1 to [`CHUNK_BYTES_MAX`] bytes.
+    /// Compresses and encrypts a message of 1 to [`CHUNK_BYTES_MAX`] bytes.
     pub fn seal(
         self,
         key: &VolumeKey,
@@ -63,7 +63,7 @@ impl MessagePlace {
         Ok(message)
     }
 
-    /// `None` if the message is damaged, belongs elsewhere, or has an unknown key.
+    /// Decrypts a message. Returns `None` if the message is damaged, belongs elsewhere, or has an unknown key.
     pub fn open(self, key: &VolumeKey, message: &[u8]) -> Option<Vec<u8>> {
         let [VERSION, compressed @ (0 | 1), rest @ ..] = message else {
             return None;

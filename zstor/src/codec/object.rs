@@ -48,7 +48,7 @@ pub enum ObjectError {
     /// The chunk table does not have one entry per chunk.
     #[error("chunk table has {got} entries instead of {want}")]
     Entries {
-        /// Actual number.
+        /// Number of entries in the table.
         got: usize,
         /// Number of chunks.
         want: usize,
@@ -64,7 +64,7 @@ pub enum ObjectError {
         /// Length of the header.
         want: usize,
     },
-    /// Not an object, or one of a later version of QSFS.
+    /// The bytes are not an object, or a later version of QSFS has written them.
     #[error("not a QSFS object header of version {OBJECT_VERSION}")]
     Magic,
     /// The header is damaged or belongs to another encoding attempt, or the key belongs to another volume.
@@ -219,7 +219,7 @@ impl ObjectHeader {
     }
 
     /// The ids under which the object of a stripe was encrypted, for [`Self::decode`], which authenticates them. A
-    /// stripe that was re-encoded has a new salt, and its object keeps the first one.
+    /// stripe that was re-encoded has a new salt, and its object keeps the original salt.
     pub fn encryption_ids(stripe: &ObjectIds, bytes: &[u8]) -> ObjectIds {
         let salt = bytes.get(SALT_AT..SALT_AT + Salt::LEN);
         ObjectIds {

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The plan is pure: the caller fetches and verifies the pieces. Normally only the pieces of data shards that contain
-//! the range are needed. When one fails, its row needs as many others as reconstruction takes.
+//! the range are needed. When such a piece fails, it is reconstructed from `k` other pieces of its row.
 
 use crate::codec::layout::{Layout, PieceSlice};
 use crate::codec::reed_solomon::StripeCoder;
@@ -26,7 +26,7 @@ pub struct PieceRef {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("row {row} has {usable} usable shards, {needed} are needed; failed: {failed:?}")]
 pub struct TooFewShards {
-    /// The row.
+    /// Index of the row that cannot be reconstructed.
     pub row: u32,
     /// Number of shards that did not fail.
     pub usable: usize,
@@ -41,7 +41,7 @@ pub struct ReadPlan {
     layout: Layout,
     range: Range<u64>,
     slices: Vec<PieceSlice>,
-    /// All shards in the order in which they replace a failed one.
+    /// All shards, in the order in which they are used to replace a failed shard.
     order: Vec<usize>,
     got: BTreeMap<PieceRef, Bytes>,
     failed: BTreeSet<PieceRef>,
@@ -177,7 +177,8 @@ impl ReadPlan {
         rows
     }
 
-    /// The shards from which to reconstruct a row: first those present, then those needed anyway, then by preference.
+    /// Returns the shards from which to reconstruct a row. Shards whose piece is present come first, then shards whose
+    /// piece is needed anyway, then the other shards by preference.
     fn sources(&self, row: u32, direct: &BTreeSet<usize>) -> Result<Vec<usize>, TooFewShards> {
         let needed = self.layout.geometry().data();
         let mut usable: Vec<usize> = self

@@ -36,7 +36,8 @@ impl RecoveredStripe {
         self.complete() >= self.stripe.layout().geometry().data()
     }
 
-    /// The record, if every shard is complete. Otherwise rebuild the others first: their hashes are not known.
+    /// Returns the record, if every shard is complete. Otherwise the incomplete shards must be rebuilt first, because
+    /// their hashes are not known.
     pub fn record(&self) -> Result<EncodingRecord, StripeError> {
         let known: Vec<_> = self.shards.iter().flatten().collect();
         let hashes: Vec<ShardHash> = known.iter().map(|(_, hash)| *hash).collect();

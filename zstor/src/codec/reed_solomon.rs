@@ -21,7 +21,7 @@ pub enum CoderError {
     TooFew {
         /// Number of different shards present.
         got: usize,
-        /// `k`.
+        /// Number of shards that are needed, `k`.
         want: usize,
     },
     /// A shard index is out of range.
@@ -32,9 +32,9 @@ pub enum CoderError {
     Length {
         /// Index of the shard.
         shard: usize,
-        /// Its length.
+        /// Length of that shard.
         got: usize,
-        /// Length of the first.
+        /// Length of the first shard.
         want: usize,
     },
 }
@@ -47,7 +47,8 @@ pub enum CoderError {
 )]
 pub struct UnsupportedCpu;
 
-/// Call this once when a program starts that encodes or rebuilds: otherwise an illegal instruction would end it later.
+/// Checks that the processor can run the erasure code. A program that encodes or rebuilds should call this when it
+/// starts, because otherwise an illegal instruction would end the program later.
 pub fn check_cpu() -> Result<(), UnsupportedCpu> {
     #[cfg(target_arch = "x86_64")]
     if !(std::arch::is_x86_feature_detected!("avx2") && std::arch::is_x86_feature_detected!("bmi2"))
@@ -211,7 +212,7 @@ fn multiply(rows: &[&[u8]], inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     }
 }
 
-/// `row * matrix`.
+/// Multiplies a row vector by a matrix.
 fn row_times(row: &[u8], matrix: &[Vec<u8>]) -> Vec<u8> {
     let cell = |column: usize| {
         row.iter()

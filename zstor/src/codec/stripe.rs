@@ -39,7 +39,7 @@ pub enum StripeError {
     Shards {
         /// Number of shards listed.
         got: usize,
-        /// `k + m`.
+        /// Number of shards in the geometry, `k + m`.
         want: usize,
     },
 }
@@ -164,7 +164,7 @@ impl Stripe {
         ObjectHeader::encoded_len(chunks)
     }
 
-    /// Key of one of its pieces.
+    /// Returns the key of one piece of the stripe.
     pub const fn piece_key(&self, shard: u32, piece: u32) -> PieceKey {
         PieceKey {
             volume: self.ids.volume,
@@ -181,7 +181,7 @@ impl Stripe {
         (0..self.layout.pieces_per_shard()).map(move |piece| stripe.piece_key(shard, piece))
     }
 
-    /// Decodes the header of the object, and returns it with the one secret of `key` that opens it.
+    /// Decodes the header of the object, and returns it together with the generation of `key` that authenticates it.
     pub fn open_header(
         &self,
         key: &VolumeKey,
@@ -319,7 +319,7 @@ impl StripeEncoder {
 /// Computes shard hashes from piece hashes, which may come in any order.
 pub struct ShardHashes {
     stripe: Stripe,
-    /// `[shard][piece]`.
+    /// The payload hashes, indexed by shard and then by piece.
     pieces: Vec<Vec<Option<[u8; 32]>>>,
 }
 
@@ -406,7 +406,8 @@ impl ShardRebuilder {
         })
     }
 
-    /// The stripe. It gives the keys of the pieces to fetch; check each piece with [`PieceHeader::expect`].
+    /// Returns the stripe, which gives the keys of the pieces to fetch. Check each fetched piece with
+    /// [`PieceHeader::expect`].
     pub const fn stripe(&self) -> &Stripe {
         &self.stripe
     }

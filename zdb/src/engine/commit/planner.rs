@@ -59,8 +59,8 @@ pub(super) struct BatchPlanner<'a> {
     live_bytes: u64,
     disk_free_bytes: u64,
     pub(super) planned: Vec<PlannedEntry>,
-    /// Operations answered with "unchanged" because an earlier one in the batch writes the same
-    /// value. They fail if that one fails.
+    /// Operations answered with "unchanged" because an earlier operation in the batch writes the same value. They fail
+    /// if the earlier operation fails.
     pub(super) repeated: Vec<Repeated>,
 }
 
@@ -73,7 +73,8 @@ pub(super) struct Repeated {
 }
 
 impl<'a> BatchPlanner<'a> {
-    /// `live_bytes` includes pending entries; `disk_free_bytes` may be used without touching the reserve.
+    /// Creates a planner for one batch. `live_bytes` includes pending entries, and `disk_free_bytes` may be used
+    /// without touching the reserve.
     pub(super) fn new(
         store: &'a DatafileStore,
         settings: &'a NamespaceSettings,

@@ -34,7 +34,7 @@ fn slot(item: &ScanItem) -> RecordSlot {
 
 #[derive(Debug, Default)]
 pub(super) struct ScanOrder {
-    /// Runs by a version that is not above their first entry.
+    /// The runs. The key of a run is a version that is not above the version of its first entry.
     runs: BTreeMap<u64, Vec<ScanItem>>,
 }
 

@@ -12,12 +12,12 @@ pub(in crate::engine) struct EntryLocation {
 pub(in crate::engine) struct IndexEntry {
     pub(in crate::engine) version: u64,
     pub(in crate::engine) location: EntryLocation,
-    /// At most [`crate::engine::VALUE_BYTES_MAX`].
+    /// Length of the value, at most [`crate::engine::VALUE_BYTES_MAX`].
     pub(in crate::engine) value_bytes: u32,
     pub(in crate::engine) value_crc: u32,
     pub(in crate::engine) timestamp: u32,
     pub(in crate::engine) deleted: bool,
-    /// The entry names its previous version.
+    /// Whether the entry refers to its previous version.
     pub(in crate::engine) linked: bool,
     pub(super) stale: u32,
 }

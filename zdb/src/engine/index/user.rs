@@ -121,7 +121,8 @@ impl UserKeyTable {
     }
 
     fn table_of(hash: u64) -> usize {
-        // The tables use the lowest bits and the highest 7 bits themselves.
+        // Choose the table by bits from the middle, because each table uses the lowest bits and the highest 7 bits
+        // itself.
         (hash >> 40) as usize % TABLES
     }
 
@@ -138,7 +139,7 @@ impl UserKeyTable {
         IndexEntry::decode(self.record(slot).0)
     }
 
-    /// The entry of a key. If there is none, insert this one; both with a single lookup.
+    /// Returns the entry of a key, or inserts `entry` if the key has none. Both cases take a single lookup.
     pub(super) fn get_or_put(&mut self, key: &[u8], entry: &IndexEntry) -> Option<IndexEntry> {
         let hash = self.hasher.hash_one(key);
         let slot = match self.find(hash, key) {

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Most keys for which memory is reserved in advance.
+/// Maximum number of keys for which memory is reserved in advance.
 const RESERVED_KEYS_MAX: u64 = 32 << 20;
 
 /// Adds the content of snapshots and datafiles to an index.
