@@ -62,7 +62,7 @@ use table::{Draft, Layer, NamespaceTable, ReadRows};
 #[doc(hidden)]
 pub use crate::compat::namespace::*;
 
-/// Error of the namespace.
+/// Why the namespace cannot be opened, read, replayed or loaded from a checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum NamespaceError {
     /// The rows on disk cannot be used. Call [`Namespace::reset`], then load a checkpoint and replay the journal.
@@ -83,7 +83,7 @@ pub enum NamespaceError {
     /// A journal record cannot be decoded.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// Records between the last applied one and this one are missing.
+    /// Records are missing between the last applied record and this record.
     #[error("journal record {found} follows {applied}: records between them are missing")]
     Gap {
         /// Number of the last applied record.

@@ -42,7 +42,7 @@ const FETCHES_MAX: usize = 4;
 /// Bytes of a meta datafile fetched at once.
 const FETCH_BYTES: u32 = 4 << 20;
 
-/// Input of [`recover`].
+/// The state directory to recover, and what the cluster knows of its volume.
 #[derive(Clone)]
 pub struct RecoverFrom {
     /// The state directory to recover. It may be empty.

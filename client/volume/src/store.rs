@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! append_data    -> active data datafile --full or rotated--> closing --sealer--> .sealed --push--> .pushed
-//! append_journal -> active meta datafile ----- rotated ----->    "      (after all data it names)
+//! append_journal -> active meta datafile ----- rotated ----->    "      (after all data it refers to)
 //! ```
 //!
-//! The store knows no other part of the mount. It reports what happened as [`StoreEvent`]s; the session decides what
-//! follows.
+//! The store depends on no other part of the mount. It reports what happened as [`StoreEvent`]s; the session decides
+//! what follows.
 //!
 //! Invariants:
 //! - `sync` makes data durable before the journal that refers to it. One round of fdatasync serves all callers that

@@ -76,7 +76,7 @@ impl OpenFiles {
         files.remove(&ino).is_some_and(|file| file.orphan)
     }
 
-    /// Marks a file that loses its last name. Returns true if it is not open and can be removed at once.
+    /// Marks a file that loses its last name. Returns true if the file is not open and can be removed at once.
     pub(super) fn orphan(&self, ino: Ino) -> bool {
         match self.files.lock().get_mut(&ino) {
             Some(file) => {

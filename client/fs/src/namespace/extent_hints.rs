@@ -2,7 +2,7 @@
 //!
 //! Small extents that are merged or overwritten leave deleted rows in the store until it is compacted. A search
 //! backwards for an extent passes over them, which may take milliseconds. A hint leads directly to the extent. Hints
-//! may be outdated, so whoever uses one checks the row.
+//! may be outdated, so the caller must check the row.
 
 use super::operation::Ino;
 use parking_lot::Mutex;

@@ -268,7 +268,7 @@ impl Attempt<'_> {
         let hashes = hashes.expect("every row was encoded at least once");
         let record = self.upload.stripe.record(&hashes, &placement.backends)?;
         let full_policy = placement.full_policy;
-        // Add the last error, because it names the address that could not be reached.
+        // Add the last error, because it contains the address that could not be reached.
         let missing = match last_error {
             _ if full_policy => String::new(),
             "" => placement.missing.clone(),

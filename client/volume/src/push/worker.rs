@@ -63,7 +63,7 @@ enum RecordOrigin {
     /// A copy of this process has committed other bytes: the machine was put back to an image with its memory, or
     /// cloned.
     Twin,
-    /// The record is of another epoch.
+    /// The record belongs to another epoch.
     Other,
 }
 

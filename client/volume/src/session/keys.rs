@@ -150,7 +150,7 @@ impl Session {
                 ..Progress::default()
             });
             // Sealing a journal triggers a checkpoint and compaction. Committing the journal releases the datafiles
-            // that these two have replaced.
+            // that the checkpoint and the compaction have replaced.
             let mount = Arc::clone(&self.mount);
             let sealing = tokio::task::spawn_blocking(move || mount.seal_journal());
             sealing

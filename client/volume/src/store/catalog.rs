@@ -1,4 +1,4 @@
-//! The sealed and pushed local datafiles, and how many of their bytes are not pushed yet.
+//! The local datafiles that are sealed or pushed, and the number of bytes that still wait to be pushed.
 
 mod unverified;
 

@@ -46,7 +46,7 @@ impl LocalStore {
         }
     }
 
-    /// The reason given to [`Self::hold_writers`].
+    /// Returns why writes of data are refused, as given to [`Self::hold_writers`].
     pub fn held(&self) -> Option<String> {
         self.space.held.lock().clone()
     }

@@ -118,7 +118,7 @@ impl StateDir {
         self.root.join("client.toml")
     }
 
-    /// The volume's key.
+    /// Path of the recovery kit, which holds the volume's key.
     pub fn kit(&self) -> PathBuf {
         self.root.join("volume.kit")
     }

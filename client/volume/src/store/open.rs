@@ -29,7 +29,7 @@ use std::sync::atomic::AtomicU64;
 /// Bytes read at once while checksums are computed.
 const SUM_BYTES: usize = 256 * PAGE_BYTES;
 
-/// Why the store cannot be opened. The file that the error names was not changed.
+/// Why the store cannot be opened. The file in the error was not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The disk returned an error.

@@ -1,8 +1,8 @@
 //! The inode numbers of files in snapshots.
 //!
 //! JavaScript and many JSON parsers round numbers from 2^53 on, and then take different files for hard links of the
-//! same file. So the bits that stay zero for longest are the highest ones. Numbers are below 2^53 for the first 259,000
-//! snapshots (29 years of hourly ones) and the first 34 billion files.
+//! same file. So the layout keeps the highest bits zero for as long as possible. Numbers are below 2^53 for the first
+//! 259,000 snapshots (29 years of hourly ones) and the first 34 billion files.
 //!
 //! ```text
 //!                 63           57 56        35 34            0

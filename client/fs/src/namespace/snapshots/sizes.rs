@@ -1,5 +1,4 @@
-//! Measures the sizes of snapshots. Of the files, it reads only those that were created or changed after the oldest
-//! snapshot.
+//! Measures the sizes of snapshots. Reads only the files that were created or changed after the oldest snapshot.
 
 use super::scan_snapshots;
 use crate::namespace::extents::FileExtent;
@@ -128,7 +127,7 @@ impl Measurement {
         let Some(oldest) = self.snapshots.first() else {
             return Ok(Vec::new());
         };
-        // By how much each snapshot is larger than the one before it.
+        // `growth[i]` is the number of bytes by which snapshot `i` is larger than the snapshot before it.
         let mut growth = vec![0_i128; self.snapshots.len() + 1];
         let mut add = |snapshots: Range<usize>, bytes: i128| {
             growth[snapshots.start] += bytes;
