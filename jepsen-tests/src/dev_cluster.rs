@@ -126,7 +126,12 @@ impl DevCluster {
             if let Some(status) = self.dev.as_mut().and_then(|dev| dev.try_wait().ok()?) {
                 panic!("qsfs dev ended with {status}");
             }
-            holds(process::is_mounted(&self.mount), "not mounted")
+            // Commands reach a mount through its control socket, which is bound after the volume is mounted.
+            let has_socket = self.data.join("mount/data/control.sock").exists();
+            holds(
+                has_socket && process::is_mounted(&self.mount),
+                "not mounted",
+            )
         });
     }
 

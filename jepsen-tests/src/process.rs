@@ -25,11 +25,12 @@ pub fn is_alive(pid: i32) -> bool {
     })
 }
 
-/// Waits until a process has ended.
+/// Waits until a process has ended. Its first thread may be a zombie while the others still hold its files and locks.
 #[track_caller]
 pub fn wait_until_ended(pid: i32) {
     wait_for(&format!("process {pid} to end"), || {
-        holds(!is_alive(pid), "it runs")
+        let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+        holds(!is_alive(pid) && threads <= 1, "it runs")
     });
 }
 
