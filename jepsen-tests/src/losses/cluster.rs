@@ -43,7 +43,8 @@ impl ThreeLocations {
             last_number: 0,
         };
         cluster.shell("mkdir -p admin mnt expected");
-        let settings = "--heartbeat 300ms --down-after 5s --tombstone-grace 10s";
+        // The policy needs all six backends, and a suspect backend gets no shards. So a short stall must not count.
+        let settings = "--heartbeat 300ms --suspect-after 5s --down-after 5s --tombstone-grace 10s";
         cluster.spawn(
             "m0",
             &format!(

@@ -1,6 +1,6 @@
 //! A mount in use: memory-mapped writes are synced, and the mount is not unmounted while a program uses it.
 
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 use qsfs_jepsen_tests::{DevCluster, process};
@@ -78,7 +78,7 @@ fn a_mount_in_use_is_synced_whole_and_stays() {
     if !has_programs(&["python3"]) {
         return;
     }
-    let Some(cluster) = dev_cluster("--locations 1 --backends 2 --policy 1+1") else {
+    let Some(cluster) = patient_cluster("--locations 1 --backends 2 --policy 1+1") else {
         return;
     };
     memory_mapped_writes_are_synced(&cluster);

@@ -76,7 +76,7 @@ fn start() -> Cluster {
         "--heartbeat",
         "300ms",
         "--down-after",
-        "3s",
+        "10s",
         "--certificate-life",
         LIFETIME,
     ];

@@ -1,7 +1,7 @@
 //! `qsfs drill`.
 
 use crate::filled_cluster::assert_has;
-use crate::harness::three_locations;
+use crate::harness::patient_three_locations;
 use qsfs_jepsen_tests::losses::Backends;
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ fn has(status: &Value, finding: &str) -> bool {
 
 #[test]
 fn a_drill_finds_what_only_the_live_mount_still_has() {
-    let Some(mut cluster) = three_locations() else {
+    let Some(mut cluster) = patient_three_locations() else {
         return;
     };
     cluster.change_files();
@@ -39,7 +39,7 @@ fn a_drill_finds_what_only_the_live_mount_still_has() {
 
 #[test]
 fn the_writer_runs_scheduled_drills_and_a_late_one_is_a_finding() {
-    let Some(mut cluster) = three_locations() else {
+    let Some(mut cluster) = patient_three_locations() else {
         return;
     };
     cluster.change_files();

@@ -1,6 +1,6 @@
 //! A cluster whose backends are full.
 
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::wait_for;
 use rand::rngs::StdRng;
@@ -28,7 +28,8 @@ fn write(path: &Path, bytes_max: usize) -> usize {
 /// Deleted shards were kept for the whole grace, an hour, also by backends without any space left.
 #[test]
 fn the_space_of_deleted_files_can_soon_be_written_again() {
-    let Some(cluster) = dev_cluster("--capacity 32MiB --datafile-size 4MiB --tombstone-grace 1h")
+    let Some(cluster) =
+        patient_cluster("--capacity 32MiB --datafile-size 4MiB --tombstone-grace 1h")
     else {
         return;
     };
@@ -52,7 +53,8 @@ fn the_space_of_deleted_files_can_soon_be_written_again() {
 #[test]
 fn a_full_volume_recovers_though_every_datafile_keeps_live_files() {
     const FILE_BYTES: usize = 1 << 20;
-    let Some(cluster) = dev_cluster("--capacity 48MiB --datafile-size 64MiB --push-interval 15m")
+    let Some(cluster) =
+        patient_cluster("--capacity 48MiB --datafile-size 64MiB --push-interval 15m")
     else {
         return;
     };

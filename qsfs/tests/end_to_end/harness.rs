@@ -21,9 +21,24 @@ pub(crate) fn dev_cluster(options: &str) -> Option<DevCluster> {
         .then(|| DevCluster::start(Path::new(PROGRAM), options))
 }
 
+/// Like [`dev_cluster`], for a test that never waits for a backend to be down.
+///
+/// By default, a backend gets no shards after 1.5 seconds without a heartbeat, and is down after three. A busy machine
+/// stalls for that long. Datafiles are then stored below policy, and `qsfs sync` fails.
+pub(crate) fn patient_cluster(options: &str) -> Option<DevCluster> {
+    dev_cluster(&format!("--down-after 30s --lost-after 1h {options}"))
+}
+
 /// Starts a cluster whose machines can be destroyed. Returns `None` if this machine cannot mount.
 pub(crate) fn three_locations() -> Option<ThreeLocations> {
     skip_reason()
         .is_none()
         .then(|| ThreeLocations::start(Path::new(PROGRAM)))
+}
+
+/// Like [`three_locations`], for a test that never waits for a backend to be down. See [`patient_cluster`].
+pub(crate) fn patient_three_locations() -> Option<ThreeLocations> {
+    let mut cluster = three_locations()?;
+    cluster.run("metad settings --down-after 30s").ok();
+    Some(cluster)
 }

@@ -1,6 +1,6 @@
 //! The limits of a mount's link. An upload limit also stands in for a slow link here.
 
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use qsfs_jepsen_tests::tree::files_below;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
@@ -17,7 +17,7 @@ const MIB: u64 = 1 << 20;
 /// `cp` of more than the cache holds ended with ENOSPC on a slow link, although the push went on.
 #[test]
 fn a_writer_that_is_faster_than_its_link_slows_down_and_stays_within_its_limits() {
-    let Some(mut cluster) = dev_cluster("--no-push") else {
+    let Some(mut cluster) = patient_cluster("--no-push") else {
         return;
     };
     let kit = cluster.base().join("slow.kit");
@@ -80,7 +80,7 @@ fn a_writer_that_is_faster_than_its_link_slows_down_and_stays_within_its_limits(
 /// The journal that `umount` seals makes a checkpoint due. `umount` failed when its push took more than 30 seconds.
 #[test]
 fn umount_waits_for_a_checkpoint_that_is_pushed_slowly() {
-    let Some(mut cluster) = dev_cluster("--no-push") else {
+    let Some(mut cluster) = patient_cluster("--no-push") else {
         return;
     };
     let kit = cluster.base().join("links.kit");

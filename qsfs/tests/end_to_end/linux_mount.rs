@@ -1,7 +1,7 @@
 //! Uses of a mounted volume besides reading and writing: remounts, mapped owners, file handles, access for
 //! other users, and shutdown.
 
-use crate::harness::{PROGRAM, dev_cluster};
+use crate::harness::{PROGRAM, patient_cluster};
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::{COMMAND_DEADLINE, run_within};
 use qsfs_jepsen_tests::dev_cluster::shell;
@@ -78,7 +78,7 @@ fn linux_uses_a_mounted_volume_in_every_way() {
     if !has_programs(&["python3"]) {
         return;
     }
-    let Some(cluster) = dev_cluster("--locations 1 --backends 2 --policy 1+1") else {
+    let Some(cluster) = patient_cluster("--locations 1 --backends 2 --policy 1+1") else {
         return;
     };
     names_may_contain_any_bytes(&cluster);

@@ -1,11 +1,16 @@
 //! Limits of a mount: its local disk, the quota of its volume, the size of its log.
 
 use super::*;
+use crate::harness::patient_cluster;
 use nix::sys::statvfs::statvfs;
 use qsfs_jepsen_tests::requirements::has_programs;
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::symlink;
 use std::thread::{self, JoinHandle};
+
+fn start_patient() -> Option<DevCluster> {
+    patient_cluster("--datafile-size 4MiB --push-interval 10m --capacity 2GiB")
+}
 
 /// Free bytes according to `df`.
 fn available(path: &Path) -> u64 {
@@ -31,7 +36,7 @@ fn a_full_disk_blocks_no_reader_and_writes_resume_with_free_space() {
     if !is_root_to("mount a small disk") {
         return;
     }
-    let Some(mut cluster) = start("2GiB") else {
+    let Some(mut cluster) = start_patient() else {
         return;
     };
     let second = SecondVolume::create(&cluster, "tight", &[]);
@@ -128,7 +133,7 @@ fn a_disk_is_used_again_after_failed_syncs() {
     if !is_root_to("mount a small disk") || !has_programs(&["mkfs.ext4", "fstrim"]) {
         return;
     }
-    let Some(mut cluster) = start("2GiB") else {
+    let Some(mut cluster) = start_patient() else {
         return;
     };
     let second = SecondVolume::create(&cluster, "thin", &[]);
@@ -174,7 +179,7 @@ fn a_disk_is_used_again_after_failed_syncs() {
 fn a_quota_limits_file_contents_and_can_be_changed_while_mounted() {
     const MIB: u64 = 1 << 20;
 
-    let Some(mut cluster) = start("2GiB") else {
+    let Some(mut cluster) = start_patient() else {
         return;
     };
     let second = SecondVolume::create(&cluster, "bounded", &[]);
@@ -247,7 +252,7 @@ fn a_quota_limits_file_contents_and_can_be_changed_while_mounted() {
 /// SIGHUP stopped every daemon, and `mount.log` grew without limit.
 #[test]
 fn logs_are_reopened_after_rotation_and_the_mount_log_is_bounded() {
-    let Some(mut cluster) = start("2GiB") else {
+    let Some(mut cluster) = start_patient() else {
         return;
     };
     let second = SecondVolume::create(&cluster, "logged", &[]);
