@@ -4,7 +4,7 @@
 
 mod writer_changes;
 
-use crate::harness::dev_cluster;
+use crate::harness::{dev_cluster, patient_cluster};
 use clap::ValueEnum;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::dev_cluster::shell;
@@ -77,7 +77,11 @@ fn no_failure_of_the_writer_loses_what_a_remote_fsync_has_confirmed() {
 
 #[test]
 fn the_tail_is_encrypted_at_two_locations_until_it_is_pushed() {
-    let Some(cluster) = start() else { return };
+    // If a member of the tail counted as down during a stall, the writer would push early.
+    let options = "--push-interval 15m --down-after 8s --lost-after 10m";
+    let Some(cluster) = dev_cluster(options) else {
+        return;
+    };
     let secret = shell(cluster.base(), "head -c 30000 /dev/urandom | base64 -w0");
     let follower = ClientMachine::mount(&cluster, 1, &["-o", "ro"]);
     fs::write(cluster.mount().join("telling-name"), &secret).unwrap();
@@ -156,7 +160,9 @@ fn a_member_whose_disk_is_full_is_replaced() {
     if !is_root_to("mount a small disk") {
         return;
     }
-    let Some(cluster) = start() else { return };
+    let Some(cluster) = patient_cluster("--push-interval 15m") else {
+        return;
+    };
     let writer = ClientMachine::mount(&cluster, 1, &["--takeover", "--fsync", "remote"]);
     write_durably(&writer.dir, "first", "1");
     let (member, node) = first_member(&cluster, &writer);
@@ -178,7 +184,9 @@ fn a_member_whose_disk_is_full_is_replaced() {
 
 #[test]
 fn a_writer_that_slept_keeps_what_its_slow_tail_did_not_carry() {
-    let Some(cluster) = start() else { return };
+    let Some(cluster) = patient_cluster("--push-interval 15m --lease-ttl 6s") else {
+        return;
+    };
     let mut sleeper = ClientMachine::mount(&cluster, 1, &["--takeover", "--tail-rate", "20kB"]);
     let standby = ClientMachine::mount(&cluster, 2, &["--standby"]);
     write_durably(&sleeper.dir, "early", "1");
@@ -216,7 +224,10 @@ fn a_writer_that_slept_keeps_what_its_slow_tail_did_not_carry() {
 
 #[test]
 fn the_volume_is_handed_over_and_back() {
-    let Some(cluster) = start() else { return };
+    // The lease is long, so that no standby takes over by itself during a stall.
+    let Some(cluster) = patient_cluster("--push-interval 15m --lease-ttl 30s") else {
+        return;
+    };
     cluster
         .qsfs(&["volume", "handover", "dev"])
         .fails_naming(&["no standby", "--standby"]);

@@ -1,6 +1,6 @@
 //! Programs on a follower, while the writer replaces and removes their files.
 
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::requirements::has_programs;
@@ -39,8 +39,9 @@ while min(seen) < 20:
         assert body == page(name, seen[name]), name
 ";
 
+/// A follower has the time of the tombstone grace to read or copy what the writer has removed.
 fn start() -> Option<DevCluster> {
-    dev_cluster("--backends 2 --policy 2+2 --push-interval 1s --tombstone-grace 3s --lost-after 1h")
+    patient_cluster("--backends 2 --policy 2+2 --push-interval 1s --tombstone-grace 10s")
 }
 
 /// Up to a quarter of the requests failed.

@@ -1,6 +1,6 @@
 //! A clone, a handover or the removal of a disk never leaves a volume without its writer or without its last changes.
 
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
@@ -9,9 +9,9 @@ use qsfs_jepsen_tests::{DevCluster, wait_for};
 use std::fs;
 use std::path::Path;
 
-/// Starts a cluster with short leases, whose volume is not mounted.
+/// Starts a cluster whose volume is not mounted. If another mount waits for the lease, the lease must outlast a stall.
 fn start(more: &str) -> Option<DevCluster> {
-    let cluster = dev_cluster(&format!("--push-interval 15m --lease-ttl 3s {more}"))?;
+    let cluster = patient_cluster(&format!("--push-interval 15m {more}"))?;
     cluster.on_mount(&["umount"], &[]).ok();
     Some(cluster)
 }
@@ -32,14 +32,19 @@ fn clone_state(cluster: &DevCluster, state: &Path, number: u32) {
 /// metad gave the lease to every mount with the client id of its holder, and the running writer became read-only.
 #[test]
 fn a_copy_of_the_state_directory_gets_the_lease_only_when_the_writer_is_gone() {
-    let Some(cluster) = start("") else { return };
+    let Some(cluster) = start("--lease-ttl 10s") else {
+        return;
+    };
     let writer = ClientMachine::mount(&cluster, 1, &[]);
     shell(&writer.dir, "echo 1 > file");
     cluster.qsfs(&["sync", text(&writer.dir)]).ok();
     let epoch = cluster.volume().unwrap().epoch;
+    // `cp` fails if the writer renames or removes a file that `cp` has listed.
+    writer.signal(Signal::SIGSTOP);
     for number in [2, 3, 4] {
         clone_state(&cluster, &writer.state, number);
     }
+    writer.signal(Signal::SIGCONT);
     let dir = cluster.scratch("client-2");
     let state = cluster.scratch("dev/client-2").join("state");
     let refused = cluster.qsfs(&["mount", "dev", text(&dir), "--state-dir", text(&state)]);
@@ -65,7 +70,9 @@ fn a_copy_of_the_state_directory_gets_the_lease_only_when_the_writer_is_gone() {
 /// The writer stepped down for a standby that lacked the new key, and nobody could write.
 #[test]
 fn the_writer_keeps_the_volume_unless_the_standby_can_take_over() {
-    let Some(cluster) = start("") else { return };
+    let Some(cluster) = start("--lease-ttl 30s") else {
+        return;
+    };
     let writer = ClientMachine::mount(&cluster, 1, &[]);
     let [frozen, outdated] =
         [2, 3].map(|number| ClientMachine::mount(&cluster, number, &["--standby"]));
@@ -107,7 +114,7 @@ fn the_writer_keeps_the_volume_unless_the_standby_can_take_over() {
 /// Both backends with the tail of a lost client were called empty and retired. A confirmed file was lost.
 #[test]
 fn a_backend_with_the_tail_of_a_lost_client_is_not_empty() {
-    let Some(cluster) = start("--locations 3 --backends 2 --policy 2+1") else {
+    let Some(cluster) = start("--lease-ttl 3s --locations 3 --backends 2 --policy 2+1") else {
         return;
     };
     let writer = ClientMachine::mount(&cluster, 1, &["--fsync", "remote"]);
