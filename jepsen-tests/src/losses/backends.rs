@@ -51,18 +51,28 @@ impl Backends {
 
     /// The last datafile with contents of files.
     pub fn newest_data(&self) -> (EncodingRecord, Stripe) {
-        let records = self
-            .runtime
+        with_stripe(self.data_records().pop().expect("data"))
+    }
+
+    /// The largest datafile with contents of files.
+    pub fn largest_data(&self) -> (EncodingRecord, Stripe) {
+        let records = self.data_records().into_iter();
+        with_stripe(
+            records
+                .max_by_key(|record| record.plain_bytes)
+                .expect("data"),
+        )
+    }
+
+    fn data_records(&self) -> Vec<EncodingRecord> {
+        self.runtime
             .block_on(self.metad.list_records(
                 self.volume.id,
                 Some(Stream::Data),
                 DatafileId(0),
                 1_000,
             ))
-            .expect("records");
-        let record = records.last().cloned().expect("data");
-        let stripe = Stripe::of(&record).expect("a valid record");
-        (record, stripe)
+            .expect("records")
     }
 
     /// Stores a value as a piece.
@@ -86,4 +96,9 @@ impl Backends {
         };
         self.runtime.block_on(delete).expect("an admin may delete");
     }
+}
+
+fn with_stripe(record: EncodingRecord) -> (EncodingRecord, Stripe) {
+    let stripe = Stripe::of(&record).expect("a valid record");
+    (record, stripe)
 }

@@ -1,7 +1,7 @@
 //! `qsfs fsck`.
 
 use crate::filled_cluster::assert_has;
-use crate::harness::three_locations;
+use crate::harness::patient_three_locations;
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
 use serde_json::Value;
 use std::fs;
@@ -14,7 +14,7 @@ pub(crate) fn unreadable(cluster: &mut ThreeLocations) -> Vec<String> {
 
 #[test]
 fn bad_shards_are_found_and_repaired() {
-    let Some(mut cluster) = three_locations() else {
+    let Some(mut cluster) = patient_three_locations() else {
         return;
     };
     cluster.run("fsck files").ok();
@@ -54,16 +54,16 @@ fn bad_shards_are_found_and_repaired() {
 
 #[test]
 fn exactly_the_files_that_cannot_be_read_are_named() {
-    let Some(mut cluster) = three_locations() else {
+    let Some(mut cluster) = patient_three_locations() else {
         return;
     };
-    // All of it fits into one datafile, also before the mount has measured its link.
     cluster.shell(
         "mkdir mnt/d && for n in $(seq 10 49); do head -c 300000 /dev/urandom > mnt/d/$n; done",
     );
     cluster.run("sync ~/mnt").ok();
     let backends = Backends::of(&cluster);
-    let (record, stripe) = backends.newest_data();
+    // The mount closes a datafile early if its tail falls behind, so the newest one may be too small for two pieces.
+    let (record, stripe) = backends.largest_data();
     for shard in [1, 4, 5] {
         backends.delete(&record, stripe.piece_key(shard, 1));
     }
@@ -79,7 +79,7 @@ fn exactly_the_files_that_cannot_be_read_are_named() {
 
 #[test]
 fn a_busy_writer_causes_no_false_alarm_in_fsck_or_drill() {
-    let Some(cluster) = three_locations() else {
+    let Some(cluster) = patient_three_locations() else {
         return;
     };
     let run = |line| cluster.admin.run(cluster.words(line)).ok();
