@@ -3,7 +3,8 @@
 
 use crate::harness::daemons;
 use qsfs_jepsen_tests::binary::Binary;
-use qsfs_jepsen_tests::{Daemons, free_address};
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::{Daemons, free_address, wait_for};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -60,6 +61,11 @@ fn a_backend_is_used_again_when_its_disk_is_mounted() {
     let mut cluster = Cluster::start("4s");
     cluster.join("n1", "ams", &[]);
     cluster.join("n2", "par", &[]);
+    // A backend is up as soon as it is registered. Its agent saves its configuration and handles SIGTERM only later.
+    wait_for("n1 to serve", || {
+        let log = cluster.daemons.log("n1");
+        holds(log.contains("serving backends"), log)
+    });
     cluster.wait_state("n1", "up");
     let disk = cluster.disk("n1");
     let away = cluster.disk("away");

@@ -318,7 +318,8 @@ fn a_volume_leaves_a_dead_node() {
     k8s.unstage("n1", "a").unwrap();
     k8s.cluster
         .shell("grep -rq unpushed n1/mounts/*/state/aside");
-    k8s.stage("n1", "a", WRITER).unwrap();
+    // The driver locks the directory that was left behind while it reports the stranded data.
+    retried(|| k8s.stage("n1", "a", WRITER));
     assert_eq!(k8s.cluster.shell("cat n1-a/file"), "first\nsecond\nthird\n");
     k8s.cluster.signal(&k8s.cluster.agents[0], Signal::SIGKILL);
     wait_condition("n1", "n1-a", "POLICY");
