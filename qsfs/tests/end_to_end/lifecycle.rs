@@ -12,10 +12,11 @@ use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::tree::{TreeOptions, build, compare, files_below};
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{DevCluster, process, wait_for};
+use qsfs_jepsen_tests::{DevCluster, process, wait_for, wait_for_success};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,8 +38,9 @@ fn a_volume_lives_through_its_accidents() {
     if !has_programs(&programs) {
         return;
     }
-    let Some(mut cluster) = dev_cluster("--datafile-size 4MiB --push-interval 5s --capacity 2GiB")
-    else {
+    // A sync fails unless all agents report to a new leader before their backends count as down.
+    let options = "--datafile-size 4MiB --push-interval 5s --capacity 2GiB --down-after 10s";
+    let Some(mut cluster) = dev_cluster(options) else {
         return;
     };
     let tree = cluster.scratch("tree");
@@ -193,16 +195,22 @@ fn listings(cluster: &DevCluster) {
     ] {
         json(listing);
     }
-    let status = json(&["status"]);
-    assert_eq!(status["verdict"], "ok", "{status}");
+    // A metadata node that stalls for three seconds is a finding until it answers again.
+    let status = wait_for("a status without findings", || {
+        let status = json(&["status"]);
+        holds(status["verdict"] == "ok", &status).map(|()| status)
+    });
     assert_eq!(
         status["volumes"][0]["loss_budget"]["locations"], 1,
         "{status}"
     );
-    let screen = cluster.qsfs(&["status"]).ok().stdout;
-    assert!(screen.starts_with("ok: nothing to do"), "{screen}");
+    let screen = wait_for("a screen without findings", || {
+        let screen = cluster.qsfs(&["status"]).ok().stdout;
+        holds(screen.starts_with("ok: nothing to do"), &screen).map(|()| screen)
+    });
     assert!(screen.lines().count() <= 40, "more than a screen: {screen}");
-    assert!(cluster.qsfs(&["health"]).ok().stdout.starts_with("ok"));
+    let health = wait_for_success("good health", || cluster.qsfs(&["health"]));
+    assert!(health.stdout.starts_with("ok"));
     assert!(
         cluster
             .qsfs(&["explain", "location_down"])
@@ -254,9 +262,10 @@ fn rot(cluster: &DevCluster, tree: &Path) {
     let status = wait_for("rot to be found and repaired", || {
         let status = cluster.status()?;
         let found = status.rot.found_by_read + status.rot.found_by_scrub;
-        let fine = found > before.found_by_read + before.found_by_scrub
+        let mut backends = status.backends.iter();
+        let fine = status.rot.found_by_scrub > before.found_by_scrub
             && status.rot.repaired >= found
-            && scrubbed(cluster);
+            && backends.all(|backend| backend.last_scrub.is_some());
         if fine {
             Ok(status)
         } else {
@@ -264,35 +273,24 @@ fn rot(cluster: &DevCluster, tree: &Path) {
         }
     });
     eprintln!("   flipped {flipped} bytes: {:?}", status.rot);
-    assert!(
-        status.rot.found_by_scrub > before.found_by_scrub,
-        "{:?}",
-        status.rot
-    );
     cluster.wait_healed(Duration::from_secs(90));
     cluster.evict();
     assert_same_tree(tree, &cluster.mount().join("tree"));
 }
 
-/// Whether every backend has completed a scrub.
-fn scrubbed(cluster: &DevCluster) -> bool {
-    cluster.status().is_ok_and(|status| {
-        status
-            .backends
-            .iter()
-            .all(|backend| backend.last_scrub.is_some())
-    })
-}
-
 fn flip_all(dir: &Path) -> usize {
     let mut flipped = 0;
     for file in files_below(dir).unwrap() {
-        let length = fs::metadata(&file).unwrap().len();
+        let file = match File::options().read(true).write(true).open(&file) {
+            // Agents remove the copies of the tail some time after the sync.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            opened => opened.unwrap(),
+        };
+        let length = file.metadata().unwrap().len();
         // Small files are configuration, which other tests damage.
         if length < 100_000 {
             continue;
         }
-        let file = File::options().read(true).write(true).open(&file).unwrap();
         for at in (50_000..length).step_by(400_000) {
             let mut byte = [0];
             file.read_exact_at(&mut byte, at).unwrap();
@@ -473,6 +471,10 @@ fn client_machine_lost(cluster: &DevCluster, tree: &Path) {
     assert!(space.contains("qsfs"), "{space}");
     on(cluster, &["umount"], &elsewhere).ok();
     assert!(!process::is_mounted(&elsewhere));
+    // `umount` returns just before the process exits, and the next step expects that nothing is left running.
+    for (pid, _) in process::all_naming(&new_state) {
+        process::wait_until_ended(pid);
+    }
 }
 
 fn on(cluster: &DevCluster, verb: &[&str], dir: &Path) -> CommandOutput {

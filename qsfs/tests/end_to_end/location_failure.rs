@@ -6,6 +6,7 @@ use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::tree::{TreeOptions, build, compare};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, process, wait_for};
+use qsfs_proto::status::Status;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +19,8 @@ const TREE: TreeOptions = TreeOptions {
 
 #[test]
 fn data_survives_the_failure_of_a_location() {
-    let options = "--datafile-size 4MiB --push-interval 60s --lost-after 20s --tombstone-grace 1s --capacity 2GiB";
+    let options = "--datafile-size 4MiB --push-interval 60s --down-after 8s --lost-after 20s --tombstone-grace 1s \
+                   --capacity 2GiB";
     let Some(mut cluster) = dev_cluster(options) else {
         return;
     };
@@ -44,6 +46,18 @@ fn assert_same_tree(cluster: &DevCluster, tree: &Path) {
     if let Err(differences) = compare(tree, &cluster.mount().join("tree")) {
         panic!("{differences}");
     }
+}
+
+/// Starts a location again, and waits until the cluster has healed.
+fn bring_back(cluster: &DevCluster, location: &str) -> Status {
+    cluster.start_again(&[location]);
+    // A cluster can also heal while a backend still counts as lost.
+    cluster
+        .binary()
+        .wait_status("all backends to be up", |status| {
+            status.backends.iter().all(|backend| backend.state == "up")
+        });
+    cluster.wait_healed(Duration::from_secs(120))
 }
 
 fn location_dies(cluster: &DevCluster, tree: &Path, location: &str) {
@@ -73,8 +87,9 @@ fn location_dies(cluster: &DevCluster, tree: &Path, location: &str) {
         cluster.mount(),
         "ls -lR . > /dev/null; stat tree > /dev/null; df . > /dev/null",
     );
+    // The timeout must leave time for the push. The command fails as soon as the file is committed below policy.
     cluster
-        .on_mount(&["sync"], &["--timeout", "5"])
+        .on_mount(&["sync"], &["--timeout", "60"])
         .fails_naming(&["policy"]);
     cluster.sync_degraded();
     let volume = cluster.volume().unwrap();
@@ -83,8 +98,7 @@ fn location_dies(cluster: &DevCluster, tree: &Path, location: &str) {
         "{volume:?}"
     );
     assert_eq!(volume.loss_budget.locations, 0, "{volume:?}");
-    cluster.start_again(&[location]);
-    let status = cluster.wait_healed(Duration::from_secs(120));
+    let status = bring_back(cluster, location);
     assert_eq!(
         status.volumes[0].loss_budget.locations, 1,
         "{:?}",
@@ -106,8 +120,7 @@ fn location_returns_late(cluster: &DevCluster, tree: &Path) {
         let done = gone.all(|backend| backend.state == "lost" && backend.shards == 0);
         holds(done, format!("{:?} {:?}", status.backends, status.resilver))
     });
-    cluster.start_again(&["loc1"]);
-    let status = cluster.wait_healed(Duration::from_secs(120));
+    let status = bring_back(cluster, "loc1");
     assert_eq!(status.volumes[0].loss_budget.locations, 1);
     cluster.evict();
     assert_same_tree(cluster, tree);
@@ -127,7 +140,8 @@ fn backend_gone(cluster: &DevCluster, tree: &Path) {
     let before = cluster.status().unwrap();
     let (agent, dir) = cluster.backend_dirs().into_iter().next().unwrap();
     eprintln!("   {} of {agent}", dir.display());
-    fs::remove_dir_all(&dir).unwrap();
+    // Deleting it file by file would fail if the agent created its probe file meanwhile.
+    fs::rename(&dir, cluster.base().join("gone")).unwrap();
     wait_for("a backend to be lost", || {
         let status = cluster.status()?;
         let lost = status
@@ -145,8 +159,7 @@ fn backend_gone(cluster: &DevCluster, tree: &Path) {
         dead.text.contains(&agent) && dead.text.contains("qsfs backend retire"),
         "{dead:?}"
     );
-    let shards =
-        |of: &qsfs_proto::status::Status| of.backends.iter().map(|b| b.shards).sum::<u64>();
+    let shards = |of: &Status| of.backends.iter().map(|b| b.shards).sum::<u64>();
     assert!(shards(&status) >= shards(&before), "{:?}", status.backends);
     cluster.evict();
     assert_same_tree(cluster, tree);
@@ -160,6 +173,7 @@ fn stop_and_start(cluster: &mut DevCluster, tree: &Path) {
     let left = process::all_naming(cluster.base());
     assert!(left.is_empty(), "still running: {left:?}");
     cluster.up();
+    cluster.evict();
     assert_same_tree(cluster, tree);
     assert_eq!(fs::read(&at_risk).unwrap(), b"pushed by Ctrl-C");
     cluster.sync();
