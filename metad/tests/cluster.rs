@@ -108,12 +108,13 @@ struct Cluster {
     _dir: tempfile::TempDir,
 }
 
+/// A [`FakeAgent`] reports only when its test says so, so its silence must not count during a test.
 fn settings() -> ClusterSettings {
     ClusterSettings {
         heartbeat_ms: 100,
-        suspect_after_ms: 500,
-        down_after_ms: 1_000,
-        lost_after_ms: 2_000,
+        suspect_after_ms: 3_600_000,
+        down_after_ms: 3_600_000,
+        lost_after_ms: 3_600_000,
         ..ClusterSettings::default()
     }
 }
@@ -422,6 +423,17 @@ async fn a_failed_backend_is_down_at_once_lost_later_and_its_shards_are_rebuilt(
     let epoch = acquire(&client).await;
     commit(&client, epoch, 1, &backends).await;
     let failed = backends[0];
+    // From here on the agents report all the time.
+    for agent in &agents {
+        agent.beat(None).await;
+    }
+    let quick = ClusterSettings {
+        suspect_after_ms: 1_000,
+        down_after_ms: 2_000,
+        lost_after_ms: 2_000,
+        ..settings()
+    };
+    client.mutate(Mutation::SetSettings(quick)).await.unwrap();
 
     let deadline = Instant::now() + DEADLINE;
     let job = loop {

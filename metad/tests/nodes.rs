@@ -239,12 +239,17 @@ impl Node {
     /// Hash of all rows, and the last applied entry.
     fn state(&self) -> (u64, blake3::Hash) {
         let copy = self.dir.join("copy");
-        if copy.exists() {
-            std::fs::remove_file(&copy).unwrap();
+        loop {
+            if copy.exists() {
+                std::fs::remove_file(&copy).unwrap();
+            }
+            let applied = self.applied();
+            self.node().machine().copy_to(&copy).unwrap();
+            // The copy may lack an entry that was applied meanwhile.
+            if self.applied() == applied {
+                return (applied, blake3::hash(&std::fs::read(&copy).unwrap()));
+            }
         }
-        self.node().machine().copy_to(&copy).unwrap();
-        let hash = blake3::hash(&std::fs::read(&copy).unwrap());
-        (self.applied(), hash)
     }
 }
 

@@ -377,12 +377,13 @@ async fn a_namespace_can_be_attached_to_one_agent_only() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_0_db_program_on_the_machine_reaches_the_backends() {
     use std::io::{Read, Write};
+    use std::os::unix::net::{UnixListener, UnixStream};
     let home = tempfile::tempdir().unwrap();
     let node = FakeNode::start().await;
     let agent = Agent::start(home.path(), &node.fake_metad, "n1", 1).await;
     let address = node.fake_metad.backends.lock()[0].address.clone();
     let socket = home.path().join("n1/zdb.sock");
-    let talk = |socket: std::path::PathBuf| {
+    let talk = |mut stream: UnixStream| {
         let name = address.namespace.clone();
         let secret = address.password.clone().unwrap();
         let requests: [&[&str]; 4] = [
@@ -391,7 +392,6 @@ async fn a_0_db_program_on_the_machine_reaches_the_backends() {
             &["NSNEW", "mine"],
             &["EXISTS", "nothing"],
         ];
-        let mut stream = std::os::unix::net::UnixStream::connect(socket).unwrap();
         for request in requests {
             write!(stream, "*{}\r\n", request.len()).unwrap();
             for word in request {
@@ -404,13 +404,15 @@ async fn a_0_db_program_on_the_machine_reaches_the_backends() {
         answers
     };
     let expected = "-Namespace protected and private\r\n+OK\r\n-Permission denied\r\n:0\r\n";
-    assert_eq!(talk(socket.clone()), expected);
+    // An agent may have its session before it listens on the socket.
+    let connect = || UnixStream::connect(&socket).ok();
+    assert_eq!(talk(eventually("the socket", connect).await), expected);
     let joined = agent.stop().await;
     assert!(!socket.exists());
     // A socket left by a killed agent does not prevent a new start.
-    drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
+    drop(UnixListener::bind(&socket).unwrap());
     let agent = Agent::serve(home.path(), &node.fake_metad, "n1", joined).await;
-    assert_eq!(talk(socket), expected);
+    assert_eq!(talk(eventually("the socket", connect).await), expected);
     agent.stop().await;
     node.stop().await;
 }

@@ -99,12 +99,14 @@ async fn heals_after(damage: impl Fn(&Node), comes: Comes) {
         3,
         "the old id is gone"
     );
-    cluster.nodes[other].kill();
+    // A node is listed as a voter before that is committed, and until then both of the other nodes are needed.
     add_token(&cluster, 21).await;
+    cluster.nodes[other].kill();
+    add_token(&cluster, 22).await;
     cluster.nodes[leader].kill();
     cluster.nodes[other].restart();
-    add_token(&cluster, 22).await;
-    assert_eq!(added(&cluster).await, 23);
+    add_token(&cluster, 23).await;
+    assert_eq!(added(&cluster).await, 24);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

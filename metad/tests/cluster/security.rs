@@ -36,8 +36,7 @@ fn vote(term: u64, of: u64) -> bytes::Bytes {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agents_speak_for_themselves_alone() {
-    // No backend goes down because of a second of silence.
-    let cluster = start_with(ClusterSettings::default()).await;
+    let cluster = start().await;
     let mut one = fake_agent(&cluster, &cluster.tokens[0], "loc1").await;
     let other = fake_agent(&cluster, &cluster.tokens[1], "loc2").await;
     // The leader ignores facts about backends that it does not know yet.
@@ -410,7 +409,7 @@ async fn a_second_machine_does_not_become_an_agent_that_runs() {
 /// The volume needs all four backends, but all could be drained one after the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backend_that_a_volume_needs_does_not_leave() {
-    let cluster = start_with(ClusterSettings::default()).await;
+    let cluster = start().await;
     let one = fake_agent(&cluster, &cluster.tokens[0], "loc1").await;
     let two = fake_agent(&cluster, &cluster.tokens[1], "loc2").await;
     let admin = &cluster.client;

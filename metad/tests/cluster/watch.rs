@@ -136,12 +136,19 @@ async fn a_stale_read_says_how_old_it_is_at_most() {
     let cut = Instant::now();
     // Its age grows from when the others were cut off, and not from before.
     let aged = loop {
-        let aged = stale(&alone).await;
-        let age_ms = aged.and_then(|fresh| fresh.age_ms).unwrap();
+        // The age in the answer is only known to cover the time until the question.
+        let cut_for = cut.elapsed();
+        let aged = cluster
+            .until("an answer", |_| {
+                let alone = alone.clone();
+                async move { stale(&alone).await }
+            })
+            .await;
+        let age_ms = aged.age_ms.unwrap();
         let most = near + u64::try_from(before.elapsed().as_millis()).unwrap() + 5_000;
         assert!(age_ms <= most, "{age_ms} > {most}");
-        if cut.elapsed() >= Duration::from_secs(3) {
-            break aged.unwrap();
+        if cut_for >= Duration::from_secs(3) {
+            break aged;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     };

@@ -1,9 +1,9 @@
 //! A log that lost its end while its node was down.
 
 use super::*;
-use qsfs_metad::log::LogError;
+use qsfs_disk::media::DiskMedia;
+use qsfs_metad::log::{LogError, durable_end};
 use std::fs;
-use std::time::SystemTime;
 
 /// Missing part of the log.
 #[derive(Debug, Clone, Copy)]
@@ -23,11 +23,14 @@ async fn a_node_whose_log_lost_its_end_does_not_take_part_with_it() {
     let mut nodes = Nodes::start(3, |_| {}).await;
     let of = (nodes.leader().await + 1) % nodes.nodes.len();
     for lost in [Lost::Bit, Lost::End, Lost::All] {
-        let before = SystemTime::now();
         nodes.grow(4).await;
         nodes.agree().await;
         let log = nodes.nodes[of].dir.join("log");
-        until_noted(&log, before).await;
+        until("the newest entry is not noted", || {
+            let newest = nodes.nodes[of].node().log().bounds().1;
+            durable_end::load(&DiskMedia, &log).is_ok_and(|note| note.newest == newest)
+        })
+        .await;
         nodes.nodes[of].kill();
         let kept = harm(&log, lost);
         let refused = nodes.nodes[of].start().await.expect_err("it takes part");
@@ -44,15 +47,6 @@ async fn a_node_whose_log_lost_its_end_does_not_take_part_with_it() {
     }
     nodes.grow(4).await;
     nodes.agree().await;
-}
-
-async fn until_noted(log: &Path, since: SystemTime) {
-    let deadline = Instant::now() + DEADLINE;
-    let noted = || fs::metadata(log.join("reached")).and_then(|found| found.modified());
-    while noted().is_ok_and(|at| at < since) || noted().is_err() {
-        assert!(Instant::now() < deadline, "its reach is not noted");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 /// Damages the log. Returns the original segments.
