@@ -34,16 +34,8 @@ impl Cluster {
 
 /// Runs `qsfs metad bootstrap`, and returns the address and the output.
 fn bootstrap(daemons: &mut Daemons, name: &str) -> (String, Vec<String>) {
-    let more = [
-        "--heartbeat",
-        "300ms",
-        "--down-after",
-        "3s",
-        "--lost-after",
-        "60s",
-        "--lease-ttl",
-        "5s",
-    ];
+    // The writer must keep its lease through a stall, because a second mount is expected to be refused.
+    let more = ["--heartbeat", "300ms", "--lease-ttl", "30s"];
     let (address, output, _) = daemons.bootstrap(name, &more);
     let file = daemons.path(&format!("{name}.toml"));
     assert!(output.last().unwrap().ends_with(&file), "{output:?}");
@@ -429,6 +421,8 @@ fn first_metad_dies(cluster: &mut Cluster) {
         let log = cluster.daemons.log(name);
         log.matches("session with metad begins").count()
     };
+    // Agents begin a new session only if the leader stops, and a stall may have caused an election.
+    wait_for_success("m1 to lead", || cluster.run(&["metad", "transfer", "m1"]));
     let before = ["a1", "a2"].map(|name| sessions(cluster, name));
     assert_eq!(cluster.daemons.stop("m1"), Some(0));
     wait_for("the agents to find the new leader", || {

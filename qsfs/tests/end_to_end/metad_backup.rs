@@ -373,6 +373,7 @@ fn files_newer_than_the_restored_backup_are_kept() {
         let is_bad = |one: &serde_json::Value| bad.iter().any(|name| one["name"] == *name);
         holds(!findings.iter().any(is_bad), &status)
     });
+    cluster.on(&["cache", "evict"], &mount, &["--all"]);
     cluster.on(&["umount"], &mount, &[]);
     cluster.mount("mnt", &[]);
     check(&mount, &all);

@@ -75,6 +75,8 @@ fn a_removal_that_costs_the_majority_is_refused() {
     wait_for("three voters", || {
         shown("voter up", 2).and(shown("leader up", 1))
     });
+    // A node is listed as a voter before that is committed, and until then both of the other nodes are needed.
+    qsfs.create_token("agent");
     // Kill one follower and try to remove the other, whichever node leads.
     let members = qsfs.run(["metad", "members"]).ok().stdout;
     let followers: Vec<_> = members

@@ -5,7 +5,7 @@ use crate::harness::daemons;
 use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
 use qsfs_jepsen_tests::daemons::{place, printed_tokens};
 use qsfs_jepsen_tests::wait::{holds, poll};
-use qsfs_jepsen_tests::{Daemons, free_address, wait_for};
+use qsfs_jepsen_tests::{Daemons, free_address, wait_for, wait_for_success};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
@@ -40,6 +40,9 @@ fn start_three(daemons: &mut Daemons) -> Binary {
         let up = |line: &&str| line.ends_with("up") && !line.contains("learner");
         holds(output.lines().filter(up).count() == 3, &output)
     });
+    // The last node is listed as a voter before that is committed, and the leader enables the repair controls at some
+    // later time. This command does that now and commits both, so that the log comes to rest.
+    wait_for_success("a commit", || admin.run(["heal", "resume"]));
     admin
 }
 

@@ -334,11 +334,16 @@ fn a_fenced_client_exports_its_unpushed_files() {
         %n %s %l %T@\\n' \\) | sort
         find . -type f ! -name untouched -print0 | sort -z | xargs -0 sha256sum";
     let before = inside(listing);
+    // The listing has fetched the long file, but the export must get its unchanged parts from the backends.
+    cluster.qsfs.run(["cache", "evict", &old, "--all"]).ok();
     let (pid, _) = process::all_naming(Path::new(&state)).remove(0);
     process::signal(pid, Signal::SIGKILL);
     process::wait_until_ended(pid);
     process::unmount_lazily(Path::new(&old));
 
+    // The new writer must keep its lease through a stall, because the old one is expected to be refused.
+    let long_lease = ["metad", "settings", "--lease-ttl", "30s"];
+    cluster.qsfs.run(long_lease).ok();
     let new = cluster.elsewhere("new-home");
     let kit = cluster.path("early.kit");
     cluster

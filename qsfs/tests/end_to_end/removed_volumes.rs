@@ -59,6 +59,9 @@ fn a_removed_volume_can_be_brought_back_until_it_is_deleted_for_good() {
     let Some(cluster) = dev_cluster("") else {
         return;
     };
+    // The test counts the shards of all volumes, so `dev` must have nothing left to push.
+    cluster.stop_snapshot_schedule();
+    cluster.sync_in_full();
     let dir = cluster.scratch("photos");
     let dir = dir.to_str().unwrap().to_owned();
     let volumes = Volumes { cluster, dir };

@@ -6,7 +6,6 @@ use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for, wait_for_success};
 use qsfs_proto::status::{BackendStatus, Status};
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 const PIECE_BYTES: u64 = 512 << 10;
@@ -18,6 +17,18 @@ fn stored_bytes(status: &Status) -> u64 {
         .iter()
         .filter(|backend| backend.state == "up");
     up.map(|backend| backend.used_bytes).sum()
+}
+
+/// Takes the directory of a backend away. It is renamed, because its agent may create files in it during a deletion.
+fn remove_disk(cluster: &DevCluster, status: &Status, lost: &BackendStatus) {
+    // An agent registers its backends in the order of their directories.
+    let number = status
+        .backends
+        .iter()
+        .filter(|backend| backend.node == lost.node && backend.id <= lost.id)
+        .count();
+    let dir = format!("{}/data/backend-{number}", lost.node);
+    fs::rename(cluster.data().join(dir), cluster.base().join("lost-disk")).unwrap();
 }
 
 /// Replaces the leader, and waits until all agents that run report to the new one.
@@ -56,6 +67,8 @@ fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
     }
     let shown = cluster.qsfs(&["heal", "status"]).ok().stdout;
     assert!(shown.contains("loc2 is limited to 1"), "{shown}");
+    // Agents learn of a pause a moment after the command, so it must come well before the order to scrub.
+    cluster.qsfs(&["scrub", "pause"]).ok();
 
     eprintln!("-- the limit holds a rebuild");
     let full = cluster
@@ -68,22 +81,14 @@ fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
         .iter()
         .max_by_key(|backend| backend.used_bytes)
         .unwrap();
-    let dirs = cluster.backend_dirs();
-    let size = |dir: &Path| {
-        shell(dir, "du -sb . | cut -f1")
-            .trim()
-            .parse::<u64>()
-            .unwrap()
-    };
-    let (_, dir) = dirs.iter().max_by_key(|(_, dir)| size(dir)).unwrap();
-    fs::remove_dir_all(dir).unwrap();
-    let is_down = |backend: &&BackendStatus| backend.state == "down";
-    let down = cluster
+    remove_disk(&cluster, &full, lost);
+    cluster
         .binary()
         .wait_status("the backend to be down", |status| {
-            status.backends.iter().any(|backend| is_down(&backend))
+            let mut backends = status.backends.iter();
+            backends.any(|backend| backend.id == lost.id && backend.state == "down")
         });
-    let id = down.backends.iter().find(is_down).unwrap().id.to_string();
+    let id = lost.id.to_string();
     cluster.qsfs(&["backend", "give-up", &id, "--apply"]).ok();
     cluster.binary().wait_status("a rebuild to run", |status| {
         !status.resilver.working_at.is_empty()
@@ -97,7 +102,6 @@ fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
 
     eprintln!("-- the pause holds it without the limit");
     cluster.qsfs(&["heal", "pause"]).ok();
-    cluster.qsfs(&["scrub", "pause"]).ok();
     for location in ["loc1", "loc2", "loc3"] {
         cluster.qsfs(&["heal", "limit", location, "OFF"]).ok();
     }

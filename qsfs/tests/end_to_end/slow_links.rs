@@ -20,6 +20,14 @@ fn start(test: &str, profile: &str, plan: AddressPlan) -> Option<LabCluster> {
     })
 }
 
+/// Makes the first site the leader. It usually is, but a stall during the setup may have caused an election.
+fn lead_from_ams(cluster: &LabCluster) {
+    cluster.wait("the first site to lead", || {
+        let output = cluster.qsfs(Ams, &format!("metad transfer {}", Ams.name()));
+        holds(output.code == 0, output.stderr)
+    });
+}
+
 #[track_caller]
 fn assert_ratio(what: &str, bytes: u64, base_bytes: u64, least: f64, most: f64) {
     let ratio = bytes as f64 / base_bytes as f64;
@@ -74,6 +82,8 @@ fn a_rebuild_over_slow_uplinks_fetches_each_shard_once() {
         mount.sync();
         mount.unmount();
     });
+    // Otherwise the polling of the status would add to the bytes between the sites.
+    lead_from_ams(&cluster);
     let backends = cluster.backends_holding(18 * MB);
     let mut lost_bytes = 0;
     let sent = cluster.network.count_bytes(|| {
@@ -114,6 +124,7 @@ fn a_push_from_the_site_of_the_leader_causes_no_failover() {
     let file = cluster.noise("file", 45 * MB);
     let writer = cluster.mount(Ams, "v", "");
     let _standby = cluster.mount(C2, "v", "--standby");
+    lead_from_ams(&cluster);
     let before = cluster.status(C1).unwrap();
     assert_eq!(before.quorum.leader, Ams.name());
     let logs_before = cluster.logs();
@@ -266,6 +277,7 @@ fn a_dev_cluster_with_slow_links_is_used_like_any_other() {
         holds(is_up, format!("{backends:?}"))
     });
 
+    cluster.evict();
     cluster.interrupt();
     assert_eq!(process::all_naming(cluster.data()), []);
     cluster.up();

@@ -87,8 +87,8 @@ fn three_disks_push_narrower_stripes_and_keep_the_policy_of_new_volumes() {
     let down = wait_for("the backend to be down", || {
         let mut backends = cluster.status()?.backends.into_iter();
         backends
-            .find(|backend| backend.state == "down")
-            .ok_or("none is down".to_owned())
+            .find(|backend| backend.node == "agent-loc1-1" && backend.state == "down")
+            .ok_or("it is not down".to_owned())
     });
     cluster
         .qsfs(&["backend", "give-up", &down.id.to_string(), "--apply"])

@@ -58,6 +58,9 @@ fn a_standby_comes_first_after_a_restore_while_a_follower_stays_mounted() {
     write(&writer, &["old"]);
     cluster.on(&["umount"], &writer, &[]);
     let backup = cluster.back_up();
+    // The standby must not take over while the writer stalls.
+    let long_lease = ["metad", "settings", "--lease-ttl", "30s"];
+    cluster.qsfs.run(long_lease).ok();
     cluster.mount("writer", &[]);
     write(&writer, &["newer"]);
     cluster.on(&["sync"], &writer, &[]);
