@@ -1,6 +1,6 @@
 //! Volumes that are removed, and brought back or deleted for good.
 
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use qsfs_jepsen_tests::binary::CommandOutput;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for};
@@ -56,7 +56,7 @@ impl Volumes {
 /// A volume that was removed by mistake was lost at once.
 #[test]
 fn a_removed_volume_can_be_brought_back_until_it_is_deleted_for_good() {
-    let Some(cluster) = dev_cluster("") else {
+    let Some(cluster) = patient_cluster("") else {
         return;
     };
     // The test counts the shards of all volumes, so `dev` must have nothing left to push.

@@ -1,6 +1,6 @@
 //! Repairs and scrubs are paused, limited and resumed.
 
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for, wait_for_success};
@@ -47,9 +47,7 @@ fn change_leader(cluster: &DevCluster) -> Status {
 
 #[test]
 fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
-    // The test gives the backend up itself, so it must stay "down" until then.
-    let Some(cluster) = dev_cluster("--locations 3 --backends 4 --policy 4+2 --lost-after 1h")
-    else {
+    let Some(cluster) = patient_cluster("--locations 3 --backends 4 --policy 4+2") else {
         return;
     };
     shell(

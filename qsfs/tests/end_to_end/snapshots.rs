@@ -2,7 +2,7 @@
 
 mod readers;
 
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::wait_for;
 use serde_json::Value;
@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 /// There was no way back: a file removed or overwritten by mistake was gone.
 #[test]
 fn a_snapshot_survives_a_killed_mount_and_is_readable_from_another_machine() {
-    let Some(cluster) = dev_cluster("") else {
+    let Some(cluster) = patient_cluster("") else {
         return;
     };
     let root = cluster.mount();
@@ -75,7 +75,7 @@ fn a_snapshot_survives_a_killed_mount_and_is_readable_from_another_machine() {
 
 #[test]
 fn a_volume_returns_to_a_snapshot_and_back() {
-    let Some(cluster) = dev_cluster("") else {
+    let Some(cluster) = patient_cluster("") else {
         return;
     };
     let dir = cluster.scratch("photos");
@@ -115,7 +115,7 @@ fn a_volume_returns_to_a_snapshot_and_back() {
 
 #[test]
 fn the_quota_of_a_directory_is_enforced_and_exact_after_a_crash() {
-    let Some(cluster) = dev_cluster("") else {
+    let Some(cluster) = patient_cluster("") else {
         return;
     };
     let dir = cluster.mount().join("d");
@@ -148,7 +148,7 @@ fn the_quota_of_a_directory_is_enforced_and_exact_after_a_crash() {
 /// Readers got the bytes of a refused write from the kernel's cache, although they were never stored.
 #[test]
 fn a_refused_write_leaves_nothing_in_the_page_cache() {
-    let Some(cluster) = dev_cluster("") else {
+    let Some(cluster) = patient_cluster("") else {
         return;
     };
     let dir = cluster.mount().join("d");
@@ -175,7 +175,7 @@ fn a_refused_write_leaves_nothing_in_the_page_cache() {
 /// 240 MB of deleted files gave back 13 MB, because a few others shared their datafiles.
 #[test]
 fn deleted_files_give_their_space_back_though_others_share_their_datafiles() {
-    let Some(cluster) = dev_cluster("--datafile-size 2MiB") else {
+    let Some(cluster) = patient_cluster("--datafile-size 2MiB") else {
         return;
     };
     cluster.stop_snapshot_schedule();

@@ -1,6 +1,6 @@
 //! Changes that only a former writer has are a finding, until somebody has exported or discarded them.
 
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
@@ -35,7 +35,7 @@ fn writer_with_changes(cluster: &DevCluster, number: u32) -> ClientMachine {
 /// The machine was switched off, another one took over without its changes, and the status said "ok".
 #[test]
 fn the_changes_of_a_lost_writer_are_a_finding_until_they_are_exported_or_discarded() {
-    let Some(cluster) = dev_cluster("--backends 2 --policy 2+2 --push-interval 15m") else {
+    let Some(cluster) = patient_cluster("--backends 2 --policy 2+2 --push-interval 15m") else {
         return;
     };
     let run = |line: &str| cluster.run(line);

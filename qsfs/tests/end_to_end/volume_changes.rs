@@ -1,12 +1,12 @@
 //! Changes of a volume that would leave it, or another volume, in trouble.
 
 use crate::filled_cluster::assert_has;
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use qsfs_jepsen_tests::DevCluster;
 use qsfs_jepsen_tests::dev_cluster::shell;
 
 fn start() -> Option<DevCluster> {
-    dev_cluster("--backends 2 --policy 2+2 --capacity 16MiB --datafile-size 1MiB --lost-after 1h")
+    patient_cluster("--backends 2 --policy 2+2 --capacity 16MiB --datafile-size 1MiB")
 }
 
 /// The policy was accepted, and re-encoding filled every backend.

@@ -1,6 +1,6 @@
 //! What the users of a snapshot can rely on, and what they cannot do with one.
 
-use crate::harness::dev_cluster;
+use crate::harness::patient_cluster;
 use nix::errno::Errno;
 use qsfs_fs::filesystem::Caller;
 use qsfs_fs::namespace::{Ino, Time};
@@ -60,7 +60,7 @@ fn schedule_snapshots(cluster: &DevCluster, snapshots: &[(&str, i64)]) {
 /// then got ENOENT.
 #[test]
 fn the_schedule_outlives_a_wrong_clock_and_spares_what_is_read_or_held() {
-    let Some(cluster) = dev_cluster("") else {
+    let Some(cluster) = patient_cluster("") else {
         return;
     };
     unmount(&cluster, cluster.mount());
@@ -121,7 +121,7 @@ fn the_schedule_outlives_a_wrong_clock_and_spares_what_is_read_or_held() {
 /// that an ACL had opened to them. No tree with this name in it could be copied in.
 #[test]
 fn snapshots_give_no_privileges_and_take_no_names_away() {
-    let Some(cluster) = dev_cluster("") else {
+    let Some(cluster) = patient_cluster("") else {
         return;
     };
     let root = cluster.mount();
