@@ -132,6 +132,8 @@ pub struct RunOptions {
     pub finish_slow_push: bool,
     /// Further options of mount(8).
     pub flags: MoreMountFlags,
+    /// The time after which unused copies of committed data are evicted.
+    pub cache_max_age: Option<Duration>,
 }
 
 /// Description of a mount that is ready.
@@ -182,6 +184,7 @@ pub async fn run_with(
     let mountpoint = fuse::check_mount_point(&options.mountpoint)?.path;
     let mut volume_options = options.volume_options();
     volume_options.limits = more.limits.clone();
+    volume_options.cache_max_age = more.cache_max_age;
     volume_options.stop_serving = shutdown.clone();
     let is_recovered = AtomicBool::new(false);
     let opening = Volume::open_with(volume_options, async |filesystem| {

@@ -9,6 +9,7 @@ use crate::units;
 use anyhow::bail;
 use clap::Subcommand;
 use qsfs_admin::status_text::tail;
+use qsfs_volume::cache::ReadCacheStatus;
 use qsfs_volume::control::{Client, Evicted, Report, requests};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -33,7 +34,7 @@ pub(crate) enum CacheCommand {
     Export(export::ExportArguments),
     /// Give up changes that could not be pushed before another client took over the volume
     Discard(stranded::DiscardArguments),
-    /// Delete local copies of committed datafiles, and drop the kernel's cached pages
+    /// Delete local copies of committed data, and drop the kernel's cached pages
     Evict {
         /// Directory inside the mount
         dir: PathBuf,
@@ -101,13 +102,15 @@ fn describe(report: &Report) -> String {
     let cache = &report.cache;
     let mut text = format!(
         "on the local disk: {} of at most {}\n  not pushed yet: {}\n  copies of pushed data, which can be evicted: \
-         {}\n  names and directories: {}\n",
-        units::bytes(cache.local_bytes),
+         {}\n  read cache: {}\n  names and directories: {}\n",
+        units::bytes(cache.local_bytes + cache.read_cache.bytes),
         units::bytes(cache.limit_bytes),
         units::bytes(cache.uncommitted_bytes),
         units::bytes(cache.evictable_bytes),
+        units::bytes(cache.read_cache.bytes),
         units::bytes(cache.meta_bytes)
     );
+    text.push_str(&describe_reads(&cache.read_cache));
     text.push_str(&crate::limit::describe(report));
     if let Some(sent) = &report.tail {
         text.push_str(&format!(
@@ -133,6 +136,26 @@ fn describe(report: &Report) -> String {
     text
 }
 
+/// Describes the hit rate and the damaged entries, if there is anything to say about them.
+pub(crate) fn describe_reads(status: &ReadCacheStatus) -> String {
+    let mut text = String::new();
+    let read_bytes = status.hit_bytes + status.miss_bytes;
+    if let Some(percent) = (status.hit_bytes * 100).checked_div(read_bytes) {
+        text = format!(
+            "hit rate: {percent} % of the {} read since mounting came from the local disk\n",
+            units::bytes(read_bytes)
+        );
+    }
+    if status.damaged > 0 {
+        text.push_str(&format!(
+            "{} entries of the read cache were damaged and are fetched again; unless the machine has crashed, check \
+             this disk\n",
+            status.damaged
+        ));
+    }
+    text
+}
+
 fn describe_eviction(evicted: &Evicted) -> String {
     let kept: Vec<_> = evicted
         .kept
@@ -140,7 +163,7 @@ fn describe_eviction(evicted: &Evicted) -> String {
         .map(|reason| format!("kept: {reason}\n"))
         .collect();
     format!(
-        "evicted {} in {} datafiles, and the cached pages of {} files\n{}",
+        "evicted {} in {} datafiles and the read cache, and the cached pages of {} files\n{}",
         units::bytes(evicted.bytes),
         evicted.datafiles,
         evicted.kernel_files,

@@ -63,9 +63,12 @@ pub(crate) struct MountArguments {
     /// noexec, nosymfollow, sync, nosnapdir (hide .snapshots), upload_limit=RATE, remount, …
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',', value_parser = options::check)]
     options: Vec<String>,
-    /// Size of the local store above which committed datafiles are evicted
+    /// Limit on the written and fetched data that is kept on the local disk
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     cache_limit: Option<u64>,
+    /// Evict local copies that were not used for this long, even if there is room [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = crate::units::parse_duration)]
+    cache_max_age: Option<Duration>,
     /// Maximum time in seconds for unmounting and the last push together, after a signal to stop [default: until
     /// the push has moved nothing for 60 seconds]
     #[arg(long, value_name = "S", value_parser = crate::units::parse_seconds)]
@@ -213,6 +216,7 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
     tokio::spawn(crate::drill::schedule::run(options.clone()));
     let shutdown = stop_on_signals(options.end_at_once.clone())?;
     let more = RunOptions {
+        cache_max_age: arguments.cache_max_age,
         flags: parsed_options(&arguments).more_flags,
         limits: limits(&arguments)?,
         finish_slow_push: arguments.shutdown_timeout.is_none(),
@@ -387,6 +391,9 @@ fn foreground_command(
     command.arg(format!("--metrics={}", arguments.metrics.metrics));
     if let Some(bytes) = arguments.cache_limit {
         command.args(["--cache-limit", &bytes.to_string()]);
+    }
+    if let Some(max_age) = arguments.cache_max_age {
+        command.args(["--cache-max-age", &format!("{}ms", max_age.as_millis())]);
     }
     Ok(command)
 }

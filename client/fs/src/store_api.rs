@@ -154,6 +154,17 @@ pub trait Store: Send + Sync + 'static {
         buf: &mut [u8],
     ) -> Result<bool, StoreError>;
 
+    /// Counts the bytes of a program's read that were local, and the bytes that must be fetched. Must be cheap.
+    fn count_read(&self, local_bytes: u64, missing_bytes: u64) {
+        let _ = (local_bytes, missing_bytes);
+    }
+
+    /// Announces that the writer has copied the bytes at `source`, and that files are about to refer to the copy. A
+    /// store that has cached these bytes can keep them for the new place.
+    fn note_move(&self, source: (DatafileId, u64), copy: &DataExtent) {
+        let _ = (source, copy);
+    }
+
     /// Reads bytes from the backends, reconstructing missing shards. Waits as long as bytes arrive.
     fn fetch(
         &self,

@@ -1,22 +1,36 @@
-//! The cache: committed datafiles that are still on the local disk, evicted when space is needed.
+//! The cache: copies of committed data on the local disk, evicted when space is needed. These copies are the datafiles
+//! that this machine has written, and the read cache with what it has fetched. Both share one limit with unpushed data.
 //!
-//! [`eviction`] chooses the datafiles, and this module drops them. An evicted datafile is read from its shards, for
-//! which metad must have its record. So nothing is evicted after metad was restored from a backup, until metad's
-//! records have been compared with the local state. Even then, each datafile stays until its shards have been found.
+//! [`eviction`] chooses the copies, and this module drops them. An evicted datafile is read from its shards, for which
+//! metad must have its record. So no datafile is evicted after metad was restored from a backup, until metad's records
+//! have been compared with the local state. Even then, each datafile stays until its shards have been found.
 
 pub mod eviction;
+mod pins;
+pub(crate) mod read_cache;
+mod reads;
+mod status;
 
 use crate::cluster::Cluster;
 use crate::space_check::reserve_bytes;
 use crate::store::LocalStore;
+use crate::store::catalog::LocalFile;
+use crate::store::ids::IdGeneration;
 use crate::store::layout::Stage;
-use eviction::{Eviction, EvictionAction, EvictionCandidate, EvictionRequest};
+use crate::store::usage::now_us;
+use eviction::{Candidate, Extent, high_water, low_water};
 use parking_lot::Mutex;
-use qsfs_zstor::id::{DatafileId, Stream};
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use pins::PinnedRanges;
+use qsfs_fs::namespace::Namespace;
+use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
+use read_cache::{ReadCache, SegmentKey};
+pub use status::{CacheStatus, Evicted, ReadCacheStatus};
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
 
 /// Default limit of the cache. A small disk lowers it to [`DISK_SHARE_PERCENT`] of the disk.
 pub const DEFAULT_LIMIT_BYTES: u64 = 10 << 30;
@@ -27,37 +41,16 @@ pub const DISK_SHARE_PERCENT: u64 = 80;
 const COPIES_PART: u64 = 8;
 /// Shortest time between two evictions by [`Cache::make_room_at_once`], however many changes are refused.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The read cache leaves this many times the reserve of the disk free, so that it never causes a write to be refused.
+const FREE_RESERVES: u64 = 3;
+/// Segments of the read cache that are loaded before a mount starts. The default limit needs fewer.
+const LOADED_AT_START: usize = 4096;
 
-/// The sizes of the datafiles on the local disk, by kind, and the limit of the cache.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct CacheStatus {
-    /// Limit of the cache.
-    pub limit_bytes: u64,
-    /// Bytes of all local datafiles.
-    pub local_bytes: u64,
-    /// The part of `local_bytes` that may be evicted.
-    pub evictable_bytes: u64,
-    /// Datafiles that may be evicted.
-    pub evictable_datafiles: u64,
-    /// Bytes of data that is not committed.
-    pub uncommitted_bytes: u64,
-    /// Bytes of the meta stream, kept for a quick start.
-    pub meta_bytes: u64,
-    /// Number of damaged local copies that were dropped, because their data can be read from the shards.
-    pub damaged_dropped: u64,
-}
-
-/// What `evict --all` did.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Evicted {
-    /// Datafiles evicted.
-    pub datafiles: u64,
-    /// Total size of the evicted datafiles.
-    pub bytes: u64,
-    /// Files whose pages the kernel dropped.
-    pub kernel_files: u64,
-    /// Descriptions of what was not evicted and why, one line each.
-    pub kept: Vec<String>,
+/// A copy of committed data on the local disk.
+#[derive(Debug, Clone, Copy)]
+enum LocalCopy {
+    Datafile(DatafileId),
+    Segment(SegmentKey),
 }
 
 /// Keeps the local datafiles within a size limit. It evicts committed datafiles, and holds writers if that is not
@@ -67,14 +60,25 @@ pub struct Cache {
     cluster: Arc<dyn Cluster>,
     /// The time of the newest restore of metad for which the local state has been compared with metad's records.
     compared: AtomicU64,
-    eviction: Eviction,
+    limit_bytes: u64,
     looked: Mutex<Option<Instant>>,
+    read_cache: OnceLock<ReadCache>,
+    /// The size to which the read cache may grow before something must be evicted.
+    read_room_bytes: AtomicU64,
+    pins: Mutex<Arc<PinnedRanges>>,
+    max_age: Mutex<Option<Duration>>,
+    /// Held during an eviction, so that two threads do not both evict for the same excess.
+    evicting: Mutex<()>,
+    /// The sequence number of the namespace when the read cache was last searched for unused datafiles.
+    searched_at: AtomicU64,
+    hit_bytes: AtomicU64,
+    miss_bytes: AtomicU64,
 }
 
 impl std::fmt::Debug for Cache {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Cache")
-            .field("eviction", &self.eviction)
+            .field("limit_bytes", &self.limit_bytes)
             .finish_non_exhaustive()
     }
 }
@@ -97,23 +101,85 @@ impl Cache {
             store,
             cluster,
             compared: AtomicU64::new(0),
-            eviction: Eviction::new(limit_bytes),
+            limit_bytes,
             looked: Mutex::new(None),
+            read_cache: OnceLock::new(),
+            read_room_bytes: AtomicU64::new(0),
+            pins: Mutex::default(),
+            max_age: Mutex::default(),
+            evicting: Mutex::default(),
+            searched_at: AtomicU64::new(0),
+            hit_bytes: AtomicU64::new(0),
+            miss_bytes: AtomicU64::new(0),
         };
         cache.measure_room();
         cache
     }
 
-    /// Tells the backlog how much uncommitted data fits within the cache limit and on the disk.
+    /// Opens the read cache in the state directory. Until then, nothing that is fetched is kept. Blocking.
+    pub(crate) fn open_read_cache(&self, volume: VolumeId, generation: IdGeneration) {
+        let read_cache = self.read_cache.get_or_init(|| {
+            let media = Arc::clone(self.store.media());
+            ReadCache::open(
+                media,
+                self.store.dir().read_cache(),
+                (volume, generation),
+                self.limit_bytes,
+            )
+        });
+        for _ in 0..LOADED_AT_START {
+            read_cache.load_next();
+        }
+        self.measure_room();
+    }
+
+    pub(crate) fn read_cache(&self) -> Option<&ReadCache> {
+        self.read_cache.get()
+    }
+
+    fn read_cache_bytes(&self) -> u64 {
+        self.read_cache().map_or(0, ReadCache::bytes)
+    }
+
+    /// Replaces the pinned bytes. The ranges of each datafile must be sorted and must not overlap.
+    pub fn set_pinned(&self, ranges: BTreeMap<DatafileId, Vec<Range<u64>>>) {
+        *self.pins.lock() = Arc::new(PinnedRanges(ranges));
+    }
+
+    /// The size that all pinned data together may have.
+    pub fn pinned_bytes_max(&self) -> u64 {
+        let limit_bytes = self.limit_bytes.min(self.room_on_disk());
+        eviction::pinned_bytes_max(limit_bytes).saturating_sub(self.status().meta_bytes)
+    }
+
+    /// Sets the time after which unused copies are evicted even if there is room.
+    pub(crate) fn set_max_age(&self, max_age: Option<Duration>) {
+        *self.max_age.lock() = max_age;
+    }
+
+    /// The size to which the local datafiles and the read cache can grow together without filling the disk.
+    fn room_on_disk(&self) -> u64 {
+        let space = self.store.media().space(self.store.dir().root());
+        space.map_or(u64::MAX, |space| {
+            let usable = space.free_bytes + self.store.local_bytes() + self.read_cache_bytes();
+            usable.saturating_sub(FREE_RESERVES * reserve_bytes(space.total_bytes))
+        })
+    }
+
+    /// Calculates how much uncommitted data and how much fetched data fit within the cache limit and on the disk.
     fn measure_room(&self) {
         let status = self.status();
         let space = self.store.media().space(self.store.dir().root());
         let on_disk = space.map_or(u64::MAX, |space| {
-            let usable = space.free_bytes + status.evictable_bytes + status.uncommitted_bytes;
+            let copy_bytes = status.evictable_bytes + status.read_cache.bytes;
+            let usable = space.free_bytes + copy_bytes + status.uncommitted_bytes;
             usable.saturating_sub(reserve_bytes(space.total_bytes))
         });
         let in_cache = status.limit_bytes.saturating_sub(status.meta_bytes);
         self.store.backlog().set_room(in_cache.min(on_disk));
+        let room = high_water(self.limit_bytes.min(self.room_on_disk()));
+        self.read_room_bytes
+            .store(room.saturating_sub(status.local_bytes), Ordering::Relaxed);
     }
 
     /// Notes that the local state was compared with the records of a metad that was restored at the time `began_anew`.
@@ -126,34 +192,48 @@ impl Cache {
         self.cluster.began_anew() <= self.compared.load(Ordering::Acquire)
     }
 
-    fn files(&self) -> Vec<EvictionCandidate> {
-        let evictable = |file: &crate::store::catalog::LocalFile| {
-            file.name.stream == Stream::Data && file.name.stage == Stage::Pushed
-        };
-        let mut closed = self.store.catalog().all();
-        let sealed_copies = closed.extract_if(.., |file| file.copies && !evictable(file));
-        let sealed_copy_bytes: u64 = sealed_copies.map(|file| file.bytes).sum();
+    /// Returns the local datafiles that may be evicted, and the size of the others.
+    fn datafiles(&self) -> (Vec<Arc<LocalFile>>, u64) {
+        let is_copy =
+            |file: &LocalFile| file.name.stream == Stream::Data && file.name.stage == Stage::Pushed;
+        let size = |file: Arc<LocalFile>| file.bytes;
+        let mut files = self.store.catalog().all();
+        let sealed_copy_bytes: u64 = files
+            .extract_if(.., |file| file.copies && !is_copy(file))
+            .map(size)
+            .sum();
         let open_copy_bytes = self.store.open_copy_bytes();
-        let copy_bytes =
-            (sealed_copy_bytes + open_copy_bytes).min(self.eviction.limit_bytes() / COPIES_PART);
+        let copy_bytes = (sealed_copy_bytes + open_copy_bytes).min(self.limit_bytes / COPIES_PART);
         let unverified = self.store.catalog().unverified().get().datafiles.clone();
-        let mut files: Vec<EvictionCandidate> = closed
-            .iter()
-            .map(|file| EvictionCandidate {
-                id: file.name.id,
+        let must_stay =
+            |file: &mut Arc<LocalFile>| !is_copy(file) || unverified.contains(&file.name.id);
+        let closed_bytes: u64 = files.extract_if(.., must_stay).map(size).sum();
+        let open_bytes = self.store.open_bytes().saturating_sub(open_copy_bytes);
+        (files, closed_bytes + open_bytes + copy_bytes)
+    }
+
+    /// Returns the segments of the read cache and these datafiles as candidates for eviction.
+    fn candidates(&self, datafiles: &[Arc<LocalFile>]) -> Vec<Candidate<LocalCopy>> {
+        let pins = Arc::clone(&self.pins.lock());
+        let datafiles = datafiles.iter().filter(|_| self.may_evict()).map(|file| {
+            let pinned = pins.within(file.name.id, 0..file.bytes).iter();
+            let usage = file.usage.lock();
+            Candidate {
+                key: LocalCopy::Datafile(file.name.id),
                 bytes: file.bytes,
-                evictable: evictable(file) && !unverified.contains(&file.name.id),
-                last_used: file.last_used(),
-            })
-            .collect();
-        // Open datafiles count, and cannot be evicted.
-        files.push(EvictionCandidate {
-            id: DatafileId(u64::MAX),
-            bytes: self.store.open_bytes().saturating_sub(open_copy_bytes) + copy_bytes,
-            evictable: false,
-            last_used: u64::MAX,
+                pinned_bytes: pinned
+                    .map(|range| range.end.min(file.bytes) - range.start)
+                    .sum(),
+                last_used: usage.last_used_us,
+                is_reused: usage.is_reused,
+            }
         });
-        files
+        let segments = self
+            .read_cache()
+            .into_iter()
+            .flat_map(|cache| cache.candidates(&pins));
+        let segments = segments.map(|segment| segment.map_key(LocalCopy::Segment));
+        datafiles.chain(segments).collect()
     }
 
     /// Evicts datafiles if the limit is exceeded, and holds writers if that is not enough.
@@ -183,19 +263,67 @@ impl Cache {
         self.look(space.is_ok_and(|space| space.free_bytes < 2 * reserve_bytes(space.total_bytes)));
     }
 
-    /// Evicts datafiles to meet the limit. On a full disk, evicts everything that may be evicted.
+    /// Evicts copies to meet the limit. On a full disk, evicts everything that may be evicted, except pinned data for
+    /// which the disk has room.
     fn look(&self, disk_is_full: bool) {
-        self.measure_room();
-        if !self.may_evict() {
-            return;
+        self.shrink(if disk_is_full { 0 } else { self.limit_bytes });
+    }
+
+    /// Evicts copies if the local data is above the high water mark of this limit, and holds writers if data that
+    /// cannot be evicted has reached the limit of the cache.
+    fn shrink(&self, limit_bytes: u64) {
+        let _evicting = self.evicting.lock();
+        let (datafiles, kept_bytes) = self.datafiles();
+        let datafile_bytes: u64 = datafiles.iter().map(|file| file.bytes).sum();
+        if kept_bytes + datafile_bytes + self.read_cache_bytes() > high_water(limit_bytes) {
+            let target_bytes = low_water(limit_bytes).saturating_sub(kept_bytes);
+            let pinned_room =
+                high_water(self.limit_bytes.min(self.room_on_disk())).saturating_sub(kept_bytes);
+            self.evict(eviction::choose(
+                self.candidates(&datafiles),
+                target_bytes,
+                pinned_room,
+            ));
         }
-        let files = self.files();
-        let request = if disk_is_full {
-            EvictionRequest::EvictAll(files)
-        } else {
-            EvictionRequest::Files(files)
-        };
-        self.carry_out(self.eviction.step(request));
+        self.measure_room();
+        if self.may_evict() {
+            let limit = self.limit_bytes;
+            self.store.hold_writers((kept_bytes >= limit).then(|| {
+                format!(
+                    "{kept_bytes} local bytes cannot be dropped because they are not committed, and the cache limit is \
+                     {limit} bytes"
+                )
+            }));
+        }
+    }
+
+    /// Does the work that can wait: loads the rest of the read cache, and evicts copies that are too old or that no file
+    /// uses any more. Blocking.
+    pub(crate) fn tidy(&self, namespace: &Namespace, cancelled: &CancellationToken) {
+        if let Some(read_cache) = self.read_cache() {
+            while !cancelled.is_cancelled() && read_cache.load_next() {}
+            let sequence = namespace.applied_sequence();
+            if self.searched_at.swap(sequence, Ordering::Relaxed) != sequence {
+                read_cache.remove_datafiles(|id| matches!(namespace.live_bytes(id), Ok(0)));
+            }
+        }
+        let max_age = *self.max_age.lock();
+        if let Some(max_age) = max_age {
+            let is_old = |last_used_us| {
+                Duration::from_micros(now_us().saturating_sub(last_used_us)) > max_age
+            };
+            self.evict_unpinned(|copy| is_old(copy.last_used));
+        }
+    }
+
+    /// Evicts the copies that match, except for their pinned bytes.
+    fn evict_unpinned(&self, matches: impl Fn(&Candidate<LocalCopy>) -> bool) -> Evicted {
+        let _evicting = self.evicting.lock();
+        let mut copies = self.candidates(&self.datafiles().0);
+        copies.retain(matches);
+        let evicted = self.evict(eviction::choose(copies, 0, u64::MAX));
+        self.measure_room();
+        evicted
     }
 
     /// Returns why writes fail for lack of local space, or `None` if they succeed.
@@ -210,7 +338,7 @@ impl Cache {
         }
         let free_bytes = self.store.full_disk()?;
         // The disk does not count as full while something can be evicted, because the eviction follows soon.
-        (status.evictable_bytes == 0).then(|| {
+        (status.evictable_bytes + status.read_cache.bytes == 0).then(|| {
             format!(
                 "the disk of {path} is full: {free_bytes} bytes are free, and {} bytes of the mount are not pushed yet",
                 status.uncommitted_bytes
@@ -228,10 +356,18 @@ impl Cache {
                 ..Evicted::default()
             };
         }
-        let actions = self.eviction.step(EvictionRequest::EvictAll(self.files()));
-        let (datafiles, bytes) = self.carry_out(actions);
+        while self.read_cache().is_some_and(ReadCache::load_next) {}
+        let evicted = self.evict_unpinned(|_| true);
+        self.enforce_limit();
         let status = self.status();
         let mut kept = Vec::new();
+        let copies = self.candidates(&self.datafiles().0);
+        let pinned_bytes: u64 = copies.iter().map(|copy| copy.pinned_bytes).sum();
+        if pinned_bytes > 0 {
+            kept.push(format!(
+                "{pinned_bytes} bytes are pinned: run `qsfs cache unpin` first"
+            ));
+        }
         if status.uncommitted_bytes > 0 {
             kept.push(format!(
                 "{} bytes of data are not committed yet: run `qsfs sync` first",
@@ -251,45 +387,59 @@ impl Cache {
                 status.meta_bytes
             ));
         }
-        Evicted {
-            datafiles,
-            bytes,
-            kernel_files: 0,
-            kept,
-        }
+        Evicted { kept, ..evicted }
     }
 
-    fn carry_out(&self, actions: Vec<EvictionAction>) -> (u64, u64) {
-        let mut datafiles = 0;
-        let mut bytes = 0;
-        for action in actions {
-            match action {
-                EvictionAction::Drop(ids) => {
-                    for id in ids {
-                        // The datafile may be gone, or back in the push queue. Then nothing is evicted.
-                        if let Some(evicted) = self.store.evict(id) {
-                            datafiles += 1;
-                            bytes += evicted;
-                        }
+    fn evict(&self, chosen: Vec<(LocalCopy, Extent)>) -> Evicted {
+        let pins = Arc::clone(&self.pins.lock());
+        let no_pins = PinnedRanges::default();
+        let mut evicted = Evicted::default();
+        for (copy, extent) in chosen {
+            let pins = match extent {
+                Extent::Unpinned => &pins,
+                Extent::Whole => &no_pins,
+            };
+            match copy {
+                LocalCopy::Datafile(id) => {
+                    self.copy_to_read_cache(id, pins.within(id, 0..u64::MAX));
+                    // The datafile may be gone, or back in the push queue. Then nothing is evicted.
+                    if let Some(bytes) = self.store.evict(id) {
+                        evicted.datafiles += 1;
+                        evicted.bytes += bytes;
                     }
                 }
-                EvictionAction::HoldWriters { bytes } => {
-                    let limit = self.eviction.limit_bytes();
-                    self.store.hold_writers(Some(format!(
-                        "{bytes} local bytes cannot be dropped because they are not committed, and the cache limit is \
-                         {limit} bytes"
-                    )));
+                LocalCopy::Segment(key) => {
+                    evicted.bytes += self.read_cache().map_or(0, |cache| cache.evict(key, pins))
                 }
-                EvictionAction::ReleaseWriters => self.store.hold_writers(None),
             }
         }
-        (datafiles, bytes)
+        evicted
+    }
+
+    /// Copies ranges of a local datafile to the read cache, so that they stay local when the datafile is evicted.
+    fn copy_to_read_cache(&self, id: DatafileId, ranges: &[Range<u64>]) {
+        let Some(read_cache) = self.read_cache() else {
+            return;
+        };
+        for part in ranges.iter().cloned().flat_map(reads::in_parts) {
+            let mut buffer = reads::buffer_for(&part);
+            if matches!(self.store.read_data(id, part.start, &mut buffer), Ok(true)) {
+                read_cache.put(id, part.start, &buffer);
+            }
+        }
     }
 
     /// Returns the current sizes of the datafiles on the local disk.
     pub fn status(&self) -> CacheStatus {
         let mut status = CacheStatus {
-            limit_bytes: self.eviction.limit_bytes(),
+            limit_bytes: self.limit_bytes,
+            read_cache: ReadCacheStatus {
+                bytes: self.read_cache_bytes(),
+                hit_bytes: self.hit_bytes.load(Ordering::Relaxed),
+                miss_bytes: self.miss_bytes.load(Ordering::Relaxed),
+                damaged: self.read_cache().map_or(0, ReadCache::damaged),
+                max_age_s: self.max_age.lock().map(|max_age| max_age.as_secs()),
+            },
             local_bytes: self.store.local_bytes(),
             uncommitted_bytes: self.store.open_bytes(),
             damaged_dropped: self

@@ -1,6 +1,7 @@
 //! Names that a release has offered and that the product no longer uses. Each module here is re-exported by the module
 //! of the same name.
 
+pub(crate) mod eviction;
 pub(crate) mod push;
 pub(crate) mod store;
 #[cfg(test)]
@@ -62,22 +63,6 @@ pub(crate) mod encode {
     ) -> Result<(ObjectHeader, Spool), EncodeError> {
         encode_paced(store, file, key, ids, &|| false)
     }
-}
-
-pub(crate) mod eviction {
-    use crate::cache::eviction::{EvictionAction, EvictionCandidate, EvictionRequest};
-
-    /// A local datafile as eviction sees it.
-    #[deprecated = "use `EvictionCandidate`"]
-    pub type LocalFile = EvictionCandidate;
-
-    /// The input of an eviction step.
-    #[deprecated = "use `EvictionRequest`"]
-    pub type Event = EvictionRequest;
-
-    /// The output of an eviction step.
-    #[deprecated = "use `EvictionAction`"]
-    pub type Action = EvictionAction;
 }
 
 pub(crate) mod fetch {

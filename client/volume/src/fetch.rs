@@ -16,6 +16,7 @@ mod ahead;
 pub mod byte_cache;
 mod choice;
 pub mod flights;
+mod local;
 mod object;
 mod pieces;
 mod range;
@@ -27,6 +28,7 @@ mod speeds;
 mod tests;
 
 use crate::backends::Backends;
+use crate::cache::Cache;
 use crate::cluster::{Cluster, may_lack_records};
 use byte_cache::ByteCache;
 use bytes::Bytes;
@@ -43,8 +45,8 @@ use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 #[doc(hidden)]
@@ -113,6 +115,16 @@ impl FetchError {
             Self::NoRecord(_) | Self::Stripe(_) | Self::PastEnd(_) | Self::Lost => ErrorKind::Other,
         }
     }
+
+    fn of_datafile(self, datafile: DatafileId) -> StoreError {
+        match self {
+            Self::NoRecord(id) => StoreError::Released(id),
+            error => StoreError::Unavailable {
+                datafile,
+                reason: error.to_string(),
+            },
+        }
+    }
 }
 
 /// Counters since the start of the process.
@@ -165,6 +177,8 @@ pub struct Fetcher {
     record_flights: Flights<DatafileId, Result<EncodingRecord, FetchError>>,
     chunks: Mutex<ByteCache<(DatafileId, u32)>>,
     chunk_flights: Flights<(DatafileId, u32), ChunkResult>,
+    /// The cache on the local disk, if the fetcher belongs to a mount.
+    cache: OnceLock<Arc<Cache>>,
     pieces: pieces::Pieces,
     ahead: Arc<tokio::sync::Semaphore>,
     reporter: report::Reporter,
@@ -199,6 +213,7 @@ impl Fetcher {
             record_flights: Flights::default(),
             chunks: Mutex::new(ByteCache::new(CHUNK_CACHE_BYTES)),
             chunk_flights: Flights::default(),
+            cache: OnceLock::new(),
             pieces: pieces::Pieces::new(),
             ahead: Arc::new(tokio::sync::Semaphore::new(READ_AHEAD_MAX)),
             counters: FetchCounters::default(),
@@ -249,17 +264,14 @@ impl Fetcher {
     ) -> Result<Bytes, StoreError> {
         let read = self.read_chunks(class, id, offset, bytes);
         let outcome = self.while_bytes_arrive(read).await;
-        outcome.map_err(|error| match error {
-            FetchError::NoRecord(id) => StoreError::Released(id),
-            error => StoreError::Unavailable {
-                datafile: id,
-                reason: error.to_string(),
-            },
-        })
+        outcome.map_err(|error| error.of_datafile(id))
     }
 
     /// Gives up a read when no backend has sent anything for [`FETCH_DEADLINE`].
-    async fn while_bytes_arrive(&self, read: impl Future<Output = ChunkResult>) -> ChunkResult {
+    async fn while_bytes_arrive<T>(
+        &self,
+        read: impl Future<Output = Result<T, FetchError>>,
+    ) -> Result<T, FetchError> {
         let mut read = std::pin::pin!(read);
         let mut since = Instant::now();
         loop {
@@ -314,7 +326,7 @@ impl Fetcher {
         Ok(Bytes::from(out))
     }
 
-    /// Reads one plaintext chunk from the cache or the backends.
+    /// Reads one plaintext chunk from memory, the read cache or the backends.
     async fn chunk(
         self: &Arc<Self>,
         class: Class,
@@ -330,7 +342,7 @@ impl Fetcher {
             let fetcher = Arc::clone(self);
             let object = Arc::clone(object);
             async move {
-                let plain = fetcher.fetch_chunk(class, object, chunk).await?;
+                let plain = fetcher.load_chunk(class, object, chunk).await?;
                 fetcher.chunks.lock().put(key, plain.clone());
                 Ok(plain)
             }
@@ -338,7 +350,8 @@ impl Fetcher {
         // The fetch in progress may be of a less urgent class. Requesting its pieces in our class too moves them to the
         // front.
         let range = object.header().object_range(chunk..chunk + 1);
-        let _urged = has_joined.then(|| self.await_range(object, range, class, &[]));
+        let _urged = (has_joined && !self.is_on_disk(object, chunk))
+            .then(|| self.await_range(object, range, class, &[]));
         flight.await
     }
 

@@ -24,7 +24,7 @@ mod disk_space;
 mod events;
 pub mod fenced_data;
 pub mod handles;
-mod ids;
+pub(crate) mod ids;
 pub mod layout;
 pub mod open;
 pub mod pages;
@@ -37,6 +37,7 @@ pub mod synced_point;
 mod tests;
 mod unpushed;
 mod unreadable;
+pub(crate) mod usage;
 
 use crate::backlog::Backlog;
 use append::{Active, CheckpointGate, OpenData};
@@ -378,6 +379,14 @@ impl LocalStore {
             .inspect_err(|error| self.note_unreadable(id, at, error))
     }
 
+    /// Whether the local disk has a data datafile up to this offset. The bytes are not verified.
+    pub(crate) fn has_data(&self, id: DatafileId, end: u64) -> bool {
+        // Look in the order in which a datafile passes through the stages, so that it is not missed.
+        self.received_up_to(id, end).is_some()
+            || self.open_data.read().contains_key(&id)
+            || self.catalog.get(id).is_some()
+    }
+
     fn read_verified(
         &self,
         id: DatafileId,
@@ -400,7 +409,9 @@ impl LocalStore {
             else {
                 return Ok(false);
             };
-            self.catalog.touch(&file);
+            file.usage
+                .lock()
+                .note_read(offset..offset + buf.len() as u64);
             let read = self
                 .handles
                 .get(&self.dir, id, &self.path_of(&file))

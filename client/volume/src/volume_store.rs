@@ -2,6 +2,7 @@
 
 use crate::backends::Backends;
 use crate::cache::Cache;
+use crate::cache::read_cache::ReadCache;
 use crate::fetch::Fetcher;
 use crate::push::committed_data::{CommittedData, DatafileSize};
 use crate::space_check::{self, SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
@@ -16,7 +17,7 @@ use qsfs_fs::store_api::{Capacity, DataExtent, Quota, Store, StoreError};
 use qsfs_link::Class;
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::policy::Geometry;
-use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -229,6 +230,25 @@ impl VolumeStore {
         contents.map_or(0, |contents| contents.namespace.file_bytes())
     }
 
+    /// Returns the parts of a datafile's range that are neither in a local datafile nor in the read cache. Blocking.
+    pub fn missing(&self, datafile: DatafileId, range: Range<u64>) -> Vec<Range<u64>> {
+        match self.cache.read_cache() {
+            _ if self.local.has_data(datafile, range.end) => Vec::new(),
+            Some(read_cache) => read_cache.missing(datafile, range),
+            None => vec![range],
+        }
+    }
+
+    /// Fetches a range of a datafile into the read cache, as far as the cache has room. This does not count as a read.
+    pub fn warm(
+        &self,
+        datafile: DatafileId,
+        range: Range<u64>,
+    ) -> BoxFuture<'static, Result<(), StoreError>> {
+        let fetcher = Arc::clone(&self.fetcher);
+        Box::pin(async move { fetcher.warm(datafile, range).await })
+    }
+
     /// Returns the store on the local disk.
     pub const fn local(&self) -> &Arc<LocalStore> {
         &self.local
@@ -270,7 +290,28 @@ impl Store for VolumeStore {
         offset: u64,
         buf: &mut [u8],
     ) -> Result<bool, StoreError> {
-        self.local.read_data(datafile, offset, buf)
+        if self.local.read_data(datafile, offset, buf)? {
+            return Ok(true);
+        }
+        let Some(read_cache) = self.cache.read_cache() else {
+            return Ok(false);
+        };
+        // The first read of what was just read ahead goes to the fetcher's memory, so that the read-ahead continues.
+        let was_read_ahead =
+            !read_cache.was_read(datafile, offset) && self.fetcher.is_in_memory(datafile, offset);
+        if was_read_ahead || !read_cache.read(datafile, offset, buf) {
+            return Ok(false);
+        }
+        read_cache.note_read(datafile, offset..offset + buf.len() as u64);
+        Ok(true)
+    }
+
+    fn count_read(&self, local_bytes: u64, missing_bytes: u64) {
+        self.cache.count_read(local_bytes, missing_bytes);
+    }
+
+    fn note_move(&self, source: (DatafileId, u64), copy: &DataExtent) {
+        self.cache.follow_move(source, copy);
     }
 
     fn fetch(
@@ -280,7 +321,13 @@ impl Store for VolumeStore {
         bytes: u32,
     ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
         let fetcher = Arc::clone(&self.fetcher);
-        Box::pin(async move { fetcher.read(datafile, offset, bytes).await })
+        Box::pin(async move {
+            let fetched = fetcher.read(datafile, offset, bytes).await?;
+            if let Some(read_cache) = fetcher.read_cache() {
+                read_cache.note_read(datafile, offset..offset + u64::from(bytes));
+            }
+            Ok(fetched)
+        })
     }
 
     fn capacity(&self) -> Capacity {
@@ -338,14 +385,11 @@ impl Store for VolumeStore {
     }
 
     fn prefetch_for(&self, reader: &Arc<ReaderPosition>, extents: &[FileExtent]) {
-        let mut known = BTreeMap::new();
         let is_remote = |extent: &&FileExtent| {
-            *known.entry(extent.datafile).or_insert_with(|| {
-                let local = self
-                    .local
-                    .read_data(extent.datafile, extent.offset, &mut [0]);
-                matches!(local, Ok(false))
-            })
+            let range = extent.offset..extent.offset + extent.bytes;
+            let is_cached = |cache: &ReadCache| cache.seems_to_hold(extent.datafile, range.clone());
+            !self.local.has_data(extent.datafile, range.end)
+                && !self.cache.read_cache().is_some_and(is_cached)
         };
         let remote: Vec<_> = extents.iter().filter(is_remote).copied().collect();
         let _inside = self.runtime.enter();

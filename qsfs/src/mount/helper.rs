@@ -19,11 +19,12 @@ const CLUSTER_WAIT: Duration = Duration::from_secs(50);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Mount options that stand for the option of `qsfs mount` with the same name.
-const LONG_OPTIONS: [&str; 11] = [
+const LONG_OPTIONS: [&str; 12] = [
     "cluster",
     "kit",
     "state-dir",
     "cache-limit",
+    "cache-max-age",
     "shutdown-timeout",
     "log-level",
     "metrics",
@@ -41,9 +42,9 @@ pub(crate) struct HelperArguments {
     volume: String,
     /// Directory to mount it at
     dir: OsString,
-    /// The options of `qsfs mount -o`, and cluster=FILE, kit=FILE, state_dir=DIR, cache_limit=SIZE, shutdown_timeout=S,
-    /// log_level=LEVEL, metrics=ADDRESS:PORT, takeover, standby, fsync=MODE, tail_rate=SIZE, upload_limit=RATE,
-    /// download_limit=RATE, max_at_risk=LIMIT
+    /// The options of `qsfs mount -o`, and cluster=FILE, kit=FILE, state_dir=DIR, cache_limit=SIZE,
+    /// cache_max_age=DURATION, shutdown_timeout=S, log_level=LEVEL, metrics=ADDRESS:PORT, takeover, standby,
+    /// fsync=MODE, tail_rate=SIZE, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',')]
     options: Vec<String>,
     /// Ignore unknown options

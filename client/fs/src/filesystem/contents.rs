@@ -188,6 +188,9 @@ impl FileSystem {
         if filled < end {
             buffer[to_usize(filled - offset)..bytes].fill(0);
         }
+        let missing_bytes = missing.iter().map(|part| u64::from(part.bytes)).sum();
+        self.store
+            .count_read(bytes as u64 - missing_bytes, missing_bytes);
         if !missing.is_empty() {
             self.read_ahead(ino, offset, end, size)?;
         }

@@ -19,12 +19,13 @@ use super::{FileSystem, FsError, acl};
 use crate::namespace::{
     Action, Attributes, Ino, Namespace, NamespaceError, RenameMode, ReplayObserver, ReplayStep,
 };
+use crate::store_api::Store;
 pub use outdated::OutdatedFile;
 pub use outdated::OutdatedFiles;
 use removed_names::RemovedNames;
 use retained::{RetainedFile, RetainedFiles};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
@@ -37,6 +38,8 @@ const EVERYTHING: Range<u64> = 0..u64::MAX;
 /// The state that a follower keeps for its programs and its kernel: retained files, removed names and outdated pages.
 #[derive(Debug)]
 pub struct Following {
+    /// The reference is weak, because the store refers to the namespace, which refers to this observer.
+    store: Weak<dyn Store>,
     open_files: Arc<OpenFiles>,
     retained: RetainedFiles,
     removed_names: RemovedNames,
@@ -88,6 +91,17 @@ impl Following {
                 (replaced.filter(|_| is_removed), *reap)
             }
             Action::Reap { ino } => (namespace.attributes(*ino)?, true),
+            Action::Relocate {
+                copies, sources, ..
+            } => {
+                if let Some(store) = self.store.upgrade() {
+                    sources
+                        .iter()
+                        .zip(copies)
+                        .for_each(|(source, copy)| store.note_move(*source, copy));
+                }
+                return Ok(());
+            }
             Action::BeginRestore { .. } => return self.retain_open_files(namespace),
             _ => return Ok(()),
         };
@@ -216,6 +230,7 @@ impl FileSystem {
         }
         let following = self.following.get_or_init(|| {
             Arc::new(Following {
+                store: Arc::downgrade(&self.store),
                 open_files: Arc::clone(&self.open_files),
                 retained: RetainedFiles::default(),
                 removed_names: RemovedNames::new(name_ttl),

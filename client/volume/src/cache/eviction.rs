@@ -1,8 +1,7 @@
-//! Chooses the local datafiles to evict. Pure: no I/O.
+//! Chooses the local copies to evict. Pure: no I/O.
 //!
-//! Invariant: only committed data datafiles are chosen. If the other datafiles reach the limit, writers must wait.
-
-use qsfs_zstor::id::DatafileId;
+//! The order is that of a segmented LRU. Copies that were read at most once go first, so that a backup of the whole
+//! volume does not push out what is used regularly. Pinned bytes go last.
 
 #[doc(hidden)]
 pub use crate::compat::eviction::*;
@@ -10,110 +9,99 @@ pub use crate::compat::eviction::*;
 /// Eviction begins above the high water mark and ends below the low water mark. Both marks are in percent of the limit.
 const HIGH_WATER_PERCENT: u64 = 95;
 const LOW_WATER_PERCENT: u64 = 85;
+/// The share of the cache in which reused copies are protected. The rest lets new data stay until it is read again.
+const PROTECTED_PERCENT: u64 = 80;
+/// The share of the limit that pins may take.
+const PINNED_PERCENT: u64 = 75;
 
-/// What eviction needs to know of a local datafile.
+/// A copy of committed data, which may be evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EvictionCandidate {
-    /// Id of the datafile.
-    pub id: DatafileId,
-    /// Size of the datafile on the local disk.
-    pub bytes: u64,
-    /// Whether the datafile may be evicted. That is true of committed datafiles of the data stream.
-    pub evictable: bool,
-    /// Logical time of the last use. The datafile with the lowest value is evicted first.
-    pub last_used: u64,
+pub(crate) struct Candidate<K> {
+    pub(crate) key: K,
+    /// Size of the copy on the local disk.
+    pub(crate) bytes: u64,
+    /// The part of `bytes` that is pinned.
+    pub(crate) pinned_bytes: u64,
+    /// Time of the last use. Lower values are older.
+    pub(crate) last_used: u64,
+    /// Whether any bytes of the copy were read twice.
+    pub(crate) is_reused: bool,
 }
 
-/// The input of [`Eviction::step`]: all local datafiles, and the goal.
-#[derive(Debug, Clone)]
-pub enum EvictionRequest {
-    /// Keep these local datafiles within the limit.
-    Files(Vec<EvictionCandidate>),
-    /// Evict every datafile of this list that may be evicted.
-    EvictAll(Vec<EvictionCandidate>),
-}
-
-/// A decision of [`Eviction::step`], which the cache carries out.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EvictionAction {
-    /// Drop these local copies, in this order.
-    Drop(Vec<DatafileId>),
-    /// Writers must wait.
-    HoldWriters {
-        /// Bytes that cannot be evicted.
-        bytes: u64,
-    },
-    /// Writers need not wait.
-    ReleaseWriters,
-}
-
-/// The eviction policy: the least recently used datafiles go first, between a high and a low water mark.
-#[derive(Debug, Clone)]
-pub struct Eviction {
-    limit_bytes: u64,
-}
-
-impl Eviction {
-    /// Creates the policy for a cache of at most `limit_bytes`.
-    pub const fn new(limit_bytes: u64) -> Self {
-        Self { limit_bytes }
-    }
-
-    /// The limit in bytes.
-    pub const fn limit_bytes(&self) -> u64 {
-        self.limit_bytes
-    }
-
-    /// Returns the datafiles to drop, if any, and then whether writers must wait.
-    pub fn step(&self, request: EvictionRequest) -> Vec<EvictionAction> {
-        let (files, target) = match request {
-            EvictionRequest::EvictAll(files) => (files, Some(0)),
-            EvictionRequest::Files(files) => {
-                let used: u64 = files.iter().map(|file| file.bytes).sum();
-                let high = percent(self.limit_bytes, HIGH_WATER_PERCENT);
-                let low = percent(self.limit_bytes, LOW_WATER_PERCENT);
-                (files, (used > high).then_some(low))
-            }
-        };
-        let mut actions = Vec::new();
-        if let Some(target) = target {
-            let dropped = choose(&files, target);
-            if !dropped.is_empty() {
-                actions.push(EvictionAction::Drop(dropped));
-            }
+impl<K> Candidate<K> {
+    pub(crate) fn map_key<L>(self, map: impl FnOnce(K) -> L) -> Candidate<L> {
+        Candidate {
+            key: map(self.key),
+            bytes: self.bytes,
+            pinned_bytes: self.pinned_bytes,
+            last_used: self.last_used,
+            is_reused: self.is_reused,
         }
-        let kept: u64 = files
-            .iter()
-            .filter(|file| !file.evictable)
-            .map(|file| file.bytes)
-            .sum();
-        actions.push(if kept >= self.limit_bytes {
-            EvictionAction::HoldWriters { bytes: kept }
-        } else {
-            EvictionAction::ReleaseWriters
-        });
-        actions
     }
+}
+
+/// How much of a copy is evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    /// The pinned bytes stay.
+    Unpinned,
+    Whole,
+}
+
+/// The size above which eviction begins.
+pub(crate) fn high_water(limit_bytes: u64) -> u64 {
+    percent(limit_bytes, HIGH_WATER_PERCENT)
+}
+
+/// The size at which eviction ends.
+pub(crate) fn low_water(limit_bytes: u64) -> u64 {
+    percent(limit_bytes, LOW_WATER_PERCENT)
+}
+
+/// The size that pinned data may have.
+pub(crate) fn pinned_bytes_max(limit_bytes: u64) -> u64 {
+    percent(limit_bytes, PINNED_PERCENT)
 }
 
 fn percent(bytes: u64, percent: u64) -> u64 {
     bytes / 100 * percent + bytes % 100 * percent / 100
 }
 
-fn choose(files: &[EvictionCandidate], target: u64) -> Vec<DatafileId> {
-    let mut used: u64 = files.iter().map(|file| file.bytes).sum();
-    let mut candidates: Vec<&EvictionCandidate> =
-        files.iter().filter(|file| file.evictable).collect();
-    candidates.sort_by_key(|file| (file.last_used, file.id));
-    let mut dropped = Vec::new();
-    for file in candidates {
-        if used <= target {
-            break;
-        }
-        used -= file.bytes;
-        dropped.push(file.id);
+/// Returns the copies to evict, so that the remaining copies take at most `target_bytes`. Pinned bytes are evicted only
+/// as far as they exceed `pinned_room_bytes`.
+pub(crate) fn choose<K: Copy>(
+    mut copies: Vec<Candidate<K>>,
+    target_bytes: u64,
+    pinned_room_bytes: u64,
+) -> Vec<(K, Extent)> {
+    copies.sort_by_key(|copy| copy.last_used);
+    let mut used: u64 = copies.iter().map(|copy| copy.bytes).sum();
+    let mut pinned: u64 = copies.iter().map(|copy| copy.pinned_bytes).sum();
+    let mut chosen = Vec::new();
+    for copy in copies.extract_if(.., |copy| {
+        let must_go = pinned > pinned_room_bytes && copy.pinned_bytes > 0;
+        pinned -= if must_go { copy.pinned_bytes } else { 0 };
+        must_go
+    }) {
+        used -= copy.bytes;
+        chosen.push((copy.key, Extent::Whole));
     }
-    dropped
+    let unpinned = |copy: &Candidate<K>| copy.bytes - copy.pinned_bytes;
+    let protected_room = percent(target_bytes.saturating_sub(pinned), PROTECTED_PERCENT);
+    let reused = copies.iter().filter(|copy| copy.is_reused);
+    let mut protected_bytes: u64 = reused.map(unpinned).sum();
+    let (protected, unprotected): (Vec<_>, Vec<_>) = copies.into_iter().partition(|copy| {
+        let is_protected = copy.is_reused && protected_bytes <= protected_room;
+        protected_bytes -= if copy.is_reused { unpinned(copy) } else { 0 };
+        is_protected
+    });
+    for copy in unprotected.iter().chain(&protected) {
+        if used > target_bytes && unpinned(copy) > 0 {
+            used -= unpinned(copy);
+            chosen.push((copy.key, Extent::Unpinned));
+        }
+    }
+    chosen
 }
 
 #[cfg(test)]
@@ -121,66 +109,69 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn files() -> impl Strategy<Value = Vec<EvictionCandidate>> {
-        proptest::collection::vec((0_u64..100, any::<bool>(), 0_u64..20), 0..40).prop_map(|raw| {
-            raw.into_iter()
-                .zip(1..)
-                .map(|((bytes, evictable, last_used), id)| EvictionCandidate {
-                    id: DatafileId(id),
-                    bytes,
-                    evictable,
-                    last_used,
-                })
-                .collect()
+    fn copies() -> impl Strategy<Value = Vec<Candidate<usize>>> {
+        let copy = (
+            1_u64..100,
+            prop_oneof![3 => Just(0), 1 => 0_u64..150],
+            0_u64..20,
+            any::<bool>(),
+        );
+        proptest::collection::vec(copy, 0..40).prop_map(|raw| {
+            let candidate = |(key, (bytes, pinned_bytes, last_used, is_reused))| Candidate {
+                key,
+                bytes,
+                pinned_bytes: u64::min(pinned_bytes, bytes),
+                last_used,
+                is_reused,
+            };
+            raw.into_iter().enumerate().map(candidate).collect()
         })
     }
 
     proptest! {
         #[test]
-        fn never_drops_what_is_not_committed_and_reaches_low_water_if_it_can(
-            files in files(), limit in 1_u64..2_000,
+        fn reaches_the_target_in_order_and_keeps_pins_that_fit(
+            copies in copies(), target in 0_u64..2_000, pinned_room in 0_u64..600,
         ) {
-            let used: u64 = files.iter().map(|file| file.bytes).sum();
-            let kept: u64 = files.iter().filter(|file| !file.evictable).map(|file| file.bytes).sum();
-            let actions = Eviction::new(limit).step(EvictionRequest::Files(files.clone()));
-            let dropped: Vec<DatafileId> = actions.iter().flat_map(|action| match action {
-                EvictionAction::Drop(ids) => ids.clone(),
-                _ => Vec::new(),
-            }).collect();
-            let find = |id: DatafileId| files.iter().find(|file| file.id == id);
-            let mut left = used;
-            for id in &dropped {
-                let file = find(*id).expect("a file that exists");
-                prop_assert!(file.evictable);
-                // Every datafile that was unused for longer was dropped too.
-                for other in &files {
-                    if other.evictable && other.last_used < file.last_used {
-                        prop_assert!(dropped.contains(&other.id));
-                    }
+            let chosen = choose(copies.clone(), target, pinned_room);
+            let extent = |copy: &Candidate<usize>| chosen.iter().find(|(key, _)| *key == copy.key).map(|one| one.1);
+            let left = |copy: &Candidate<usize>| match extent(copy) {
+                None => (copy.bytes, copy.pinned_bytes),
+                Some(Extent::Unpinned) => (copy.pinned_bytes, copy.pinned_bytes),
+                Some(Extent::Whole) => (0, 0),
+            };
+            let used: u64 = copies.iter().map(|copy| left(copy).0).sum();
+            let pinned: u64 = copies.iter().map(|copy| left(copy).1).sum();
+            prop_assert!(pinned <= pinned_room && used <= target.max(pinned));
+            let all_pinned: u64 = copies.iter().map(|copy| copy.pinned_bytes).sum();
+            if all_pinned <= pinned_room {
+                prop_assert_eq!(pinned, all_pinned);
+                let all: u64 = copies.iter().map(|copy| copy.bytes).sum();
+                prop_assert!(chosen.is_empty() || (all > target && used + 100 > target), "too much was evicted");
+            }
+            for gone in copies.iter().filter(|copy| extent(copy) == Some(Extent::Unpinned)) {
+                for kept in copies.iter().filter(|copy| extent(copy).is_none() && copy.pinned_bytes < copy.bytes) {
+                    let is_kept_for_reuse = kept.is_reused && !gone.is_reused;
+                    prop_assert!(kept.last_used >= gone.last_used || is_kept_for_reuse);
                 }
-                left -= file.bytes;
             }
-            if used > percent(limit, HIGH_WATER_PERCENT) {
-                let mut spared = files.iter().filter(|file| file.evictable && !dropped.contains(&file.id));
-                let only_empty_spared = spared.all(|file| file.bytes == 0);
-                prop_assert!(left <= percent(limit, LOW_WATER_PERCENT) || left == kept || only_empty_spared);
-            } else {
-                prop_assert!(dropped.is_empty());
-            }
-            prop_assert_eq!(actions.contains(&EvictionAction::HoldWriters { bytes: kept }), kept >= limit);
         }
+    }
 
-        #[test]
-        fn evict_all_leaves_only_what_must_stay(files in files()) {
-            let actions = Eviction::new(1 << 40).step(EvictionRequest::EvictAll(files.clone()));
-            let dropped = actions.iter().find_map(|action| match action {
-                EvictionAction::Drop(ids) => Some(ids.clone()),
-                _ => None,
-            }).unwrap_or_default();
-            for file in &files {
-                prop_assert!(dropped.contains(&file.id) || !file.evictable || file.bytes == 0);
-                prop_assert!(file.evictable || !dropped.contains(&file.id));
-            }
-        }
+    #[test]
+    fn a_scan_spares_reused_copies_but_new_data_keeps_a_share() {
+        let evicted = |reused_copies| {
+            let copies = (0..100).map(|key| Candidate {
+                key,
+                bytes: 1,
+                pinned_bytes: 0,
+                last_used: key,
+                is_reused: key < reused_copies,
+            });
+            let chosen = choose(copies.collect(), 50, 0);
+            chosen.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
+        };
+        assert_eq!(evicted(40), Vec::from_iter(40..90));
+        assert_eq!(evicted(90), Vec::from_iter(0..50));
     }
 }

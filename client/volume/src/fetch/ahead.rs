@@ -85,7 +85,10 @@ impl Fetcher {
 
     fn decrypt_ahead(self: &Arc<Self>, class: Class, object: &Arc<Object>, chunk: u32) {
         let key = (object.record().datafile, chunk);
-        if self.chunks.lock().contains(&key) || self.chunk_flights.contains(&key) {
+        if self.chunks.lock().contains(&key)
+            || self.chunk_flights.contains(&key)
+            || self.is_on_disk(object, chunk)
+        {
             return;
         }
         let Ok(permit) = Arc::clone(&self.ahead).try_acquire_owned() else {
@@ -162,7 +165,9 @@ impl Fetcher {
         let mut pieces = BTreeMap::new();
         for extent in extents {
             for chunk in header.chunks_covering(extent.offset..extent.offset + extent.bytes) {
-                if self.chunks.lock().contains(&(extent.datafile, chunk)) {
+                if self.chunks.lock().contains(&(extent.datafile, chunk))
+                    || self.is_on_disk(object, chunk)
+                {
                     continue;
                 }
                 let chunk_end = u64::from(chunk + 1) * u64::from(header.chunk_bytes());

@@ -47,6 +47,8 @@ enum MountJob {
     MakeRoom,
     /// Bring the cache back to its limit.
     Evict,
+    /// Evict copies that are too old or unused.
+    TidyCache,
     Seal,
     /// Take a checkpoint if one is due.
     Checkpoint,
@@ -103,6 +105,7 @@ impl JobSchedule {
             MountEvent::Store(StoreEvent::Unreadable) => vec![Report],
             MountEvent::Tick => vec![
                 Run(MountJob::Refresh),
+                Run(MountJob::TidyCache),
                 Run(MountJob::Evict),
                 Run(MountJob::Snapshots),
                 Run(MountJob::Compact),
@@ -200,6 +203,7 @@ async fn run(job: MountJob, mount: Arc<Mount>, cancelled: CancellationToken) {
     let work = move || match job {
         MountJob::MakeRoom => mount.cache.make_room(),
         MountJob::Evict => mount.cache.enforce_limit(),
+        MountJob::TidyCache => mount.cache.tidy(mount.filesystem.namespace(), &cancelled),
         MountJob::Seal => mount.seal(),
         MountJob::Checkpoint => mount.take_due_checkpoint(),
         MountJob::Snapshots => mount.keep_snapshots(&cancelled),

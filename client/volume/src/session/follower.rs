@@ -13,6 +13,7 @@ use crate::push::transfer::TransferContext;
 use crate::recover::history::set_followed;
 use crate::recover::replay::MetaDatafile;
 use crate::recover::{fetch_meta, follow};
+use crate::store::ids::IdGeneration;
 use crate::store::layout::{DatafileName, Stage};
 use crate::tail::link::TailLink;
 use crate::tail::receiver::TailReceiver;
@@ -239,6 +240,11 @@ impl Follower {
         if std::mem::replace(&mut self.epoch, volume.epoch) != volume.epoch {
             // A new writer of an older version may use the ids of released datafiles again.
             self.fetcher.clear();
+            if let Some(read_cache) = self.fetcher.read_cache() {
+                block_in_place(|| {
+                    read_cache.set_generation(IdGeneration::new(volume, self.began_anew))
+                });
+            }
         }
         if volume.head.datafile <= self.head {
             return Ok(());

@@ -3,11 +3,11 @@
 mod unverified;
 
 use super::layout::{DatafileName, Stage};
-use parking_lot::RwLock;
+use super::usage::{Usage, now_us};
+use parking_lot::{Mutex, RwLock};
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use unverified::UnverifiedCopies;
 
 /// One sealed or pushed local datafile.
@@ -28,7 +28,7 @@ pub struct LocalFile {
     /// Whether compaction wrote this data datafile, so that all its bytes are also committed elsewhere. The flag is not
     /// kept across mounts.
     pub copies: bool,
-    pub(super) last_used: AtomicU64,
+    pub(crate) usage: Mutex<Usage>,
 }
 
 impl LocalFile {
@@ -41,13 +41,13 @@ impl LocalFile {
             checkpoint: self.checkpoint,
             dead: Vec::new(),
             copies: self.copies,
-            last_used: AtomicU64::new(self.last_used()),
+            usage: Mutex::new(self.usage.lock().clone()),
         }
     }
 
-    /// Logical time of the last read.
+    /// Time of the last read, in microseconds since the Unix epoch.
     pub fn last_used(&self) -> u64 {
-        self.last_used.load(Ordering::Relaxed)
+        self.usage.lock().last_used_us
     }
 }
 
@@ -75,7 +75,6 @@ impl AtRisk {
 #[derive(Debug, Default)]
 pub struct Catalog {
     files: RwLock<BTreeMap<DatafileId, Arc<LocalFile>>>,
-    clock: AtomicU64,
     unverified: UnverifiedCopies,
 }
 
@@ -104,7 +103,7 @@ impl Catalog {
             checkpoint: false,
             dead: Vec::new(),
             copies: false,
-            last_used: AtomicU64::new(0),
+            usage: Mutex::default(),
         });
     }
 
@@ -156,10 +155,7 @@ impl Catalog {
 
     /// Marks a datafile as just used.
     pub fn touch(&self, file: &LocalFile) {
-        file.last_used.store(
-            self.clock.fetch_add(1, Ordering::Relaxed),
-            Ordering::Relaxed,
-        );
+        file.usage.lock().last_used_us = now_us();
     }
 
     /// All datafiles, by id.

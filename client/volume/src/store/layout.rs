@@ -10,6 +10,7 @@
 //! STATE/names/                       the namespace store
 //! STATE/datafiles/{id:016x}.{data|meta}.{open|sealed|pushed}   (+ `.crc` of data files, written at seal)
 //! STATE/pushing/                     where unfinished pushes store shards ([`crate::push`])
+//! STATE/read-cache/                  what was fetched from the backends
 //! STATE/received/                    data that a follower has from the tail of the writer
 //! STATE/spool/                       objects that are being pushed, unlinked as soon as they are created
 //! STATE/aside/epoch-{epoch}/         what a fenced writer had not pushed ([`super::fenced_data`])
@@ -121,6 +122,11 @@ impl StateDir {
     /// Path of the recovery kit, which holds the volume's key.
     pub fn kit(&self) -> PathBuf {
         self.root.join("volume.kit")
+    }
+
+    /// The directory of the read cache.
+    pub(crate) fn read_cache(&self) -> PathBuf {
+        self.root.join("read-cache")
     }
 
     /// Control socket of the running mount.

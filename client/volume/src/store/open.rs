@@ -16,6 +16,7 @@ use super::layout::{DatafileName, Stage, StateDir};
 use super::pages::{PAGE_BYTES, PageSums};
 use super::synced_point::{self, SyncedPoint};
 use super::{LocalStore, StoreEvents, StoreSettings, datafile_error, io_error};
+use parking_lot::Mutex;
 use qsfs_disk::datafile::{Datafile, DatafileError};
 use qsfs_disk::media::{Media, MediaFile, OpenMode};
 use qsfs_fs::store_api::{DataExtent, StoreError};
@@ -24,7 +25,6 @@ use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 /// Bytes read at once while checksums are computed.
 const SUM_BYTES: usize = 256 * PAGE_BYTES;
@@ -241,7 +241,7 @@ impl Scan<'_> {
                 checkpoint,
                 dead: Vec::new(),
                 copies: false,
-                last_used: AtomicU64::new(0),
+                usage: Mutex::default(),
             });
         }
         Ok(())
@@ -346,7 +346,6 @@ impl Scan<'_> {
             .rename(path, &to)
             .and_then(|()| self.media.sync_dir(&self.dir.datafiles()));
         renamed.map_err(|source| io_error("rename", path, source))?;
-        let last_used = AtomicU64::new(0);
         let checkpoint = false;
         let dead = Vec::new();
         self.catalog.insert(LocalFile {
@@ -357,7 +356,7 @@ impl Scan<'_> {
             checkpoint,
             dead,
             copies: false,
-            last_used,
+            usage: Mutex::default(),
         });
         self.report.sealed.push(id);
         Ok(())

@@ -12,7 +12,6 @@ use qsfs_disk::media::OpenMode;
 use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::VecDeque;
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -320,7 +319,7 @@ impl LocalStore {
             checkpoint: false,
             dead: Vec::new(),
             copies: open.copies,
-            last_used: AtomicU64::new(0),
+            usage: Mutex::default(),
         });
         self.open_data.write().remove(&open.id);
         Ok(Some(file))
@@ -350,7 +349,7 @@ impl LocalStore {
             checkpoint: meta.checkpoint,
             dead: meta.dead.to_vec(),
             copies: false,
-            last_used: AtomicU64::new(0),
+            usage: Mutex::default(),
         })))
     }
 

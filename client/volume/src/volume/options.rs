@@ -40,6 +40,8 @@ pub struct VolumeOptions {
     pub tail: TailOptions,
     /// The limit on the total size of local datafiles. If `None`, a default applies.
     pub cache_limit_bytes: Option<u64>,
+    /// The time after which unused copies of committed data are evicted. If `None`, they stay while there is room.
+    pub cache_max_age: Option<Duration>,
     /// The limits of rates and of the backlog that differ from the defaults.
     pub limits: LimitsChange,
     /// How long [`super::Volume::close`] waits for a push that makes no progress.
@@ -73,6 +75,7 @@ impl VolumeOptions {
             hide_snapshots: false,
             tail: TailOptions::default(),
             cache_limit_bytes: None,
+            cache_max_age: None,
             limits: LimitsChange::default(),
             shutdown_timeout: SHUTDOWN_TIMEOUT,
             stop_serving: CancellationToken::new(),

@@ -1,0 +1,181 @@
+use super::segment::SEGMENT_BYTES;
+use super::*;
+use crate::store::usage::BLOCK_BYTES;
+use proptest::prelude::*;
+use qsfs_disk::media::{OpenMode, SimMedia};
+use std::path::Path;
+
+const DIR: &str = "/state/read-cache";
+const VOLUME: VolumeId = VolumeId::from_bytes([1; 16]);
+const DATAFILE: DatafileId = DatafileId(1 << 30);
+/// The tests use the bytes around the border of two segments.
+const WINDOW: Range<u64> = SEGMENT_BYTES - 3 * BLOCK_BYTES..SEGMENT_BYTES + 3 * BLOCK_BYTES;
+
+fn open(media: &SimMedia, volume: VolumeId) -> ReadCache {
+    let identity = (volume, IdGeneration::default());
+    ReadCache::open(Arc::new(media.clone()), DIR.into(), identity, 1 << 30)
+}
+
+/// The true bytes of a range of a datafile.
+fn contents(datafile: DatafileId, range: Range<u64>) -> Vec<u8> {
+    let byte = |offset: u64| {
+        (offset ^ datafile.0)
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            .to_be_bytes()[0]
+    };
+    range.map(byte).collect()
+}
+
+fn put(cache: &ReadCache, datafile: DatafileId, range: Range<u64>) {
+    cache.put(datafile, range.start, &contents(datafile, range));
+}
+
+/// Returns whether the cache has the range, and fails if it returns wrong bytes.
+fn has(cache: &ReadCache, datafile: DatafileId, range: Range<u64>) -> bool {
+    let expected = contents(datafile, range.clone());
+    let mut buffer = vec![0; expected.len()];
+    let is_cached = cache.read(datafile, range.start, &mut buffer);
+    assert!(!is_cached || buffer == expected, "wrong bytes in {range:?}");
+    is_cached
+}
+
+fn files(media: &SimMedia) -> Vec<PathBuf> {
+    let names = media.list(Path::new(DIR)).unwrap_or_default();
+    names.iter().map(|name| Path::new(DIR).join(name)).collect()
+}
+
+#[derive(Debug, Clone)]
+enum Step {
+    Put(DatafileId, Range<u64>),
+    Read(DatafileId, Range<u64>),
+    Evict(DatafileId, Range<u64>),
+    Remount,
+    PowerCut(u64),
+    /// Flips a bit of a file, at an offset that is relative to the start or the end of the file.
+    Flip(prop::sample::Index, i64),
+    Truncate(prop::sample::Index, u64),
+    Rename(prop::sample::Index, prop::sample::Index),
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let place = || {
+        (0..2_u64, WINDOW, 1..3 * BLOCK_BYTES)
+            .prop_map(|(id, start, bytes)| (DatafileId(DATAFILE.0 + id), start..start + bytes))
+    };
+    let file = any::<prop::sample::Index>;
+    let offset = prop_oneof![0..24_i64, 2048..2080_i64, 4064..4096_i64, -60_000..0_i64];
+    prop_oneof![
+        6 => place().prop_map(|(id, range)| Step::Put(id, range)),
+        6 => place().prop_map(|(id, range)| Step::Read(id, range)),
+        1 => place().prop_map(|(id, range)| Step::Evict(id, range)),
+        1 => Just(Step::Remount),
+        1 => any::<u64>().prop_map(Step::PowerCut),
+        2 => (file(), offset).prop_map(|(file, offset)| Step::Flip(file, offset)),
+        1 => (file(), 0..40_000_u64).prop_map(|(file, bytes)| Step::Truncate(file, bytes)),
+        1 => (file(), file()).prop_map(|(from, to)| Step::Rename(from, to)),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn no_damage_makes_the_cache_return_wrong_bytes(steps in prop::collection::vec(step(), 1..40)) {
+        let mut media = SimMedia::new();
+        let mut cache = open(&media, VOLUME);
+        for step in steps {
+            let files = files(&media);
+            let file = |index: prop::sample::Index| media.open(index.get::<PathBuf>(&files), OpenMode::ReadWrite).expect("the simulated disk works");
+            match step {
+                Step::Put(id, range) => {
+                    put(&cache, id, range.clone());
+                    prop_assert!(cache.missing(id, range.clone()).is_empty());
+                    prop_assert!(has(&cache, id, range));
+                }
+                Step::Read(id, range) => {
+                    let is_missing = !cache.missing(id, range.clone()).is_empty();
+                    prop_assert!(!(has(&cache, id, range) && is_missing));
+                }
+                Step::Evict(id, pinned) => {
+                    let had = has(&cache, id, pinned.clone());
+                    let pins = PinnedRanges([(id, vec![pinned.clone()])].into());
+                    for segment in cache.candidates(&pins) {
+                        cache.evict(segment.key, &pins);
+                    }
+                    prop_assert!(!had || has(&cache, id, pinned));
+                    let left = cache.candidates(&pins);
+                    prop_assert_eq!(cache.bytes(), left.iter().map(|segment| segment.pinned_bytes).sum::<u64>());
+                }
+                Step::Remount => cache = open(&media, VOLUME),
+                Step::PowerCut(seed) => {
+                    // Without this, most files would just vanish.
+                    let _ = media.sync_dir(Path::new(DIR));
+                    media = media.restart(seed);
+                    cache = open(&media, VOLUME);
+                }
+                _ if files.is_empty() => {}
+                Step::Flip(index, offset) => {
+                    let length = file(index).length().expect("the simulated disk works").cast_signed();
+                    if length > 0 {
+                        media.flip(index.get::<PathBuf>(&files), offset.rem_euclid(length).cast_unsigned(), 4);
+                    }
+                }
+                Step::Truncate(index, bytes) => file(index).truncate(bytes).expect("the simulated disk works"),
+                Step::Rename(from, to) if from.get(&files) == to.get(&files) => {}
+                Step::Rename(from, to) => media.rename(&files[from.index(files.len())], &files[to.index(files.len())]).expect("the simulated disk works"),
+            }
+        }
+    }
+}
+
+#[test]
+fn neighbouring_ranges_join_and_survive_a_remount() {
+    let media = SimMedia::new();
+    let cache = open(&media, VOLUME);
+    for range in [100..200, 200..20_000, 50..100] {
+        put(&cache, DATAFILE, range);
+    }
+    let cache = open(&media, VOLUME);
+    assert!(has(&cache, DATAFILE, 50..20_000));
+    assert_eq!(cache.missing(DATAFILE, 0..30_000), [0..50, 20_000..30_000]);
+}
+
+#[test]
+fn a_damaged_block_is_dropped_alone() {
+    let media = SimMedia::new();
+    let cache = open(&media, VOLUME);
+    put(&cache, DATAFILE, 0..3 * BLOCK_BYTES);
+    media.flip(&files(&media)[0], 4096 + BLOCK_BYTES, 1);
+    assert!(!has(&cache, DATAFILE, 0..3 * BLOCK_BYTES));
+    assert_eq!(cache.damaged(), 1);
+    assert!(has(&cache, DATAFILE, 0..BLOCK_BYTES));
+    assert!(has(&cache, DATAFILE, 2 * BLOCK_BYTES..3 * BLOCK_BYTES));
+}
+
+#[test]
+fn the_files_of_another_volume_are_removed() {
+    let media = SimMedia::new();
+    put(&open(&media, VOLUME), DATAFILE, 0..100);
+    assert!(!has(
+        &open(&media, VolumeId::from_bytes([2; 16])),
+        DATAFILE,
+        0..100
+    ));
+    assert!(files(&media).is_empty());
+}
+
+#[test]
+fn reuse_is_remembered_across_mounts() {
+    let media = SimMedia::new();
+    let is_reused = |cache: &ReadCache| {
+        while cache.load_next() {}
+        cache.candidates(&PinnedRanges::default())[0].is_reused
+    };
+    let cache = open(&media, VOLUME);
+    put(&cache, DATAFILE, 0..BLOCK_BYTES);
+    cache.note_read(DATAFILE, 0..BLOCK_BYTES);
+    let cache = open(&media, VOLUME);
+    assert!(!is_reused(&cache));
+    cache.note_read(DATAFILE, 0..BLOCK_BYTES);
+    assert!(is_reused(&open(&media, VOLUME)));
+}
