@@ -3,7 +3,7 @@
 pub mod tail;
 
 use crate::units;
-use qsfs_proto::status::{QuorumStatus, ResilverStatus, Status, VolumeStatus};
+use qsfs_proto::status::{QuorumStatus, RebalanceStatus, ResilverStatus, Status, VolumeStatus};
 
 /// Describes the metadata nodes and their newest backup in one line.
 pub fn metadata_line(status: &Status) -> String {
@@ -58,8 +58,25 @@ pub fn at_risk(volume: &VolumeStatus) -> String {
     format!("{amount}, the oldest for {age}{lately}")
 }
 
-/// Summarises re-silvering in one line.
+/// Summarises re-silvering and rebalancing in one line.
 pub fn resilver_line(resilver: &ResilverStatus) -> String {
+    let repairs = repairs(resilver);
+    match &resilver.rebalancing {
+        Some(status) => format!("{repairs}; {}", rebalancing(status)),
+        None => repairs,
+    }
+}
+
+fn rebalancing(status: &RebalanceStatus) -> String {
+    let progress = match &status.waiting_for {
+        Some(cause) => format!("waiting for {cause}"),
+        None => format!("moving {}/s", units::bytes(status.bytes_per_s)),
+    };
+    let points = qsfs_proto::units::counted(status.spread_points, "point");
+    format!("rebalancing: backends differ by {points}, {progress}")
+}
+
+fn repairs(resilver: &ResilverStatus) -> String {
     if let Some(since_ms) = resilver
         .controls
         .as_ref()

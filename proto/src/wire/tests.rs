@@ -14,8 +14,8 @@ use crate::api::{
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
 use crate::status::{
-    BackendStatus, Finding, LossBudget, QuorumStatus, ResilverStatus, RotStatus, Status,
-    StatusVerdict, VolumeStatus,
+    BackendStatus, Finding, LossBudget, QuorumStatus, RebalanceStatus, ResilverStatus, RotStatus,
+    Status, StatusVerdict, VolumeStatus,
 };
 use crate::watch::{Change, WatchRequest};
 use proptest::prelude::{ProptestConfig, any, proptest};
@@ -479,8 +479,21 @@ arb_struct!(ResilverStatus {
     eta_s,
     waiting_for,
     controls,
-    working_at
+    working_at,
+    rebalancing
 });
+
+impl Arb for RebalanceStatus {
+    fn arb(rng: &mut StdRng) -> Self {
+        let mut status = Self::default();
+        status.spread_points = Arb::arb(rng);
+        status.running = Arb::arb(rng);
+        status.bytes_per_s = Arb::arb(rng);
+        status.waiting_for = Arb::arb(rng);
+        status
+    }
+}
+
 arb_struct!(RotStatus {
     found_by_read,
     found_by_scrub,

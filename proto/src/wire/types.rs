@@ -11,8 +11,8 @@ use crate::api::{
 };
 use crate::raft::RaftRpc;
 use crate::status::{
-    BackendStatus, Finding, LossBudget, QuorumStatus, ResilverStatus, RotStatus, Status,
-    StatusVerdict, VolumeStatus,
+    BackendStatus, Finding, LossBudget, QuorumStatus, RebalanceStatus, ResilverStatus, RotStatus,
+    Status, StatusVerdict, VolumeStatus,
 };
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::policy::{Geometry, Policy};
@@ -423,8 +423,31 @@ wire_struct!(ResilverStatus {
     eta_s,
     waiting_for,
     controls,
-    working_at
+    working_at,
+    rebalancing
 });
+
+// `wire_struct!` cannot build a struct that is `non_exhaustive`.
+impl Wire<pb::RebalanceStatus> for RebalanceStatus {
+    fn to_wire(&self) -> pb::RebalanceStatus {
+        pb::RebalanceStatus {
+            spread_points: self.spread_points,
+            running: self.running,
+            bytes_per_s: self.bytes_per_s,
+            waiting_for: self.waiting_for.clone(),
+        }
+    }
+
+    fn from_wire(wire: pb::RebalanceStatus) -> Result<Self, WireError> {
+        let mut status = Self::default();
+        status.spread_points = wire.spread_points;
+        status.running = wire.running;
+        status.bytes_per_s = wire.bytes_per_s;
+        status.waiting_for = Wire::from_wire(wire.waiting_for)?;
+        Ok(status)
+    }
+}
+
 wire_struct!(RotStatus {
     found_by_read,
     found_by_scrub,

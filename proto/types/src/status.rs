@@ -178,9 +178,27 @@ pub struct ResilverStatus {
     /// Pauses and limits; null if there are none.
     #[serde(default)]
     pub controls: Option<RepairControls>,
-    /// The location of each agent that rebuilds or re-encodes now. These agents share the limits.
+    /// The location of each agent that rebuilds, moves or re-encodes now. These agents share the limits.
     #[serde(default)]
     pub working_at: Vec<String>,
+    /// The moves that make backends equally full; null if none are needed or possible. They are not repairs, and do
+    /// not count in `pending_shards` and `running`.
+    #[serde(default)]
+    pub rebalancing: Option<RebalanceStatus>,
+}
+
+/// Progress of rebalancing, which moves shards from fuller backends to emptier ones.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RebalanceStatus {
+    /// Percentage points by which the fullest backend is fuller than the emptiest.
+    pub spread_points: u64,
+    /// Number of running moves.
+    pub running: u64,
+    /// Recent rate in bytes per second.
+    pub bytes_per_s: u64,
+    /// What further moves wait for; null if nothing holds them up.
+    pub waiting_for: Option<String>,
 }
 
 /// Numbers of damaged shards since the cluster was created. The counters are replicated.
