@@ -140,7 +140,16 @@ fn state_view(state: &State<&Rows>) -> Result<StateView, KvError> {
 
 fn leader_view(term: &mut LeaderTerm, now_ms: u64, wall_ms: u64) -> LeaderView {
     let (pending_shards, bad_shards) = term.index.pending_shards();
-    let (bytes_per_s, shard_bytes) = term.rate(now_ms);
+    let (mut bytes_per_s, shard_bytes) = term.rate(now_ms);
+    let running = term.facts.running.len() - term.rebalancer.running(&term.facts);
+    let mut rebalancing = term.rebalancer.status(&term.index, &term.facts, now_ms);
+    if let Some(rebalancing) = &mut rebalancing
+        && rebalancing.waiting_for.is_none()
+        && pending_shards == 0
+    {
+        // Agents count repairs and moves together, and moves run only while there is nothing to repair.
+        rebalancing.bytes_per_s = std::mem::take(&mut bytes_per_s);
+    }
     let eta_s = (pending_shards * shard_bytes).checked_div(bytes_per_s);
     LeaderView {
         facts: term.facts.backends.clone(),
@@ -150,12 +159,13 @@ fn leader_view(term: &mut LeaderTerm, now_ms: u64, wall_ms: u64) -> LeaderView {
         health: health(&term.index),
         resilver: ResilverStatus {
             pending_shards: pending_shards.max(term.index.pending_records() as u64),
-            running: term.facts.running.len() as u64,
+            running: running as u64,
             bytes_per_s,
             eta_s: eta_s.filter(|_| pending_shards > 0),
             waiting_for: term.plan.waiting_for.as_ref().map(ToString::to_string),
             controls: None,
             working_at: term.working_at(),
+            rebalancing,
         },
         bad_shards,
         unreached: unreached(&term.facts),

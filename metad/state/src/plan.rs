@@ -15,7 +15,7 @@
 //! - a record has one job at a time, because every swap raises its version;
 //! - a shard is only sent to a backend that is up, serving and connected to this leader;
 //! - a shard only moves if the record then survives strictly more, or to empty a draining backend. So re-silvering
-//!   comes to an end.
+//!   comes to an end. The moves of [`rebalance`] wait for that end, and never reduce what a record survives.
 
 pub mod assess;
 pub mod deleting_bytes;
@@ -23,6 +23,7 @@ pub mod deletions;
 pub mod facts;
 pub mod free_space;
 pub mod index;
+pub mod rebalance;
 pub mod rebuild;
 pub mod unreachable;
 pub mod verdict;
@@ -125,6 +126,18 @@ pub fn plan<K: Kv>(
     now_ms: u64,
     limits: &Limits,
 ) -> Result<Plan, KvError> {
+    plan_beside_moves(state, index, facts, now_ms, limits, 0)
+}
+
+/// `moves` of the running jobs only rebalance, and must not keep repairs from starting.
+fn plan_beside_moves<K: Kv>(
+    state: &State<K>,
+    index: &mut Index,
+    facts: &Facts,
+    now_ms: u64,
+    limits: &Limits,
+    moves: usize,
+) -> Result<Plan, KvError> {
     let mut plan = Plan::default();
     verdict::plan(index, facts, now_ms, &mut plan);
     if !plan.decisions.is_empty() {
@@ -132,7 +145,7 @@ pub fn plan<K: Kv>(
         plan.waiting_for = rebuild::waiting_for(index, facts, now_ms);
         return Ok(plan);
     }
-    rebuild::plan(state, index, facts, now_ms, limits, &mut plan)?;
+    rebuild::plan(state, index, facts, now_ms, limits, moves, &mut plan)?;
     deletions::plan(state, index, facts, now_ms, limits, &mut plan)?;
     for removed in state.removed_volumes()? {
         if !facts.can_all_apply(&Command::ExpireVolume(removed.volume.id)) {

@@ -154,10 +154,18 @@ async fn handle_report(
                 if error.is_none() && term.repairs.fetched_bytes(agent).is_none() {
                     term.record_rebuild(bytes, now_ms);
                 }
+                let name = (volume, datafile);
+                if awaited == Some(true)
+                    && term
+                        .rebalancer
+                        .end_move(&mut term.facts, name, error.is_some(), now_ms)
+                {
+                    return;
+                }
                 // The result may belong to an order that was given up or came from another leader, and not to the
                 // running job.
                 if awaited == Some(true) || awaited.is_none() && error.is_none() {
-                    term.facts.rebuild_done((volume, datafile), error, now_ms);
+                    term.facts.rebuild_done(name, error, now_ms);
                 }
             });
             memory.replan();

@@ -10,7 +10,7 @@ use crate::placement::stored_shard_bytes;
 use crate::plan::deleting_bytes::{DeletingBytes, TombstoneScan};
 use crate::plan::facts::{RunningDeletion, RunningJob};
 use crate::plan::index::Index;
-use crate::plan::{Decision, Limits, plan};
+use crate::plan::{Decision, Limits};
 use crate::state::ChangedKeys;
 use crate::state::command::Command;
 use crate::state::kv::KvError;
@@ -209,7 +209,14 @@ async fn plan_once(
             term.facts.expire(now_ms);
             term.facts.feature_level = consensus.cluster_level();
             let limits = Limits::default();
-            plan(state, &mut term.index, &term.facts, now_ms, &limits)
+            term.rebalancer.plan(
+                state,
+                &mut term.index,
+                &term.facts,
+                &term.deleting,
+                now_ms,
+                &limits,
+            )
         })
     });
     let Some(planned) = planned else {

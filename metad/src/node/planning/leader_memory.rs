@@ -7,6 +7,7 @@ use crate::plan::Plan;
 use crate::plan::deleting_bytes::DeletingBytes;
 use crate::plan::facts::Facts;
 use crate::plan::index::Index;
+use crate::plan::rebalance::Rebalancer;
 use parking_lot::Mutex;
 use qsfs_proto::api::{AgentOrder, AgentReport, ClientReport, ProcessReport};
 use qsfs_zstor::id::{AgentId, Epoch, VolumeId};
@@ -61,6 +62,7 @@ pub struct LeaderTerm {
     pub plan: Plan,
     pub(crate) stored_backup: crate::stored_backup::writer::StoredBackupState,
     pub(crate) repairs: RepairProgress,
+    pub(crate) rebalancer: Rebalancer,
     serial: u64,
 }
 

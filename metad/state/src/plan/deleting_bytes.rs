@@ -45,6 +45,11 @@ impl DeletingBytes {
         }
     }
 
+    /// Whether the scan has ended.
+    pub(super) fn is_counted(&self) -> bool {
+        self.scanned.get().is_some()
+    }
+
     /// The bytes that wait on a backend. 0 while the scan is running.
     pub fn on(&self, backend: BackendId) -> u64 {
         let Some(scanned) = self.scanned.get() else {

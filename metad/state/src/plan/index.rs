@@ -166,7 +166,7 @@ impl Assessments {
 }
 
 /// A shard in the order in which a backend lists its shards.
-type PlacedShard = (VolumeId, DatafileId, u32);
+pub(super) type PlacedShard = (VolumeId, DatafileId, u32);
 
 /// A scan over all records. If backends change meanwhile, it does not start over: after the last record it continues
 /// from the first one up to where it was at that time.
@@ -512,6 +512,12 @@ impl Index {
     /// The sums of the assessments of a volume.
     pub fn health(&self, id: VolumeId) -> VolumeHealth {
         self.health.get(&id).cloned().unwrap_or_default()
+    }
+
+    /// Whether a record belongs to a volume that is kept, and needs no repair.
+    pub(super) fn is_healthy(&self, name: RecordName) -> bool {
+        let assessment = self.assessments.get(name);
+        assessment.is_some_and(|one| !one.needs_work())
     }
 
     /// The first `max` records that need work, those with the fewest spare shards first.

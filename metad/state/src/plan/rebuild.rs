@@ -44,6 +44,7 @@ pub(super) fn plan<K: Kv>(
     facts: &Facts,
     now_ms: u64,
     limits: &Limits,
+    rebalancing_moves: usize,
     plan: &mut Plan,
 ) -> Result<(), KvError> {
     let max = limits
@@ -53,7 +54,7 @@ pub(super) fn plan<K: Kv>(
     for job in facts.running.values() {
         *load.entry(job.to).or_default() += 1;
     }
-    let mut running = facts.running.len();
+    let mut running = facts.running.len() - rebalancing_moves;
     let mut just_rebuilt = index.take_just_rebuilt();
     let continued: Vec<_> = just_rebuilt
         .iter()

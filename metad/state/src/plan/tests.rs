@@ -2,6 +2,7 @@
 //! The planner, with a simulated cluster whose agents carry out every order at once.
 
 mod early_deletions;
+mod rebalancing;
 
 use super::deleting_bytes::DeletingBytes;
 use super::facts::{Facts, RunningDeletion, RunningJob};

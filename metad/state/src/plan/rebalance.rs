@@ -1,0 +1,400 @@
+//! Rebalancing: moves shards from fuller backends to emptier ones, so that a new disk takes its share.
+//!
+//! ```text
+//! Even --a difference of more than 10 points--> Uneven --it lasts--> Moving --the pass has moved shards--> Even
+//!                                                                      |
+//!                      Even <--the backends change-- Unimprovable <----+ the pass has found no move
+//! ```
+//!
+//! A move is an ordinary rebuild job, for which the agent copies the shard. `fullness` says which moves are allowed,
+//! and `pass` searches for them. Nothing is stored: a new leader measures the backends again.
+//!
+//! Invariants:
+//! - no move is ordered unless all backends are up, nothing is being repaired, and repairs are not paused;
+//! - an agent gets one move at a time, and moves do not count against the number of rebuilds that repairs may run;
+//! - records are read only during a pass.
+
+mod fullness;
+mod pass;
+
+use super::deleting_bytes::DeletingBytes;
+use super::facts::{Facts, RETRY_MS, RecordName};
+use super::index::Index;
+use super::{Decision, Limits, Plan};
+use crate::state::State;
+use crate::state::kv::{Kv, KvError};
+use fullness::{BackendSpace, POINT};
+use pass::{NextMove, RebalancePass};
+use qsfs_types::api::{Intent, Verdict};
+use qsfs_types::backoff::Backoff;
+use qsfs_types::status::RebalanceStatus;
+use qsfs_types::units;
+use qsfs_zstor::id::{AgentId, BackendId};
+use std::collections::BTreeMap;
+use std::fmt::{self, Display, Formatter};
+use std::time::Duration;
+
+/// A pass begins if a backend is more than this fuller than another.
+const BEGIN_ABOVE: u64 = 10 * POINT;
+
+/// How long that difference must last, unless the scrub interval is shorter. Meanwhile further disks can be attached,
+/// and tails and deletions that distort the figures come to an end.
+const DELAY_MS: u64 = 5 * 60_000;
+
+/// After a pass without a move, a backend must change by more than this before there is another pass. Two backends
+/// that the pass left 5 points apart then stay within [`BEGIN_ABOVE`].
+const RETRY_ABOVE: u64 = 2 * POINT;
+
+/// Time between two measurements of the backends.
+const MEASURE_EVERY_MS: u64 = 3_000;
+
+/// Shards and targets that one step tries. Heartbeats wait while a step runs.
+const STEP_WORK: usize = 512;
+
+/// Pause between two steps of a search.
+const STEP_PAUSE_MS: u64 = 50;
+
+/// Moves that run at once in the cluster.
+const MOVES_MAX: usize = 4;
+
+#[derive(Debug, Default)]
+enum RebalancePhase {
+    /// No backend is much fuller than one that has room.
+    #[default]
+    Even,
+    /// There has been such a difference since this time.
+    Uneven {
+        since_ms: u64,
+    },
+    Moving(RebalancePass),
+    /// A pass found nothing to move when the backends were like this.
+    Unimprovable(Vec<BackendSpace>),
+}
+
+/// Why no move is ordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RebalanceHold {
+    Paused,
+    Backends,
+    Repairs,
+}
+
+impl Display for RebalanceHold {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Paused => "`qsfs heal resume`",
+            Self::Backends => "all backends to be up or retired",
+            Self::Repairs => "repairs and re-encoding to end",
+        })
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ShardMove {
+    shard: u32,
+    from: BackendId,
+    to: BackendId,
+    agent: AgentId,
+    bytes: u64,
+}
+
+/// What the leader knows about rebalancing during its term.
+#[derive(Debug)]
+pub struct Rebalancer {
+    phase: RebalancePhase,
+    hold: Option<RebalanceHold>,
+    /// The difference between the fullest and the emptiest backend at the last measurement.
+    spread: u64,
+    /// The jobs of [`Facts::running`] that are moves.
+    moves: BTreeMap<RecordName, ShardMove>,
+    next_step_ms: u64,
+    /// No step is taken before this time, because a move has failed.
+    retry_ms: u64,
+    failures: Backoff,
+}
+
+impl Default for Rebalancer {
+    fn default() -> Self {
+        let (first_ms, max_ms) = RETRY_MS;
+        Self {
+            phase: RebalancePhase::Even,
+            hold: None,
+            spread: 0,
+            moves: BTreeMap::new(),
+            next_step_ms: 0,
+            retry_ms: 0,
+            failures: Backoff::new(
+                Duration::from_millis(first_ms),
+                Duration::from_millis(max_ms),
+            ),
+        }
+    }
+}
+
+impl Rebalancer {
+    /// Like [`plan`](super::plan), and adds moves if the backends are uneven and nothing is more urgent.
+    pub fn plan<K: Kv>(
+        &mut self,
+        state: &State<K>,
+        index: &mut Index,
+        facts: &Facts,
+        deleting: &DeletingBytes,
+        now_ms: u64,
+        limits: &Limits,
+    ) -> Result<Plan, KvError> {
+        // A job also ends without a report: with the session of its agent, or at its deadline.
+        self.moves
+            .retain(|name, _| facts.running.contains_key(name));
+        let mut plan =
+            super::plan_beside_moves(state, index, facts, now_ms, limits, self.moves.len())?;
+        let judges = |decision: &Decision| matches!(decision, Decision::SetVerdicts(_));
+        if now_ms >= self.next_step_ms.max(self.retry_ms) && !plan.decisions.iter().any(judges) {
+            self.next_step_ms = now_ms + MEASURE_EVERY_MS;
+            self.hold = self.find_hold(state, index, facts, deleting)?;
+            // During outages and repairs the figures say little about what will be.
+            if matches!(self.hold, None | Some(RebalanceHold::Paused)) {
+                let mut spaces = measure(state, index, facts, deleting)?;
+                self.advance_phase(&spaces, delay_ms(index), now_ms);
+                self.order_moves(state, index, &mut spaces, now_ms, &mut plan)?;
+                let fullness = || spaces.iter().map(BackendSpace::fullness);
+                self.spread = fullness().max().unwrap_or(0) - fullness().min().unwrap_or(0);
+            }
+        }
+        // If the step gave way to verdicts, the next plan follows as soon as these are applied.
+        let wake_ms = self.next_step_ms.max(self.retry_ms);
+        if wake_ms > now_ms {
+            plan.wake_at(wake_ms);
+        }
+        Ok(plan)
+    }
+
+    /// Ends the running job of a record if that job is a move, and returns whether it was one. A failed move does not
+    /// count as a failed rebuild, which would delay a later repair of the record.
+    pub fn end_move(
+        &mut self,
+        facts: &mut Facts,
+        name: RecordName,
+        failed: bool,
+        now_ms: u64,
+    ) -> bool {
+        if self.moves.remove(&name).is_none() {
+            return false;
+        }
+        facts.running.remove(&name);
+        self.next_step_ms = now_ms;
+        if failed {
+            let pause_ms = u64::try_from(self.failures.next_pause().as_millis());
+            self.retry_ms = now_ms + pause_ms.unwrap_or(RETRY_MS.1);
+        } else {
+            self.failures.reset();
+        }
+        true
+    }
+
+    /// The number of running jobs that are moves.
+    pub fn running(&self, facts: &Facts) -> usize {
+        let names = self.moves.keys();
+        names
+            .filter(|name| facts.running.contains_key(name))
+            .count()
+    }
+
+    /// What the status shows, without the rate. `None` if there is nothing to do.
+    pub fn status(&self, index: &Index, facts: &Facts, now_ms: u64) -> Option<RebalanceStatus> {
+        let delay = match self.phase {
+            RebalancePhase::Even | RebalancePhase::Unimprovable(_) => return None,
+            RebalancePhase::Uneven { since_ms } => {
+                let left_ms = (since_ms + delay_ms(index)).saturating_sub(now_ms);
+                Some(format!(
+                    "its start in {}",
+                    units::seconds(left_ms.div_ceil(1_000))
+                ))
+            }
+            RebalancePhase::Moving(_) => {
+                (now_ms < self.retry_ms).then(|| "the pause after a failed move to end".to_owned())
+            }
+        };
+        let mut status = RebalanceStatus::default();
+        status.spread_points = self.spread.div_ceil(POINT);
+        status.running = self.running(facts) as u64;
+        status.waiting_for = self.hold.map(|hold| hold.to_string()).or(delay);
+        Some(status)
+    }
+
+    fn find_hold<K: Kv>(
+        &self,
+        state: &State<K>,
+        index: &Index,
+        facts: &Facts,
+        deleting: &DeletingBytes,
+    ) -> Result<Option<RebalanceHold>, KvError> {
+        let mut in_use = index.backends().filter(|b| b.intent != Intent::Retire);
+        let all_up = in_use.all(|backend| {
+            backend.intent == Intent::Serve
+                && backend.verdict == Verdict::Up
+                && facts.connected(backend.agent)
+                && facts.backends.contains_key(&backend.id)
+        });
+        if !all_up {
+            return Ok(Some(RebalanceHold::Backends));
+        }
+        // Blocked records hold nothing up: they may stay blocked for ever, or wait for the room that a move makes.
+        let mut repairing = !index.is_complete()
+            || !deleting.is_counted()
+            || index.pending_records() > 0
+            || facts.running.len() > self.moves.len();
+        for volume in index.volumes() {
+            // A removed volume is not re-encoded.
+            repairing |=
+                index.health(volume.id).to_reencode > 0 && state.volume(volume.id)?.is_some();
+        }
+        if repairing {
+            return Ok(Some(RebalanceHold::Repairs));
+        }
+        let paused = state.repair_controls()?.heal_paused_ms.is_some();
+        Ok(paused.then_some(RebalanceHold::Paused))
+    }
+
+    fn advance_phase(&mut self, spaces: &[BackendSpace], delay_ms: u64, now_ms: u64) {
+        let same_backends = |earlier: &[BackendSpace]| {
+            let mut pairs = spaces.iter().zip(earlier);
+            spaces.len() == earlier.len() && pairs.all(|(now, then)| now.is_same_backend(then))
+        };
+        let unchanged = |earlier: &[BackendSpace]| {
+            let mut pairs = spaces.iter().zip(earlier);
+            same_backends(earlier) && !pairs.any(|(now, then)| now.has_changed(then, RETRY_ABOVE))
+        };
+        let since_ms = match &self.phase {
+            RebalancePhase::Moving(pass) if same_backends(&pass.begun) => return,
+            RebalancePhase::Unimprovable(earlier) if unchanged(earlier) => return,
+            RebalancePhase::Uneven { since_ms } => *since_ms,
+            _ => now_ms,
+        };
+        let is_too_full = |source: &BackendSpace| {
+            let mut targets = spaces.iter();
+            targets.any(|target| source.may_give(target, 0, BEGIN_ABOVE))
+        };
+        self.phase = if !spaces.iter().any(is_too_full) {
+            RebalancePhase::Even
+        } else if now_ms < since_ms + delay_ms {
+            RebalancePhase::Uneven { since_ms }
+        } else {
+            RebalancePhase::Moving(RebalancePass::new(spaces.to_vec()))
+        };
+    }
+
+    /// Continues the pass, if there is one, and counts the running moves in `spaces`.
+    fn order_moves<K: Kv>(
+        &mut self,
+        state: &State<K>,
+        index: &Index,
+        spaces: &mut [BackendSpace],
+        now_ms: u64,
+        plan: &mut Plan,
+    ) -> Result<(), KvError> {
+        let RebalancePhase::Moving(pass) = &mut self.phase else {
+            return Ok(());
+        };
+        // Reports lag behind the moves, so the other bytes cannot be measured during a pass.
+        for (space, begun) in spaces.iter_mut().zip(&pass.begun) {
+            space.other_bytes = begun.other_bytes;
+        }
+        for (name, running) in &self.moves {
+            // The record changes before the agent reports the end of the move.
+            let record = state.record(name.0, name.1)?;
+            let place =
+                record.and_then(|record| Some(record.shards.get(running.shard as usize)?.backend));
+            if place == Some(running.from) {
+                running.count_in(spaces);
+            }
+        }
+        let moves_max = MOVES_MAX.min(index.settings().rebuilds_max as usize);
+        let mut work_left = STEP_WORK;
+        while self.hold.is_none() && self.moves.len() < moves_max {
+            match pass.next_move(state, index, spaces, &mut work_left)? {
+                NextMove::Found(agent, job) => {
+                    let name = (job.record.volume, job.record.datafile);
+                    // Wait for the best move: a shard that took another one might have to move twice.
+                    if self.moves.contains_key(&name)
+                        || self.moves.values().any(|m| m.agent == agent)
+                    {
+                        break;
+                    }
+                    let ordered = ShardMove {
+                        shard: job.shard,
+                        from: job.record.shards[job.shard as usize].backend,
+                        to: job.to,
+                        agent,
+                        bytes: job.record.shard_bytes,
+                    };
+                    ordered.count_in(spaces);
+                    self.moves.insert(name, ordered);
+                    pass.note_ordered(&job);
+                    plan.decisions.push(Decision::Rebuild { agent, job });
+                }
+                NextMove::Unfinished => {
+                    self.next_step_ms = now_ms + STEP_PAUSE_MS;
+                    break;
+                }
+                NextMove::None if !self.moves.is_empty() => break,
+                NextMove::None if pass.has_ordered() => {
+                    // Measure again at once, so that the status has no gap if another pass is needed.
+                    self.phase = RebalancePhase::Even;
+                    self.advance_phase(spaces, delay_ms(index), now_ms);
+                    break;
+                }
+                NextMove::None => {
+                    self.phase = RebalancePhase::Unimprovable(std::mem::take(&mut pass.begun));
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ShardMove {
+    fn count_in(&self, spaces: &mut [BackendSpace]) {
+        for space in spaces {
+            if space.backend == self.from {
+                space.shard_bytes = space.shard_bytes.saturating_sub(self.bytes);
+                space.deleting_bytes += self.bytes;
+            } else if space.backend == self.to {
+                space.shard_bytes += self.bytes;
+            }
+        }
+    }
+}
+
+fn delay_ms(index: &Index) -> u64 {
+    DELAY_MS.min(index.settings().scrub_interval_ms)
+}
+
+/// The space of all backends that take shards, by id.
+fn measure<K: Kv>(
+    state: &State<K>,
+    index: &Index,
+    facts: &Facts,
+    deleting: &DeletingBytes,
+) -> Result<Vec<BackendSpace>, KvError> {
+    let mut spaces = Vec::new();
+    for backend in index.backends().filter(|b| b.intent == Intent::Serve) {
+        let Some(reported) = facts.backends.get(&backend.id) else {
+            continue;
+        };
+        let shard_bytes = state.backend_load(backend.id)?.bytes;
+        let deleting_bytes = deleting.on(backend.id);
+        spaces.push(BackendSpace {
+            backend: backend.id,
+            agent: backend.agent,
+            capacity_bytes: backend.capacity_bytes,
+            usable_bytes: reported.used_bytes.saturating_add(reported.free_bytes),
+            shard_bytes,
+            deleting_bytes,
+            other_bytes: reported
+                .used_bytes
+                .saturating_sub(shard_bytes + deleting_bytes),
+        });
+    }
+    Ok(spaces)
+}

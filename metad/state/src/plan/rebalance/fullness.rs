@@ -1,0 +1,110 @@
+//! How full a backend is, and which moves make backends more even.
+//!
+//! The *fullness* of a backend is the share of its capacity that it keeps: the shards that records place there, and
+//! other things such as tails and orphans. The shards are counted in the replicated state, so a move shows at once,
+//! although reports are late and the old copy stays for the tombstone grace.
+//!
+//! After a move, the target is no fuller than the source. So every move lowers the sum of `kept² / capacity` over all
+//! backends, and no series of moves leads back to an earlier placement. The reported free space can forbid a move but
+//! never causes one, because it also depends on other files and backends on the same disk.
+
+use crate::placement::{self, SiteMap};
+use crate::plan::free_space::SHORT_BELOW_PERCENT;
+use crate::plan::rebuild::ROOM_BYTES;
+use qsfs_zstor::id::{AgentId, BackendId};
+use qsfs_zstor::record::EncodingRecord;
+
+/// One percentage point. Shares are counted in millionths.
+pub(super) const POINT: u64 = 10_000;
+
+/// The space of one backend, as if the running moves had ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct BackendSpace {
+    pub(super) backend: BackendId,
+    pub(super) agent: AgentId,
+    pub(super) capacity_bytes: u64,
+    /// Reported used and free bytes together: less than the capacity if the disk is smaller, or holds other files.
+    pub(super) usable_bytes: u64,
+    /// Bytes of the shards that records place here.
+    pub(super) shard_bytes: u64,
+    /// Bytes of shards that wait for their deletion.
+    pub(super) deleting_bytes: u64,
+    /// Used bytes that are neither of these.
+    pub(super) other_bytes: u64,
+}
+
+fn share(bytes: u64, of_bytes: u64) -> u64 {
+    let share = u128::from(bytes) * u128::from(100 * POINT) / u128::from(of_bytes.max(1));
+    u64::try_from(share).unwrap_or(u64::MAX)
+}
+
+impl BackendSpace {
+    fn kept_bytes(&self) -> u64 {
+        self.shard_bytes.saturating_add(self.other_bytes)
+    }
+
+    fn occupied_bytes(&self) -> u64 {
+        self.kept_bytes().saturating_add(self.deleting_bytes)
+    }
+
+    pub(super) fn fullness(&self) -> u64 {
+        share(self.kept_bytes(), self.capacity_bytes)
+    }
+
+    /// Whether this backend is more than `gap` fuller than `target`, and may give it a shard of `bytes`.
+    pub(super) fn may_give(&self, target: &Self, bytes: u64, gap: u64) -> bool {
+        if self.fullness() <= target.fullness().saturating_add(gap) {
+            return false;
+        }
+        let source_bytes = self.kept_bytes().saturating_sub(bytes);
+        let target_bytes = target.kept_bytes().saturating_add(bytes);
+        share(target_bytes, target.capacity_bytes) <= share(source_bytes, self.capacity_bytes)
+            // A target whose disk offers less than its capacity takes its share of what the disk offers.
+            && share(target_bytes, target.usable_bytes) <= share(self.kept_bytes(), self.usable_bytes)
+            && target.has_room_for(bytes)
+    }
+
+    /// Moves leave the last of the space to pushes and repairs.
+    fn has_room_for(&self, bytes: u64) -> bool {
+        let reserve_bytes = (self.usable_bytes / 100 * SHORT_BELOW_PERCENT).max(ROOM_BYTES);
+        let free_bytes = self.usable_bytes.saturating_sub(self.occupied_bytes());
+        free_bytes >= bytes.saturating_add(reserve_bytes)
+    }
+
+    /// Whether both are the same backend with the same capacity.
+    pub(super) fn is_same_backend(&self, earlier: &Self) -> bool {
+        (self.backend, self.capacity_bytes) == (earlier.backend, earlier.capacity_bytes)
+    }
+
+    /// Whether the fullness, or the occupied share of the usable space, has changed by more than `tolerance`.
+    pub(super) fn has_changed(&self, earlier: &Self, tolerance: u64) -> bool {
+        let occupied = |space: &Self| share(space.occupied_bytes(), space.usable_bytes);
+        self.fullness().abs_diff(earlier.fullness()) > tolerance
+            || occupied(self).abs_diff(occupied(earlier)) > tolerance
+    }
+}
+
+/// Whether the record survives as many lost locations, nodes and backends after the move as before. Then it also
+/// still meets its policy.
+pub(super) fn keeps_tolerance(
+    record: &EncodingRecord,
+    shard: u32,
+    to: BackendId,
+    sites: &SiteMap,
+) -> bool {
+    let from = record.shards[shard as usize].backend;
+    let shards_on = |id| record.shards.iter().filter(|s| s.backend == id).count();
+    if shards_on(to) >= shards_on(from) {
+        return false;
+    }
+    let mut moved = record.clone();
+    moved.shards[shard as usize].backend = to;
+    let before = placement::survival(record, sites, |_| true);
+    let after = placement::survival(&moved, sites, |_| true);
+    placement::survives_one_backend(&moved)
+        && before.zip(after).is_some_and(|(before, after)| {
+            after.locations >= before.locations
+                && after.nodes >= before.nodes
+                && after.backends >= before.backends
+        })
+}
