@@ -1,7 +1,7 @@
 //! Plans which bytes of the chosen datafiles are copied, and in which order. Pure: no I/O.
 //!
 //! Several files may share bytes. Every byte is copied once, and all extents that refer to it move together. The copies
-//! are in the order in which they are stored, so that every chunk of an evicted datafile is fetched once.
+//! are listed in the order in which they are stored, so that every chunk of an evicted datafile is fetched once.
 
 use crate::namespace::{FileExtent, Owner};
 use qsfs_zstor::id::DatafileId;

@@ -1,5 +1,8 @@
 //! Copies live data to new datafiles, and lets the files refer to the copies.
 //!
+//! Data is read in the order in which it is stored, so that each chunk is fetched once. It is written in batches that
+//! are in the order of the files, so that a file which was written out of order becomes quick to read.
+//!
 //! Programs have priority. While they use the mount, copying pauses after every part, unless programs write faster than
 //! compaction copies, or space is low. Copies never fill the push queue, where they would delay the push of new data.
 
@@ -14,12 +17,15 @@ use qsfs_fs::namespace::copies::PlannedCopy;
 use qsfs_fs::store_api::{DataExtent, StoreError};
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeSet;
+use std::iter::Peekable;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// Size of the parts in which data is copied. A sync of a program may have to wait for one part.
 const PART_BYTES: u64 = 256 << 10;
+/// Limit on the bytes that are held in memory to change their order.
+const BATCH_BYTES_MAX: u64 = 32 << 20;
 /// Limit on the extents that one journal record changes. No other operation runs while the record is applied.
 const OWNERS_PER_RECORD: usize = 64;
 /// Compaction stops waiting for the push of its copies when the push has made no progress for this long.
@@ -46,6 +52,20 @@ impl Rewrite<'_> {
     }
 }
 
+/// Takes the next copies that fit into `bytes_max` together, but at least one.
+fn take_up_to(
+    copies: &mut Peekable<impl Iterator<Item = PlannedCopy>>,
+    bytes_max: u64,
+) -> Vec<PlannedCopy> {
+    let mut taken = Vec::new();
+    let mut bytes = 0;
+    while let Some(copy) = copies.next_if(|copy| bytes == 0 || bytes + copy.bytes <= bytes_max) {
+        bytes += copy.bytes;
+        taken.push(copy);
+    }
+    taken
+}
+
 impl Compaction {
     /// Makes these copies, but begins no new target datafile after the deadline.
     pub(super) fn rewrite(
@@ -70,14 +90,18 @@ impl Compaction {
             let mut target = self.local.write_copies()?;
             let mut done = Vec::new();
             rewrite.working_since = Instant::now();
-            while let Some(copy) = copies.next_if(|copy| {
-                target.bytes() == 0 || target.bytes() + copy.bytes <= datafile_bytes
-            }) {
-                match self.copy(&copy, &mut target, &mut rewrite)? {
-                    Some(extent) => done.push((copy, extent)),
+            let mut planned = take_up_to(&mut copies, datafile_bytes)
+                .into_iter()
+                .peekable();
+            while planned.peek().is_some() {
+                let batch = take_up_to(&mut planned, BATCH_BYTES_MAX);
+                let expected = done.len() + batch.len();
+                done.extend(self.copy_batch(batch, &mut target, &mut rewrite)?);
+                if done.len() < expected {
                     // Give up the other copies too: if the backends cannot be reached, each of them would wait for a
                     // timeout.
-                    None => copies.by_ref().for_each(drop),
+                    copies.by_ref().for_each(drop);
+                    break;
                 }
             }
             if done.is_empty() {
@@ -139,11 +163,47 @@ impl Compaction {
             && !self.volume_store.space().is_some_and(VolumeSpace::is_low)
     }
 
-    /// Appends one planned copy to `target`, and returns the location of the copy. Returns `None` if the source cannot
-    /// be read.
+    /// Appends copies to `target` in the order of their files, and returns them with their locations. If a source
+    /// cannot be read, the result lacks that copy and all that are stored behind it.
+    fn copy_batch(
+        &self,
+        batch: Vec<PlannedCopy>,
+        target: &mut CopyWriter,
+        rewrite: &mut Rewrite<'_>,
+    ) -> Result<Vec<(PlannedCopy, DataExtent)>, CompactionError> {
+        let place = |copy: &PlannedCopy| copy.owners.first().copied();
+        let is_in_order = batch.is_sorted_by_key(place);
+        let mut sources = Vec::new();
+        for copy in batch {
+            if rewrite.cancelled.is_cancelled() {
+                return Err(CompactionError::Cancelled);
+            }
+            if is_in_order {
+                sources.push((copy, None));
+            } else if let Some(data) = self.read(copy.datafile, copy.offset, copy.bytes) {
+                // Fetched bytes are a slice that keeps its whole chunk in memory, so they are copied.
+                sources.push((copy, Some(Bytes::copy_from_slice(&data))));
+            } else {
+                break;
+            }
+        }
+        sources.sort_by_key(|(copy, _)| place(copy));
+        let mut done = Vec::new();
+        for (copy, loaded) in sources {
+            match self.copy(&copy, loaded, target, rewrite)? {
+                Some(extent) => done.push((copy, extent)),
+                None => break,
+            }
+        }
+        Ok(done)
+    }
+
+    /// Appends one planned copy to `target`, and returns the location of the copy. The bytes are read unless they are
+    /// `loaded`. Returns `None` if they cannot be read.
     fn copy(
         &self,
         copy: &PlannedCopy,
+        mut loaded: Option<Bytes>,
         target: &mut CopyWriter,
         rewrite: &mut Rewrite<'_>,
     ) -> Result<Option<DataExtent>, CompactionError> {
@@ -155,20 +215,16 @@ impl Compaction {
             if rewrite.cancelled.is_cancelled() {
                 return Err(CompactionError::Cancelled);
             }
-            let bytes = u32::try_from((end - at).min(PART_BYTES)).unwrap_or(u32::MAX);
-            let data = match self.read(copy.datafile, at, bytes) {
-                Ok(data) => data,
-                Err(error) => {
-                    tracing::warn!(
-                        datafile = %copy.datafile, %error,
-                        "a datafile cannot be compacted now, because it cannot be read"
-                    );
-                    self.left_alone.lock().insert(copy.datafile, Instant::now());
-                    return Ok(None);
-                }
+            let bytes = (end - at).min(PART_BYTES);
+            let part = match &mut loaded {
+                Some(loaded) => Some(loaded.split_to(usize::try_from(bytes).unwrap_or(usize::MAX))),
+                None => self.read(copy.datafile, at, bytes),
+            };
+            let Some(data) = part else {
+                return Ok(None);
             };
             let written = target.append(&data)?;
-            rewrite.claim.used(u64::from(bytes));
+            rewrite.claim.used(bytes);
             crc.update(&data);
             whole
                 .get_or_insert(DataExtent {
@@ -176,8 +232,8 @@ impl Compaction {
                     ..written
                 })
                 .bytes += written.bytes;
-            at += u64::from(bytes);
-            rewrite.keeps_up_with_bytes += u64::from(bytes);
+            at += bytes;
+            rewrite.keeps_up_with_bytes += bytes;
             let part_is_full = target.bytes() / PART_BYTES > written.offset / PART_BYTES;
             if part_is_full && self.may_pause(rewrite) {
                 target.write_out()?;
@@ -190,14 +246,23 @@ impl Compaction {
         }))
     }
 
-    fn read(&self, datafile: DatafileId, offset: u64, bytes: u32) -> Result<Bytes, StoreError> {
+    /// Reads bytes of a datafile. If that fails, returns `None` and leaves the datafile alone for a while.
+    fn read(&self, datafile: DatafileId, offset: u64, bytes: u64) -> Option<Bytes> {
         let store = self.filesystem.store();
-        let mut buffer = vec![0; bytes as usize];
-        if store.read_local(datafile, offset, &mut buffer)? {
-            return Ok(buffer.into());
-        }
-        self.runtime
-            .block_on(store.fetch_in_background(datafile, offset, bytes))
+        let bytes = u32::try_from(bytes).expect("a part or a batch is small");
+        let read = || -> Result<Bytes, StoreError> {
+            let mut buffer = vec![0; bytes as usize];
+            if store.read_local(datafile, offset, &mut buffer)? {
+                return Ok(buffer.into());
+            }
+            self.runtime
+                .block_on(store.fetch_in_background(datafile, offset, bytes))
+        };
+        let give_up = |error: &StoreError| {
+            tracing::warn!(%datafile, %error, "a datafile cannot be compacted now, because it cannot be read");
+            self.left_alone.lock().insert(datafile, Instant::now());
+        };
+        read().inspect_err(give_up).ok()
     }
 
     /// Writes the new locations of the copied data to the journal, in records of limited size.
