@@ -1,6 +1,7 @@
 //! Scheduled drills. The mount that writes the volume runs them, with the kit in its state directory.
 
 use qsfs_proto::api::MetadError;
+use qsfs_proto::backoff::Backoff;
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::context::{Context, ContextError};
 use qsfs_volume::control::{Client, ControlError, requests};
@@ -58,13 +59,18 @@ impl DrillScheduler {
     /// Polls the schedule and runs the drills that are due, until the future is dropped.
     pub async fn run(self) {
         let mut pause = POLL_MIN;
+        let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
         loop {
             tokio::time::sleep(pause).await;
-            pause = self.run_if_due().await.unwrap_or_else(|error| {
-                // No warning is needed, because metad reports an overdue drill as a finding.
-                tracing::debug!("cannot look for a scheduled drill: {error}");
-                POLL_MAX
-            });
+            pause = self
+                .run_if_due()
+                .await
+                .inspect(|_| backoff.reset())
+                .unwrap_or_else(|error| {
+                    // No warning is needed, because metad reports an overdue drill as a finding.
+                    tracing::debug!("cannot look for a scheduled drill: {error}");
+                    backoff.next_pause()
+                });
         }
     }
 
