@@ -8,6 +8,10 @@ use qsfs_volume::state::ClientFile;
 use qsfs_volume::store::layout::StateDir;
 use qsfs_volume::stranded;
 use std::path::Path;
+use std::time::Duration;
+
+/// Deadline of a report. It covers connecting to metad, and an election.
+const REPORT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Connects with the kit of a state directory, and returns that kit.
 pub fn connect(
@@ -31,7 +35,7 @@ pub async fn report(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<
     };
     let (connection, kit) = connect(state, cluster)?;
     let owner = (kit.volume_id, file.client(&state.client_file())?);
-    match stranded::report(connection.client(), state, owner, data).await {
+    match stranded::report(connection.client(), state, owner, data, REPORT_DEADLINE).await {
         // The volume is gone, or metad is too old for such reports.
         Err(MountError::Metad {
             reason: MetadError::NoSuchVolume(_) | MetadError::Invalid(_),

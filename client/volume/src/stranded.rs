@@ -21,9 +21,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Deadline of a report on a fast network. It is short, because `sync` and the end of a mount wait for it.
-const REPORT_DEADLINE: Duration = Duration::from_secs(2);
-
 fn disk() -> Arc<dyn Media> {
     Arc::new(DiskMedia)
 }
@@ -114,6 +111,7 @@ pub async fn report(
     dir: &StateDir,
     (volume, client): (VolumeId, ClientId),
     data: Option<StrandedData>,
+    deadline: Duration,
 ) -> Result<(), MountError> {
     let note = dir.stranded();
     let ends = data.is_none();
@@ -127,7 +125,7 @@ pub async fn report(
         client,
         data,
     };
-    let sent = cluster.mutate(mutation, REPORT_DEADLINE).await;
+    let sent = cluster.mutate(mutation, deadline).await;
     sent.map_err(MountError::metad("report stranded data"))?;
     if ends {
         let _ = tokio::fs::remove_file(note).await;

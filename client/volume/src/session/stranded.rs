@@ -14,6 +14,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::block_in_place;
 
+/// Deadline of a report on a fast network. It is short, because `sync` and the end of a mount wait for it.
+const REPORT_DEADLINE: Duration = Duration::from_secs(2);
 /// The age from which a change that is not in the tail is reported. Losing younger changes is a normal risk of every
 /// writer.
 pub(super) const USUAL_WINDOW: Duration = Duration::from_secs(2);
@@ -75,6 +77,7 @@ impl StrandedReporter {
             dir,
             (self.context.volume, self.client),
             data.clone(),
+            REPORT_DEADLINE,
         )
         .await
         {
