@@ -163,17 +163,18 @@ pub(super) async fn keep_updated(
             }
         }
         let Some(log) = log.upgrade() else { return };
-        if stored == Some(newest) {
+        // A node may learn of a commit long after the last entry has arrived.
+        let committed = *committed.lock();
+        if stored == Some((newest, committed)) {
             continue;
         }
         let writer = Arc::clone(&file);
         let durable = durable.clone();
-        let committed = *committed.lock();
         let written =
             environment::run_blocking(&work, move || writer.update(&log, &durable, committed))
                 .await;
         match written {
-            Ok(Ok(())) => (stored, failing) = (Some(newest), false),
+            Ok(Ok(())) => (stored, failing) = (Some((newest, committed)), false),
             Ok(Err(error)) => {
                 if !std::mem::replace(&mut failing, true) {
                     tracing::warn!(%error, "cannot store how far the Raft log reaches; trying again");
