@@ -2,7 +2,7 @@
 
 mod limits;
 
-use crate::harness::dev_cluster;
+use crate::harness::{dev_cluster, patient_cluster};
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::CommandOutput;
 use qsfs_jepsen_tests::dev_cluster::shell;
@@ -264,8 +264,6 @@ fn disks_are_full() {
     cache_limit(&cluster);
     eprintln!("-- the client's disk");
     client_disk(&cluster);
-    eprintln!("-- the backends");
-    backends(&cluster);
     cluster.interrupt();
 }
 
@@ -382,29 +380,21 @@ fn client_disk(cluster: &DevCluster) {
 
 /// At 4+4, eight backends of 48 MiB hold 192 MiB. Writes beyond that fail with ENOSPC, so everything that was
 /// acknowledged can be pushed. Deleting files makes room again.
-fn backends(cluster: &DevCluster) {
+///
+/// The test has a cluster of its own, because shards that wait for deletion push new data onto fewer backends, which
+/// then fill up early.
+#[test]
+fn backends_are_full() {
+    let Some(mut cluster) =
+        patient_cluster("--datafile-size 4MiB --push-interval 10m --capacity 48MiB")
+    else {
+        return;
+    };
     let write = |name: &str| {
         let dir = cluster.mount().join(name);
         fs::create_dir_all(&dir).unwrap();
         write_until_full(&dir, 1 << 20)
     };
-    // Data of the other volumes is deleted from the backends after a grace period, and its rebuilds use space
-    // until then. The writer tested here only accounts for its own writes.
-    wait_for(
-        "the backends to be empty again, and nothing to be rebuilt",
-        || {
-            let status = cluster.status()?;
-            let below: u64 = status.volumes.iter().map(|v| v.below_policy).sum();
-            let resilver = &status.resilver;
-            if below + resilver.pending_shards + resilver.running > 0 {
-                return Err(format!("{below} datafiles are below policy, {resilver:?}"));
-            }
-            let space =
-                nix::sys::statvfs::statvfs(cluster.mount()).map_err(|error| error.to_string())?;
-            let free = space.blocks_available() * space.fragment_size();
-            holds(free > 160 << 20, format!("{free} bytes are free"))
-        },
-    );
     let old = write("old");
     assert!((100..192).contains(&old.len()), "{} MiB", old.len());
     cluster.sync_in_full();
@@ -421,6 +411,7 @@ fn backends(cluster: &DevCluster) {
     cluster.sync_in_full();
     cluster.evict();
     assert_contents(&new);
+    cluster.interrupt();
 }
 
 /// An agent that dies during a rebuild delays it, but loses no data.
@@ -434,7 +425,8 @@ fn a_rebuild_completes_after_an_agent_died() {
     cluster.sync();
     cluster.evict();
     let (agent, dir) = cluster.backend_dirs().remove(0);
-    fs::remove_dir_all(&dir).unwrap();
+    // The directory is renamed, because the agent's probe could write a file into it while it is removed.
+    fs::rename(&dir, cluster.base().join("lost-disk")).unwrap();
     // A small rebuild may be over before it is seen; the agent then dies right after it.
     wait_for("a rebuild to be under way", || {
         let status = cluster.status()?;
