@@ -297,8 +297,8 @@ impl Cache {
         }
     }
 
-    /// Does the work that can wait: loads the rest of the read cache, and evicts copies that are too old or that no file
-    /// uses any more. Blocking.
+    /// Does the work that can wait: loads the rest of the read cache, and evicts copies that are too old or that no
+    /// file uses any more. Blocking.
     pub(crate) fn tidy(&self, namespace: &Namespace, cancelled: &CancellationToken) {
         if let Some(read_cache) = self.read_cache() {
             while !cancelled.is_cancelled() && read_cache.load_next() {}

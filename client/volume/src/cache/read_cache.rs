@@ -1,8 +1,8 @@
 //! The read cache: bytes of committed datafiles that were fetched from the backends, kept on the local disk.
 //!
-//! The cache stores *segments*, each a file with the fetched blocks of 4 MiB of a datafile. A datafile never changes, so
-//! entries need no invalidation. Every block is verified when it is read. No failure of the disk is passed on, because
-//! the bytes can be fetched again. [`super::Cache`] decides what is evicted.
+//! The cache stores *segments*, each a file with the fetched blocks of 4 MiB of a datafile. A datafile never changes,
+//! so entries need no invalidation. Every block is verified when it is read. No failure of the disk is passed on,
+//! because the bytes can be fetched again. [`super::Cache`] decides what is evicted.
 //!
 //! All methods are blocking, unless their description says otherwise.
 

@@ -7,6 +7,7 @@ mod event_loop;
 mod followers;
 mod forks;
 mod inventory;
+mod read_cache;
 mod restored;
 mod snapshots;
 mod tail;

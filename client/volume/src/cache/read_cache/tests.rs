@@ -85,7 +85,8 @@ proptest! {
         let mut cache = open(&media, VOLUME);
         for step in steps {
             let files = files(&media);
-            let file = |index: prop::sample::Index| media.open(index.get::<PathBuf>(&files), OpenMode::ReadWrite).expect("the simulated disk works");
+            let path = |index: prop::sample::Index| &files[index.index(files.len())];
+            let file = |index| media.open(path(index), OpenMode::ReadWrite).expect("the file was listed");
             match step {
                 Step::Put(id, range) => {
                     put(&cache, id, range.clone());
@@ -117,12 +118,12 @@ proptest! {
                 Step::Flip(index, offset) => {
                     let length = file(index).length().expect("the simulated disk works").cast_signed();
                     if length > 0 {
-                        media.flip(index.get::<PathBuf>(&files), offset.rem_euclid(length).cast_unsigned(), 4);
+                        media.flip(path(index), offset.rem_euclid(length).cast_unsigned(), 4);
                     }
                 }
                 Step::Truncate(index, bytes) => file(index).truncate(bytes).expect("the simulated disk works"),
-                Step::Rename(from, to) if from.get(&files) == to.get(&files) => {}
-                Step::Rename(from, to) => media.rename(&files[from.index(files.len())], &files[to.index(files.len())]).expect("the simulated disk works"),
+                Step::Rename(from, to) if path(from) == path(to) => {}
+                Step::Rename(from, to) => media.rename(path(from), path(to)).expect("the simulated disk works"),
             }
         }
     }
