@@ -134,6 +134,8 @@ pub struct RunOptions {
     pub flags: MoreMountFlags,
     /// The time after which unused copies of committed data are evicted.
     pub cache_max_age: Option<Duration>,
+    /// Mount from the state directory if the cluster does not answer; see [`VolumeOptions::allow_offline`].
+    pub allow_offline: bool,
 }
 
 /// Description of a mount that is ready.
@@ -185,6 +187,7 @@ pub async fn run_with(
     let mut volume_options = options.volume_options();
     volume_options.limits = more.limits.clone();
     volume_options.cache_max_age = more.cache_max_age;
+    volume_options.allow_offline = more.allow_offline;
     volume_options.stop_serving = shutdown.clone();
     let is_recovered = AtomicBool::new(false);
     let opening = Volume::open_with(volume_options, async |filesystem| {

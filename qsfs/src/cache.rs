@@ -88,6 +88,7 @@ fn status(report: Option<&Report>, state_dir: &Path, json: bool) -> anyhow::Resu
         if let Some(report) = report {
             cache["tail"] = json!(report.tail);
             cache["follower"] = json!(report.follower);
+            cache["offline"] = json!(report.offline);
             cache["fenced_by"] = json!(report.fenced_by);
             cache["backlog"] = json!(report.backlog);
             cache["limits"] = json!(report.limits);
@@ -119,7 +120,9 @@ fn describe(report: &Report) -> String {
             tail::tail_line(sent)
         ));
     }
-    if let Some(follower) = &report.follower {
+    if let Some(offline) = &report.offline {
+        text.push_str(&format!("offline: {offline}\n"));
+    } else if let Some(follower) = &report.follower {
         text.push_str(&format!("{}\n", tail::follower_line(follower)));
     }
     if report.fenced_by.is_some() {

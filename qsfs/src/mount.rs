@@ -60,7 +60,8 @@ pub(crate) struct MountArguments {
     #[command(flatten)]
     limits: LimitOptions,
     /// Mount options as for mount(8): ro (follow the writer), relatime, allow_other, allow_root, nodev, nosuid,
-    /// noexec, nosymfollow, sync, nosnapdir (hide .snapshots), upload_limit=RATE, remount, …
+    /// noexec, nosymfollow, sync, nosnapdir (hide .snapshots), allow_offline (mount without the cluster if need be),
+    /// upload_limit=RATE, remount, …
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',', value_parser = options::check)]
     options: Vec<String>,
     /// Limit on the written and fetched data that is kept on the local disk
@@ -162,6 +163,10 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
         )
         .into());
     }
+    if parsed.allow_offline && arguments.takeover {
+        let text = "a takeover needs the cluster, so it cannot be combined with -o allow_offline";
+        return Err(CommandError::new(ErrorKind::Usage, text).into());
+    }
     Ok(MountOptions {
         takeover: arguments.takeover,
         read_only,
@@ -190,7 +195,15 @@ fn mount_options(found: VolumeOptions, mount_point: &Path) -> MountOptions {
 
 async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let options = options(&arguments, cluster)?;
-    local_volume::check_volume(&options.volume_options()).await?;
+    let allow_offline = parsed_options(&arguments).allow_offline;
+    let volume_options = options.volume_options();
+    let check = async move { local_volume::check_volume(&volume_options).await };
+    if allow_offline {
+        // The check also refreshes the addresses of metad, but the mount must not wait for that.
+        tokio::spawn(check);
+    } else {
+        check.await?;
+    }
     arguments.metrics.serve(DaemonRole::Mount).await?;
     let message = format!(
         "{} is mounted at {}",
@@ -219,6 +232,7 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
         cache_max_age: arguments.cache_max_age,
         flags: parsed_options(&arguments).more_flags,
         limits: limits(&arguments)?,
+        allow_offline,
         finish_slow_push: arguments.shutdown_timeout.is_none(),
     };
     let ended = serve(options, more, ready, shutdown).await;
@@ -261,19 +275,16 @@ fn report_fenced_data(state_dir: &Path) {
     }
 }
 
-/// Warns if a part of the volume is missing, such as a gap in the journal or lost contents.
+/// Warns if the mount is offline, or if a part of the volume is missing, such as a gap in the journal or lost contents.
 async fn report_missing_data(state_dir: &Path) {
     let client = Client::new(StateDir::new(state_dir).control_socket());
-    if let Ok(report) = client.call(requests::Report).await
-        && !report.push_blocked.is_empty()
-    {
+    let Ok(report) = client.call(requests::Report).await else {
+        return;
+    };
+    let warnings = report.offline.iter().chain([&report.push_blocked]);
+    for warning in warnings.filter(|warning| !warning.is_empty()) {
         // Standard error may be closed; the volume is mounted anyway.
-        let _ = writeln!(
-            std::io::stderr(),
-            "qsfs: {}: {}",
-            report.volume,
-            report.push_blocked
-        );
+        let _ = writeln!(std::io::stderr(), "qsfs: {}: {warning}", report.volume);
     }
 }
 

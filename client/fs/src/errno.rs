@@ -18,7 +18,11 @@ mod tests {
     #[test]
     fn errors_of_the_store_and_the_table_have_the_errnos_that_programs_rely_on() {
         let full = || TableError::Full(String::new());
-        let cases: [(FsError, Errno); 9] = [
+        let cases: [(FsError, Errno); 10] = [
+            (
+                StoreError::Offline(DatafileId(1)).into(),
+                Errno::ENETUNREACH,
+            ),
             (StoreError::Fenced(Epoch(2)).into(), Errno::EROFS),
             (StoreError::SpaceReturns("").into(), Errno::ENOSPC),
             (StoreError::OverDirectoryQuota(1).into(), Errno::EDQUOT),

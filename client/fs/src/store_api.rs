@@ -108,6 +108,9 @@ pub enum StoreError {
     /// The mount is read-only. EROFS.
     #[error("this mount is read-only")]
     ReadOnly,
+    /// The bytes are not local, and the cluster is known to be away. ENETUNREACH.
+    #[error("datafile {0} is not local, and the cluster does not answer")]
+    Offline(DatafileId),
 }
 
 impl StoreError {
@@ -118,6 +121,7 @@ impl StoreError {
             Self::OverQuota(_) | Self::OverDirectoryQuota(_) => ErrorKind::OverQuota,
             Self::Fenced(_) => ErrorKind::Held,
             Self::ReadOnly => ErrorKind::ReadOnly,
+            Self::Offline(_) => ErrorKind::Offline,
             // `Unavailable` stands for any failed fetch, so it does not prove that too few shards are left.
             Self::Unavailable { .. }
             | Self::Released(_)

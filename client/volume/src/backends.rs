@@ -11,6 +11,7 @@ use crate::space_check::VolumeSpace;
 use async_trait::async_trait;
 use bytes::Bytes;
 use free_space_estimate::FreeSpaceEstimate;
+use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, RwLock};
 use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
@@ -93,6 +94,10 @@ pub trait PieceStore: Send + Sync + 'static {
     async fn connect(&self, _class: Class) -> Result<(), ClientError> {
         Ok(())
     }
+    /// Checks that the backend answers.
+    async fn ping(&self) -> Result<(), ClientError> {
+        self.exists(&[]).await.map(drop)
+    }
     /// Returns the measurements of the connections to the backend.
     fn traffic(&self) -> Traffic {
         Traffic::default()
@@ -140,6 +145,10 @@ impl PieceStore for ZdbClient {
 
     async fn connect(&self, class: Class) -> Result<(), ClientError> {
         Self::connect(self, class).await
+    }
+
+    async fn ping(&self) -> Result<(), ClientError> {
+        Self::ping(self).await
     }
 
     fn traffic(&self) -> Traffic {
@@ -364,6 +373,24 @@ impl Backends {
                 tokio::spawn(async move { client.connect(class).await.ok() });
             }
         }
+    }
+
+    /// Whether at least one of the known backends answers now. A refusal is an answer too.
+    pub(crate) async fn any_answers(&self) -> bool {
+        let ping = |known: &ConnectedBackend| {
+            let client = Arc::clone(&known.client);
+            async move { client.ping().await }
+        };
+        let mut pings: FuturesUnordered<_> = self.known.read().values().map(ping).collect();
+        while let Some(answer) = pings.next().await {
+            if !matches!(
+                answer,
+                Err(ClientError::Unreachable { .. } | ClientError::Timeout { .. })
+            ) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether to read from this backend only if nothing else is left.

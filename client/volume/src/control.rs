@@ -333,6 +333,10 @@ pub struct Report {
     /// The limits on rates and on the backlog. `None` if the mount runs a version without such limits.
     #[serde(default)]
     pub limits: Option<Limits>,
+    /// Set while the cluster is away, or while a mount that started offline has not joined it. The text says what
+    /// that means for users.
+    #[serde(default)]
+    pub offline: Option<String>,
 }
 
 /// A contiguous part of a file.

@@ -20,6 +20,7 @@ mod local;
 mod object;
 mod pieces;
 mod range;
+pub(crate) mod reach;
 mod report;
 mod schedule;
 pub(crate) mod search;
@@ -179,6 +180,7 @@ pub struct Fetcher {
     chunk_flights: Flights<(DatafileId, u32), ChunkResult>,
     /// The cache on the local disk, if the fetcher belongs to a mount.
     cache: OnceLock<Arc<Cache>>,
+    reachability: reach::Reachability,
     pieces: pieces::Pieces,
     ahead: Arc<tokio::sync::Semaphore>,
     reporter: report::Reporter,
@@ -214,6 +216,7 @@ impl Fetcher {
             chunks: Mutex::new(ByteCache::new(CHUNK_CACHE_BYTES)),
             chunk_flights: Flights::default(),
             cache: OnceLock::new(),
+            reachability: reach::Reachability::default(),
             pieces: pieces::Pieces::new(),
             ahead: Arc::new(tokio::sync::Semaphore::new(READ_AHEAD_MAX)),
             counters: FetchCounters::default(),
@@ -262,6 +265,8 @@ impl Fetcher {
         offset: u64,
         bytes: u32,
     ) -> Result<Bytes, StoreError> {
+        self.check_reach(id, offset..offset.saturating_add(u64::from(bytes)))
+            .await?;
         let read = self.read_chunks(class, id, offset, bytes);
         let outcome = self.while_bytes_arrive(read).await;
         outcome.map_err(|error| error.of_datafile(id))

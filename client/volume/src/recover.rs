@@ -11,6 +11,7 @@
 //! restored from a backup since, [`take_back`] comes first.
 
 pub(crate) mod history;
+pub(crate) mod offline;
 pub mod replay;
 mod taken_back;
 

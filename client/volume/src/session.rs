@@ -7,7 +7,8 @@
 //!
 //! Calls go one way: the session calls the parts in `mount`, and the parts never call the session. The store sends its
 //! events to the `event_loop`, which decides about sealing, pushing, eviction and checkpoints. A separate task renews
-//! the lease (`renewal`). The `role` says whether the session follows or writes.
+//! the lease (`renewal`). The `role` says whether the session follows or writes. A session can also begin without
+//! the cluster (`offline`).
 
 mod comparison;
 mod event_loop;
@@ -20,6 +21,7 @@ mod inventory;
 mod keys;
 mod lost;
 mod mount;
+mod offline;
 mod quotas;
 mod reencoded;
 mod renewal;
@@ -44,6 +46,7 @@ use crate::compaction::Compaction;
 use crate::control::{Limits, LimitsChange, Progress, Report};
 use crate::error::MountError;
 use crate::fetch::Fetcher;
+use crate::fetch::reach::Reach;
 use crate::lease::{self, HeldEpoch, HeldLease};
 use crate::push::Pusher;
 use crate::push::committed_data::CommittedData;
@@ -144,6 +147,8 @@ pub struct Session {
     holder_id: ClientId,
     client_file: Arc<Mutex<ClientFile>>,
     options: TailOptions,
+    /// Whether the session was asked never to write.
+    read_only: bool,
     /// The user who becomes the owner of the root directory, if this session creates that directory.
     founder: Caller,
     follower: Arc<tokio::sync::Mutex<Follower>>,
@@ -227,11 +232,16 @@ impl Session {
         let view = inputs.view.clone();
         let (session, events) = Self::assemble(&parts, options, inputs, id, lease.as_ref())?;
         session.take_first_role(kept, &view).await?;
-        session.start_event_loop(events);
-        session.watch_volume(parts.snapshot.is_some());
-        let reporting = Arc::clone(&session.stranded).run();
-        tokio::spawn(session.tasks.clone().run_until_cancelled_owned(reporting));
+        session.start_tasks(events, parts.snapshot.is_some());
         Ok(session)
+    }
+
+    /// Starts the tasks that run in every role.
+    fn start_tasks(&self, events: StoreEvents, is_snapshot: bool) {
+        self.start_event_loop(events);
+        self.watch_volume(is_snapshot);
+        let reporting = Arc::clone(&self.stranded).run();
+        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(reporting));
     }
 
     async fn take_first_role(
@@ -332,7 +342,7 @@ impl Session {
         let mount = Arc::new(Mount {
             compaction,
             volume: volume.id,
-            created_ms: volume.created_ms,
+            created_ms: volume.created_ms.into(),
             keeper: snapshots::SnapshotKeeper::new(&context.cluster),
             store: local,
             filesystem: Arc::clone(&filesystem),
@@ -360,6 +370,7 @@ impl Session {
             holder_id,
             client_file: Arc::new(parts.client_file.clone().into()),
             options,
+            read_only: parts.read_only,
             founder: parts.founder,
             follower: Arc::new(follower.into()),
             age: watch::Sender::new(FollowerAge {
@@ -385,7 +396,8 @@ impl Session {
         self.context.epoch.get()
     }
 
-    /// The volume as it was when the session began.
+    /// The volume as it was when the session began. If the session began offline, the policy and the settings are
+    /// placeholders.
     pub const fn volume(&self) -> &Volume {
         &self.volume
     }
@@ -449,6 +461,10 @@ impl Session {
             shards_reported: counters.reported.load(Ordering::Relaxed),
             backlog: self.local().backlog().status(),
             limits: Some(self.limits()),
+            offline: self.offline_problem().or_else(|| {
+                let text = "the cluster does not answer; data that is not local cannot be read, and nothing is pushed";
+                (self.fetcher.reach() != Reach::Cluster).then(|| text.to_owned())
+            }),
         }
     }
 

@@ -79,6 +79,16 @@ impl ClientFile {
         self.volume_id == volume.to_string()
     }
 
+    /// Returns whether the volume had this name when it was last mounted here.
+    pub(crate) fn has_name(&self, name: &VolumeName) -> bool {
+        self.volume == name.as_str()
+    }
+
+    /// Notes the present name of the volume.
+    pub(crate) fn set_name(&mut self, name: &VolumeName) {
+        self.volume = name.to_string();
+    }
+
     /// Id of the cluster.
     pub fn cluster(&self) -> &str {
         &self.cluster

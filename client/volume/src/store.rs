@@ -487,6 +487,14 @@ impl LocalStore {
             .map_err(|source| io_error("sync directory", &dir, source))
     }
 
+    /// Like [`Self::mark_pushed`], for datafiles that an earlier mount has committed. Call this before the push starts.
+    pub(crate) fn adopt_committed(&self, ids: &[DatafileId]) -> Result<(), StoreError> {
+        let marked = self.mark_pushed(ids);
+        let mut sealed = self.newly_sealed.lock();
+        sealed.retain(|file| !self.committed(file.name.id));
+        marked
+    }
+
     /// Reverses [`Self::mark_pushed`] for datafiles whose records metad lost, durably, so that they are pushed again
     /// and not evicted. Returns the datafiles that are still local.
     pub fn mark_unpushed(&self, ids: &[DatafileId]) -> Result<Vec<Arc<LocalFile>>, StoreError> {

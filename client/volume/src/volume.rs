@@ -105,16 +105,17 @@ impl Volume {
 
     /// Opens a volume for one command, such as a check. The volume renews its lease and pushes, but it has no control
     /// socket, sends no reports and keeps its role.
-    pub async fn open_for_command(options: VolumeOptions) -> Result<Self, MountError> {
+    pub async fn open_for_command(mut options: VolumeOptions) -> Result<Self, MountError> {
+        // An offline volume would never join the cluster, because that is a change of its role.
+        options.allow_offline = false;
         let (volume, _) = Self::recover(&options).await?;
         Ok(volume)
     }
 
     async fn recover(options: &VolumeOptions) -> Result<(Self, Services), MountError> {
         let (dir, lock) = prepare::lock_state(options).await?;
-        let (parts, services) = prepare::prepare(options, &dir).await?;
         // Box the future, because it is large and would make the futures of all callers large too.
-        let session = Box::pin(Session::begin_with(parts, options.tail)).await?;
+        let (session, services) = Box::pin(prepare::begin_session(options, &dir)).await?;
         let volume = Self {
             write_retry: WriteRetry::new(Arc::clone(session.filesystem.store())),
             session: Arc::new(session),

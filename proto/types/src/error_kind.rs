@@ -65,6 +65,8 @@ pub enum ErrorKind {
     NoXattr,
     /// A search for data or for a hole has reached the end of the file.
     NoDataAfterOffset,
+    /// The data is not on this machine, and the cluster is known to be away.
+    Offline,
 }
 
 impl ErrorKind {
@@ -76,7 +78,7 @@ impl ErrorKind {
             Self::NoSuchVolume => 10,
             Self::Held => 11,
             Self::WrongKey => 12,
-            Self::NoQuorum => 13,
+            Self::NoQuorum | Self::Offline => 13,
             Self::DataUnavailable => 14,
             Self::PolicyUnmet => 15,
             Self::Other
@@ -147,6 +149,7 @@ impl ErrorKind {
             Self::TooManyLinks => libc::EMLINK,
             Self::NoXattr => libc::ENODATA,
             Self::NoDataAfterOffset => libc::ENXIO,
+            Self::Offline => libc::ENETUNREACH,
         }
     }
 }

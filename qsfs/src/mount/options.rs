@@ -7,7 +7,7 @@ use qsfs_fuse_client::fuse::{Access, MoreMountFlags, MountFlags};
 /// The options that have an effect, as the error for an unknown option lists them.
 const KNOWN: &str = "ro, rw, noatime, relatime, strictatime, nodiratime, lazytime, allow_other, allow_root, dev, \
                      nodev, suid, nosuid, exec, noexec, sync, async, dirsync, nosymfollow, nosnapdir, remount, \
-                     max_read=BYTES, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT";
+                     allow_offline, max_read=BYTES, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT";
 
 /// Options that need no action here: mount(8) or systemd carries them out, or they describe what every mount does.
 const HANDLED_ELSEWHERE: [&str; 11] = [
@@ -70,6 +70,8 @@ pub(crate) struct ParsedOptions {
     pub(crate) remount: bool,
     /// Directories have no hidden entry `.snapshots`.
     pub(crate) hide_snapshots: bool,
+    /// Mount from the state directory if the cluster does not answer.
+    pub(crate) allow_offline: bool,
     pub(crate) flags: MountFlags,
     pub(crate) more_flags: MoreMountFlags,
 }
@@ -91,6 +93,7 @@ impl ParsedOptions {
             ("ro" | "rw", "") => self.read_only = Some(option == "ro"),
             ("remount", "") => self.remount = true,
             ("nosnapdir", "") => self.hide_snapshots = true,
+            ("allow_offline", "") => self.allow_offline = true,
             ("allow_other", "") => flags.access = Access::Everybody,
             ("allow_root", "") => flags.access = Access::OwnerAndRoot,
             ("noatime", "") => (flags.relatime, more.strictatime) = (false, false),
@@ -134,6 +137,7 @@ mod tests {
             read_only: Some(true),
             remount: false,
             hide_snapshots: false,
+            allow_offline: false,
             flags: MountFlags {
                 access: Access::Everybody,
                 relatime: true,
@@ -165,6 +169,7 @@ mod tests {
             "lazytime",
             "nosymfollow",
             "max_read=4096",
+            "allow_offline",
             "users",
             "owner",
         ] {

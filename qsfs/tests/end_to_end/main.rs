@@ -35,6 +35,7 @@ mod metad_members;
 mod metad_operator;
 mod monitoring;
 mod mount_helpers;
+mod offline;
 mod read_cache;
 mod rebalance;
 mod recover;

@@ -107,7 +107,7 @@ impl Fetcher {
     /// Hints that these bytes will be read soon. Must be called within a Tokio runtime.
     pub fn prefetch(self: &Arc<Self>, id: DatafileId, offset: u64, bytes: u32) {
         let fetcher = Arc::clone(self);
-        if self.ahead.available_permits() == 0 {
+        if self.ahead.available_permits() == 0 || !self.is_reachable(id) {
             return;
         }
         let fetching = async move {
@@ -130,7 +130,10 @@ impl Fetcher {
         extents: &[FileExtent],
     ) {
         let mut datafiles = BTreeMap::<DatafileId, Vec<FileExtent>>::new();
-        for extent in extents {
+        for extent in extents
+            .iter()
+            .filter(|extent| self.is_reachable(extent.datafile))
+        {
             datafiles.entry(extent.datafile).or_default().push(*extent);
         }
         for (id, extents) in datafiles {

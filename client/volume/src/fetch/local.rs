@@ -110,6 +110,7 @@ impl Fetcher {
         id: DatafileId,
         range: Range<u64>,
     ) -> Result<(), StoreError> {
+        self.check_reach(id, range.clone()).await?;
         let warm = async {
             let object = self.object_as(Class::ReadAhead, id).await?;
             if range.end > object.header().plain_bytes() {

@@ -34,6 +34,11 @@ impl<'a> LocalHistory<'a> {
         self.names.iter().any(|name| name.stage != Stage::Pushed)
     }
 
+    /// Whether the newest journals were fetched from another writer.
+    pub(crate) fn has_followed(&self) -> bool {
+        self.media.exists(&self.dir.followed())
+    }
+
     /// The newest journal or checkpoint.
     pub(super) fn newest_meta(&self) -> Option<DatafileName> {
         self.metas().next_back()

@@ -11,6 +11,7 @@
 //! runs again afterwards.
 
 use super::mount::Mount;
+use super::role::Role;
 use crate::push::transfer::TransferContext;
 use crate::store::{StoreEvent, StoreEvents};
 use std::collections::BTreeSet;
@@ -203,6 +204,8 @@ async fn run(job: MountJob, mount: Arc<Mount>, cancelled: CancellationToken) {
     let work = move || match job {
         MountJob::MakeRoom => mount.cache.make_room(),
         MountJob::Evict => mount.cache.enforce_limit(),
+        // Copies are not evicted by age while they cannot be fetched again.
+        MountJob::TidyCache if mount.role.get() == Role::Offline => {}
         MountJob::TidyCache => mount.cache.tidy(mount.filesystem.namespace(), &cancelled),
         MountJob::Seal => mount.seal(),
         MountJob::Checkpoint => mount.take_due_checkpoint(),

@@ -10,7 +10,7 @@ use super::view::VolumeView;
 use crate::error::MountError;
 use crate::kit::RecoveryKit;
 use crate::lease::{self, HeldLease};
-use qsfs_proto::api::Mutation;
+use qsfs_proto::api::{Mutation, Volume};
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
@@ -64,8 +64,14 @@ impl Session {
                     not_before = Instant::now();
                     lease_changed_at = Instant::now();
                 }
-                Some(Duty::TakeOver) => {
-                    let outcome = cancelled.run_until_cancelled(self.take_over(&view)).await;
+                Some(duty @ (Duty::TakeOver | Duty::Reconnect)) => {
+                    let attempt = async {
+                        match duty {
+                            Duty::Reconnect => Box::pin(self.reconnect(&view)).await,
+                            _ => self.take_over(&view).await,
+                        }
+                    };
+                    let outcome = cancelled.run_until_cancelled(attempt).await;
                     if outcome.is_none() {
                         // Give the lease back at once, so that another standby can take over. This cannot fail.
                         let _ = self.change_role(RoleEvent::TakeoverFailed, &view).await;
@@ -73,7 +79,7 @@ impl Session {
                     not_before = Instant::now();
                     let failure = outcome.and_then(Result::err);
                     if let Some(error) = &failure {
-                        tracing::warn!(%error, "this mount cannot take over; it tries again");
+                        tracing::warn!(%error, "this mount cannot change its role yet; it tries again");
                         not_before += RETRY_PAUSE;
                     }
                     *self.takeover_failure.lock() = failure.map(|error| error.to_string());
@@ -154,17 +160,37 @@ impl Session {
         let cluster = &self.context.cluster;
         let acquired =
             lease::acquire(cluster.as_ref(), self.volume.id, self.holder_id, false).await;
-        let Some(mut lease) = lease::if_free(acquired)? else {
+        let Some(lease) = lease::if_free(acquired)? else {
             return Ok(());
         };
-        self.context.epoch.set(lease.epoch.get());
-        lease.epoch = self.context.epoch.clone();
-        self.lease_acquired(KeptLease::start(cluster, lease.clone()), view)
-            .await?;
-        if let Err(error) = self.prepare_to_write(&lease).await {
+        let lease = self.hold(lease, view).await?;
+        let prepared = async {
+            let view = VolumeView::read(cluster.as_ref(), self.volume.id).await?;
+            self.check_standby(&view)?;
+            self.prepare_to_write(&lease, &view).await
+        };
+        if let Err(error) = prepared.await {
             self.change_role(RoleEvent::TakeoverFailed, view).await?;
             return Err(error);
         }
+        self.accept_writes(view).await
+    }
+
+    /// Makes a lease that was just acquired the lease of this session, and starts to renew it.
+    pub(super) async fn hold(
+        &self,
+        mut lease: HeldLease,
+        view: &VolumeView,
+    ) -> Result<HeldLease, MountError> {
+        self.context.epoch.set(lease.epoch.get());
+        lease.epoch = self.context.epoch.clone();
+        let kept = KeptLease::start(&self.context.cluster, lease.clone());
+        self.lease_acquired(kept, view).await?;
+        Ok(lease)
+    }
+
+    /// Lets programs write, after [`Self::prepare_to_write`].
+    pub(super) async fn accept_writes(&self, view: &VolumeView) -> Result<(), MountError> {
         self.mount.role.confirm_lease();
         // Wait until the attributes in the kernel's cache have expired. Otherwise an append could use a file size from
         // before the takeover.
@@ -181,10 +207,13 @@ impl Session {
         Ok(())
     }
 
-    async fn prepare_to_write(&self, lease: &HeldLease) -> Result<(), MountError> {
+    /// Takes the tail over and starts the push. `view` must have been read under the lease.
+    pub(super) async fn prepare_to_write(
+        &self,
+        lease: &HeldLease,
+        view: &VolumeView,
+    ) -> Result<(), MountError> {
         let cluster = self.context.cluster.as_ref();
-        let view = VolumeView::read(cluster, self.volume.id).await?;
-        self.check_standby(&view)?;
         let backends = &self.context.backends;
         let measured = async {
             backends.refresh(Duration::ZERO).await?;
@@ -204,16 +233,19 @@ impl Session {
             file.set_epoch(self.epoch());
             file.save(self.local().dir())
         })?;
-        self.change_role(RoleEvent::Prepared, &view).await
+        self.change_role(RoleEvent::Prepared, view).await
+    }
+
+    /// Whether the session has the key that the volume uses now.
+    pub(super) fn has_key_of(&self, volume: &Volume) -> bool {
+        volume.key_id == self.volume.key_id
+            || RecoveryKit::load(&self.local().dir().kit())
+                .is_ok_and(|kit| kit.verify(volume).is_ok())
     }
 
     /// Checks that this standby can become the writer. Fails if the volume must be mounted again to write correctly.
     pub(super) fn check_standby(&self, view: &VolumeView) -> Result<(), MountError> {
-        let has_key = || {
-            RecoveryKit::load(&self.local().dir().kit())
-                .is_ok_and(|kit| kit.verify(&view.volume).is_ok())
-        };
-        let why = if view.volume.key_id != self.volume.key_id && !has_key() {
+        let why = if !self.has_key_of(&view.volume) {
             "the key of the volume was rotated, and the new recovery kit is needed"
         } else if !self.mount.cache.may_evict() {
             "the metadata nodes were restored from a backup"

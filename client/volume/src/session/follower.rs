@@ -107,6 +107,14 @@ impl Follower {
         }
     }
 
+    /// Continues after `head`, for a session that began offline and has compared its state with a metad that was last
+    /// restored at `began_anew`. Programs already see the namespace.
+    pub(super) fn resume_at(&mut self, head: DatafileId, began_anew: u64) {
+        self.head = head;
+        self.began_anew = began_anew;
+        self.receiver.begin_reading(true);
+    }
+
     /// Whether the state directory has unpushed changes of its own. The changes of another writer cannot be applied on
     /// top of them.
     pub(super) fn has_unpushed(&self) -> bool {

@@ -4,20 +4,21 @@
 use super::view::VolumeView;
 use super::{SessionParts, fitted_settings};
 use crate::backends::Backends;
-use crate::cluster::{records_after, records_from};
+use crate::cluster::{Cluster, records_after, records_from};
 use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::lease::HeldLease;
 use crate::push::saved_records::SavedRecords;
 use crate::recover::history::LocalHistory;
-use crate::recover::{RecoverFrom, Recovered, local_datafiles, recover_as, take_back};
-use crate::store::layout::{DatafileName, Stage};
+use crate::recover::{RecoverFrom, Recovered, local_datafiles, offline, recover_as, take_back};
+use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::local_names;
 use crate::tail::link::TailLink;
+use qsfs_disk::media::Media;
 use qsfs_fs::namespace::Namespace;
-use qsfs_proto::api::{MetadError, Volume};
+use qsfs_proto::api::{Head, MetadError, Volume, VolumeTail};
 use qsfs_tail::reader::TailReader;
-use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,7 +49,9 @@ impl MountInputs {
         // Read the epoch of the last restore before listing the records. If metad is restored later, the next renewal
         // of the lease detects that.
         let began_anew = cluster.began_anew();
-        let records = Arc::new(records_for_recovery(parts, &volume).await?);
+        let records = Arc::new(
+            records_for_recovery(cluster.as_ref(), &parts.media, &parts.dir, &volume).await?,
+        );
         take_back_unknown(parts, &volume, &records, began_anew, standby)?;
         let connector = Arc::clone(&parts.connector);
         let backends = Arc::new(Backends::new(Arc::clone(&cluster), connector));
@@ -69,15 +72,10 @@ impl MountInputs {
             .iter()
             .find(|record| record.datafile == volume.head.datafile);
         let local = LocalHistory::read(&parts.media, &parts.dir)?;
-        let has_forked = || {
-            parts.media.exists(&parts.dir.followed())
-                || local.conflicts_with(&records)
-                || head.is_some_and(|head| !local.continues(head, began_anew))
-        };
         let superseded = local.has_unpushed()
             && ((standby && lease.is_none())
-                || has_other_writer(parts, &view, &records)
-                || block_in_place(has_forked));
+                || has_other_writer(parts.client, parts.client_file.epoch(), &view, &records)
+                || block_in_place(|| has_forked(&local, volume.head, &records, began_anew)));
         let mut recovered = recover_as(from.clone(), superseded).await?;
         if recovered.opened.store.unpushed_bytes() > 0 {
             let link = TailLink {
@@ -135,16 +133,52 @@ impl MountInputs {
             recovered,
         })
     }
+
+    /// Recovers the state directory without the cluster. The view has the head and the epoch that were last seen here.
+    pub(super) fn offline(parts: &SessionParts) -> Result<Self, MountError> {
+        let (recovered, head) = block_in_place(|| offline::recover(&parts.media, &parts.dir))?;
+        if let Some(name) = &parts.snapshot {
+            show_snapshot(&recovered.namespace, &parts.volume, name)
+                .inspect_err(|_| recovered.opened.store.stop())?;
+        }
+        let cluster = Arc::clone(&parts.cluster);
+        let backends = Arc::new(Backends::new(
+            Arc::clone(&cluster),
+            Arc::clone(&parts.connector),
+        ));
+        let view = VolumeView {
+            volume: Volume {
+                head,
+                epoch: parts.client_file.epoch(),
+                ..parts.volume.clone()
+            },
+            tail: VolumeTail::default(),
+            asked: Instant::now(),
+        };
+        Ok(Self {
+            view,
+            began_anew: parts.client_file.began_anew(),
+            fetcher: Fetcher::new(
+                cluster,
+                Arc::clone(&backends),
+                parts.volume.id,
+                parts.key.clone(),
+            ),
+            backends,
+            recovered,
+        })
+    }
 }
 
 /// Lists the records that recovery needs; see [`RecoverFrom::records`].
-async fn records_for_recovery(
-    parts: &SessionParts,
+pub(super) async fn records_for_recovery(
+    cluster: &dyn Cluster,
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
     volume: &Volume,
 ) -> Result<Vec<EncodingRecord>, MountError> {
-    let cluster = parts.cluster.as_ref();
     let head = volume.head;
-    let mut wanted = block_in_place(|| local_datafiles(&parts.media, &parts.dir))?;
+    let mut wanted = block_in_place(|| local_datafiles(media, dir))?;
     let read = async {
         let after = DatafileId(head.recover_from.0.saturating_sub(1));
         let mut records = records_after(cluster, volume.id, Some(Stream::Meta), after).await?;
@@ -159,13 +193,33 @@ async fn records_for_recovery(
         .map_err(MountError::metad("list the volume's records"))
 }
 
-/// Whether another writer has left records or a tail since this state directory was last used.
-fn has_other_writer(parts: &SessionParts, view: &VolumeView, records: &[EncodingRecord]) -> bool {
+/// Whether another writer has left records or a tail since this client's state directory was last used, at the epoch
+/// `known`.
+pub(super) fn has_other_writer(
+    client: ClientId,
+    known: Epoch,
+    view: &VolumeView,
+    records: &[EncodingRecord],
+) -> bool {
     let log = &view.tail.log;
-    let known = parts.client_file.epoch();
     let has_other_tail =
-        !log.segments.is_empty() && (log.writer != Some(parts.client) || log.epoch > known);
+        !log.segments.is_empty() && (log.writer != Some(client) || log.epoch > known);
     has_other_tail || records.iter().any(|record| record.epoch > known)
+}
+
+/// Whether the unpushed datafiles are of another history than the volume. Blocking.
+pub(super) fn has_forked(
+    local: &LocalHistory<'_>,
+    head: Head,
+    records: &[EncodingRecord],
+    began_anew: u64,
+) -> bool {
+    let head = records
+        .iter()
+        .find(|record| record.datafile == head.datafile);
+    local.has_followed()
+        || local.conflicts_with(records)
+        || head.is_some_and(|head| !local.continues(head, began_anew))
 }
 
 fn show_snapshot(namespace: &Namespace, volume: &Volume, name: &str) -> Result<(), MountError> {

@@ -23,15 +23,15 @@ use qsfs_proto::api::{ClientReport, UploadReport};
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio_util::sync::CancellationToken;
 
 /// The parts of a recovered volume that the session shares with its tasks.
 pub(super) struct Mount {
     /// The id of the volume, which log lines show.
     pub(super) volume: VolumeId,
-    /// When the volume was created, ms since the Unix epoch.
-    pub(super) created_ms: u64,
+    /// When the volume was created, ms since the Unix epoch. An offline session learns this later.
+    pub(super) created_ms: AtomicU64,
     pub(super) store: Arc<LocalStore>,
     pub(super) filesystem: Arc<FileSystem>,
     pub(super) cache: Arc<Cache>,

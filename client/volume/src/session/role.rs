@@ -10,6 +10,16 @@
 //!
 //! A session whose journal has a gap is `Halted` instead of taking over. `Superseded` leads from every role to
 //! `Fenced`, which is final.
+//!
+//! A session that begins without the cluster reaches the same roles later:
+//!
+//! ```text
+//!           NoCluster           LeaseAcquired                Prepared
+//! Starting ----------> Offline <--------------> Reconnecting --------> Pushing
+//!                       |  |    TakeoverFailed
+//!                       |  '-- NoLease --------> Follower
+//!                       '----- CannotContinue -> Outdated
+//! ```
 
 pub(super) mod owner;
 #[cfg(test)]
@@ -21,6 +31,12 @@ pub(super) enum Role {
     /// The session has recovered the volume, and runs nothing yet.
     #[default]
     Starting,
+    /// The session has begun without the cluster. It is read-only, and shows what the state directory has.
+    Offline,
+    /// An offline session has acquired the lease, and checks whether it can write.
+    Reconnecting,
+    /// An offline session has found that it cannot continue with its state. It stays read-only and does not follow.
+    Outdated,
     /// The session has no lease and is read-only.
     Follower {
         /// Whether the session has handed the volume over, and its successor has not written yet. Until the successor
@@ -48,6 +64,10 @@ pub(super) enum Role {
 pub(super) enum RoleEvent {
     /// The session begins without the lease.
     NoLease,
+    /// The session begins without an answer from the cluster.
+    NoCluster,
+    /// The state of an offline session does not fit the volume.
+    CannotContinue,
     LeaseAcquired,
     /// The key is announced and the epoch is saved, so the tail can be taken over.
     Prepared,
@@ -114,6 +134,8 @@ pub(super) enum Duty {
     /// Tell `qsfs volume handover` that its request is settled.
     EndRequest,
     TakeOver,
+    /// Take the role that a normal start would take.
+    Reconnect,
 }
 
 impl Role {
@@ -145,13 +167,20 @@ impl Role {
                 (Self::Halted, vec![HoldLeaseIdle])
             }
             (Self::Starting, RoleEvent::LeaseAcquired) => (taking_over(false), vec![]),
+            (Self::Starting, RoleEvent::NoCluster) if !settings.has_gap => (Self::Offline, vec![]),
+            (Self::Offline, RoleEvent::NoLease) => (follower(false), vec![StartFollowing]),
+            (Self::Offline, RoleEvent::LeaseAcquired) => (Self::Reconnecting, vec![]),
+            (Self::Offline, RoleEvent::CannotContinue) => (Self::Outdated, vec![]),
+            (Self::Reconnecting, RoleEvent::TakeoverFailed) => (Self::Offline, vec![DropLease]),
             (Self::Follower { awaits_successor }, RoleEvent::LeaseAcquired)
                 if !settings.has_gap =>
             {
                 (taking_over(awaits_successor), vec![StopFollowing])
             }
             (Self::Follower { .. }, RoleEvent::SuccessorWrites) => (follower(false), vec![]),
-            (Self::TakingOver { .. }, RoleEvent::Prepared) => (Self::Pushing, vec![StartPushing]),
+            (Self::TakingOver { .. } | Self::Reconnecting, RoleEvent::Prepared) => {
+                (Self::Pushing, vec![StartPushing])
+            }
             (Self::TakingOver { awaits_successor }, RoleEvent::TakeoverFailed) => {
                 (follower(awaits_successor), then_follow(vec![DropLease]))
             }
@@ -170,9 +199,19 @@ impl Role {
     /// Whether metad regards the session as the writer of the volume, or did so until the session was fenced.
     pub(super) const fn holds_lease(self) -> bool {
         match self {
-            Self::Starting | Self::Follower { .. } | Self::TakingOver { .. } => false,
+            Self::Starting
+            | Self::Follower { .. }
+            | Self::TakingOver { .. }
+            | Self::Offline
+            | Self::Reconnecting
+            | Self::Outdated => false,
             Self::Pushing | Self::Writer | Self::HandingOver | Self::Halted | Self::Fenced => true,
         }
+    }
+
+    /// Whether the session has begun without the cluster, and has not joined it.
+    pub(super) const fn is_offline(self) -> bool {
+        matches!(self, Self::Offline | Self::Reconnecting | Self::Outdated)
     }
 
     /// Returns what a session in this role must do next.
@@ -189,6 +228,7 @@ impl Role {
             {
                 Some(Duty::TakeOver)
             }
+            Self::Offline => Some(Duty::Reconnect),
             _ => None,
         }
     }

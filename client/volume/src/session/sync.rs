@@ -89,7 +89,7 @@ impl Session {
         allow_degraded: bool,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Synced, SyncError> {
-        let pusher = &self.mount.pusher().ok_or(SyncError::ReadOnly)?;
+        let pusher = &self.mount.pusher().ok_or_else(|| self.cannot_push())?;
         let deadline = limit.deadline(Instant::now());
         if let Some(epoch) = self.local().fenced() {
             return Err(SettleError::Fenced(epoch).into());
@@ -133,6 +133,22 @@ impl Session {
         };
         self.until_policy_holds(pusher, limit, allow_degraded, &waits)
             .await
+    }
+
+    /// Returns the error of a sync in a session that does not push. An offline writer must not claim that it has
+    /// nothing to push, because an unmount would then look as if the state directory was no longer needed.
+    fn cannot_push(&self) -> SyncError {
+        match self.offline_problem() {
+            Some(why) if self.holds_unpushed_changes() => {
+                let files = self.local().catalog().all();
+                let waiting = files
+                    .iter()
+                    .filter(|file| file.name.stage == Stage::Sealed)
+                    .count();
+                SettleError::Deadline { waiting, why }.into()
+            }
+            _ => SyncError::ReadOnly,
+        }
     }
 
     /// Waits until every datafile up to `target` is committed. Returns the bytes that were left to store at first.

@@ -7,6 +7,7 @@ mod event_loop;
 mod followers;
 mod forks;
 mod inventory;
+mod offline;
 mod read_cache;
 mod restored;
 mod snapshots;

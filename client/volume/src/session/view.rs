@@ -1,13 +1,20 @@
 //! Polls metad for the state of the volume: its settings, its head, its lease and where its tail is.
 
 use super::mount::Mount;
+use super::offline::waiting_text;
+use super::role::Role;
 use super::{Session, fitted_settings};
 use crate::cluster::Cluster;
 use crate::error::MountError;
+use crate::fetch::reach::{FailedPolls, Reach};
 use crate::push::Pusher;
-use qsfs_proto::api::{MetadError, Volume, VolumeTail};
+use crate::push::transfer::TransferContext;
+use crate::volume_store::VolumeStore;
+use qsfs_proto::ErrorKind;
+use qsfs_proto::api::{FsyncMode, MetadError, Volume, VolumeTail};
 use qsfs_zstor::id::{ClientId, VolumeId};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The time between polls by a writer or by the mount of a snapshot. A new quota therefore applies after at most this
@@ -15,6 +22,8 @@ use std::time::{Duration, Instant};
 const SETTINGS_EVERY: Duration = Duration::from_secs(3);
 /// Time between reads by a follower.
 const FOLLOW_EVERY: Duration = Duration::from_millis(500);
+/// Time between reads while the cluster is away.
+const AWAY_EVERY: Duration = Duration::from_millis(250);
 /// Time between reads during a handover.
 const HANDOVER_EVERY: Duration = Duration::from_millis(50);
 
@@ -74,7 +83,39 @@ fn has_foreign_head(mount: &Mount, volume: &Volume) -> bool {
     !is_sealed_here && mount.pusher().is_some_and(is_behind)
 }
 
+/// Applies the settings of the volume. `fsync` is the mount's own mode, if it has one.
+fn apply_settings(
+    view: &VolumeView,
+    context: &TransferContext,
+    store: &VolumeStore,
+    mount: &Mount,
+    fsync: Option<FsyncMode>,
+) {
+    let volume = &view.volume;
+    store.set_quota(volume.settings.quota_bytes);
+    store.set_geometry(volume.policy.geometry);
+    store
+        .tail
+        .with(|tail| tail.mode = fsync.unwrap_or(view.tail.fsync));
+    *context.policy.lock() = volume.policy;
+    context
+        .store
+        .set_settings(fitted_settings(volume, &context.backends));
+    mount.created_ms.store(volume.created_ms, Ordering::Relaxed);
+}
+
 impl Session {
+    /// Applies the settings of the volume now, instead of after the next poll.
+    pub(super) fn apply_settings(&self, view: &VolumeView) {
+        apply_settings(
+            view,
+            &self.context,
+            &self.store,
+            &self.mount,
+            self.options.fsync,
+        );
+    }
+
     /// Starts the task that polls metad, applies changed settings, and publishes each view. The mount of a snapshot
     /// ignores the tail.
     pub(super) fn watch_volume(&self, is_snapshot: bool) {
@@ -83,9 +124,13 @@ impl Session {
         let mount = Arc::clone(&self.mount);
         let views = self.views.clone();
         let fsync = self.options.fsync;
+        let fetcher = Arc::clone(&self.fetcher);
+        let age = self.age.clone();
         let watching = async move {
+            let mut failed_polls = FailedPolls::default();
             loop {
                 let pause = match views.borrow().successor() {
+                    _ if fetcher.reach() != Reach::Cluster => AWAY_EVERY,
                     _ if is_snapshot => SETTINGS_EVERY,
                     Some(_) => HANDOVER_EVERY,
                     None if mount.pusher().is_some() => SETTINGS_EVERY,
@@ -99,24 +144,35 @@ impl Session {
                     true => cluster.tail_after_earlier_reads(id),
                     false => cluster.tail(id),
                 };
-                // Without an answer the old settings apply.
-                let Ok(mut view) = VolumeView::read_with(tail, cluster, id).await else {
-                    continue;
+                let asked = Instant::now();
+                let mut view = match VolumeView::read_with(tail, cluster, id).await {
+                    Ok(view) => view,
+                    // Without an answer the old settings apply.
+                    Err(error) => {
+                        if error.kind() != ErrorKind::NoQuorum {
+                            failed_polls = FailedPolls::default();
+                        } else if failed_polls.add(asked, Instant::now()) {
+                            fetcher.note_metad_is_away();
+                        }
+                        // The role is checked under the lock of the age, so that no newer problem is overwritten.
+                        age.send_if_modified(|age| {
+                            let is_waiting = mount.role.get() == Role::Offline;
+                            if is_waiting {
+                                age.problem = waiting_text(&error.to_string());
+                            }
+                            is_waiting
+                        });
+                        continue;
+                    }
                 };
+                failed_polls = FailedPolls::default();
+                fetcher.note_metad_answers();
                 let volume = &view.volume;
                 if volume.epoch == context.epoch.get() && has_foreign_head(&mount, volume) {
                     context.store.stop_as_twin(volume.epoch);
                     context.epoch.renew_now();
                 }
-                store.set_quota(volume.settings.quota_bytes);
-                store.set_geometry(volume.policy.geometry);
-                store
-                    .tail
-                    .with(|tail| tail.mode = fsync.unwrap_or(view.tail.fsync));
-                *context.policy.lock() = volume.policy;
-                context
-                    .store
-                    .set_settings(fitted_settings(volume, &context.backends));
+                apply_settings(&view, &context, &store, &mount, fsync);
                 if is_snapshot {
                     view.tail.log.segments.clear();
                 }
@@ -124,5 +180,7 @@ impl Session {
             }
         };
         tokio::spawn(self.tasks.clone().run_until_cancelled_owned(watching));
+        let pinging = Arc::clone(&self.fetcher).watch_backends();
+        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(pinging));
     }
 }

@@ -32,6 +32,10 @@ pub struct VolumeOptions {
     pub takeover: bool,
     /// Whether to open the volume read-only, as a follower.
     pub read_only: bool,
+    /// Whether to open the volume from the state directory alone if the cluster does not answer. The volume is then
+    /// read-only until the cluster answers again. This has no effect together with `takeover`, or in
+    /// [`super::Volume::open_for_command`].
+    pub allow_offline: bool,
     /// A snapshot to show instead of the present state. It needs `read_only`.
     pub snapshot: Option<String>,
     /// Whether to leave out the hidden entry `.snapshots` of directories.
@@ -71,6 +75,7 @@ impl VolumeOptions {
             kit: None,
             takeover: false,
             read_only: false,
+            allow_offline: false,
             snapshot: None,
             hide_snapshots: false,
             tail: TailOptions::default(),

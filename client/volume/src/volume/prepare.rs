@@ -8,17 +8,27 @@ use crate::certificate::{self, KitIdentityStore};
 use crate::cluster::Cluster;
 use crate::error::MountError;
 use crate::kit::{KitError, RecoveryKit};
-use crate::session::SessionParts;
+use crate::recover::offline::unusable;
+use crate::session::{Session, SessionParts};
 use crate::state::{ClientFile, StateLock, lock, set_aside_deleted};
 use crate::store::layout::StateDir;
 use qsfs_disk::media::DiskMedia;
 use qsfs_fs::filesystem::Caller;
-use qsfs_proto::api::{MetadError, Volume};
+use qsfs_proto::ErrorKind;
+use qsfs_proto::api::{Head, MetadError, Volume, VolumeSettings};
 use qsfs_proto::client::MetadClient;
+use qsfs_proto::context::Context;
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_proto::renewal::{ClusterFile, IdentityStore, Renewal};
 use qsfs_zstor::id::ClientId;
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::policy::Policy;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// A volume that may start offline does so if metad has not answered for this long. An early decision does little harm,
+/// because the volume joins the cluster as soon as metad answers.
+const OFFLINE_AFTER: Duration = Duration::from_secs(5);
 
 /// Locks the state directory until the returned lock is dropped.
 pub(super) async fn lock_state(
@@ -38,81 +48,218 @@ pub(super) async fn lock_state(
     Ok((dir, held))
 }
 
-/// Loads the kit, context, volume and state directory, and checks that they belong together.
-pub(super) async fn prepare(
+/// Begins the session, from the state directory alone if that is allowed and the cluster cannot be used.
+pub(super) async fn begin_session(
     options: &VolumeOptions,
     dir: &StateDir,
-) -> Result<(SessionParts, Services), MountError> {
-    let kit = newest_kit(load_kit(options, dir)?, dir);
-    let context = options.context.clone().unwrap_or_else(|| kit.context());
-    let context = if kit.identity.supersedes(context.identity()) {
-        context.with_identity(kit.identity.clone())
-    } else {
-        context
-    };
-    certificate::check(context.identity())?;
-    let identity = LiveIdentity::from(context.identity());
-    if context.cluster() != kit.cluster {
-        return Err(MountError::Foreign {
-            path: options.kit.clone().unwrap_or_else(|| dir.kit()),
-            what: "cluster",
-            found: kit.cluster.to_string(),
-            wanted: context.cluster().to_string(),
-        });
-    }
-    let known = ClientFile::load(dir)?;
-    let client = match &known {
-        Some(file) => file.client(&dir.client_file())?,
-        None => ClientId::random(&mut rand::rng()),
-    };
-    let metad = MetadClient::new(context.endpoints().to_vec(), &identity, client)
-        .map_err(MountError::metad("connect to metad"))?;
-    let signer = Arc::new(metad.clone());
-    let reporter = MountReporter {
-        metad: metad.clone(),
-        kit: kit.identity.client_name().unwrap_or_default(),
-    };
-    let cluster: Arc<dyn Cluster> = Arc::new(metad);
-    let volume = cluster
-        .volume(&options.volume)
-        .await
-        .map_err(MountError::metad("look up the volume"))?;
-    check_kit(&kit, &volume)?;
-    let client_file = match known {
-        Some(file) if !belongs_to_deleted_volume(&file, cluster.as_ref(), &volume, dir).await? => {
-            file
+) -> Result<(Session, Services), MountError> {
+    // A takeover must happen when the user asks for it, not at some later time.
+    let allow_offline = options.allow_offline && !options.takeover;
+    let setup = LocalSetup::load(options, dir, allow_offline)?;
+    let mut obstacle = None;
+    if allow_offline && let Some(cause) = setup.why_offline().await {
+        match setup.begin_offline(&cause).await {
+            Ok(session) => return Ok((session, setup.services())),
+            // The cluster may only be slow, so wait for it as usual.
+            Err(error) => {
+                tracing::warn!(%error, "the volume cannot be opened without the cluster");
+                obstacle = Some(error);
+            }
         }
-        _ => ClientFile::new(client, context.cluster(), volume.id, &volume.name),
-    };
-    client_file.check(dir, context.cluster(), volume.id)?;
-    client_file.save(dir)?;
-    if options.kit.is_some() {
-        kit.save(&dir.kit())?;
     }
-    let tls = qsfs_proto::tls::client_config(&identity)
-        .map_err(|error| MountError::Identity(error.to_string()))?;
-    let identity_store: Arc<dyn IdentityStore> = match &options.cluster_file {
-        Some(file) => Arc::new(ClusterFile(file.clone())),
-        None => Arc::new(KitIdentityStore(dir.kit())),
-    };
-    let renewal = Renewal::new(identity, identity_store, signer, certificate::ADVICE);
-    let parts = SessionParts {
-        cluster,
-        connector: Arc::new(ZdbConnector { tls }),
-        volume,
-        key: kit.key,
-        dir: dir.clone(),
-        media: Arc::new(DiskMedia),
-        client,
-        client_file,
-        takeover: options.takeover,
-        read_only: options.read_only,
-        cache_limit_bytes: options.cache_limit_bytes,
-        founder: Caller::current(),
-        snapshot: options.snapshot.clone(),
-        hide_snapshots: options.hide_snapshots,
-    };
-    Ok((parts, Services { renewal, reporter }))
+    let parts = setup
+        .look_up()
+        .await
+        .map_err(|error| with_obstacle(error, obstacle))?;
+    Ok((
+        Session::begin_with(parts, options.tail).await?,
+        setup.services(),
+    ))
+}
+
+/// Adds to the error of a cluster that does not answer why the volume was not opened offline instead.
+fn with_obstacle(mut error: MountError, obstacle: Option<MountError>) -> MountError {
+    if let Some(obstacle) = obstacle
+        && let MountError::Metad {
+            reason: MetadError::Unreachable(text) | MetadError::NoQuorum(text),
+            ..
+        } = &mut error
+    {
+        *text = format!("{text}; also failed to {obstacle}");
+    }
+    error
+}
+
+/// What this machine knows before it asks the cluster.
+struct LocalSetup<'a> {
+    options: &'a VolumeOptions,
+    dir: &'a StateDir,
+    kit: RecoveryKit,
+    context: Context,
+    identity: LiveIdentity,
+    /// `client.toml`, unless the state directory is new.
+    known: Option<ClientFile>,
+    id: ClientId,
+    metad: MetadClient,
+}
+
+impl<'a> LocalSetup<'a> {
+    /// Loads the kit, the context and the state directory, and checks that they are of one cluster.
+    fn load(
+        options: &'a VolumeOptions,
+        dir: &'a StateDir,
+        allow_expired: bool,
+    ) -> Result<Self, MountError> {
+        let kit = newest_kit(load_kit(options, dir)?, dir);
+        let context = options.context.clone().unwrap_or_else(|| kit.context());
+        let context = if kit.identity.supersedes(context.identity()) {
+            context.with_identity(kit.identity.clone())
+        } else {
+            context
+        };
+        if !allow_expired {
+            certificate::check(context.identity())?;
+        }
+        let identity = LiveIdentity::from(context.identity());
+        if context.cluster() != kit.cluster {
+            return Err(MountError::Foreign {
+                path: options.kit.clone().unwrap_or_else(|| dir.kit()),
+                what: "cluster",
+                found: kit.cluster.to_string(),
+                wanted: context.cluster().to_string(),
+            });
+        }
+        let known = ClientFile::load(dir)?;
+        let id = match &known {
+            Some(file) => file.client(&dir.client_file())?,
+            None => ClientId::random(&mut rand::rng()),
+        };
+        let metad = MetadClient::new(context.endpoints().to_vec(), &identity, id)
+            .map_err(MountError::metad("connect to metad"))?;
+        Ok(Self {
+            options,
+            dir,
+            kit,
+            context,
+            identity,
+            known,
+            id,
+            metad,
+        })
+    }
+
+    /// Returns why the cluster cannot be used now, or `None` if it answers. A refusal is an answer too.
+    async fn why_offline(&self) -> Option<String> {
+        if let Err(expired) = certificate::check(self.context.identity()) {
+            return Some(expired.to_string());
+        }
+        match tokio::time::timeout(OFFLINE_AFTER, self.metad.volume(&self.options.volume)).await {
+            Ok(Err(error)) if error.kind() == ErrorKind::NoQuorum => Some(error.to_string()),
+            Ok(_) => None,
+            Err(_) => Some(format!(
+                "metad has not answered within {} s",
+                OFFLINE_AFTER.as_secs()
+            )),
+        }
+    }
+
+    /// Begins a session with the volume that was last mounted with this state directory.
+    async fn begin_offline(&self, cause: &str) -> Result<Session, MountError> {
+        let dir = self.dir;
+        let name = &self.options.volume;
+        let Some(file) = self.known.clone().filter(|file| file.has_name(name)) else {
+            return Err(unusable(
+                dir,
+                &format!("no volume named {name} was mounted with it"),
+            ));
+        };
+        file.check(dir, self.context.cluster(), self.kit.volume_id)?;
+        // Only metad can confirm another kit, so use the kit that it has confirmed before.
+        let kit = RecoveryKit::load(&dir.kit())?;
+        file.check(dir, kit.cluster, kit.volume_id)?;
+        let volume = Volume {
+            id: kit.volume_id,
+            name: name.clone(),
+            key_id: kit.key_id,
+            epoch: file.epoch(),
+            lease: None,
+            // The session needs these values only to write, and gets the true ones from metad before that.
+            policy: Policy {
+                geometry: "1+1".parse().expect("this is a valid geometry"),
+                survive_locations: 0,
+                survive_nodes: 0,
+            },
+            head: Head::default(),
+            settings: VolumeSettings::default(),
+            created_ms: 0,
+        };
+        Session::begin_offline(self.parts(volume, kit.key, file)?, self.options.tail, cause).await
+    }
+
+    /// Looks the volume up, and checks that the kit and the state directory belong to it.
+    async fn look_up(&self) -> Result<SessionParts, MountError> {
+        let dir = self.dir;
+        let cluster = self.context.cluster();
+        certificate::check(self.context.identity())?;
+        let volume = self.metad.volume(&self.options.volume).await;
+        let volume = volume.map_err(MountError::metad("look up the volume"))?;
+        check_kit(&self.kit, &volume)?;
+        let mut client_file = match self.known.clone() {
+            Some(file) if !belongs_to_deleted_volume(&file, &self.metad, &volume, dir).await? => {
+                file
+            }
+            _ => ClientFile::new(self.id, cluster, volume.id, &volume.name),
+        };
+        client_file.check(dir, cluster, volume.id)?;
+        client_file.set_name(&volume.name);
+        client_file.save(dir)?;
+        if self.options.kit.is_some() {
+            self.kit.save(&dir.kit())?;
+        }
+        self.parts(volume, self.kit.key.clone(), client_file)
+    }
+
+    fn parts(
+        &self,
+        volume: Volume,
+        key: VolumeKey,
+        client_file: ClientFile,
+    ) -> Result<SessionParts, MountError> {
+        let options = self.options;
+        let tls = qsfs_proto::tls::client_config(&self.identity)
+            .map_err(|error| MountError::Identity(error.to_string()))?;
+        Ok(SessionParts {
+            cluster: Arc::new(self.metad.clone()),
+            connector: Arc::new(ZdbConnector { tls }),
+            volume,
+            key,
+            dir: self.dir.clone(),
+            media: Arc::new(DiskMedia),
+            client: self.id,
+            client_file,
+            takeover: options.takeover,
+            read_only: options.read_only,
+            cache_limit_bytes: options.cache_limit_bytes,
+            founder: Caller::current(),
+            snapshot: options.snapshot.clone(),
+            hide_snapshots: options.hide_snapshots,
+        })
+    }
+
+    fn services(self) -> Services {
+        let identity_store: Arc<dyn IdentityStore> = match &self.options.cluster_file {
+            Some(file) => Arc::new(ClusterFile(file.clone())),
+            None => Arc::new(KitIdentityStore(self.dir.kit())),
+        };
+        let signer = Arc::new(self.metad.clone());
+        Services {
+            renewal: Renewal::new(self.identity, identity_store, signer, certificate::ADVICE),
+            reporter: MountReporter {
+                metad: self.metad,
+                kit: self.kit.identity.client_name().unwrap_or_default(),
+            },
+        }
+    }
 }
 
 /// Whether the state directory belongs to a deleted volume whose name was used again. If so, its contents are moved to

@@ -3,7 +3,9 @@
 use super::{Duty, Role, RoleEvent, RoleSettings, RoleStep, WriterFacts};
 use proptest::prelude::{any, prop, proptest};
 
-const EVENTS: [RoleEvent; 9] = [
+const EVENTS: [RoleEvent; 11] = [
+    RoleEvent::NoCluster,
+    RoleEvent::CannotContinue,
     RoleEvent::NoLease,
     RoleEvent::LeaseAcquired,
     RoleEvent::Prepared,
@@ -38,6 +40,10 @@ impl Model {
             self.carry_out(step);
             self.check_safety(settings);
         }
+        assert!(
+            self.role != Role::Outdated || role == Role::Fenced,
+            "an outdated session goes on"
+        );
         self.role = role;
         self.check_role(settings);
     }
@@ -85,9 +91,14 @@ impl Model {
             return;
         }
         assert_eq!(self.role == Role::Writer, self.writing);
-        let is_taking_over = matches!(self.role, Role::TakingOver { .. });
+        let is_taking_over = matches!(self.role, Role::TakingOver { .. } | Role::Reconnecting);
         assert_eq!(self.role.holds_lease() || is_taking_over, self.lease);
-        if settings.standby && !settings.has_gap && !self.lease {
+        if self.role.is_offline() {
+            assert!(
+                !self.following && !self.pushing,
+                "the state was not compared yet: {self:?}"
+            );
+        } else if settings.standby && !settings.has_gap && !self.lease {
             assert!(self.following, "a standby has stopped following: {self:?}");
         }
     }
@@ -111,7 +122,7 @@ proptest! {
             }
             model.apply(event, settings);
             match model.role.duty(facts, settings) {
-                Some(Duty::TakeOver) => assert!(!model.lease && !model.fenced),
+                Some(Duty::TakeOver | Duty::Reconnect) => assert!(!model.lease && !model.fenced),
                 Some(Duty::HandOver | Duty::EndRequest) => assert!(model.lease && !model.fenced),
                 None => {}
             }

@@ -15,6 +15,7 @@ use qsfs_proto::api::{MetadError, OverdueSnapshot};
 use qsfs_proto::process::REPORT_INTERVAL;
 use qsfs_proto::round_trip::allowance_for;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -82,7 +83,8 @@ impl Mount {
     fn make_due_snapshot(&self) -> Result<(), FsError> {
         let filesystem = &self.filesystem;
         let namespace = self.filesystem.namespace();
-        let created = i64::try_from(self.created_ms).ok().map(|ms| ms / 1_000);
+        let created_ms = self.created_ms.load(Ordering::Relaxed);
+        let created = i64::try_from(created_ms).ok().map(|ms| ms / 1_000);
         let rule = namespace.keep_rule()?;
         let snapshots = filesystem.snapshots()?;
         if is_due(&rule, &snapshots, created, Time::now()) && namespace.changed_since_snapshot()? {
