@@ -37,20 +37,13 @@ fn measure(
     );
     let mut rows = vec![Row {
         cpu: Some((cpu()? - before) / gib),
-        predecessor: Some(51.0),
         ..write
     }];
     settle()?;
     // Some machines take pages back from the cache within seconds, so the file is read into it once more.
     files::read_sequential(&file)?;
-    rows.push(Row {
-        predecessor: Some(231.0),
-        ..Row::new(
-            "sequential read, warm",
-            "MB/s",
-            files::read_sequential(&file)?,
-        )
-    });
+    let warm = files::read_sequential(&file)?;
+    rows.push(Row::new("sequential read, warm", "MB/s", warm));
     let mut idle_and_busy = |what: &str, unit, work: &dyn Fn() -> Result<f64>| {
         for (suffix, filler) in [("", 0), (", busy", BUSY_BYTES)] {
             files::drop_pages(&file)?;
@@ -74,7 +67,6 @@ fn measure(
     let small = files::small_files(dir)?;
     rows.push(Row {
         cpu: Some(cpu()? - before),
-        predecessor: Some(1265.0),
         ..Row::new(
             "10,000 files of 4 KiB: create+write+close",
             "files/s",
@@ -167,7 +159,6 @@ pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
         memory: local(&memory),
         ours: evicted,
         cpu: Some((all()? - before) / gib),
-        predecessor: Some(75.0),
     });
     Ok(())
 }
@@ -188,7 +179,6 @@ pub(crate) fn memory(root: &Path, bytes: u64, report: &mut Report) -> Result<()>
             memory: None,
             ours: cluster.peak_mib(process)?,
             cpu: None,
-            predecessor: None,
         });
     }
     Ok(())

@@ -17,8 +17,6 @@ pub(crate) struct Row {
     /// CPU-seconds per GiB (or per 10,000 operations, according to `what`) of all QSFS processes and the
     /// caller.
     pub(crate) cpu: Option<f64>,
-    /// Result of the predecessor on such a machine.
-    pub(crate) predecessor: Option<f64>,
 }
 
 impl Row {
@@ -31,7 +29,6 @@ impl Row {
             memory: None,
             ours,
             cpu: None,
-            predecessor: None,
         }
     }
 }
@@ -72,9 +69,8 @@ impl Report {
     /// Formats the table as Markdown.
     pub(crate) fn markdown(&self) -> String {
         let mut text = String::from(
-            "| what | unit | plain directory | memory FUSE | QSFS | of plain | of memory FUSE | CPU-s | \
-             predecessor | times it |\n\
-             | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
+            "| what | unit | plain directory | memory FUSE | QSFS | of plain | of memory FUSE | CPU-s |\n\
+             | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n",
         );
         for row in &self.rows {
             let ratio = |base: Option<f64>| {
@@ -83,7 +79,7 @@ impl Report {
             let shown = |value: Option<f64>| value.map_or(String::from("-"), number);
             let _infallible = writeln!(
                 text,
-                "| {} | {} | {} | {} | {} | {} | {} | {} | {} | {} |",
+                "| {} | {} | {} | {} | {} | {} | {} | {} |",
                 row.what,
                 row.unit,
                 shown(row.plain),
@@ -92,9 +88,6 @@ impl Report {
                 ratio(row.plain),
                 ratio(row.memory),
                 row.cpu.map_or(String::from("-"), |cpu| format!("{cpu:.2}")),
-                shown(row.predecessor),
-                row.predecessor
-                    .map_or(String::from("-"), |old| format!("{:.1}", row.ours / old)),
             );
         }
         text

@@ -54,7 +54,7 @@ fn one(
     let all = || Ok::<f64, anyhow::Error>(cluster.cpu_seconds()? + cluster::cpu_seconds("self"));
     let megabytes = bytes as f64 / 1e6;
     let gib = bytes as f64 / f64::from(1u32 << 30);
-    let mut row = |what: String, ours, cpu: Option<f64>, predecessor| {
+    let mut row = |what: String, ours, cpu: Option<f64>| {
         report.row(Row {
             what,
             unit: "MB/s",
@@ -62,7 +62,6 @@ fn one(
             memory: None,
             ours,
             cpu,
-            predecessor,
         });
     };
 
@@ -74,7 +73,6 @@ fn one(
         format!("write and push {geometry}"),
         megabytes / began.elapsed().as_secs_f64(),
         Some((all()? - before) / gib),
-        Some(82.0),
     );
     cluster.evict()?;
     let before = all()?;
@@ -83,7 +81,6 @@ fn one(
         format!("fetch {geometry}"),
         rate,
         Some((all()? - before) / gib),
-        Some(75.0),
     );
 
     let removed = remove_backends(&cluster, 2)?;
@@ -94,7 +91,6 @@ fn one(
         format!("fetch {geometry}, two backends gone"),
         rate,
         Some((all()? - before) / gib),
-        Some(27.0),
     );
 
     let (shard_megabytes, seconds) = rebuild(&cluster, &removed, megabytes / data)?;
@@ -102,7 +98,6 @@ fn one(
         format!("rebuild {geometry}, two backends"),
         shard_megabytes / seconds,
         None,
-        Some(14.0),
     );
     Ok(())
 }
