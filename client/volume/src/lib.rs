@@ -33,3 +33,8 @@ pub mod volume_store;
 pub use volume::{
     CloseOptions, DetachError, Frontend, SHUTDOWN_TIMEOUT, Volume, VolumeOptions, WriteRetry,
 };
+
+/// Makes `cargo test --doc` compile the program in the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/library.md")]
+struct LibraryGuide;
