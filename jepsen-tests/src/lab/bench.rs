@@ -2,6 +2,7 @@
 //!
 //! Each [`BenchRow`] gets a new cluster, so that rows can be chosen freely and a failure costs one row only.
 
+mod rereads;
 mod rows;
 mod table;
 
@@ -29,6 +30,12 @@ pub enum BenchRow {
     Push,
     /// Rate and bytes of a cold sequential read
     Read,
+    /// First and second read of a large file
+    File,
+    /// First and second read of a tree of small files
+    Tree,
+    /// First and second run of queries on a sqlite database
+    Sqlite,
     /// Bytes of a rebuild, and cold reads meanwhile
     Rebuild,
     /// Bytes of `fsck --read-data`

@@ -154,7 +154,7 @@ impl LabCluster {
     }
 
     /// Home and working directory of the commands of a host.
-    fn home(&self, host: LabHost) -> PathBuf {
+    pub fn home(&self, host: LabHost) -> PathBuf {
         self.base.path().join(host.name())
     }
 
@@ -216,6 +216,11 @@ impl LabCluster {
     pub fn create_volume(&self, name: &str, options: &str) {
         let line = format!("volume create {name} --survive location=1 --kit ../{name}.kit");
         self.qsfs(LabHost::Ams, &format!("{line} {options}")).ok();
+    }
+
+    /// The recovery kit that [`Self::create_volume`] has written.
+    pub fn kit(&self, volume: &str) -> PathBuf {
+        self.base.path().join(format!("{volume}.kit"))
     }
 
     /// Mounts a volume on a host.
@@ -345,20 +350,25 @@ impl LabMount<'_> {
         dir.join(source.as_ref().file_name().unwrap_or_default())
     }
 
-    fn run_on_both(&self, tool: &str, source: &Path) {
+    fn run_on_both(&self, tool: &str, options: &[&str], source: &Path) {
         let mut command = Command::new(tool);
-        command.arg(source).arg(self.path_of(source));
+        command.args(options).arg(source).arg(self.path_of(source));
         run_within(&mut command, self.cluster.patience).ok();
     }
 
-    /// Copies a file to the volume with `cp`.
+    /// Copies a file or a tree to the volume with `cp`.
     pub fn copy(&self, source: &Path) {
-        self.run_on_both("cp", source);
+        self.run_on_both("cp", &["-r"], source);
     }
 
     /// Reads the copy of a file from start to end, and checks every byte.
     pub fn compare(&self, source: &Path) {
-        self.run_on_both("cmp", source);
+        self.run_on_both("cmp", &[], source);
+    }
+
+    /// Reads the copy of a tree, one file after the other in the order of their names, and checks every byte.
+    pub fn compare_tree(&self, source: &Path) {
+        self.run_on_both("diff", &["-rq"], source);
     }
 
     fn qsfs(&self, verb: &str) {

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-const VOLUME: &str = "v";
+pub(super) const VOLUME: &str = "v";
 /// Size of a small read or write.
 const BLOCK_BYTES: usize = 4_096;
 /// Pause before each small read or write.
@@ -32,9 +32,9 @@ const DISASTER_BYTES: u64 = 300_000_000;
 /// Datafiles whose records a backup, a new metadata node and a recovery have to move.
 const MANY_DATAFILES: usize = 400;
 
-struct Bench<'a> {
-    cluster: &'a LabCluster,
-    bare: &'a BareLink,
+pub(super) struct Bench<'a> {
+    pub(super) cluster: &'a LabCluster,
+    pub(super) bare: &'a BareLink,
     options: &'a BenchOptions,
 }
 
@@ -54,6 +54,9 @@ pub(super) fn measure(
         BenchRow::Bare => Vec::new(),
         BenchRow::Push => bench.push(),
         BenchRow::Read => bench.read(),
+        BenchRow::File => bench.reread_file(),
+        BenchRow::Tree => bench.reread_tree(),
+        BenchRow::Sqlite => bench.reread_database(),
         BenchRow::Rebuild => bench.rebuild(),
         BenchRow::Fsck => bench.fsck(),
         BenchRow::Idle => bench.idle(),
@@ -63,7 +66,7 @@ pub(super) fn measure(
     }
 }
 
-fn timed(work: impl FnOnce()) -> Duration {
+pub(super) fn timed(work: impl FnOnce()) -> Duration {
     let start = Instant::now();
     work();
     start.elapsed()
@@ -129,23 +132,28 @@ fn read_cold_block(mount: &LabMount, source: &Path, file_bytes: u64) -> Duration
 
 impl Bench<'_> {
     /// The size of a file that takes the wanted time at this rate.
-    fn file_bytes(&self, bytes_per_s: f64) -> u64 {
+    pub(super) fn file_bytes(&self, bytes_per_s: f64) -> u64 {
         #[expect(clippy::cast_possible_truncation, reason = "whole megabytes")]
         let megabytes = (bytes_per_s * self.options.transfer_time.as_secs_f64() / 1e6) as u64;
         let by_time = (megabytes.max(1) * 1_000_000).min(FILE_BYTES_MAX);
         self.options.file_bytes.unwrap_or(by_time)
     }
 
-    /// Stores a file from the second client, so that the first one knows nothing of it.
-    fn fill(&self, bytes: u64) -> PathBuf {
+    /// Stores a new file of this size.
+    pub(super) fn fill(&self, bytes: u64) -> PathBuf {
         let source = self.cluster.noise("file", bytes);
+        self.store(&source);
+        source
+    }
+
+    /// Stores a file or a tree from the second client, so that the first one knows nothing of it.
+    pub(super) fn store(&self, source: &Path) {
         self.cluster.network.with_wide_links(|| {
             let mount = self.cluster.mount(C2, VOLUME, "--tail-rate off");
-            mount.copy(&source);
+            mount.copy(source);
             mount.sync();
             mount.unmount();
         });
-        source
     }
 
     fn push(&self) -> Vec<Figure> {
