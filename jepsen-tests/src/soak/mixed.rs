@@ -18,8 +18,10 @@ mod clock;
 mod events;
 mod failures;
 mod history;
+mod library;
 mod machine;
 mod mounts;
+mod read_cache;
 mod reader;
 mod requests;
 mod restores;
@@ -72,7 +74,7 @@ const STEPS: usize = 15;
 pub struct MixedOptions {
     /// Determines the steps and the events.
     pub seed: u64,
-    /// How long events are begun.
+    /// How long events are begun. The kinds that close a round come once more after this time.
     pub time: Duration,
     /// The kinds of events.
     pub events: Vec<SoakEvent>,
@@ -150,10 +152,8 @@ pub fn run(options: &MixedOptions) -> anyhow::Result<MixedReport> {
     let mut soak = MixedSoak::new(options);
     soak.begin().context("before the first event")?;
     let end = Instant::now() + options.time;
-    for (number, event) in (1..).zip(events::shuffled(seed, &options.events)) {
-        if Instant::now() >= end {
-            break;
-        }
+    let in_time = events::shuffled(seed, &options.events).take_while(|_| Instant::now() < end);
+    for (number, event) in (1..).zip(in_time.chain(events::closing(&options.events))) {
         // An event has the same variant in every run, whatever the timing has made of the events before it.
         soak.random = StdRng::seed_from_u64(seed.rotate_left(32) ^ number);
         soak.report.events = number;

@@ -18,7 +18,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Pause before a mount that is behind is read again. Reading it is what costs most.
-const READ_AGAIN_AFTER: Duration = Duration::from_millis(300);
+pub(super) const READ_AGAIN_AFTER: Duration = Duration::from_millis(300);
 
 /// Whether an error in a log is the normal consequence of an event: a mount keeps data aside, or the Raft library does
 /// not reach a metadata node that was killed.
@@ -132,6 +132,11 @@ impl MixedSoak {
         if let Some(machine) = self.machines.get(evicted).filter(|one| one.is_in_use()) {
             // A mount that has stopped may refuse.
             self.qsfs(format_args!("cache evict ~/{} --all", machine.name));
+        }
+        // One of the other mounts must answer from its local disk.
+        let uncached = (evicted + 1) % self.machines.len();
+        if self.machines[uncached].is_in_use() {
+            self.drop_kernel_pages(uncached);
         }
         self.note("  all mounts are read");
         // Most mounts are current after this, and need not be read again.

@@ -55,6 +55,10 @@ pub enum SoakEvent {
     RestoreReencoded,
     /// The metadata is rebuilt from the backends
     Recover,
+    /// A program opens the volume without a mount, follows the writer and reads all files
+    Library,
+    /// Files of the read cache of a running or stopped mount are damaged
+    ReadCache,
 }
 
 impl SoakEvent {
@@ -65,6 +69,11 @@ impl SoakEvent {
 
     pub(super) fn moves_clock(self) -> bool {
         matches!(self, Self::Clock | Self::SlowRestore)
+    }
+
+    /// Whether this kind checks what earlier events have left behind, so that it comes after them.
+    fn closes_round(self) -> bool {
+        matches!(self, Self::Library | Self::ReadCache)
     }
 
     /// What this machine lacks for such an event.
@@ -103,6 +112,8 @@ impl SoakEvent {
             Self::RestoreTakeover => soak.restore_and_take_over(),
             Self::RestoreReencoded => soak.restore_after_reencoding(),
             Self::Recover => soak.recover_from_backends(),
+            Self::Library => soak.read_through_library(),
+            Self::ReadCache => soak.damage_read_cache(),
         }
     }
 }
@@ -114,12 +125,19 @@ impl fmt::Display for SoakEvent {
     }
 }
 
+/// The kinds that end each round and each run. So even a run that is too short for a whole round has them.
+pub(super) fn closing(kinds: &[SoakEvent]) -> impl Iterator<Item = SoakEvent> {
+    kinds.iter().copied().filter(|kind| kind.closes_round())
+}
+
 /// The endless sequence of events of a seed. Every kind has its turn before any comes again.
 pub(super) fn shuffled(seed: u64, kinds: &[SoakEvent]) -> impl Iterator<Item = SoakEvent> {
     let mut random = StdRng::seed_from_u64(seed);
     let rounds = std::iter::repeat_with(move || {
         let mut round = kinds.to_vec();
+        round.retain(|kind| !kind.closes_round());
         round.shuffle(&mut random);
+        round.extend(closing(kinds));
         round
     });
     rounds.flatten()

@@ -1,4 +1,4 @@
-//! Reads all that a mount shows, and finds out which state of the volume that is.
+//! Reads all that a client shows, and finds out which state of the volume that is.
 
 use super::history::{FileRead, StateHistory, StateNumber, all_bytes};
 use crate::soak::compare::{name, relative_path};
@@ -23,30 +23,60 @@ pub(super) struct SeenTree {
     pub(super) errors: Vec<String>,
 }
 
-/// The names in a directory as sorted numbers. A name that no step can have made becomes 255, which no tree has.
-fn list(dir: &Path) -> io::Result<Vec<u8>> {
-    let mut numbers = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let number = entry?.file_name().to_string_lossy().parse();
-        numbers.push(number.unwrap_or(u8::MAX));
+/// A way to read the files of a volume. Paths are relative to the root of the volume.
+pub(super) trait TreeSource {
+    /// Returns the names in a directory, without `.` and `..`.
+    fn names(&self, dir: &Path) -> io::Result<Vec<String>>;
+
+    /// Appends the contents of a file to `bytes`, up to the end or the first error.
+    fn read_file(&self, file: &Path, bytes: &mut Vec<u8>) -> io::Result<()>;
+}
+
+/// A mount point.
+impl TreeSource for Path {
+    fn names(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let entries = fs::read_dir(self.join(dir))?;
+        entries
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
     }
+
+    fn read_file(&self, file: &Path, bytes: &mut Vec<u8>) -> io::Result<()> {
+        File::open(self.join(file))?.read_to_end(bytes).map(drop)
+    }
+}
+
+/// The names in a directory as sorted numbers. A name that no step can have made becomes 255, which no tree has.
+fn list(source: &(impl TreeSource + ?Sized), dir: &Path) -> io::Result<Vec<u8>> {
+    let names = source.names(dir)?.into_iter();
+    let mut numbers: Vec<_> = names.map(|name| name.parse().unwrap_or(u8::MAX)).collect();
     numbers.sort_unstable();
     Ok(numbers)
 }
 
 impl SeenTree {
-    /// Reads a tree while no step is carried out. Fails if the mount returns foreign bytes, also before an error.
+    /// Reads a mount while no step is carried out. Fails if the mount returns foreign bytes, also before an error.
     pub(super) fn read(
         machine: &'static str,
         root: &Path,
         history: &StateHistory,
     ) -> anyhow::Result<Self> {
+        Self::read_from(machine, root, history)
+    }
+
+    /// The same for any source.
+    pub(super) fn read_from(
+        machine: &'static str,
+        source: &(impl TreeSource + ?Sized),
+        history: &StateHistory,
+    ) -> anyhow::Result<Self> {
+        let root = Path::new("");
         let mut seen = Self::default();
         let begun = Instant::now();
-        seen.directories = seen.note(root, list(root));
+        seen.directories = seen.note(root, list(source, root));
         for directory in seen.directories.clone().unwrap_or_default() {
             let path = root.join(name(directory));
-            let Some(names) = seen.note(&path, list(&path)) else {
+            let Some(names) = seen.note(&path, list(source, &path)) else {
                 continue;
             };
             for &name in &names {
@@ -54,9 +84,9 @@ impl SeenTree {
                     break;
                 }
                 let place = FilePlace { directory, name };
-                let path = root.join(relative_path(place));
+                let path = relative_path(place);
                 let mut bytes = Vec::new();
-                let outcome = File::open(&path).and_then(|mut file| file.read_to_end(&mut bytes));
+                let outcome = source.read_file(&path, &mut bytes);
                 let read = FileRead {
                     machine,
                     place,
@@ -73,7 +103,7 @@ impl SeenTree {
     }
 
     fn note<T>(&mut self, path: &Path, outcome: io::Result<T>) -> Option<T> {
-        let describe = |error| self.errors.push(format!("{}: {error}", path.display()));
+        let describe = |error| self.errors.push(format!("/{}: {error}", path.display()));
         outcome.map_err(describe).ok()
     }
 
