@@ -2,7 +2,7 @@ use super::segment::SEGMENT_BYTES;
 use super::*;
 use crate::store::usage::BLOCK_BYTES;
 use proptest::prelude::*;
-use qsfs_disk::media::{OpenMode, SimMedia};
+use qsfs_disk::media::{DiskMedia, OpenMode, SimMedia};
 use std::path::Path;
 
 const DIR: &str = "/state/read-cache";
@@ -179,4 +179,53 @@ fn reuse_is_remembered_across_mounts() {
     assert!(!is_reused(&cache));
     cache.note_read(DATAFILE, 0..BLOCK_BYTES);
     assert!(is_reused(&open(&media, VOLUME)));
+}
+
+/// Prints what the index costs for caches of 0.1 and 1 TB. The cost depends only on the number of segments, so each
+/// segment holds a single byte.
+#[test]
+#[ignore = "a measurement, which needs 2 GiB of disk"]
+fn cost_of_the_index() {
+    let resident_mib = || {
+        let statm = std::fs::read_to_string("/proc/self/statm").expect("Linux has this file");
+        let pages = statm
+            .split(' ')
+            .nth(1)
+            .and_then(|pages| pages.parse::<u64>().ok());
+        pages.expect("the second field counts pages") >> 8
+    };
+    // Nothing is dropped, so that no measurement reuses memory that was freed.
+    let mut kept = Vec::new();
+    for limit_bytes in [100_000_000_000, 1_000_000_000_000] {
+        let dir = tempfile::tempdir().expect("a temporary directory can be made");
+        let identity = (VOLUME, IdGeneration::default());
+        let open = || {
+            ReadCache::open(
+                Arc::new(DiskMedia),
+                dir.path().into(),
+                identity,
+                limit_bytes,
+            )
+        };
+        let filled = open();
+        let segments = limit_bytes / SEGMENT_BYTES;
+        for number in 0..segments {
+            filled.put(
+                DatafileId(DATAFILE.0 + number / 16),
+                number % 16 * SEGMENT_BYTES,
+                b"x",
+            );
+        }
+        let before_mib = resident_mib();
+        let begun = std::time::Instant::now();
+        let cache = open();
+        let listed = begun.elapsed();
+        while cache.load_next() {}
+        let loaded = begun.elapsed();
+        let candidates = cache.candidates(&PinnedRanges::default());
+        let mib = resident_mib() - before_mib;
+        assert_eq!(candidates.len() as u64, segments);
+        println!("{segments} segments: {mib} MiB, listed in {listed:?}, loaded in {loaded:?}");
+        kept.push((filled, cache, candidates));
+    }
 }
