@@ -40,9 +40,10 @@ use crate::namespace::{
     Action, ActionGroup, ApplyError, Attributes, FileRange, FormerExtent, Ino, Namespace,
     NamespaceError, Owner, PlanContext, Time,
 };
+use crate::read_ahead::tree::TreeWalks;
 use crate::store_api::{Capacity, DataExtent, Store, StoreError};
 use open_files::OpenFiles;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use qsfs_types::ErrorKind;
 use qsfs_zstor::id::DatafileId;
 use quota_moves::QuotaMoves;
@@ -213,6 +214,7 @@ pub struct FileSystem {
     store: Arc<dyn Store>,
     options: FileSystemOptions,
     open_files: Arc<OpenFiles>,
+    walks: Mutex<TreeWalks>,
     removed: RemovedInodes,
     /// The state that keeps files usable while another client changes them. Set when a follower or standby is mounted.
     following: OnceLock<Arc<Following>>,
@@ -250,6 +252,7 @@ impl FileSystem {
             store,
             options,
             open_files: Arc::default(),
+            walks: Mutex::default(),
             following: OnceLock::new(),
             quota_moves: QuotaMoves::default(),
             removed: RemovedInodes::default(),

@@ -1,6 +1,7 @@
 //! Recognises a sequential reader of a file, and decides how far to read ahead of it.
 
 mod position;
+pub(crate) mod tree;
 
 pub use position::ReaderPosition;
 use std::ops::Range;

@@ -2,6 +2,7 @@
 
 use super::{Caller, FileSystem, FsError};
 use crate::namespace::{Action, FILE_BYTES_MAX, FileExtent, Ino};
+use crate::read_ahead::tree::FileRead;
 use crate::store_api::StoreError;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, try_join_all};
@@ -194,6 +195,14 @@ impl FileSystem {
         if !missing.is_empty() {
             self.read_ahead(ino, offset, end, size)?;
         }
+        if bytes > 0 {
+            self.read_ahead_in_tree(&FileRead {
+                ino,
+                range: offset..end,
+                is_local: missing.is_empty(),
+                now: Instant::now(),
+            });
+        }
         Ok(ContentsRead { bytes, missing })
     }
 
@@ -227,6 +236,36 @@ impl FileSystem {
             self.store.prefetch_for(&reader, &runs(&extents, from, to));
         }
         Ok(())
+    }
+
+    /// Lets the store prefetch the next files for a program that reads a tree.
+    fn read_ahead_in_tree(&self, read: &FileRead) {
+        // A local read must not wait while another read lists directories.
+        let walks = match read.is_local {
+            true => self.walks.try_lock(),
+            false => Some(self.walks.lock()),
+        };
+        let is_open = |handle| self.open_files.is_directory_open(handle);
+        let next = walks.and_then(|mut walks| walks.note_read(&self.namespace, read, is_open));
+        let Some((reader, files)) = next else {
+            return;
+        };
+        let extents = files.iter().flat_map(|file| {
+            // An error in another file must not fail this read.
+            let extents = self
+                .extents(file.ino, 0, file.bytes, READ_AHEAD_EXTENTS_MAX)
+                .unwrap_or_default();
+            runs(&extents, 0, file.bytes)
+                .into_iter()
+                .map(|run| FileExtent {
+                    start: file.start.saturating_add(run.start),
+                    ..run
+                })
+        });
+        let extents: Vec<_> = extents.take(READ_AHEAD_EXTENTS_MAX).collect();
+        if !extents.is_empty() {
+            self.store.prefetch_for(&reader, &extents);
+        }
     }
 
     /// Fetches the missing parts of a read that began at `offset`. If compaction has moved the data and the old

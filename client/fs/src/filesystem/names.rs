@@ -429,6 +429,10 @@ impl FileSystem {
             .open_files
             .open_directory(ino, self.namespace.newest_cookie());
         self.snapshot_opened(ino, Some(handle));
+        let is_open = |handle| self.open_files.is_directory_open(handle);
+        self.walks
+            .lock()
+            .note_directory(ino, handle, is_open, std::time::Instant::now());
         Ok(handle)
     }
 

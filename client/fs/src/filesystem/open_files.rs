@@ -104,6 +104,10 @@ impl OpenFiles {
         handle
     }
 
+    pub(super) fn is_directory_open(&self, handle: u64) -> bool {
+        self.directories.lock().contains_key(&handle)
+    }
+
     pub(super) fn close_directory(&self, handle: u64) {
         self.directories.lock().remove(&handle);
     }

@@ -7,6 +7,7 @@ mod model;
 mod quotas;
 mod scenarios;
 mod snapshots;
+mod tree_reads;
 mod unnamed;
 
 use super::snapshots::SNAPSHOTS_NAME;

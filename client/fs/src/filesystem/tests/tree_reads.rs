@@ -1,0 +1,83 @@
+//! Read-ahead across the files of a tree.
+
+use super::scenarios::fresh;
+use super::*;
+use std::sync::atomic::Ordering;
+
+const FILE_BYTES: usize = 1_000;
+
+/// Creates a tree of 600 files in 20 directories, and returns its root and its files in the order of `tar`.
+fn tree(fs: &FileSystem, name: &[u8]) -> (Ino, Vec<Ino>) {
+    let root = fs.mkdir(Ino::ROOT, name, 0o755, at(1)).unwrap().ino;
+    let directories: Vec<Ino> = (b'a'..=b't')
+        .map(|name| fs.mkdir(root, &[name], 0o755, at(1)).unwrap().ino)
+        .collect();
+    let mut files = vec![Vec::new(); directories.len()];
+    // The files are written in another order than that in which they are read.
+    for number in 0..600 {
+        let index = number % directories.len();
+        let name = number.to_string();
+        let ino = fs
+            .create(directories[index], name.as_bytes(), 0o644, at(2))
+            .unwrap()
+            .ino;
+        fs.write(ino, 0, &[7; FILE_BYTES], false, at(2)).unwrap();
+        files[index].push(ino);
+    }
+    (root, files.concat())
+}
+
+fn read(fs: &FileSystem, ino: Ino, bytes: usize) {
+    assert!(
+        !fs.read(ino, 0, &mut vec![0; bytes])
+            .unwrap()
+            .missing
+            .is_empty()
+    );
+}
+
+fn files_read_ahead(store: &MemoryStore) -> u64 {
+    store.prefetched.load(Ordering::Relaxed) / FILE_BYTES as u64
+}
+
+#[test]
+fn two_readers_get_each_file_of_their_trees_once_and_no_other_files() {
+    let (fs, store, _dir) = fresh(1 << 20);
+    let trees = [b"1", b"2", b"3"].map(|name| tree(&fs, name));
+    store.remote.store(true, Ordering::Relaxed);
+    // A shell has listed the parent of the trees.
+    fs.releasedir(fs.opendir(Ino::ROOT).unwrap());
+    for (root, _) in &trees[..2] {
+        fs.opendir(*root).unwrap();
+    }
+    for (index, (first, second)) in (0..).zip(trees[0].1.iter().zip(&trees[1].1)) {
+        read(&fs, *first, FILE_BYTES);
+        read(&fs, *second, FILE_BYTES);
+        assert!(
+            index < 10 || files_read_ahead(&store) >= 2 * u64::min(2 * index, 597),
+            "at {index}"
+        );
+    }
+    assert_eq!(files_read_ahead(&store), 2 * 597);
+}
+
+#[test]
+fn readers_that_skip_most_bytes_get_nothing() {
+    let (fs, store, _dir) = fresh(1 << 20);
+    let (root, files) = tree(&fs, b"1");
+    store.remote.store(true, Ordering::Relaxed);
+    // The readers take the beginning of each file, every third file, and files at random.
+    let in_order: fn(usize) -> usize = |index| index;
+    let readers = [
+        (in_order, 100),
+        (|index| index * 3, FILE_BYTES),
+        (|index| index.pow(3) % 599, FILE_BYTES),
+    ];
+    for (number, (file_at, bytes)) in readers.into_iter().enumerate() {
+        fs.opendir(root).unwrap();
+        for index in 0..200 {
+            read(&fs, files[file_at(index)], bytes);
+        }
+        assert_eq!(files_read_ahead(&store), 0, "reader {number}");
+    }
+}
