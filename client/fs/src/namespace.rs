@@ -16,6 +16,7 @@ mod changes;
 mod checkpoint;
 mod consistency;
 pub mod copies;
+mod edits;
 mod extent_hints;
 pub(crate) mod extents;
 mod history;
@@ -34,6 +35,7 @@ pub(crate) use apply::FLAGS_KEPT;
 pub use apply::{ApplyError, FILE_BYTES_MAX, XATTR_LIST_BYTES_MAX};
 pub use changes::{CHANGES_MAX, Change};
 pub use checkpoint::{BATCH_BYTES_MAX, Loader, RowDump};
+pub use edits::Edits;
 pub use extents::{EXTENT_BYTES_MAX, FileExtent};
 pub(crate) use observer::{ReplayObserver, ReplayStep};
 pub(crate) use operation::ActionGroup;
@@ -227,6 +229,7 @@ pub struct Namespace {
     /// The snapshot that is shown instead of the present state; 0 for none.
     shown: AtomicU64,
     observer: OnceLock<Arc<dyn ReplayObserver>>,
+    edit_log: edits::EditLog,
 }
 
 impl std::fmt::Debug for Namespace {
@@ -270,6 +273,7 @@ impl Namespace {
             quotas: AtomicBool::default(),
             shown: AtomicU64::default(),
             observer: OnceLock::new(),
+            edit_log: edits::EditLog::default(),
         };
         match meta {
             Some(meta) => namespace.set_meta(meta)?,
@@ -386,6 +390,7 @@ impl Namespace {
         })?;
         let changes = draft.finish();
         self.observed(ReplayStep::Operation(&operation), || {
+            self.note_edits(&operation, &changes);
             self.table.commit(changes);
             Ok(())
         })?;
@@ -422,6 +427,7 @@ impl Namespace {
         }
         let changes = draft.finish();
         journal(&operation.encode_as(next.format))?;
+        self.note_edits(&operation, &changes);
         self.table.commit(changes);
         *meta = next;
         self.publish(&meta);

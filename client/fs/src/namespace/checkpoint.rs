@@ -144,7 +144,10 @@ impl<'a> Loader<'a> {
             .ok_or(NamespaceError::Checkpoint("it has no meta row"))?;
         let decoded = MetaRow::decode(&meta).map_err(TableError::from)?;
         let namespace = self.namespace;
-        let replace = || Ok(namespace.table.replace(self.rows, meta)?);
+        let replace = || {
+            namespace.note_replacement();
+            Ok(namespace.table.replace(self.rows, meta)?)
+        };
         namespace.while_locked(|| namespace.observed(ReplayStep::Checkpoint, replace))?;
         namespace.set_meta(decoded)?;
         Ok(decoded.applied_sequence)
