@@ -1,7 +1,8 @@
-//! `qsfs cache`: inspect, evict, export and discard the local data of a mount.
+//! `qsfs cache`: inspect, warm, pin, evict, export and discard the local data of a mount.
 
 mod export;
 pub(crate) mod fenced_data;
+pub(crate) mod pins;
 mod stranded;
 
 use crate::output::{print, print_json};
@@ -10,7 +11,7 @@ use anyhow::bail;
 use clap::Subcommand;
 use qsfs_admin::status_text::tail;
 use qsfs_volume::cache::ReadCacheStatus;
-use qsfs_volume::control::{Client, Evicted, Report, requests};
+use qsfs_volume::control::{Client, Evicted, PinList, Report, requests};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -28,6 +29,15 @@ pub(crate) enum CacheCommand {
         /// Print JSON
         #[arg(long)]
         json: bool,
+    },
+    /// Fetch a file or tree into the cache. If it is interrupted, run it again to continue
+    Warm(pins::WarmArguments),
+    /// Keep a file or tree on the local disk, including what is added later; or list the pins
+    Pin(pins::PinArguments),
+    /// Remove a pin. The data stays in the cache until it is evicted
+    Unpin {
+        /// The pinned path, which need not exist any more
+        path: PathBuf,
     },
     /// List files that could not be pushed before another client took over the volume, or copy them to a
     /// directory
@@ -49,6 +59,9 @@ pub(crate) enum CacheCommand {
 
 pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
+        CacheCommand::Warm(arguments) => pins::warm(arguments).await,
+        CacheCommand::Pin(arguments) => pins::pin(arguments).await,
+        CacheCommand::Unpin { path } => pins::unpin(path).await,
         CacheCommand::Export(arguments) => export::run(arguments, cluster).await,
         CacheCommand::Discard(arguments) => stranded::discard(arguments, cluster).await,
         CacheCommand::Status {
@@ -59,12 +72,13 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
             if !state_dir.is_dir() {
                 bail!("{} is not a state directory", state_dir.display());
             }
-            status(None, state_dir, *json)
+            status(None, None, state_dir, *json)
         }
         CacheCommand::Status { dir, json, .. } => {
             let client = Client::find(dir)?;
             let report = client.call(requests::Report).await?;
-            status(Some(&report), &report.state_dir, *json)
+            let pinned = pins::if_known(client.call(requests::Pins).await)?;
+            status(Some(&report), pinned.as_ref(), &report.state_dir, *json)
         }
         CacheCommand::Evict { all: false, .. } => {
             bail!("--all is required: everything that is committed is evicted")
@@ -81,7 +95,12 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
 }
 
 /// Prints the cache report of a mount, and the data that a takeover left in its state directory.
-fn status(report: Option<&Report>, state_dir: &Path, json: bool) -> anyhow::Result<()> {
+fn status(
+    report: Option<&Report>,
+    pinned: Option<&PinList>,
+    state_dir: &Path,
+    json: bool,
+) -> anyhow::Result<()> {
     let kept = fenced_data::list(state_dir)?;
     if json {
         let mut cache = report.map_or(json!({}), |report| json!(report.cache));
@@ -92,11 +111,16 @@ fn status(report: Option<&Report>, state_dir: &Path, json: bool) -> anyhow::Resu
             cache["fenced_by"] = json!(report.fenced_by);
             cache["backlog"] = json!(report.backlog);
             cache["limits"] = json!(report.limits);
+            cache["pinned"] = json!(pinned);
         }
         cache["kept_aside"] = serde_json::to_value(&kept)?;
         return print_json("cache", &cache);
     }
-    print(&(report.map(describe).unwrap_or_default() + &fenced_data::render(&kept, state_dir)))
+    let mut text = report.map(describe).unwrap_or_default();
+    if let Some((report, pinned)) = report.zip(pinned) {
+        text.push_str(&pins::describe(pinned, &report.mountpoint));
+    }
+    print(&(text + &fenced_data::render(&kept, state_dir)))
 }
 
 fn describe(report: &Report) -> String {

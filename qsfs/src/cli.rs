@@ -163,7 +163,7 @@ pub(crate) enum QsfsCommand {
     /// Start, pause or show scrubs
     #[command(subcommand)]
     Scrub(scrub::ScrubCommand),
-    /// Inspect, evict, export and discard the local data of a mount
+    /// Inspect, warm, pin, evict, export and discard the local data of a mount
     #[command(subcommand)]
     Cache(CacheCommand),
     /// Rotate keys; export, verify and split recovery kits
@@ -268,7 +268,13 @@ impl QsfsCommand {
             | Self::Limit(_)
             | Self::Quota(_)
             | Self::Info(_)
-            | Self::Cache(CacheCommand::Status { .. } | CacheCommand::Evict { .. })
+            | Self::Cache(
+                CacheCommand::Status { .. }
+                | CacheCommand::Evict { .. }
+                | CacheCommand::Warm(_)
+                | CacheCommand::Pin(_)
+                | CacheCommand::Unpin { .. },
+            )
             | Self::Explain { .. }
             | Self::Completions { .. }
             | Self::ManPages { .. }

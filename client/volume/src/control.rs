@@ -7,6 +7,7 @@
 pub mod client;
 mod limits;
 mod path;
+mod pins;
 pub mod requests;
 pub mod server;
 
@@ -16,6 +17,7 @@ pub use crate::cache::{CacheStatus, Evicted};
 pub use crate::compat::control::*;
 pub use client::{Client, ControlError, MountLocation, find};
 pub use limits::{Limits, LimitsChange};
+pub use pins::{LocalContents, LocalPart, PinList, PinState, PinStatus, Warmed};
 pub use qsfs_fs::namespace::KeepRule;
 use qsfs_proto::api::{FollowerReport, TailReport};
 use serde::{Deserialize, Serialize};
@@ -90,6 +92,32 @@ pub enum Request {
     },
     /// Return the metrics of the process.
     Metrics,
+    /// Find out how much of a file is on the local disk.
+    LocalParts {
+        /// Path relative to the root of the mount.
+        #[serde(with = "path")]
+        path: PathBuf,
+    },
+    /// Fetch the contents of a file or tree into the read cache.
+    Warm {
+        /// Path relative to the root of the mount.
+        #[serde(with = "path")]
+        path: PathBuf,
+    },
+    /// Keep the contents of a file or tree on the local disk.
+    Pin {
+        /// Path relative to the root of the mount.
+        #[serde(with = "path")]
+        path: PathBuf,
+    },
+    /// Remove a pin.
+    Unpin {
+        /// Path relative to the root of the mount.
+        #[serde(with = "path")]
+        path: PathBuf,
+    },
+    /// List the pins.
+    Pins,
 }
 
 /// What the data of a volume is used for.
@@ -444,6 +472,15 @@ pub enum Answer {
         /// The metrics in the text format of Prometheus.
         text: String,
     },
+    /// Answer to [`Request::LocalParts`].
+    LocalParts {
+        /// One entry for each datafile of the file.
+        parts: Vec<LocalPart>,
+    },
+    /// Answer to [`Request::Warm`].
+    Warmed(Warmed),
+    /// Answer to [`Request::Pin`], [`Request::Unpin`] and [`Request::Pins`].
+    Pins(PinList),
 }
 
 /// One line of an answer.

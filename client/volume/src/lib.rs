@@ -15,6 +15,7 @@ pub mod error;
 pub mod fetch;
 pub mod kit;
 pub mod lease;
+mod pins;
 pub mod push;
 pub mod recover;
 pub mod session;

@@ -48,6 +48,7 @@ use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::fetch::reach::Reach;
 use crate::lease::{self, HeldEpoch, HeldLease};
+use crate::pins::Pins;
 use crate::push::Pusher;
 use crate::push::committed_data::CommittedData;
 use crate::push::saved_records::SavedRecords;
@@ -429,6 +430,12 @@ impl Session {
     /// Returns the cache, which decides which local datafiles are evicted.
     pub fn cache(&self) -> &Arc<Cache> {
         &self.mount.cache
+    }
+
+    /// Starts to keep the pinned paths of the state directory local, until the session stops.
+    pub(crate) fn start_pins(&self) -> Arc<Pins> {
+        let cancelled = self.tasks.child_token();
+        Pins::start(&self.filesystem, &self.store, self.cache(), cancelled)
     }
 
     /// The state of the mount, without the mount point.

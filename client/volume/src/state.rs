@@ -177,6 +177,7 @@ pub fn set_aside_deleted(dir: &StateDir, volume: VolumeId) -> Result<PathBuf, Mo
         dir.datafiles(),
         dir.synced_point(),
         dir.root().join(crate::push::saved_records::FILE),
+        dir.root().join(crate::pins::file::FILE),
         dir.names(),
         dir.aside(),
         dir.exported(),

@@ -144,6 +144,7 @@ impl Volume {
         let handler = ControlHandler {
             session: Arc::clone(&self.session),
             frontend: Arc::clone(&frontend),
+            pins: self.session.start_pins(),
         };
         tokio::spawn(server::serve(listener, Arc::new(handler), serving.clone()));
         let reporting = services.reporter.run(Arc::clone(&self.session));

@@ -3,8 +3,8 @@
 //! On the socket they are the variants of [`Request`] and [`Answer`].
 
 use super::{
-    Answer, ChangedPath, Evicted, FileInfo, LimitsChange, QuotaChange, QuotaStatus, Request,
-    SnapshotAction, SpaceReport, Synced,
+    Answer, ChangedPath, Evicted, FileInfo, LimitsChange, LocalPart, PinList, QuotaChange,
+    QuotaStatus, Request, SnapshotAction, SpaceReport, Synced, Warmed,
 };
 use std::path::PathBuf;
 
@@ -161,4 +161,46 @@ request! {
     /// Asks for the metrics of the process, in the text format of Prometheus.
     Metrics -> String;
     Answer::Metrics { text } => text
+}
+
+request! {
+    /// Finds out how much of a file is on the local disk, for each of its datafiles.
+    LocalParts {
+        /// The file, relative to the root of the mount.
+        path: PathBuf,
+    } -> Vec<LocalPart>;
+    Answer::LocalParts { parts } => parts
+}
+
+request! {
+    /// Fetches the contents of a file or tree into the read cache. Closing the connection stops it.
+    Warm {
+        /// The file or directory, relative to the root of the mount.
+        path: PathBuf,
+    } -> Warmed;
+    Answer::Warmed(warmed) => warmed
+}
+
+request! {
+    /// Pins a path. The answer comes before the contents are fetched.
+    Pin {
+        /// The file or directory, relative to the root of the mount.
+        path: PathBuf,
+    } -> PinList;
+    Answer::Pins(list) => list
+}
+
+request! {
+    /// Removes a pin.
+    Unpin {
+        /// The pinned path, relative to the root of the mount.
+        path: PathBuf,
+    } -> PinList;
+    Answer::Pins(list) => list
+}
+
+request! {
+    /// Lists the pins.
+    Pins -> PinList;
+    Answer::Pins(list) => list
 }

@@ -1,9 +1,11 @@
 //! `qsfs info`: where the contents of a file are stored.
 
 use super::Session;
-use crate::control::{DatafileInfo, ExtentInfo, FileInfo, ShardInfo};
+use crate::control::{DatafileInfo, ExtentInfo, FileInfo, LocalPart, ShardInfo};
+use crate::pins::resolve;
 use crate::store::layout::Stage;
-use qsfs_fs::namespace::NamespaceError;
+use qsfs_fs::filesystem::FsError;
+use qsfs_fs::namespace::{Attributes, NamespaceError};
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +16,7 @@ impl Session {
     /// answer, returns only what is known locally.
     pub async fn info(&self, path: &Path) -> Result<Option<FileInfo>, NamespaceError> {
         let namespace = self.filesystem.namespace();
-        let Some(attributes) = namespace.lookup_path(path)? else {
+        let Some(attributes) = self.find(path)? else {
             return Ok(None);
         };
         let extents = namespace.extents_of(attributes.ino)?;
@@ -57,6 +59,33 @@ impl Session {
                 .collect(),
             records_missing,
         }))
+    }
+
+    /// Returns how many bytes of a file are local, by datafile. A file that does not exist has no parts. Blocking.
+    pub(crate) fn local_parts(&self, path: &Path) -> Result<Vec<LocalPart>, NamespaceError> {
+        let Some(file) = self.find(path)? else {
+            return Ok(Vec::new());
+        };
+        let mut local = BTreeMap::<u64, u64>::new();
+        for extent in self.filesystem.namespace().extents_of(file.ino)? {
+            let range = extent.offset..extent.offset + extent.bytes;
+            let missing = self.store.missing(extent.datafile, range);
+            let missing_bytes: u64 = missing.iter().map(|part| part.end - part.start).sum();
+            *local.entry(extent.datafile.0).or_default() += extent.bytes - missing_bytes;
+        }
+        let part = |(datafile, local_bytes)| LocalPart {
+            datafile,
+            local_bytes,
+        };
+        Ok(local.into_iter().map(part).collect())
+    }
+
+    fn find(&self, path: &Path) -> Result<Option<Attributes>, NamespaceError> {
+        match resolve(&self.filesystem, path) {
+            Err(FsError::Namespace(error)) => Err(error),
+            // The other errors of a lookup mean that the path leads nowhere.
+            found => Ok(found.unwrap_or_default()),
+        }
     }
 
     fn datafile_info(&self, id: DatafileId, record: Option<&EncodingRecord>) -> DatafileInfo {

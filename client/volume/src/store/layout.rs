@@ -9,6 +9,7 @@
 //! STATE/followed                     exists if the newest journals were fetched from another writer
 //! STATE/names/                       the namespace store
 //! STATE/datafiles/{id:016x}.{data|meta}.{open|sealed|pushed}   (+ `.crc` of data files, written at seal)
+//! STATE/pins                         the pinned paths
 //! STATE/pushing/                     where unfinished pushes store shards ([`crate::push`])
 //! STATE/read-cache/                  what was fetched from the backends
 //! STATE/received/                    data that a follower has from the tail of the writer

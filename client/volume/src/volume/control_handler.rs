@@ -5,13 +5,14 @@ use crate::backlog::WaitLimit;
 use crate::control::server::{Handler, Refusal};
 use crate::control::{Answer, BUSY, Progress, Request};
 use crate::error::MountError;
+use crate::pins::{PinError, Pins};
 use crate::push::SettleError;
 use crate::session::{Session, SyncError, snapshot_error};
 use async_trait::async_trait;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::ApplyError;
 use qsfs_proto::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -31,6 +32,7 @@ const BUSY_LOOK_EVERY: Duration = Duration::from_millis(50);
 pub(super) struct ControlHandler {
     pub(super) session: Arc<Session>,
     pub(super) frontend: Arc<dyn Frontend>,
+    pub(super) pins: Arc<Pins>,
 }
 
 #[async_trait]
@@ -59,6 +61,14 @@ impl Handler for ControlHandler {
                     .map_err(|error| mount_refusal(&error))
             }
             Request::Info { path } => self.info(&path).await,
+            Request::LocalParts { path } => self.local_parts(path).await,
+            Request::Warm { path } => {
+                let tell = move |step| drop(progress.try_send(step));
+                Ok(Answer::Warmed(self.pins.warm(path, &tell).await?))
+            }
+            Request::Pin { path } => Ok(Answer::Pins(self.pins.pin(path).await?)),
+            Request::Unpin { path } => Ok(Answer::Pins(self.pins.unpin(path).await?)),
+            Request::Pins => Ok(Answer::Pins(self.pins.list().await?)),
             Request::Report => Ok(self.report()),
             Request::Metrics => Ok(Answer::Metrics {
                 text: qsfs_metrics::render(),
@@ -141,6 +151,7 @@ impl ControlHandler {
     }
 
     async fn evict(&self) -> Result<Answer, Refusal> {
+        self.pins.catch_up().await;
         let session = Arc::clone(&self.session);
         let frontend = Arc::clone(&self.frontend);
         let evict = move || {
@@ -155,6 +166,13 @@ impl ControlHandler {
         evicted.map(Answer::Evicted).map_err(failed)
     }
 
+    async fn local_parts(&self, path: PathBuf) -> Result<Answer, Refusal> {
+        let session = Arc::clone(&self.session);
+        let parts = tokio::task::spawn_blocking(move || session.local_parts(&path)).await;
+        let parts = parts.map_err(failed)?.map_err(failed)?;
+        Ok(Answer::LocalParts { parts })
+    }
+
     async fn info(&self, path: &Path) -> Result<Answer, Refusal> {
         match self.session.info(path).await {
             Ok(Some(info)) => Ok(Answer::Info(info)),
@@ -165,6 +183,17 @@ impl ControlHandler {
             )),
             Err(error) => Err(failed(error)),
         }
+    }
+}
+
+impl From<PinError> for Refusal {
+    fn from(error: PinError) -> Self {
+        // `INVALID` is left to requests that the mount does not know, so that commands recognise an older mount.
+        let code = match error.kind() {
+            ErrorKind::NotFound => "NOT_FOUND",
+            _ => "FAILED",
+        };
+        Self::new(code, error.kind(), error)
     }
 }
 

@@ -1,0 +1,158 @@
+//! `qsfs cache warm`: fetches a tree once. It keeps no state, because a second run finds what the first one fetched.
+
+use super::fill::{FillError, FillRequest};
+use super::ranges::DataRanges;
+use super::set::check_fit;
+use super::tree::TreeData;
+use super::{PinError, Pins, tree_root};
+use crate::control::{LocalContents, Progress, Warmed};
+use parking_lot::Mutex;
+use qsfs_fs::store_api::StoreError;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The time between two reports of the progress. A client that has gone away is noticed at the next report.
+const PROGRESS_EVERY: Duration = Duration::from_millis(200);
+/// The number of requests that may fail in a row before the cluster counts as unreachable. It exceeds the requests for
+/// one datafile, so that one lost datafile does not keep the others away.
+const FAILURES_MAX: u32 = 100;
+/// How often the tree is scanned if its data was released in the meantime, because files were removed or compacted.
+const SCANS_MAX: u32 = 3;
+
+/// A scanned tree, and what is missing of it.
+struct WarmingPlan {
+    tree: TreeData,
+    requests: Vec<FillRequest>,
+    /// Data that is local now, but that a follower may drop before the requests are done.
+    from_tail: DataRanges,
+}
+
+impl Pins {
+    /// Fetches the data of a file or tree that is not local. Dropping the future stops the work.
+    pub(crate) async fn warm(
+        self: &Arc<Self>,
+        path: PathBuf,
+        tell: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<Warmed, PinError> {
+        let progress = Mutex::new(Progress::default());
+        let reporting = async {
+            loop {
+                tokio::time::sleep(PROGRESS_EVERY).await;
+                tell(progress.lock().clone());
+            }
+        };
+        let warming = async {
+            for _ in 1..SCANS_MAX {
+                match self.warm_once(&path, &progress).await {
+                    Err(PinError::Fetch {
+                        source: FillError::Store(StoreError::Released(_)),
+                        ..
+                    }) => {}
+                    outcome => return outcome,
+                }
+            }
+            self.warm_once(&path, &progress).await
+        };
+        tokio::select! {
+            outcome = warming => outcome,
+            () = self.cancelled.cancelled() => Err(PinError::Interrupted),
+            never = reporting => never,
+        }
+    }
+
+    async fn warm_once(
+        self: &Arc<Self>,
+        path: &Path,
+        progress: &Mutex<Progress>,
+    ) -> Result<Warmed, PinError> {
+        let WarmingPlan {
+            tree,
+            requests,
+            from_tail,
+        } = self.plan_warming(path.to_owned()).await?;
+        self.fetch_once(&requests, progress).await?;
+        let dropped = self.blocking(move |pins| pins.filler.plan(&from_tail));
+        self.fetch_once(&dropped.await?, progress).await?;
+        let contents = self.blocking(move |pins| LocalContents {
+            files: tree.files,
+            bytes: tree.ranges.bytes(),
+            local_bytes: pins.filler.local_bytes(&tree.ranges),
+        });
+        let contents = contents.await?;
+        Ok(Warmed {
+            contents,
+            fetched_bytes: progress.lock().done_bytes,
+        })
+    }
+
+    async fn plan_warming(self: &Arc<Self>, path: PathBuf) -> Result<WarmingPlan, PinError> {
+        let cancelled = self.cancelled.child_token();
+        let _stops_scan = cancelled.clone().drop_guard();
+        let planned = self.blocking(move |pins| {
+            let root = tree_root(&pins.filesystem, &path)?;
+            let tree = TreeData::scan(pins.filesystem.namespace(), root, &cancelled)?;
+            let from_tail = tree
+                .ranges
+                .iter()
+                .filter(|range| pins.filler.is_from_tail(range))
+                .collect();
+            let requests = pins.filler.plan(&tree.ranges);
+            // The end of a tree that does not fit would evict its beginning.
+            if !requests.is_empty() {
+                let pinned = pins.view().kept.clone();
+                check_fit(&path, &tree.ranges, pinned, pins.cache.pinned_bytes_max())?;
+            }
+            Ok(WarmingPlan {
+                tree,
+                requests,
+                from_tail,
+            })
+        });
+        planned.await?
+    }
+
+    async fn fetch_once(
+        &self,
+        plan: &[FillRequest],
+        progress: &Mutex<Progress>,
+    ) -> Result<(), PinError> {
+        let mut left_bytes: u64 = plan.iter().map(|request| request.bytes).sum();
+        {
+            let mut progress = progress.lock();
+            progress.total_bytes = progress.done_bytes + left_bytes;
+        }
+        let mut last_failure = None;
+        let mut failures = 0;
+        let fetching = self.filler.fetch(plan, |request, outcome| {
+            match outcome {
+                Ok(()) => {
+                    failures = 0;
+                    left_bytes -= request.bytes;
+                    progress.lock().done_bytes += request.bytes;
+                }
+                Err(error) => {
+                    // Further data would find no room either.
+                    failures += if matches!(error, FillError::NoRoom) {
+                        FAILURES_MAX
+                    } else {
+                        1
+                    };
+                    last_failure = Some(error);
+                }
+            }
+            match failures < FAILURES_MAX {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        });
+        fetching.await;
+        last_failure.map_or(Ok(()), |source| {
+            Err(PinError::Fetch {
+                bytes: left_bytes,
+                source,
+            })
+        })
+    }
+}
