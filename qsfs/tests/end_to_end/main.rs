@@ -49,4 +49,5 @@ mod snapshots;
 mod soak;
 mod stranded_data;
 mod volume_changes;
+mod warm_and_pin;
 mod zdb_server;

@@ -4,7 +4,7 @@ use super::history::StateNumber;
 use super::machine::MountMode;
 use super::mounts::MOUNTED_SNAPSHOT;
 use super::seen::SeenTree;
-use super::{EXTRA, MixedSoak, SNAPSHOT};
+use super::{EXTRA, FOLLOWER, MixedSoak, SNAPSHOT};
 use crate::soak::compare::{compare, compare_file, relative_path};
 use crate::soak::model::{ExpectedTree, VolumeModel};
 use crate::soak::volume::snapshot_name;
@@ -129,6 +129,7 @@ impl MixedSoak {
         let evicted = self.random.random_range(0..8);
         let stays = self.random.random_ratio(1, 3);
         let is_killed = self.random.random();
+        self.warm_or_pin();
         if let Some(machine) = self.machines.get(evicted).filter(|one| one.is_in_use()) {
             // A mount that has stopped may refuse.
             self.qsfs(format_args!("cache evict ~/{} --all", machine.name));
@@ -161,6 +162,22 @@ impl MixedSoak {
             }
         }
         Ok(())
+    }
+
+    /// Takes turns pinning, warming and unpinning the mounts that never write. Writers get no pins, because some events
+    /// evict their caches to prove that the backends have the data.
+    fn warm_or_pin(&self) {
+        let verb = match self.report.events % 4 {
+            0 => "pin --no-wait",
+            2 => "unpin",
+            _ => "warm",
+        };
+        for machine in [FOLLOWER, SNAPSHOT].map(|at| &self.machines[at]) {
+            if machine.is_in_use() && machine.excuse.is_none() {
+                // The command may be refused: the snapshot may be gone, or the machine may be new and have no pin.
+                self.qsfs(format_args!("cache {verb} ~/{}", machine.name));
+            }
+        }
     }
 
     /// Reads all mounts but the writer at the same time, because each one that has stopped may take long.
