@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Backups that a node keeps.
+/// Maximum number of backups that a node keeps.
 pub const KEPT: usize = 24;
 /// Time between two backups.
 pub const INTERVAL: Duration = Duration::from_secs(3_600);
@@ -43,11 +43,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 const REQUEST: &str = "wanted";
 /// File in the backup directory with the reason why a request failed.
 const REFUSED: &str = "refused";
-/// Space for that reason, allocated with the request because the disk may be full later.
+/// Bytes reserved in the request file for the reason of a failure, because the disk may be full by then.
 const REASON_BYTES: usize = 1_024;
 const EXTENSION: &str = "backup";
 
-/// Bytes of a snapshot file before each row; below: bytes around header and rows.
+/// Bytes that precede each row in a snapshot file. `FRAME_BYTES` counts the fixed fields at the start and end of the
+/// file.
 const ROW_HEAD_BYTES: usize = 8;
 const FRAME_BYTES: usize = 16 + 12 + 32;
 
@@ -59,7 +60,7 @@ pub struct BackupState {
     pub newest_ms: u64,
     /// Why the last attempt failed; empty if it succeeded.
     pub problem: String,
-    /// Rows of the previous and of the newest backup, if the newest has alarmingly few.
+    /// The row counts of the previous and the newest backup. Set only if the newest has less than half as many rows.
     pub shrunk: Option<(u64, u64)>,
 }
 
@@ -237,7 +238,7 @@ fn write_one(machine: &StateMachine, data: &Path) -> Result<(BackupFacts, Shrunk
     Ok((BackupFacts { path, ..facts }, None))
 }
 
-/// Rows of the previous and of the newest backup, if the newest has alarmingly few.
+/// The row counts of the previous and the newest backup. Set only if the newest has less than half as many rows.
 type Shrunk = Option<(u64, u64)>;
 
 /// Start of a backup, from its file name.

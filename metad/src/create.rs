@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// Join tokens for the other two of three metads.
+/// Number of join tokens that a bootstrap creates for metads, enough for a cluster of three.
 const METAD_TOKENS: usize = 2;
 /// Name in the admin certificate that a bootstrap issues.
 const ADMIN_NAME: &str = "admin";
@@ -178,7 +178,7 @@ pub async fn join(options: JoinOptions) -> Result<Joined, NodeError> {
     Ok(Joined { id })
 }
 
-/// Adds what to do to an error about a name or address that is taken.
+/// Adds advice for the operator to an error which says that a name or address is taken.
 fn with_advice(error: MetadError) -> MetadError {
     match error {
         MetadError::Exists(what) => MetadError::Exists(format!(

@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-/// Join tokens created for the other metads.
+/// Number of join tokens that are created for the other metads.
 const METAD_TOKENS: usize = 2;
 /// Name in the admin certificate that is issued.
 const ADMIN_NAME: &str = "admin";
@@ -44,15 +44,15 @@ const ADMIN_NAME: &str = "admin";
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Longest wait for an answer of the other metads.
 const ASK_DEADLINE: Duration = Duration::from_secs(3);
-/// Lifetime of the admin certificate used to query them.
+/// Lifetime of the admin certificate with which the other metads are queried.
 const ASKER_LIFE: Duration = Duration::from_secs(600);
 
 fn failed(error: impl std::fmt::Display) -> NodeError {
     NodeError::Raft(error.to_string())
 }
 
-/// Verifies a backup. Also returns the addresses of the metads that answer if their cluster has a leader: then there is
-/// no need to restore it, except as a test.
+/// Verifies a backup. If the cluster of the backup still has a leader, also returns the addresses of the metads that
+/// answer. Such a cluster needs no restore, except as a test.
 pub async fn look_at_backup(path: &Path) -> Result<(BackupFacts, Vec<String>), NodeError> {
     let (whole, authority) = backup::read_with_key(path)?;
     let live = LiveMetads::probe(&authority, whole.voters.into_values().collect()).await?;
@@ -107,7 +107,7 @@ pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
     let saved = dir.recovered();
     let interrupted = dir.is_recovering();
     let (survivor, memory, short) = if interrupted && saved.exists() {
-        // Log and state may already be set aside.
+        // An interrupted recovery may have set the log and state aside already, so read the saved copy.
         (SurvivorState::from_backup(&saved)?, None, None)
     } else {
         let opened = node::open_stopped(dir.path(), node.cluster);
@@ -170,7 +170,7 @@ fn with_advice(error: NodeError, data: &Path) -> NodeError {
     ))
 }
 
-/// What a survivor knows.
+/// What the only surviving node has stored about the cluster.
 struct SurvivorState {
     applied: u64,
     term: u64,
@@ -181,8 +181,9 @@ struct SurvivorState {
 /// Voters as far as a survivor knows.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Voters {
-    /// Any of these sets may decide by majority. The newest membership counts even if it is not committed, and then the
-    /// one before it counts too. During a change there are both halves.
+    /// The sets of voters of which a majority may make decisions. The newest membership counts even if it is not
+    /// committed, and in that case the previous membership counts too. During a change, both the old and the new voters
+    /// are listed.
     sets: Vec<BTreeSet<u64>>,
     addresses: BTreeMap<u64, String>,
 }
@@ -316,7 +317,7 @@ async fn check_majority_lost(
             "start {name} with `qsfs metad serve --data {data}`, or remove it with `qsfs metad remove {name} --apply`"
         ),
     };
-    // This node would add a vote, unless its log is already given up.
+    // This node would count as one more vote, unless its log has been given up already.
     let own = (!dir.is_renewing()).then_some(node.id.0);
     let answering = live.answering.join(", ");
     let state = if live.have_leader {

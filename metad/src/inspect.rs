@@ -29,8 +29,8 @@ fn describe<T: Display, E: Display>(found: Result<Option<T>, E>) -> String {
     }
 }
 
-/// Reads log, vote, snapshots and state of a stopped node. Damage is reported in the lines and does not prevent the
-/// others.
+/// Reads log, vote, snapshots and state of a stopped node. Damage to one part is reported in its line, and the other
+/// parts are still read.
 pub fn inspect(data: &Path) -> Result<Vec<Line>, NodeError> {
     let dir = DataDir::lock_node(data)?;
     let node = dir.node()?;

@@ -1,8 +1,9 @@
 //! The label of the cluster: all that a recovery needs besides the pieces. Every hosted backend has a copy.
 //!
-//! It holds the key of the certificate authority, the state without records, and the records of the
-//! [stored backups](crate::stored_backup). It is encrypted with a key that is derived from that of the certificate
-//! authority. That key is added once for each recovery kit that may open the label.
+//! The label holds the key of the certificate authority, the replicated state without its encoding records, and the
+//! records of the [stored backups](crate::stored_backup). It is encrypted with the *label key*, which is derived from
+//! the key of the certificate authority. For each recovery kit that may open the label, a copy of the label key is
+//! appended, encrypted with the secret of that kit.
 
 use crate::backup::key_path;
 use crate::state::State;
@@ -24,7 +25,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-/// The digit is the version.
+/// The first bytes of an encrypted label. The digit is the version of the format.
 const MAGIC: &[u8] = b"QSFSLAB1";
 const KEY_CONTEXT: &str = "QSFS 2026-12-25 v1 key of the cluster label";
 const PLACE: MessagePlace = MessagePlace {
@@ -35,7 +36,8 @@ const PLACE: MessagePlace = MessagePlace {
 };
 /// Lifetime of the admin certificate for the backends. It exists only in memory, and must outlast the longest recovery.
 const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 24 * 3_600);
-/// What does not follow from the records, and is still of use after a recovery.
+/// The tables that a label contains. They are still needed after a recovery, and cannot be derived from the encoding
+/// records.
 const TABLES: [Table; 12] = [
     Table::Agent,
     Table::AgentName,
@@ -54,7 +56,7 @@ const TABLES: [Table; 12] = [
 /// Why a label or a stored backup cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum LabelError {
-    /// A row cannot be read.
+    /// A row of the replicated state cannot be read.
     #[error(transparent)]
     State(#[from] KvError),
     /// A local file cannot be used.
@@ -63,7 +65,7 @@ pub enum LabelError {
     /// The backends failed.
     #[error(transparent)]
     Shards(#[from] ShardsError),
-    /// Any other reason.
+    /// Any other failure, which the text describes.
     #[error("{0}")]
     Other(String),
 }
@@ -72,30 +74,30 @@ pub(crate) fn other(error: impl ToString) -> LabelError {
     LabelError::Other(error.to_string())
 }
 
-/// A backup on the backends.
+/// A backup of the metadata that is stored on the backends.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StoredBackup {
-    /// When it was made, in ms since the epoch.
+    /// When the backup was made, in ms since the epoch.
     pub time_ms: u64,
-    /// The parts of its file.
+    /// The encoding records of the parts into which the backup file was cut, in order.
     pub parts: Vec<EncodingRecord>,
 }
 
 /// The contents of a label, from which `qsfs recover` rebuilds a cluster.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ClusterLabel {
-    /// When it was written, in ms since the epoch. It rises from label to label.
+    /// When the label was written, in ms since the epoch. Each label has a later time than the previous label.
     pub time_ms: u64,
     authority_key: Secret,
     rows: Vec<(Vec<u8>, Vec<u8>)>,
-    /// The oldest first.
+    /// The backups that are stored on the backends, the oldest first.
     pub backups: Vec<StoredBackup>,
     /// Parts of old and of unfinished backups, whose pieces are to be deleted.
     pub(crate) garbage: Vec<EncodingRecord>,
 }
 
-/// The key for the secret of a kit, or for the PEM text of the certificate authority's key, however its lines were
-/// saved.
+/// Derives an encryption key from the secret of a recovery kit, or from the PEM text of the certificate authority's
+/// key. White space is ignored, so that other line breaks give the same key.
 pub fn key_of(secret: &str) -> VolumeKey {
     VolumeKey::from_bytes(blake3::derive_key(
         KEY_CONTEXT,
@@ -103,7 +105,7 @@ pub fn key_of(secret: &str) -> VolumeKey {
     ))
 }
 
-/// One hosted backend of each agent.
+/// Picks one hosted backend of each agent.
 pub(crate) fn one_per_agent(backends: &[Backend]) -> Vec<BackendId> {
     let hosted = backends.iter().filter(|backend| backend.address.tls);
     hosted
@@ -114,7 +116,7 @@ pub(crate) fn one_per_agent(backends: &[Backend]) -> Vec<BackendId> {
 }
 
 impl ClusterLabel {
-    /// A label of this state, without backups.
+    /// Creates a label from the replicated state. The new label lists no backups.
     pub(crate) fn new<K: Kv>(state: &State<K>, authority_key: Secret) -> Result<Self, KvError> {
         let mut rows = Vec::new();
         for table in TABLES {
@@ -135,7 +137,7 @@ impl ClusterLabel {
         })
     }
 
-    /// The key of the label and of the backups.
+    /// Returns the key that encrypts the label and the stored backups.
     pub(crate) fn key(&self) -> VolumeKey {
         key_of(&self.authority_key.0)
     }
@@ -150,12 +152,12 @@ impl ClusterLabel {
         kv
     }
 
-    /// The state without records.
+    /// Returns the replicated state that the label holds. This state has no encoding records.
     pub fn state(&self) -> State<MemoryKv> {
         State::new(self.kv())
     }
 
-    /// The volumes whose kits open it.
+    /// Returns the secret of each recovery kit that may open the label, by volume.
     pub(crate) fn kit_secrets(&self) -> Result<BTreeMap<VolumeId, Secret>, KvError> {
         let state = self.state();
         let mut secrets = BTreeMap::new();
@@ -188,7 +190,7 @@ impl ClusterLabel {
         postcard::to_extend(&messages, MAGIC.to_vec()).map_err(other)
     }
 
-    /// Opens a label with a key from [`key_of`]; `None` if that does not fit or the label is damaged.
+    /// Decrypts a label with a key from [`key_of`]. Returns `None` if the key is wrong or the label is damaged.
     pub fn open(sealed: &[u8], key: &VolumeKey) -> Option<Self> {
         let messages: Vec<&[u8]> = postcard::from_bytes(sealed.strip_prefix(MAGIC)?).ok()?;
         let (body, keys) = messages.split_first()?;
@@ -214,7 +216,7 @@ impl ClusterLabel {
         Ok(backends)
     }
 
-    /// Clients of these backends, with the rights of an admin.
+    /// Creates clients for the given backends, with the rights of an admin.
     pub fn clients(&self, backends: &[Backend]) -> Result<ShardClients, LabelError> {
         let admin = self
             .authority()?
@@ -223,7 +225,7 @@ impl ClusterLabel {
         ShardClients::new(backends, &admin).map_err(other)
     }
 
-    /// The newest of this label and those on these backends.
+    /// Reads the labels on the given backends and returns the newest, or a copy of this label if none is newer.
     pub async fn newest(&self, backends: &[Backend]) -> Result<Self, LabelError> {
         let clients = self.clients(backends)?;
         let key = self.key();
@@ -272,7 +274,8 @@ impl ClusterLabel {
         .map_err(other)
     }
 
-    /// Writes a backup with these records and heads, which [`restore`](fn@crate::restore) takes.
+    /// Writes a backup file for [`restore`](fn@crate::restore), from the state in the label and the given records and
+    /// heads.
     pub fn write_backup(
         &self,
         records: &[EncodingRecord],

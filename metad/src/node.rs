@@ -73,7 +73,7 @@ pub(crate) async fn run(
     if let Err(error) = &ended
         && disk_space::is_full(error)
     {
-        // This also covers a full disk during the start, when there is no network yet to report it.
+        // This wait also covers a full disk during the start, when there is no network yet to report it.
         disk_space::wait_after_full(&path, &shutdown).await?;
     }
     ended
@@ -220,7 +220,7 @@ impl NodeTasks {
             staleness.clone(),
             stop.clone(),
         );
-        // Ends with `stop`; nothing waits for it.
+        // The task ends when `stop` is cancelled, and nothing has to wait for it.
         tokio::spawn(staleness_task);
         let watchers = Watchers::new(
             core.machine.clone(),
@@ -234,7 +234,7 @@ impl NodeTasks {
             core.network.clone(),
             core.log.clone(),
         );
-        // Ends with `stop`; nothing waits for it.
+        // The task ends when `stop` is cancelled, and nothing has to wait for it.
         tokio::spawn(inbound.elections().clone().run(stop.clone()));
         Self {
             leader: tokio::spawn(leader_task),
@@ -275,7 +275,7 @@ async fn serve(
         service,
         inbound,
     } = NodeTasks::start(core, authority, &stop);
-    // Ends with `stop`; nothing waits for it.
+    // The task ends when `stop` is cancelled, and nothing has to wait for it.
     tokio::spawn(agent_probe::run(
         Arc::clone(&memory),
         identity.clone(),

@@ -1,6 +1,6 @@
-//! Backups on the backends. The file of a backup is cut into parts, each stored like a datafile of a volume with the id
-//! of the cluster. Their records are in the [label](crate::label), not in the state. They are not repaired: the leader
-//! writes a new backup instead.
+//! Backups of the metadata on the backends. A backup file is cut into parts, and each part is stored like a datafile,
+//! with the id of the cluster as its volume id. The records of the parts are in the [label](crate::label), not in the
+//! replicated state. Damaged parts are not repaired: the leader writes a new backup instead.
 
 pub(crate) mod writer;
 
@@ -35,7 +35,7 @@ pub async fn fetch(
     label.save_key(path)
 }
 
-/// The encoding records and the heads in the file of a backup.
+/// Reads the encoding records and the heads of the volumes from a backup file.
 pub fn records(path: &Path) -> Result<(Vec<EncodingRecord>, BTreeMap<VolumeId, Head>), LabelError> {
     let mut records = Vec::new();
     let mut heads = BTreeMap::new();

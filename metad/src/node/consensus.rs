@@ -26,13 +26,13 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-/// Reads that may wait for the next round.
+/// Maximum number of reads that wait for the next round of heartbeats.
 const READERS_MAX: usize = 16_384;
 
-/// How long a round delays the next one at most.
+/// Longest time for which a running round of heartbeats delays the next round.
 const ROUND_OVERLAP_AFTER: Duration = Duration::from_millis(250);
 
-/// Age up to which a round confirms [`Consensus::recent_barrier`].
+/// Maximum age of a round of heartbeats that [`Consensus::recent_barrier`] still accepts as confirmation.
 const RECENT_ROUND_AGE: Duration = Duration::from_secs(3);
 
 /// Minimum time between log lines about failed rounds.
@@ -41,7 +41,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest wait for a proposal or a round of heartbeats. After it the outcome of a proposal is unknown.
 pub const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Longest time from an election until the new leader has the reports of all members that run.
+/// Longest time after an election until every running member has reported its feature level to the new leader.
 const LEVEL_WAIT: Duration = Duration::from_secs(3);
 
 type ReadIndexResult = Result<u64, CallError>;
@@ -85,8 +85,8 @@ impl Consensus {
         *self.cluster_level.borrow()
     }
 
-    /// Waits until every member has reported that it can apply a command. The wait ends when the missing reports should
-    /// have reached this leader. Otherwise a command would be refused shortly after an election.
+    /// Waits until every member has reported that it can apply the command, or until the reports are overdue. Without
+    /// this wait, a new leader would refuse the command until the reports arrive.
     pub(super) async fn wait_for_level(&self, command: &Command) {
         let needed = (self.machine.environment().program.level_of)(command);
         if needed <= self.cluster_level() {
@@ -110,7 +110,7 @@ impl Consensus {
         Ok(())
     }
 
-    /// The underlying Raft.
+    /// Returns the openraft handle, for its metrics and for changes of the membership.
     pub fn raft(&self) -> &Raft {
         &self.raft
     }
@@ -223,7 +223,8 @@ async fn run_round(raft: Raft, readers: Vec<Reader>, rounds: Arc<Mutex<Rounds>>)
                 Some(rounds) if has_lasted => {
                     tracing::error!(%reason, rounds, "reads are refused: no majority confirms that this metad leads");
                 }
-                // A stall of the followers for half a second is enough for this, and callers repeat their reads.
+                // This is only a warning: followers that stall for half a second can cause it, and callers repeat their
+                // reads.
                 Some(rounds) => {
                     tracing::warn!(%reason, rounds, "a read is refused: no majority has answered in time");
                 }

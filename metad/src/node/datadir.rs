@@ -181,7 +181,7 @@ impl DataDir {
 
     /// Whether the node has taken part in the cluster, so that it must have a log and a vote.
     pub fn took_part(&self) -> Result<bool, NodeError> {
-        // A node that is being created or renewed has none yet.
+        // A node that is being created or renewed has no log and no vote yet.
         let is_made = self.path.join(NODE_FILE).exists() && !self.is_renewing();
         let is_new = self.path.join(NEW_FILE).exists();
         Ok((is_made && !is_new) || !self.peers()?.is_empty())
@@ -200,7 +200,8 @@ impl DataDir {
         self.write_private(NODE_FILE, text.as_bytes())
     }
 
-    /// Changes the addresses in the node file, as far as they are given. The caller must have locked the directory.
+    /// Stores the given addresses in the node file; `None` keeps an address as it is. The caller must have locked the
+    /// directory.
     pub fn set_addresses(
         dir: &Path,
         listen: Option<String>,
@@ -241,8 +242,8 @@ impl DataDir {
     fn read_node_in(dir: &Path) -> Result<Option<NodeFile>, NodeError> {
         let path = dir.join(NODE_FILE);
         let text = match fs::read_to_string(&path) {
-            // Only if the file is certain not to exist: a user without read permission must not be told to create
-            // another node.
+            // Report a missing node only if the file certainly does not exist: a user without read permission must not
+            // be told to create another node.
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
             {
@@ -372,7 +373,7 @@ impl DataDir {
     /// Marks the directory as that of a survivor from which a new cluster is created. It then belongs to no other
     /// cluster.
     pub fn begin_recovery(&self) -> Result<(), NodeError> {
-        // From an earlier recovery, which was complete except for the removal of this file.
+        // An earlier recovery may have left this file, if it was interrupted just before removing it.
         remove_file(&self.recovered())?;
         self.begin_renewal(RECOVERING)
     }
@@ -478,7 +479,8 @@ mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
 
-    /// A user who was not root was told to create a new metad in place of the one that he could not read.
+    /// A user who was not root was told to create a new metad in place of an existing metad that the user could not
+    /// read.
     #[test]
     fn a_node_that_cannot_be_read_is_not_taken_for_none() {
         let dir = tempfile::tempdir().unwrap();

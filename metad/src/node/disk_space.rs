@@ -27,7 +27,7 @@ const START_BYTES: u64 = 1 << 20;
 /// again at once.
 const RESUME_BYTES: u64 = 32 << 20;
 
-/// Minimum time between running out of space and the restart.
+/// Minimum time between running out of space and the restart of the node.
 const RESTART_PAUSE: Duration = Duration::from_secs(5);
 
 /// How often free space is checked; it is logged at every `LOG_EVERY`th check.

@@ -21,7 +21,8 @@ use tokio_util::sync::CancellationToken;
 /// Cost of an entry in addition to its bytes: its place in the index of the log, and its share of a replay.
 const ENTRY_COST: u64 = 1 << 10;
 
-/// Bytes of snapshot per byte of log before the next snapshot is due.
+/// The next snapshot is due when the log has grown by the size of the last snapshot divided by this number, within the
+/// bounds in `Sizes`.
 const SNAPSHOT_SHARE: u64 = 2;
 
 /// After this time an unfinished snapshot is requested again, because a received snapshot may have replaced it.
@@ -31,12 +32,12 @@ const SNAPSHOT_RETRY: Duration = Duration::from_secs(10);
 /// How often a growing log is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Cost of an amount of log.
+/// Returns the cost of a part of the log: its bytes plus a fixed cost per entry.
 fn cost(amount: LogSize) -> u64 {
     amount.bytes + amount.entries * ENTRY_COST
 }
 
-/// Cost of the log after a snapshot of this size at which the next snapshot is due.
+/// Returns the cost of the log at which the next snapshot is due, given the size of the last snapshot.
 pub fn snapshot_due_at(sizes: &Sizes, snapshot_bytes: u64) -> u64 {
     let grown = (snapshot_bytes / SNAPSHOT_SHARE).max(sizes.snapshot_cost_min);
     grown.min(sizes.snapshot_cost_max)

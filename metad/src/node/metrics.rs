@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const REFRESH_EVERY: Duration = Duration::from_secs(5);
 
-/// Runs until it is dropped.
+/// Updates the gauges periodically. Runs until it is dropped.
 pub(super) async fn run(service: Arc<Service>, network: Network, own: PeerIdentity) {
     loop {
         let leads = service.memory().with_term(|_| ()).is_some();

@@ -57,7 +57,8 @@ pub(crate) struct Service {
     watchers: Arc<Watchers>,
     record_scans: status::RecordScans,
     expiries: CertificateExpiries,
-    /// Held while a client that has only read something is recorded.
+    /// This lock is held while a newly seen client is recorded in the background, so that only one such proposal runs
+    /// at a time.
     recording: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -214,7 +215,7 @@ impl MetadService for Service {
                 let applied = self.consensus.machine().raft_row().applied;
                 Ok(Freshness {
                     applied: applied.map_or(0, |id| id.index),
-                    // An upper bound, so round up.
+                    // The age is an upper bound, so it is rounded up.
                     age_ms: age.map(|age| {
                         u64::try_from(age.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
                     }),

@@ -161,7 +161,8 @@ fn open(
     open_with(environment, path, cluster, took_part, &mut Err)
 }
 
-/// Opens log and state. `short` gets the error of a log that lost its end and decides whether it is fatal.
+/// Opens log and state. If the log has lost its end, the callback `short` gets the error and decides whether it is
+/// fatal.
 fn open_with(
     environment: &Environment,
     path: &Path,

@@ -326,7 +326,7 @@ fn volume_inputs(
         .filter(|writer| writer.epoch == volume.epoch);
     let age_ms = report.map(|writer| now_ms.saturating_sub(writer.at_ms));
     let fresh = age_ms.is_some_and(|age_ms| age_ms <= REPORT_FRESH_MS);
-    // A new leader reports missing writers only after the time in which reports arrive.
+    // A new leader reports a writer as missing only after it has led long enough to get the writer's report.
     let listening = view
         .leader_since_ms
         .is_some_and(|since| now_ms.saturating_sub(since) > REPORT_FRESH_MS);

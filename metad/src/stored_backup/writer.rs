@@ -24,15 +24,17 @@ use tokio::io::AsyncReadExt;
 use tokio::task::spawn_blocking;
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Time from a change of the setup, or a failure, to the next backup. Changes often come in groups.
+/// Delay of the next backup after a failure, or after a change of the cluster's setup. Such changes often come in
+/// groups, and one backup then covers the whole group.
 const BACKUP_DELAY: Duration = Duration::from_secs(60);
 const PART_BYTES: u64 = 32 << 20;
-/// Backups that are kept.
+/// Maximum number of stored backups. At most one is kept per hour.
 const KEPT: usize = 24;
-/// Most parts that wait for their deletion. Older ones are on backends that did not come back.
+/// Maximum number of backup parts that wait for deletion. Beyond it the oldest parts are forgotten: they are on
+/// backends that did not come back.
 const GARBAGE_MAX: usize = 256;
 
-/// What the status shows.
+/// The state of the stored backups, as the status shows it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StoredBackupState {
     pub(crate) newest_ms: u64,
@@ -49,7 +51,8 @@ pub(crate) struct BackupWriter {
     pub(crate) data: PathBuf,
 }
 
-/// All that makes a new label necessary: not heads and leases, which change all the time.
+/// Hashes the parts of the state whose change calls for a new label. Heads and leases are left out, because they change
+/// all the time.
 fn setup<K: Kv>(state: &State<K>) -> Result<blake3::Hash, KvError> {
     let mut volumes = Vec::new();
     for mut volume in state.kept_volumes()? {
@@ -73,7 +76,7 @@ fn setup<K: Kv>(state: &State<K>) -> Result<blake3::Hash, KvError> {
     Ok(blake3::hash(&crate::state::row::encode(&all)))
 }
 
-/// Writes a label to all agents, and fails unless most of them take it.
+/// Writes the label to one backend of each agent. Fails unless a majority of the agents stores it.
 async fn publish(
     label: &mut ClusterLabel,
     backends: &[Backend],
@@ -89,7 +92,7 @@ async fn publish(
 }
 
 impl BackupWriter {
-    /// Runs until it is dropped.
+    /// Rewrites the label when the setup changes, and stores a backup when one is due. Runs until it is dropped.
     pub(crate) async fn run(self) {
         let mut written = None;
         let mut due = Instant::now() + BACKUP_DELAY;
@@ -128,8 +131,8 @@ impl BackupWriter {
         }
     }
 
-    /// The healthy backends of the agents that report to this leader. A cluster that was restored as a test has none,
-    /// and so leaves the labels of the real one alone.
+    /// Returns the healthy backends of the agents that are connected to this leader. A cluster that was restored as a
+    /// test has no connected agents, so it never overwrites the labels of the real cluster.
     fn connected_backends(&self) -> Vec<Backend> {
         let Some(agents) = self
             .memory
@@ -159,7 +162,8 @@ impl BackupWriter {
             .time_ms
             .max(self.machine.environment().clock.now_ms());
         (label.backups, label.garbage) = (former.backups, former.garbage);
-        // Backups are as safe as the safest volume. Without a volume, the label has everything.
+        // Backups use the strictest policy of any volume. Without volumes no backup is needed, because the label then
+        // holds the whole state.
         let policies = label
             .state()
             .kept_volumes()?
@@ -250,7 +254,8 @@ impl BackupWriter {
                     .map_err(|unplaceable| other(unplaceable.missing))?
                     .backends,
             )?;
-            // First, so that the pieces are deleted if this backup is never finished.
+            // List the part as garbage before storing it, so that its pieces are deleted if this backup is never
+            // finished.
             label.garbage.push(record.clone());
             publish(label, backends, clients).await?;
             object.store(clients, &record).await?;
@@ -278,7 +283,7 @@ impl BackupWriter {
     }
 }
 
-/// Writes and verifies a backup, and returns it as a file without a name.
+/// Writes and verifies a backup, and returns the open file, which is already unlinked.
 fn copy_state(machine: &StateMachine, data: &Path) -> Result<fs::File, LabelError> {
     let dir = data.join("backups/outgoing");
     fs::DirBuilder::new()
@@ -312,7 +317,8 @@ async fn delete_garbage(
     Ok(())
 }
 
-/// Takes out all backups but the last one of each of the newest [`KEPT`] hours.
+/// Keeps the last backup of each hour, up to [`KEPT`] backups. Removes the other backups from the list and returns
+/// them.
 fn surplus(backups: &mut Vec<StoredBackup>) -> Vec<StoredBackup> {
     let mut hours = BTreeSet::new();
     let is_kept = |backup: &StoredBackup| {

@@ -46,13 +46,13 @@ use waiting::WaitingFor;
 /// Limits of one plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Rebuilds running in the cluster.
+    /// Maximum number of rebuilds that run in the cluster.
     pub rebuilds_max: usize,
-    /// Rebuilds running towards one backend.
+    /// Maximum number of running rebuilds that store on one backend.
     pub rebuilds_per_backend: usize,
-    /// Deletions in progress on one backend.
+    /// Maximum number of deletions in progress on one backend.
     pub deletions_per_backend: usize,
-    /// Records examined for work in one plan.
+    /// Maximum number of records that one plan examines for work.
     pub examined_max: usize,
 }
 
@@ -101,7 +101,7 @@ pub enum Decision {
 /// The decisions, and when to plan again if nothing happens before.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Plan {
-    /// Most urgent first.
+    /// The decisions, the most urgent first.
     pub decisions: Vec<Decision>,
     /// Leader time in ms at which to plan again. `None`: only an event can change the plan.
     pub wake_at_ms: Option<u64>,
@@ -109,7 +109,7 @@ pub struct Plan {
     pub waiting_for: Option<WaitingFor>,
 }
 
-/// Pause until the planner looks again whether all metad nodes can apply a command.
+/// Pause until the planner checks again whether all metad nodes can apply a command.
 const UPGRADE_CHECK_MS: u64 = 5_000;
 
 impl Plan {
@@ -129,7 +129,8 @@ pub fn plan<K: Kv>(
     plan_beside_moves(state, index, facts, now_ms, limits, 0)
 }
 
-/// `moves` of the running jobs only rebalance, and must not keep repairs from starting.
+/// Makes the plan while `moves` of the running jobs are rebalancing moves. These moves do not count against the limit
+/// of rebuilds, so that they never keep a repair from starting.
 fn plan_beside_moves<K: Kv>(
     state: &State<K>,
     index: &mut Index,

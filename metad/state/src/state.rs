@@ -110,7 +110,8 @@ impl ChangedKeys {
 pub struct State<K> {
     kv: K,
     batch: Changes,
-    /// The rows that the current entry changed, oldest first, with what the batch had for them.
+    /// The rows that the current entry changed, oldest first, each with its earlier value in the batch. A refusal
+    /// restores these values.
     undo: Vec<(RowKey, Option<Option<Vec<u8>>>)>,
     changed_keys: ChangedKeys,
     /// The part of [`ChangedKeys::deleting_bytes`] that the current entry changed, which is undone if the entry is
@@ -157,7 +158,8 @@ impl<K: Kv> State<K> {
         changed.collect()
     }
 
-    /// The changes since the view was created, to be committed atomically, and what they concern.
+    /// Returns the changes since the view was created, which must be committed atomically, and the ids of the changed
+    /// objects.
     pub fn into_changes(self) -> (Changes, ChangedKeys) {
         (self.batch, self.changed_keys)
     }
@@ -234,7 +236,8 @@ impl<K: Kv> State<K> {
         Ok(())
     }
 
-    /// Records that shards of this size began to wait for deletion on a backend, or no longer wait (negative).
+    /// Adds `bytes` to the bytes that wait for deletion on a backend. The number is negative for shards that no longer
+    /// wait.
     fn count_deleting(&mut self, backend: BackendId, bytes: i64) {
         *self.deleting_bytes.entry(backend).or_default() += bytes;
     }

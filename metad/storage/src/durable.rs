@@ -26,18 +26,18 @@ pub enum DurableError {
     Io {
         /// What was attempted, as a verb.
         step: &'static str,
-        /// The file.
+        /// The file that could not be accessed.
         path: PathBuf,
-        /// The cause.
+        /// The error of the operating system.
         #[source]
         source: io::Error,
     },
     /// The content does not verify.
     #[error("{path} is damaged ({reason}): this node must be rebuilt from its peers", path = path.display())]
     Damaged {
-        /// The file.
+        /// The damaged file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the content.
         reason: String,
     },
 }

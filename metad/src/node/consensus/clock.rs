@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 /// Minimum and maximum speed relative to real time, in tenths.
 const TENTHS: (u64, u64) = (9, 20);
-/// Maximum age of the anchor from which readings are computed. A new anchor for every reading would lose fractions of
-/// milliseconds.
+/// Maximum age of the anchor, the earlier reading from which new readings are computed. A new anchor for every reading
+/// would lose fractions of milliseconds.
 const ANCHOR_MAX: Duration = Duration::from_secs(1);
 
 /// A clock that follows the wall clock at a bounded speed, so that it never jumps or goes back.

@@ -23,17 +23,19 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// Proposals queued for a group. Further callers wait for a place in the queue, within their deadline.
+/// Maximum number of proposals that wait for a group. Further callers wait for a place in the queue, within their
+/// deadline.
 const WAITING_MAX: usize = 4_096;
 
-/// Proposals in one group.
+/// Maximum number of proposals in one group.
 const GROUP_ENTRIES_MAX: usize = 512;
 
-/// Encoded size of a group, unless its only proposal is larger. Far below the limits of a log frame and of a message.
+/// Maximum encoded size of a group, unless its only proposal is larger. This is far below the limits of a log frame and
+/// of a message.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 
-/// How long a group delays the next one. Without a majority it takes longer, and Raft never answers a proposal that
-/// arrived with a snapshot.
+/// Longest time for which a group delays the next group. The wait needs a limit: without a majority a commit takes
+/// longer, and Raft never answers a proposal that was applied through a snapshot.
 const IN_FLIGHT_MAX: Duration = Duration::from_millis(500);
 
 /// Encoded size of a group without its proposals.
@@ -97,7 +99,8 @@ struct Batcher {
 impl Batcher {
     async fn run(mut self) {
         while let Some(first) = self.next().await {
-            // Answers go out together, so new proposals arrive together: let those that are ready into the queue first.
+            // The callers of a group are answered together, so their next proposals arrive together. Yield, so that
+            // these proposals reach the queue first.
             tokio::task::yield_now().await;
             let mut group = Group {
                 bytes: encoded_bytes(&first.entry),

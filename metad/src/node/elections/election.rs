@@ -11,9 +11,9 @@
 //! After an election without a winner the next one has twice the time: votes must be durable, and on overloaded disks
 //! or processors a new election would only cancel one that was about to succeed.
 //!
-//! All times hold on a fast network. On a slow link the [allowance](qsfs_proto::round_trip) is added. It follows from
-//! the round trip to the leader, and from how late the leader's messages arrive, which shows within a second that a
-//! queue is filling.
+//! All times apply to a fast network. On a slow link an [allowance](qsfs_proto::round_trip) is added. The allowance is
+//! computed from the round trip to the leader and from the delay of the leader's messages. That delay shows within a
+//! second that a queue on the link is filling.
 //!
 //! A wrong guess costs one election. Who leads is decided by votes alone.
 
@@ -57,7 +57,7 @@ const PREVOTE_TIMEOUT: Duration = Duration::from_millis(500);
 const LEADER_REPLY_GRACE: Duration = Duration::from_millis(100);
 /// A leader is considered to lead while a majority replied to it within this time.
 const FOLLOWER_CONTACT_MAX: Duration = Duration::from_secs(3);
-/// Time for an election: for the first one, and at most.
+/// The timeout of the first election, and the longest timeout after failed elections.
 const ELECTION_TIMEOUT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
 
 /// When each node was last heard as leader. Clones share the state.
@@ -70,9 +70,9 @@ pub struct LeaderContact {
 #[derive(Debug, Clone, Copy)]
 struct HeardLeader {
     at: Instant,
-    /// By how much its messages were later than on a fast network.
+    /// How much later the leader's messages arrived than they would on a fast network.
     lateness: RecentPeak,
-    /// Whether its address has refused a connection since.
+    /// Whether the leader's address has refused a connection since its last message.
     refuses: bool,
 }
 
@@ -114,8 +114,8 @@ impl LeaderContact {
             .and_modify(|heard| heard.refuses = true);
     }
 
-    /// The time that is added to the silence of `leader`, given the round trip to it. A process that has ended gets
-    /// none.
+    /// Returns how much longer `leader` may be silent because of its link, given the round trip. A leader whose process
+    /// has ended gets no extra time.
     fn allowance(&self, leader: u64, round_trip: Duration) -> Duration {
         match self.last.lock().get(&leader) {
             Some(heard) if heard.refuses => Duration::ZERO,
@@ -248,7 +248,8 @@ impl Elections {
         }
     }
 
-    /// The time that is added to the silence of the leader, or of the candidate that this node has voted for.
+    /// Returns how much longer the leader may be silent because of its link. Without a leader, this applies to the
+    /// candidate that this node has voted for.
     fn allowance(&self) -> Duration {
         let awaited = self.raft.metrics().borrow().vote.leader_id().voted_for();
         awaited.map_or(Duration::ZERO, |id| {
@@ -272,7 +273,7 @@ impl Elections {
         moved.1.elapsed().min(self.leader_contact.silence())
     }
 
-    /// `None` on a leader and on a learner.
+    /// Returns what this node knows as a voter, or `None` if it is the leader or a learner.
     fn voter_view(&self) -> Option<VoterView> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -299,8 +300,8 @@ impl Elections {
         stop.run_until_cancelled(async {
             let mut failed = 0;
             let mut prevote_after = random_between(PREVOTE_AFTER);
-            // Whether a refused connection shortens the wait. Not after a denied pre-vote: the others still hear the
-            // leader.
+            // Whether a refused connection shortens the wait. It does not after a denied pre-vote, because the other
+            // voters still hear the leader.
             let mut refusal_counts = true;
             loop {
                 sleep(POLL_INTERVAL).await;
@@ -317,7 +318,7 @@ impl Elections {
                     || (refusal_counts && self.refuses_connections(&voter_view).await);
                 let asked = Instant::now();
                 if voter_view.others.is_empty() || (due && self.wins_prevote(&voter_view).await) {
-                    // The votes take as long as the pre-votes, and the link may lose one.
+                    // The vote requests need as long as the pre-vote requests did, and the link may lose a message.
                     let link_time = self.network.allowance_max().min(asked.elapsed() * 3);
                     (prevote_after, refusal_counts) = (random_between(PREVOTE_AFTER), true);
                     failed = match self

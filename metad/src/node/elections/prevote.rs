@@ -2,11 +2,11 @@
 //! whether they would vote for it.
 //!
 //! Asking for votes deposes the current leader. A node that is cut off, or that gets no processor time to receive
-//! messages, would do so whenever it hears nothing; on an overloaded machine leaders would replace each other
-//! endlessly. So a node asks for votes only if a majority of the voters hears no leader either.
+//! messages, would ask whenever it hears nothing. On an overloaded machine, leaders would replace each other endlessly.
+//! So a node asks for votes only if a majority of the voters hears no leader either.
 //!
-//! A grant lasts one second, on slow links longer, and is kept in memory only. It prevents two candidates from
-//! disturbing each other; safety depends on votes alone.
+//! A voter grants its pre-vote to one candidate at a time. The grant lasts one second, or longer on slow links, and is
+//! kept in memory only. It prevents two candidates from disturbing each other; safety depends on votes alone.
 
 use crate::raft::LogId;
 use serde::{Deserialize, Serialize};
@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A node that heard a leader within this time denies a pre-vote: openraft's lease (450 ms) plus the delay of a
-/// message.
+/// A node denies a pre-vote if it heard a leader within this time. The time is openraft's leader lease (450 ms) plus
+/// the delay of a message.
 pub(crate) const LEASE_OVER_AFTER: Duration = Duration::from_millis(500);
 /// Lifetime of a grant. Until it expires, the node neither grants another pre-vote nor asks for one itself.
 const GRANT_LIFE: Duration = Duration::from_secs(1);
@@ -38,20 +38,21 @@ pub(crate) enum PreVoteReply {
     Leading,
 }
 
-/// What a voter knows of itself when it is asked.
+/// What a voter knows about itself when it gets a pre-vote request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct VoterState {
-    /// Whether it leads and a majority replied recently.
+    /// Whether the voter is the leader and a majority has replied to it recently.
     pub(crate) leads: bool,
-    /// Time during which, as far as it knows, there was no leader.
+    /// How long there has been no leader, as far as the voter knows.
     pub(crate) silence: Duration,
-    /// Its last log entry.
+    /// The last entry in the voter's log.
     pub(crate) last: Option<LogId>,
     /// The time that a slow link to the leader adds to [`LEASE_OVER_AFTER`] and to the life of a grant.
     pub(crate) allowance: Duration,
 }
 
-/// The node to which a voter granted its pre-vote, and until when; itself while it is a candidate.
+/// The node to which a voter has granted its pre-vote, and when the grant expires. A candidate grants its pre-vote to
+/// itself.
 #[derive(Debug, Default)]
 pub(crate) struct PreVoteGrant(Option<(u64, Instant)>);
 
@@ -67,17 +68,18 @@ impl PreVoteGrant {
         self.0.is_some_and(|(to, _)| to == node)
     }
 
-    /// Lets the grant last until [`GRANT_LIFE`] after `start`.
+    /// Makes the grant expire [`GRANT_LIFE`] after `start`.
     pub(crate) fn count_from(&mut self, start: Instant) {
         self.0 = self.0.map(|(to, _)| (to, start + GRANT_LIFE));
     }
 
-    /// Ends the grant.
+    /// Ends the grant early, so that another candidate can get the pre-vote.
     pub(crate) fn release(&mut self) {
         self.0 = None;
     }
 
-    /// Grants the pre-vote to `to` unless another node holds it. If two candidates ask each other, the lower id wins.
+    /// Grants the pre-vote to `to` unless another node holds the grant, and returns whether `to` holds it now. If two
+    /// candidates ask each other, the candidate with the lower id wins.
     pub(crate) fn give(&mut self, own: u64, to: u64, now: Instant) -> bool {
         let holder = self.holder(now);
         if holder.is_none_or(|holder| holder == own && to < own) {
@@ -87,7 +89,7 @@ impl PreVoteGrant {
     }
 }
 
-/// Reply of node `own` to candidate `from`.
+/// Decides how node `own` replies to the pre-vote request of candidate `from`, and updates the grant.
 pub(crate) fn reply(
     voter_state: &VoterState,
     grant: &mut PreVoteGrant,
@@ -108,7 +110,8 @@ pub(crate) fn reply(
     }
 }
 
-/// Whether `yes` is a majority of every set of voters. There are two sets while the voters change.
+/// Whether the nodes in `yes` are a majority of every set of voters. There are two sets during a change of the
+/// membership.
 pub(crate) fn is_majority(configs: &[BTreeSet<u64>], yes: &BTreeSet<u64>) -> bool {
     let most = |voters: &BTreeSet<u64>| voters.intersection(yes).count() * 2 > voters.len();
     !configs.is_empty() && configs.iter().all(most)

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// A learner that lacks at most this many entries becomes a voter.
 const CAUGHT_UP_ENTRIES: u64 = 100;
 
-/// A peer that replied within this time is healthy. A slow link prolongs it.
+/// A peer that replied within this time counts as healthy. The time is longer on a slow link.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(3);
 
 /// How long voters have to answer before a removal is decided. They are asked about once a second.
@@ -64,7 +64,7 @@ pub(crate) async fn reconcile(consensus: &Consensus) -> bool {
     let membership = metrics.membership_config.membership();
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let named: BTreeSet<u64> = rows.iter().map(|row| row.id.0).collect();
-    // During a change the voters are those of both halves, so they may look complete already.
+    // During a change, Raft lists the old and the new voters together, so the change may look complete already.
     membership.get_joint_config().len() > 1
         || voters != named
         || membership.nodes().any(|(id, _)| !named.contains(id))

@@ -29,7 +29,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Timeout of each request of an attempt.
 const REQUEST: Duration = Duration::from_secs(12);
 
-/// Lifetime of the admin certificate that the node issues to itself for this.
+/// Lifetime of the admin certificate that the node issues to itself in order to rejoin.
 const ADMIN_LIFE: Duration = Duration::from_secs(3_600);
 
 /// Lifetime of the join token that the node creates for itself.
@@ -102,8 +102,8 @@ async fn try_rejoin(
     };
     let own = ClientId::from_bytes(rand::random());
     let client = MetadClient::with_timing(peers.to_vec(), &admin, own, timing)?;
-    // Remove the old id, and any id granted to an earlier attempt whose answer was lost. Names are unique, so these are
-    // this node.
+    // Remove the old id, and any id granted to an earlier attempt whose answer was lost. Names are unique, so every
+    // member with this name is this node.
     for member in client.members().await? {
         if member.name == node.name || member.address == node.advertise {
             client.remove_member(member.id).await?;

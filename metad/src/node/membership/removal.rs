@@ -24,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// second or two.
 const LEADER_SILENCE: Duration = Duration::from_secs(5);
 
-/// The refusal sent to a removed node. It recognises the message by its text, which is therefore part of the protocol
-/// between metads.
+/// The text with which a removed node is refused. The removed node recognises the refusal by this text, which is
+/// therefore part of the protocol between metads.
 pub(crate) fn removed_message(of: MetadId) -> String {
     format!("metad {of} was removed from the cluster")
 }

@@ -33,7 +33,7 @@ pub(super) struct CommitNotices {
 
 #[derive(Default)]
 struct DelayedNotice {
-    /// The newest message held back, and since when one is.
+    /// The newest message that is held back, and the time since which messages have been held back.
     newest: Mutex<Option<(Instant, AppendEntriesRequest<TypeConfig>)>>,
     filled: Notify,
 }

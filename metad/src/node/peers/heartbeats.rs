@@ -24,9 +24,9 @@ const REPLY_AFTER: Duration = Duration::from_millis(1_700);
 /// What a follower says about itself in the last byte of its reply to an append. Older programs ignore that byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FollowerState {
-    /// It has taken the commit index of the request.
+    /// The follower has accepted the commit index of the request.
     Current = 1,
-    /// It applies a backlog in steps, and needs the commit index again for each step.
+    /// The follower applies a backlog in steps, and needs the commit index again for each step.
     Applying = 2,
 }
 
@@ -38,7 +38,8 @@ impl FollowerState {
         reply.into()
     }
 
-    /// Reads the bytes after a reply. `None` is a follower that does not know beats.
+    /// Reads the state from the bytes that follow a reply. Returns `None` for an older follower, which does not know
+    /// beats.
     pub(super) fn parse(rest: &[u8]) -> Option<Self> {
         let known = [Self::Current, Self::Applying];
         known

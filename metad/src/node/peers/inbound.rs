@@ -84,7 +84,7 @@ impl Inbound {
     }
 
     /// Logs, at most every [`LOG_INTERVAL`], that entries of the leader are refused. The node keeps its state and does
-    /// not guess.
+    /// not apply entries that it cannot understand.
     fn log_unknown_entry(&self, from: MetadId, error: &dyn Display) {
         let mut last_logged = self.last_logged.lock();
         if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {

@@ -1,8 +1,8 @@
 //! Outgoing Raft messages, encoded with postcard inside the opaque calls of proto. Incoming messages are handled in
 //! `inbound`.
 //!
-//! The deadlines hold on a fast network. [`RaftPeer::call`] prolongs them on a slow link, and while a large message
-//! moves.
+//! The deadlines in this module apply to a fast network. [`RaftPeer::call`] prolongs them on a slow link, and while a
+//! large message moves.
 
 use super::commit_notices::CommitNotices;
 use super::heartbeats::{self, FollowerState, HeartbeatAction};
@@ -41,7 +41,8 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Longest wait until a follower has stored entries. It gets only beats meanwhile.
+/// Longest wait until a follower has stored entries. Meanwhile the follower gets only beats, the empty frames that
+/// postpone its election.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Longest wait for the answer to a message without entries, such as a heartbeat.
@@ -56,7 +57,7 @@ const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before an unreachable peer is called again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Time after which an attempted connection counts as not refused.
+/// Time after which a connection attempt without an answer counts as not refused.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How often a leader that waits for a reply checks whether a beat is due.
@@ -156,9 +157,9 @@ type LastReplies = Arc<Mutex<BTreeMap<u64, Instant>>>;
 #[derive(Debug, Clone, Copy)]
 struct FollowerContact {
     sent: Instant,
-    /// Whether the newest append that has ended was a success.
+    /// Whether the follower accepted the last append that has finished.
     agrees: bool,
-    /// The state in the newest reply.
+    /// The state that the follower reported in its newest reply.
     state: Option<FollowerState>,
 }
 
@@ -204,7 +205,7 @@ impl Network {
         known.insert(of.0, (Instant::now(), info));
     }
 
-    /// The recent report of a node. The leader has one of every node that runs.
+    /// Returns the report of a node, if it is recent. The leader has a report of every running node.
     pub fn info_of(&self, node: MetadId) -> Option<NodeInfo> {
         if node.0 == self.me {
             return Some(self.own_info());

@@ -32,7 +32,7 @@ pub struct NodeInfo {
     pub clock_ms: u64,
     /// Host and addresses of the process.
     pub process: qsfs_proto::api::ProcessReport,
-    /// How far that clock was ahead of the leader's when the report arrived.
+    /// How far the node's clock was ahead of the leader's clock when the report arrived.
     #[serde(skip)]
     pub clock_ahead_ms: i64,
 }

@@ -5,8 +5,8 @@
 //! The bound depends on this node's clock alone: neither a deposed leader nor a delayed message can make it too small.
 //!
 //! The request carries the node's report about itself, and on the leader this task also computes the cluster's feature
-//! level. A request is sent early when the leader or the report has changed. A report that the leader has is mostly
-//! left out.
+//! level. A request is sent early when the leader or the report has changed. Most requests leave the report out if the
+//! leader has it already.
 
 use super::network::{Network, PayloadError, decode};
 use super::node_info::{NodeInfo, cluster_level};
@@ -77,7 +77,7 @@ pub(crate) async fn run(
 ) {
     // When the last successful request was sent, in which term and to which leader, and with which report.
     let mut last: Option<(Instant, (u64, Option<u64>), NodeInfo)> = None;
-    // When the report that the leader keeps was sent.
+    // When this node sent the report that the leader has now.
     let mut reported: Option<Instant> = None;
     loop {
         if consensus.leads() {
@@ -118,7 +118,8 @@ fn update_cluster_level(consensus: &Consensus, network: &Network) {
     let rows = consensus.machine().read(|state| state.members());
     let members = rows.unwrap_or_default();
     let levels = members.iter().map(|row| network.info_of(row.id));
-    // A member that is down must not block commands of a level that its log already needs.
+    // The log shows a level that every member needs anyway. A member that is down must not block commands of that
+    // level.
     let in_use = consensus.machine().read(|state| state.level_in_use()).ok();
     let level = cluster_level(levels.map(|info| info.map(|info| info.feature_level).or(in_use)));
     consensus.set_cluster_level(level);
@@ -140,7 +141,7 @@ async fn commit_index_of(
     }
 }
 
-/// The commit index of the cluster, and a time before a majority confirmed it.
+/// Returns the commit index of the cluster, and an instant that precedes its confirmation by a majority.
 async fn commit_index(
     with_report: bool,
     consensus: &Consensus,

@@ -1,5 +1,5 @@
-//! Connects to the addresses at which agents could not reach each other. If the leader cannot reach one either, the
-//! backends there count as down (see [`crate::plan::unreachable`]).
+//! Connects to the addresses at which agents could not reach each other. If the leader cannot reach such an address
+//! either, the backends there count as down (see [`crate::plan::unreachable`]).
 
 use super::leader_memory::{LeaderMemory, LeaderTerm};
 use crate::plan::unreachable::UnreachableAddress;

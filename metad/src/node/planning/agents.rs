@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Most deletions of one agent that are recorded at the same time.
+/// Maximum number of deletions of one agent that are recorded concurrently.
 const DELETIONS_MAX: usize = 256;
 
 /// Queues an order for an agent. Returns false if the queue is full or the agent is not connected; the order is then
@@ -85,8 +85,8 @@ async fn handle_reports(
             handle_report(&consensus, &memory, agent, report).await;
             continue;
         }
-        // A deletion waits for Raft. A heartbeat behind it would be older than it says, and writers would count on
-        // space that is gone.
+        // Recording a deletion waits for Raft, so it runs in a task. Otherwise a heartbeat would wait behind it and be
+        // older than it claims, and writers would count on space that is gone.
         while deletions.try_join_next().is_some() {}
         if deletions.len() >= DELETIONS_MAX {
             deletions.join_next().await;
@@ -210,7 +210,8 @@ async fn handle_report(
     }
 }
 
-/// Records the facts about backends that the agent hosts; others are ignored. Returns whether the plan may change.
+/// Records the facts about the backends that the agent hosts, and ignores facts about other backends. Returns whether
+/// the plan may change.
 fn heartbeat(term: &mut LeaderTerm, agent: AgentId, facts: Vec<BackendFacts>, now_ms: u64) -> bool {
     let own: Vec<_> = facts
         .into_iter()
@@ -243,7 +244,7 @@ fn heartbeat(term: &mut LeaderTerm, agent: AgentId, facts: Vec<BackendFacts>, no
     changed || not_up || short || freed
 }
 
-/// The newest facts about all backends, with their current age and what waits for deletion.
+/// Returns the newest facts about all backends, with their current age and the bytes that wait for deletion.
 pub(crate) fn backend_facts(term: &LeaderTerm, now_ms: u64) -> Vec<BackendFacts> {
     let aged = |facts: &BackendFacts| {
         let said_ms = facts.age_ms?;

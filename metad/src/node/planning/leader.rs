@@ -26,10 +26,11 @@ const COALESCE: Duration = Duration::from_millis(10);
 /// Pause after a failed proposal.
 const RETRY_MS: u64 = 500;
 
-/// Index steps before a term begins. With more records, planning starts before all of them are assessed.
+/// Maximum number of steps of the planner's index before a term begins. With more records, planning starts before all
+/// of them are assessed.
 const BEGIN_STEPS: usize = 64;
 
-/// Index steps between two plans.
+/// Maximum number of steps of the planner's index between two plans.
 const FOLLOW_STEPS: usize = 64;
 
 /// Pause before a leader that reached no majority tries again.
@@ -108,7 +109,7 @@ async fn begin(consensus: &Consensus) -> Result<LeaderTerm, KvError> {
     Ok(term)
 }
 
-/// Tracks changes from now on, and counts in the background what waits for deletion already.
+/// Starts to track changes of the state, and counts in the background the bytes that already wait for deletion.
 fn count_deleting(machine: &StateMachine, mut scan: TombstoneScan) {
     let state = machine.track_changed_keys_since_view();
     let work = Arc::clone(&machine.environment().work);
@@ -124,8 +125,8 @@ fn count_deleting(machine: &StateMachine, mut scan: TombstoneScan) {
     });
 }
 
-/// Updates the planner's index in steps, between which others can access it and the state. Returns whether there is
-/// more to do.
+/// Updates the planner's index in steps, so that other tasks can access the index and the state in between. Returns
+/// whether there is more to do.
 async fn update_index(
     consensus: &Consensus,
     memory: &LeaderMemory,
@@ -201,7 +202,7 @@ async fn plan_once(
     let planned = memory.with_term(|term| {
         consensus.machine().read(|state| {
             if state.repair_controls()?.heal_paused_ms.is_some() {
-                // A job that is held makes no progress, but is not late.
+                // A paused job makes no progress, but must not count as late.
                 for job in term.facts.running.values_mut() {
                     job.since_ms = now_ms;
                 }
@@ -250,8 +251,9 @@ async fn plan_once(
     Ok(wake_at_ms)
 }
 
-/// The command that lets admins pause and limit repairs while a metadata node is down, which is when they most need to.
-/// The level of a node that is down is known only from the commands in the log.
+/// Returns the command that enables repair controls, if it is still needed. The command proves in the log that all
+/// nodes know these controls, and the log is the only source for the feature level of a node that is down. Admins can
+/// then pause and limit repairs while a metadata node is down, which is when they most need to.
 fn enable_repair_controls(consensus: &Consensus) -> Result<Option<Command>, KvError> {
     let command = Command::Mutation(Mutation::ControlRepairs(RepairChange::Enable));
     if command.feature_level() > consensus.cluster_level() {

@@ -29,7 +29,7 @@ pub struct SessionHandle {
 /// Newest report of the writer of a volume.
 #[derive(Debug, Clone)]
 pub struct WriterReport {
-    /// The report.
+    /// What the writer sent with its last lease renewal.
     pub report: ClientReport,
     /// Epoch of the writer.
     pub epoch: Epoch,
@@ -37,7 +37,7 @@ pub struct WriterReport {
     pub at_ms: u64,
 }
 
-/// Knowledge of one leader term.
+/// What the leader has learned during one term.
 #[derive(Debug, Default)]
 pub struct LeaderTerm {
     /// Facts about backends, and running and failed jobs.
@@ -58,7 +58,7 @@ pub struct LeaderTerm {
     pub processes: BTreeMap<String, ProcessReport>,
     /// Takes the answers of agents while a datafile is re-encoded.
     pub reencoding: Option<mpsc::Sender<(AgentId, AgentReport)>>,
-    /// The newest plan.
+    /// The newest plan, from which the status takes what repairs wait for.
     pub plan: Plan,
     pub(crate) stored_backup: crate::stored_backup::writer::StoredBackupState,
     pub(crate) repairs: RepairProgress,

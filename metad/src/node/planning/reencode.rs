@@ -29,11 +29,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How often the task polls for work, and checks for agents that have lost their session.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Time without progress after which a datafile is given up. Agents of older programs report no progress, and need this
-/// long.
+/// Time without progress after which a datafile is given up. The time is long because older agents report no progress.
 const STALL_MAX: Duration = Duration::from_secs(3_600);
-/// Attempts for one datafile before the next datafile has its turn. Agents keep what they have fetched of the last
-/// datafile only.
+/// Maximum number of attempts for one datafile before the next datafile has its turn. The attempts follow each other
+/// because agents keep the fetched data of the last datafile only.
 const ATTEMPTS_MAX: u32 = 3;
 /// Longest rest after a datafile. The rest lasts as long as the datafile took, which a pause or a limit can make very
 /// long.
@@ -53,7 +52,7 @@ pub(crate) struct Reencoder {
 }
 
 impl Reencoder {
-    /// Runs until it is dropped.
+    /// Re-encodes one datafile after another while this node leads. Runs until it is dropped.
     pub(crate) async fn run(self) {
         loop {
             sleep(LOOK_EVERY).await;
@@ -80,7 +79,7 @@ impl Reencoder {
             let Ok(Some(volume)) = machine.read(|state| state.volume(id)) else {
                 return;
             };
-            // Other findings report the backends that are missing, and this may last for days.
+            // Skip the volume silently: backends may be missing for days, and other findings report them.
             if self.place(&volume, 0).is_err() {
                 return;
             }
@@ -243,8 +242,8 @@ impl Reencoder {
     }
 }
 
-/// Whether the agent of a backend is connected and knows the order. Older programs do not know the order, and can be
-/// recognized because they send no reports.
+/// Whether the agent of a backend is connected and understands the order to re-encode. Older agents do not, and are
+/// recognized because they send no process reports.
 fn can_reencode(term: &LeaderTerm, backend: &Backend) -> bool {
     term.sessions.contains_key(&backend.agent)
         && term

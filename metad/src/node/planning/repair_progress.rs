@@ -23,7 +23,7 @@ pub(crate) struct RepairProgress {
     pub(crate) reencoding: BTreeSet<AgentId>,
     /// The newest counters. An agent that has repaired nothing, or runs an older program, has none.
     counters: BTreeMap<AgentId, RepairedBytes>,
-    /// Times at which rebuilt bytes were reported, with their number.
+    /// Samples for the rate: the time of a report, and the number of rebuilt bytes that it added.
     samples: VecDeque<(u64, u64)>,
     /// Moving average of the size of the shards that were ordered.
     shard_bytes: u64,
@@ -55,7 +55,7 @@ impl RepairProgress {
     /// Records the counters of an agent. Returns whether they have changed.
     fn count(&mut self, agent: AgentId, now: RepairedBytes, now_ms: u64) -> bool {
         let before = self.counters.insert(agent, now);
-        // What the first report counts may have been rebuilt long ago.
+        // Skip the first report of an agent, because the bytes that it counts may have been rebuilt long ago.
         if let Some(before) = before.filter(|before| before.stored < now.stored) {
             self.rebuilt(now.stored - before.stored, now_ms);
         }
@@ -69,7 +69,7 @@ impl RepairProgress {
         let Some((first_ms, _)) = recent().next() else {
             return (0, self.shard_bytes);
         };
-        // The bytes of the first sample were rebuilt before it.
+        // The bytes of the first sample were rebuilt before the measured period began.
         let bytes: u64 = recent().skip(1).map(|(_, bytes)| bytes).sum();
         let period_ms = now_ms.saturating_sub(*first_ms).max(1_000);
         (bytes.saturating_mul(1_000) / period_ms, self.shard_bytes)

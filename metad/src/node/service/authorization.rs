@@ -57,9 +57,9 @@ impl Service {
         }
     }
 
-    /// Checks that an agent was ordered to take over a shard that is intact on another agent's backend; otherwise it
-    /// could collect all shards. Damaged shards and those on leaving backends are exempt, because a new leader does not
-    /// know the orders of the previous one.
+    /// Allows an agent to take over an intact shard from another agent's backend only if it was ordered to. Without
+    /// this check, one agent could collect all shards. Damaged shards and those on leaving backends are exempt, because
+    /// a new leader does not know the orders of the previous one.
     fn check_move(&self, swap: &Mutation, agent: AgentId) -> Result<(), CallError> {
         let &Mutation::SwapShard {
             volume,

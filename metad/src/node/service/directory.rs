@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 /// Age at which the report of a process is dropped.
 const REPORT_LIFE_MS: u64 = 10_000;
-/// Most reports that are kept: one for each connection that a node accepts.
+/// Maximum number of reports that are kept: one for each connection that a node accepts.
 const REPORTS_MAX: usize = 4_096;
-/// Most bytes of a report as JSON. That of a mount that has seen all kinds of requests has about 3 KiB.
+/// Maximum size of a report as JSON. The report of a mount that has seen all kinds of requests has about 3 KiB.
 const REPORT_BYTES_MAX: usize = 64 << 10;
 
 impl Service {
@@ -25,7 +25,8 @@ impl Service {
         self.consensus.machine().environment().clock.now_ms()
     }
 
-    /// The command that records a client and a kit of it. `None` if both are known, or if this node cannot propose it.
+    /// Returns the command that records a client and its recovery kit. Returns `None` if both are known already, or if
+    /// this node cannot propose the command.
     fn client_news(
         &self,
         (role, subject): (Role, &str),
@@ -78,8 +79,8 @@ async fn propose(consensus: &Consensus, command: Command) {
     }
 }
 
-/// Whether a name can be that of a kit. A client must not pass off another client as its kit, which would be fenced
-/// with it.
+/// Whether a name has the form of the name of a recovery kit. Kits are fenced together with their client, so a client
+/// must not be able to pass off another client as its kit.
 fn is_kit_name(name: &str) -> bool {
     name.strip_prefix("kit-")
         .is_some_and(|id| id.len() == 8 && id.chars().all(|digit| digit.is_ascii_hexdigit()))

@@ -1,5 +1,6 @@
-//! Prevents a lease from changing hands because of differing clocks. Before it takes a lease, the leader must have
-//! waited for the lifetime of a lease plus a margin, since it last heard the holder or since it became the leader.
+//! Prevents a lease from changing hands because of differing clocks. The leader takes a lease from its holder only
+//! after the lifetime of a lease plus a margin. This time counts from when it last heard the holder, or from its own
+//! election if that is later.
 //!
 //! The state refuses to give away a lease that has not expired in log time. But log time follows the leaders' wall
 //! clocks: right after a change of leader, a lease that was just renewed may seem expired. So before a lease is taken
@@ -17,15 +18,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Margin, as a fraction of the lease's lifetime.
+/// The leader waits for an extra margin: the lifetime of a lease divided by this number.
 const MARGIN_SHARE: u32 = 10;
-/// Holders remembered. When there are more, all are forgotten and count as heard at that moment.
+/// Maximum number of holders that are remembered. When there are more, all are forgotten and count as heard at that
+/// moment.
 const HOLDERS_MAX: usize = 65_536;
 
 /// When the holders of leases were last heard, in this leader's term.
 #[derive(Debug)]
 pub struct LeaseHolders {
-    /// Applies to volumes that are not listed.
+    /// The holder of a volume that is not listed counts as heard at this time.
     since: Instant,
     heard: BTreeMap<VolumeId, Instant>,
     renewals: BTreeMap<VolumeId, Renewals>,
@@ -39,7 +41,7 @@ pub struct LeaseHolders {
 struct Renewals {
     epoch: Epoch,
     newest: Instant,
-    /// Time between two of them.
+    /// The longest recent time between two renewals.
     gap: RecentPeak,
 }
 
@@ -50,7 +52,7 @@ impl Default for LeaseHolders {
 }
 
 impl LeaseHolders {
-    /// No holder has been heard since `now`, when the term began.
+    /// Creates the state for a term that began at `now`, in which no holder has been heard yet.
     pub fn leading_since(now: Instant) -> Self {
         Self {
             since: now,
@@ -113,7 +115,8 @@ impl LeaseHolders {
     }
 }
 
-/// Refusals remembered. When there are more, all are forgotten, and a repeated request is checked again.
+/// Maximum number of refusals that are remembered. When there are more, all are forgotten, and a repeated request is
+/// checked again.
 const REFUSED_MAX: usize = 16_384;
 
 /// Requests that were refused without a proposal because a lease had not expired. If such a request arrives again after

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{Span, field};
 
-/// Datafile ids shown by a span: as many as a client commits at once.
+/// Maximum number of datafile ids that a span shows: as many as a client commits at once.
 const SPAN_DATAFILES_MAX: usize = 64;
 
 /// The ids in a mutation. They are copied or borrowed: nothing is formatted unless the span is enabled.
@@ -203,7 +203,7 @@ impl Service {
         mut mutation: Mutation,
     ) -> Result<Applied, CallError> {
         if !self.consensus.leads() {
-            // Returns an error that names the leader.
+            // On a follower, the barrier fails with an error that says which node leads.
             self.consensus.barrier().await?;
         }
         self.check_mutation(caller, &mutation)?;

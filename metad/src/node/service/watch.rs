@@ -30,9 +30,9 @@ const QUEUE: usize = 16;
 /// Limits for the watchers of a node.
 #[derive(Debug, Clone, Copy)]
 pub struct WatchLimits {
-    /// Watchers of this node.
+    /// Maximum number of watchers on this node.
     pub watchers_max: usize,
-    /// Watchers per caller, identified by the subject of its certificate.
+    /// Maximum number of watchers per caller. The subject of its certificate identifies a caller.
     pub per_caller_max: usize,
     /// A watcher that accepts no event for this time is disconnected.
     pub stall: Duration,
@@ -89,7 +89,7 @@ fn busy(text: String) -> CallError {
 }
 
 impl Watchers {
-    /// No watchers yet. All end with `stop`.
+    /// Creates an empty set of watchers. All watches end when `stop` is cancelled.
     pub fn new(
         machine: StateMachine,
         fresh: Staleness,

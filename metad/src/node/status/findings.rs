@@ -25,7 +25,7 @@ const SHARD_ROOM_BYTES: u64 = 32 << 20;
 /// Status of a volume, with facts that are not part of the output.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeInputs {
-    /// The status as shown.
+    /// The status of the volume as it appears in the output.
     pub status: VolumeStatus,
     /// Push interval of the volume.
     pub push_interval_ms: u64,

@@ -12,15 +12,16 @@ use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Backup intervals without a new backup after which the backup counts as late.
+/// The backup of a node counts as late after this many backup intervals without a new backup.
 const BACKUP_LATE_INTERVALS: u32 = 3;
-/// A disk with less than this percentage and less than [`DISK_LOW_BYTES`] free is nearly full.
+/// A disk is nearly full if its free space is below both this percentage and [`DISK_LOW_BYTES`].
 const DISK_LOW_PERCENT: u64 = 5;
 /// A disk with this much free space is never nearly full. Snapshots, a backup and the log need space at the same time.
 const DISK_LOW_BYTES: u64 = 4 << 30;
-/// With less than this free, the log may run out of space at any time.
+/// With fewer free bytes the finding is critical, because the log may run out of space at any time.
 const DISK_CRITICAL_BYTES: u64 = 256 << 20;
-/// Clock difference that is reported. A node's report of its clock may be a few seconds old.
+/// A node whose clock is off by this much or more gets a finding. The limit is generous because the node's report of
+/// its clock may be a few seconds old.
 const CLOCK_OFF: Duration = Duration::from_secs(30);
 
 pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
@@ -40,7 +41,7 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     check_versions(inputs, found);
 }
 
-/// With three or more voters, no location should have a majority of them.
+/// Adds a finding if there are three or more voters and one location has a majority of them.
 fn check_locations(members: &[Member], found: &mut Vec<Finding>) {
     let mut voters: BTreeMap<&str, usize> = BTreeMap::new();
     for member in members.iter().filter(|member| member.voter) {
@@ -63,8 +64,8 @@ fn check_locations(members: &[Member], found: &mut Vec<Finding>) {
     }
 }
 
-/// Fewer than three metads tolerate no loss. A cluster that never had a second metad is exempt: its bootstrap printed
-/// tokens for the others.
+/// Adds a finding if there are fewer than three metads, because the cluster then tolerates no loss. A cluster that
+/// never had a second metad is exempt: its bootstrap has printed tokens for the other metads.
 fn check_count(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     let text = match inputs.members {
         [one] if inputs.others_joined => format!(
@@ -164,7 +165,7 @@ fn check_disk(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
     let all = info.disk_bytes;
     let low = free < DISK_LOW_BYTES && free < all / 100 * DISK_LOW_PERCENT;
     let severity = match (all, low) {
-        // The node does not report its disk.
+        // The disk has enough room, or the node does not report its disk (the size is 0).
         (0, _) | (_, false) if free >= DISK_CRITICAL_BYTES || all == 0 => return,
         _ if free < DISK_CRITICAL_BYTES => StatusVerdict::Critical,
         _ => StatusVerdict::Warning,
@@ -200,8 +201,8 @@ fn check_certificate(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut 
     certificates::check_expiry((&whose, subject), (ends_ms, life_ms), now_ms, advice, found);
 }
 
-/// A wrong clock loses no data. But certificates are checked against it, and a leader whose clock is a day ahead ends
-/// sessions and grace periods early.
+/// Adds a finding if the clock of a node is off. A wrong clock loses no data. But certificates are checked against the
+/// clock, and a leader whose clock is a day ahead ends sessions and grace periods early.
 fn check_clock(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
     let off_ms = info.clock_ahead_ms.unsigned_abs();
     if off_ms < millis(CLOCK_OFF) {

@@ -4,7 +4,7 @@ use qsfs_proto::api::RepairControls;
 use qsfs_proto::status::{Finding, FindingKind, ResilverStatus, StatusVerdict};
 use qsfs_proto::units;
 
-/// Adds the controls to the progress of re-silvering.
+/// Adds the pauses and limits of repairs to the status of re-silvering.
 pub(super) fn with_controls(
     mut resilver: ResilverStatus,
     controls: &RepairControls,

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 /// Longest wait for a scan.
 const WAIT: Duration = Duration::from_millis(500);
 
-/// A result is reused for this multiple of the scan's duration, which bounds the load to this fraction of a core.
+/// A result is reused for this multiple of the scan's duration, so that scans use only a small part of a core.
 const REUSE_FACTOR: u32 = 20;
 
 /// Result of a scan.
@@ -87,7 +87,7 @@ impl RecordScans {
                 Err(_) => {}
             }
             drop(scans);
-            // Nobody may be waiting.
+            // Sending fails if no caller waits for the scan.
             _ = tell.send(());
         });
         ended

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// Time for which backups may fail before the failure is reported.
 const FAILING_MAX: Duration = Duration::from_secs(600);
-/// A drill is overdue when it is late by its interval, or by this time.
+/// A drill is overdue when it is late by more than its interval or this time, whichever is shorter.
 const LATE_MAX_MS: u64 = 24 * 3_600_000;
 
 pub(super) fn find(

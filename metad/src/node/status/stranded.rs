@@ -1,4 +1,4 @@
-//! The finding about changes that a former writer has, and the volume may lack.
+//! The finding about stranded changes: changes that a former writer has and that the volume may lack.
 
 use crate::state::stranded::StrandedReport;
 use qsfs_proto::api::Volume;

@@ -7,7 +7,8 @@ use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
 use std::collections::BTreeMap;
 
-/// At-risk window above which the tail counts as behind. Replacing a member that hangs takes less.
+/// The tail counts as behind when a change has existed only on the client for longer than this. Replacing a hanging
+/// backend of the tail takes less time.
 const WINDOW_MAX_MS: u64 = 5_000;
 /// Age above which a follower counts as behind.
 const FOLLOWER_AGE_MAX_MS: u64 = 30_000;

@@ -64,11 +64,11 @@ pub struct Assessment {
     pub unreadable: bool,
     /// Shards to rebuild.
     pub to_rebuild: u8,
-    /// Those of them that were reported as missing or corrupt.
+    /// How many of the shards to rebuild were reported as missing or corrupt.
     pub bad: u8,
     /// The policy would not be satisfied even if all shards were readable where they are. Moves may help.
     pub misplaced: bool,
-    /// It has the geometry of a former policy.
+    /// The record has the geometry of a former policy.
     pub to_reencode: bool,
 }
 

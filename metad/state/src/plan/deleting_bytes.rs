@@ -19,7 +19,7 @@ const PAGE: usize = 512;
 
 type Sums = BTreeMap<BackendId, u64>;
 
-/// The sums of one term.
+/// The bytes that wait for deletion on each backend, as counted during one leader term.
 #[derive(Debug, Default)]
 pub struct DeletingBytes {
     /// What the scan found.
@@ -29,7 +29,8 @@ pub struct DeletingBytes {
 }
 
 impl DeletingBytes {
-    /// The scan for these sums. It must read the state as it was before the first change that is followed.
+    /// Creates the scan that initializes these sums. The scan must read the state as it was before the first change
+    /// that `follow` records.
     pub fn scan(&self) -> TombstoneScan {
         TombstoneScan {
             result: Arc::downgrade(&self.scanned),
@@ -85,7 +86,7 @@ impl TombstoneScan {
             }
         }
         if page.len() < PAGE {
-            // This scan is the only one that sets them.
+            // Setting the sums cannot fail, because only this scan sets them.
             drop(result.set(std::mem::take(&mut self.sums)));
             return Ok(false);
         }

@@ -19,19 +19,20 @@ use crate::state::tombstones::ORDER_PLACES_MAX;
 use qsfs_types::api::{Intent, Verdict};
 use std::collections::BTreeSet;
 
-/// Shortest grace of a tombstone, unless the cluster's grace is shorter. Within it, followers load the new head, for
-/// which they look every 3 seconds, and reads that began before end.
+/// Shortest grace of a tombstone, unless the cluster's grace is shorter. This leaves time for running reads to finish,
+/// and for followers to load the new head, for which they poll every 3 seconds.
 pub const EARLY_GRACE_MS: u64 = 10_000;
 
-/// When to look again whether a tombstone may be deleted early; `None` if it may be now.
+/// Returns when to check again whether a tombstone may be deleted early, or `None` if it may be deleted now.
 ///
-/// Its age follows from its due time if the grace has not changed since it was made. This leader knows since when that
-/// is so.
+/// A tombstone stores only its due time. Its age follows from that time only if the grace has not changed since the
+/// tombstone was made. So the shortest grace must also have passed since the grace last changed, and since this node
+/// became the leader.
 fn too_young_until(due_ms: u64, index: &Index, facts: &Facts, log_time_ms: u64) -> Option<u64> {
     let grace_ms = index.settings().tombstone_grace_ms;
     let least_ms = grace_ms.min(EARLY_GRACE_MS);
     let known_ms = facts.leader_since_ms.max(index.grace_since_ms()) + least_ms;
-    // One that is due later than new ones was made under a longer grace.
+    // A tombstone that is due later than a new tombstone would be was made under a longer grace.
     let newest_due_ms = log_time_ms.saturating_add(grace_ms);
     let old_ms = match due_ms <= newest_due_ms {
         true => due_ms.saturating_sub(grace_ms) + least_ms,

@@ -59,7 +59,7 @@ pub struct FailedJob {
 pub struct AgentSession {
     /// Time of the last heartbeat; 0 if there was none.
     pub heard_ms: u64,
-    /// Its stream is open.
+    /// Whether the stream of the session is open.
     pub connected: bool,
 }
 
@@ -82,7 +82,7 @@ pub struct Facts {
     pub freed: BTreeMap<BackendId, FreedSpace>,
     /// The highest level of commands that all metad nodes can apply.
     pub feature_level: u32,
-    /// How agents reached the addresses of other agents.
+    /// The results of each agent's checks of other agents' addresses.
     pub checks: BTreeMap<AgentId, Vec<AddressCheck>>,
     /// Addresses that neither agents nor the leader reach.
     pub unreachable: Vec<UnreachableAddress>,
@@ -178,7 +178,7 @@ impl Facts {
         self.failed.insert(record, failed);
     }
 
-    /// Starts the deadlines of an agent's rebuilds anew. This includes the jobs in its queue, which wait for those that
+    /// Restarts the deadlines of an agent's rebuilds. This includes its queued jobs, which wait behind the jobs that
     /// make progress.
     pub fn rebuilds_progressed(&mut self, agent: AgentId, now_ms: u64) {
         for job in self.running.values_mut().filter(|job| job.agent == agent) {

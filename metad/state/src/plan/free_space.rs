@@ -14,8 +14,8 @@ use qsfs_zstor::id::BackendId;
 /// can then soon be written again, while most backends, which are less full, keep their tombstones for the whole grace.
 pub const SHORT_BELOW_PERCENT: u64 = 10;
 
-/// The same for less than this many free bytes: about as many as a disk takes in the ten seconds until clients ask for
-/// the free space again.
+/// A backend with fewer free bytes is also short of space. A disk can take about this much in the ten seconds until
+/// clients ask for the free space again.
 pub const SHORT_BELOW_BYTES: u64 = 1 << 30;
 
 /// How long the bytes of a deleted shard may be missing in the reported free space: a 0-db on a full disk has to
@@ -25,9 +25,9 @@ pub const COMPACTION_MS: u64 = 10_000;
 /// Deletions on a backend whose effect reports may not show yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreedSpace {
-    /// When the first of them ended.
+    /// When the first of these deletions ended.
     since_ms: u64,
-    /// Used and free bytes together, as reported before.
+    /// The sum of used and free bytes that the backend reported before the deletions.
     total_bytes: u64,
     /// Bytes deleted since the last report.
     unreported_bytes: u64,
@@ -40,7 +40,7 @@ impl FreedSpace {
     }
 }
 
-/// The free bytes below which a backend is short of space.
+/// Returns the number of free bytes below which a backend is short of space.
 fn least_free_bytes(capacity_bytes: u64) -> u64 {
     (capacity_bytes / 100 * SHORT_BELOW_PERCENT).max(SHORT_BELOW_BYTES)
 }

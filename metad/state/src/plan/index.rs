@@ -18,14 +18,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
 use std::sync::OnceLock;
 
-/// Records assessed in one step.
+/// Maximum number of records that one step assesses.
 pub const PAGE: usize = 256;
 
-/// All records are scanned, rather than those of each changed backend, if the changed backends hold at least one shard
-/// per this many records.
+/// After backends change, all records are scanned if these backends hold at least one shard per this many records.
+/// Otherwise only the records on these backends are scanned.
 const ROUND_SHARE: u64 = 4;
 
-/// Blocked records whose reason is kept.
+/// Maximum number of blocked records whose reason is kept.
 const REASONS_MAX: usize = 1_024;
 
 /// Why a record is blocked.
@@ -168,8 +168,8 @@ impl Assessments {
 /// A shard in the order in which a backend lists its shards.
 pub(super) type PlacedShard = (VolumeId, DatafileId, u32);
 
-/// A scan over all records. If backends change meanwhile, it does not start over: after the last record it continues
-/// from the first one up to where it was at that time.
+/// A scan over all records. If backends change meanwhile, the scan does not start over. After the last record it wraps
+/// around, and continues up to the record that it had reached at the change.
 #[derive(Debug, Default, Clone, Copy)]
 struct Round {
     /// The record that was assessed last.
@@ -215,7 +215,7 @@ pub struct Index {
     bad_shards: u64,
     /// Records to assess again.
     changed: RecordSet,
-    /// Backends whose records are to be assessed again, from behind the given shard.
+    /// Backends whose records are to be assessed again, each with the last shard that was done.
     rescans: VecDeque<(BackendId, Option<PlacedShard>)>,
     /// The scan over all records, if one is in progress.
     round: Option<Round>,
@@ -241,7 +241,7 @@ impl Index {
         Ok(index)
     }
 
-    /// Records the changes of `apply` and assesses all that they concern.
+    /// Records the changes of `apply`, and assesses all affected records at once.
     pub fn follow<K: Kv>(
         &mut self,
         state: &State<K>,

@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
-/// A pass begins if a backend is more than this fuller than another.
+/// A pass begins if the fullness of two backends differs by more than this.
 const BEGIN_ABOVE: u64 = 10 * POINT;
 
 /// How long that difference must last, unless the scrub interval is shorter. Meanwhile further disks can be attached,
@@ -48,13 +48,13 @@ const RETRY_ABOVE: u64 = 2 * POINT;
 /// Time between two measurements of the backends.
 const MEASURE_EVERY_MS: u64 = 3_000;
 
-/// Shards and targets that one step tries. Heartbeats wait while a step runs.
+/// Maximum number of shards and targets that one step tries. Heartbeats wait while a step runs.
 const STEP_WORK: usize = 512;
 
 /// Pause between two steps of a search.
 const STEP_PAUSE_MS: u64 = 50;
 
-/// Moves that run at once in the cluster.
+/// Maximum number of moves that run at once in the cluster.
 const MOVES_MAX: usize = 4;
 
 #[derive(Debug, Default)]
@@ -62,12 +62,12 @@ enum RebalancePhase {
     /// No backend is much fuller than one that has room.
     #[default]
     Even,
-    /// There has been such a difference since this time.
+    /// A backend has been much fuller than another since this time.
     Uneven {
         since_ms: u64,
     },
     Moving(RebalancePass),
-    /// A pass found nothing to move when the backends were like this.
+    /// A pass found nothing to move while the backends had this space.
     Unimprovable(Vec<BackendSpace>),
 }
 
@@ -151,7 +151,7 @@ impl Rebalancer {
         if now_ms >= self.next_step_ms.max(self.retry_ms) && !plan.decisions.iter().any(judges) {
             self.next_step_ms = now_ms + MEASURE_EVERY_MS;
             self.hold = self.find_hold(state, index, facts, deleting)?;
-            // During outages and repairs the figures say little about what will be.
+            // During outages and repairs, the measured fullness says little about the fullness afterwards.
             if matches!(self.hold, None | Some(RebalanceHold::Paused)) {
                 let mut spaces = measure(state, index, facts, deleting)?;
                 self.advance_phase(&spaces, delay_ms(index), now_ms);
@@ -238,7 +238,8 @@ impl Rebalancer {
         if !all_up {
             return Ok(Some(RebalanceHold::Backends));
         }
-        // Blocked records hold nothing up: they may stay blocked for ever, or wait for the room that a move makes.
+        // Blocked records do not delay rebalancing: they may stay blocked for ever, or wait for the room that a move
+        // makes.
         let mut repairing = !index.is_complete()
             || !deleting.is_counted()
             || index.pending_records() > 0
@@ -295,7 +296,7 @@ impl Rebalancer {
         let RebalancePhase::Moving(pass) = &mut self.phase else {
             return Ok(());
         };
-        // Reports lag behind the moves, so the other bytes cannot be measured during a pass.
+        // Reports lag behind the moves, so `other_bytes` cannot be measured during a pass.
         for (space, begun) in spaces.iter_mut().zip(&pass.begun) {
             space.other_bytes = begun.other_bytes;
         }
@@ -314,7 +315,7 @@ impl Rebalancer {
             match pass.next_move(state, index, spaces, &mut work_left)? {
                 NextMove::Found(agent, job) => {
                     let name = (job.record.volume, job.record.datafile);
-                    // Wait for the best move: a shard that took another one might have to move twice.
+                    // Wait until the best move can run: a shard that went to another backend might have to move twice.
                     if self.moves.contains_key(&name)
                         || self.moves.values().any(|m| m.agent == agent)
                     {

@@ -131,8 +131,8 @@ fn new_backend_awaited_until_ms(index: &Index, facts: &Facts, now_ms: u64) -> Op
         .max()
 }
 
-/// Whether the agent that has just rebuilt a shard on `rebuilt_on` has also made the shard that goes to `to`. It makes
-/// as many as bring its location to `m` shards, the most that a stripe can lose.
+/// Whether the agent that has just rebuilt a shard on `rebuilt_on` has also made the shard that goes to `to`. An agent
+/// makes further lost shards until its location has `m` shards, the most that a stripe can lose.
 fn is_made_already(
     index: &Index,
     record: &EncodingRecord,
@@ -257,8 +257,8 @@ fn choose_backend_for_rebuilt_shard(
         })
 }
 
-/// The losses of locations, nodes and backends that a record survives, the first two capped at what its policy
-/// requires: first if all its shards were readable, then with those that are.
+/// How many lost locations, nodes and backends a record survives. Locations and nodes are capped at what the policy
+/// requires. The first entry assumes that all shards are readable, and the second counts only the readable shards.
 type CappedSurvival = [(u32, u32, u32); 2];
 
 /// Compares the survival of a record before and after a shard moves.
@@ -287,8 +287,8 @@ impl<'a> SafeMoves<'a> {
             .then(|| capped_survival(self.index, self.policy, &moved))
     }
 
-    /// The shard and backend after whose move the record survives most; the first of equals, so that the result is
-    /// deterministic.
+    /// Returns the shard and backend for the move after which the record survives most. Among equal moves the first
+    /// wins, so that the result is deterministic.
     ///
     /// With `strict`, the record must not survive less than before. A shard that cannot be read needs no such check.
     fn best(
@@ -365,7 +365,8 @@ impl Targets<'_> {
             })
     }
 
-    /// All backends that may keep or get shards. Those that may only keep theirs are listed without free space.
+    /// Lists the backends that may keep or get shards. A backend that may only keep its shards is listed without free
+    /// space.
     fn candidates(&self, stays: &[Option<BackendId>]) -> Vec<Candidate> {
         let keeps = |backend: BackendId| stays.contains(&Some(backend));
         self.index

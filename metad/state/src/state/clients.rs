@@ -5,7 +5,7 @@ use super::row::{Key, Table};
 use super::{ApplyCommandError, State};
 use qsfs_types::api::{Applied, KnownClient, MetadError};
 
-/// Most recovery kits that are remembered for one client.
+/// Maximum number of recovery kits that are remembered for one client.
 pub const KITS_MAX: usize = 4_096;
 
 fn key(table: Table, name: &str) -> RowKey {
@@ -53,8 +53,8 @@ impl<K: Kv> State<K> {
         self.rows(&Key::of(Table::Client).done())
     }
 
-    /// A feature level that every member needs to follow the log at all. These tables are filled without any step by an
-    /// admin.
+    /// Returns the feature level that the stored rows prove to be in use, which every member needs in order to follow
+    /// the log. It is derived from the repair controls and from tables that fill without any action of an admin.
     pub fn level_in_use(&self) -> Result<u32, KvError> {
         if self.has_repair_controls()? {
             return Ok(7);

@@ -75,8 +75,8 @@ pub enum Command {
     /// Proposals that share a log entry, and so one fdatasync per node. They are applied in order, and refusing one
     /// does not affect the others. A group contains no groups.
     Group(Vec<Entry>),
-    /// Like `OrderDeletes`, but also for deletions that are not due yet. The planner decides which of them are early
-    /// enough.
+    /// Like `OrderDeletes`, but also for deletions that are not due yet. The planner decides which shards may be
+    /// deleted early.
     OrderEarlyDeletes(Vec<Place>),
     /// The grace of a removed volume is over.
     ExpireVolume(VolumeId),

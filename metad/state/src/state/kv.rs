@@ -100,7 +100,7 @@ pub trait Kv {
     /// At most `max` pairs of `[from, until)`, in key order.
     fn range(&self, from: &[u8], until: &[u8], max: usize) -> Result<Vec<Pair>, KvError>;
 
-    // A method of a trait cannot be defined in `compat.rs`.
+    // This former name stays here, because a method of a trait cannot be defined in `compat.rs`.
     #[doc(hidden)]
     #[deprecated = "use `read_with`"]
     fn look(&self, key: &[u8], see: &mut dyn FnMut(&[u8])) -> Result<bool, KvError> {

@@ -8,7 +8,7 @@ use super::{ApplyCommandError, State, tokens};
 use qsfs_types::api::{Applied, MetadError, Role};
 use qsfs_zstor::id::{Epoch, MetadId};
 
-/// Distance between the ids of a cluster and those of a cluster that is restarted from its state.
+/// When a cluster is restarted from a copy of its state, its ids skip this many numbers.
 pub const ID_GAP: u64 = 1_000_000;
 /// Least distance between the newest epoch in the copied state and the epochs that follow. Epochs are usually the time
 /// of day, which is far higher; this matters only if the clock stood still or was set back.

@@ -14,13 +14,13 @@ use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::HashSet;
 
-/// Most records in one commit.
+/// Maximum number of records in one commit.
 pub const COMMIT_RECORDS_MAX: usize = 256;
 
-/// Most reports in one command.
+/// Maximum number of shard reports in one command.
 pub const REPORTS_MAX: usize = 1_024;
 
-/// Most datafiles released at once.
+/// Maximum number of datafiles that one command releases.
 pub const RELEASE_MAX: usize = 4_096;
 
 fn key(volume: VolumeId, datafile: DatafileId) -> RowKey {
@@ -210,8 +210,8 @@ fn delete_shards<K: Kv>(
     tombstones::add_tombstone(state, record, places, due_ms)
 }
 
-/// Schedules the shards of pushes for deletion that were never committed. Their tombstones refuse a commit that arrives
-/// late.
+/// Schedules the deletion of the shards of pushes that were never committed. Their tombstones refuse a commit that
+/// arrives late.
 pub(super) fn abandon<K: Kv>(
     state: &mut State<K>,
     (id, epoch): (VolumeId, Epoch),
@@ -240,7 +240,7 @@ pub(super) fn discard<K: Kv>(
     if committed.is_some_and(|committed| committed.salt == record.salt) {
         return Ok(());
     }
-    // Nobody may take it for a released record, which can be read.
+    // Mark all shards as missing, so that the tombstone is not mistaken for a released record, which can still be read.
     let mut record = record.clone();
     for shard in &mut record.shards {
         shard.state = ShardState::Missing;

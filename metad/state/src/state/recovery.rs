@@ -1,5 +1,5 @@
-//! What is kept for disasters: the secret with which the kit of a volume opens the label of the cluster, and its
-//! drills.
+//! What is kept per volume for disasters: the secret with which its recovery kit opens the label of the cluster, and
+//! its drills.
 
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
@@ -8,20 +8,20 @@ use qsfs_types::api::{Applied, DrillResult, Drills, MetadError, Mutation, Secret
 use qsfs_zstor::id::VolumeId;
 use serde::{Deserialize, Serialize};
 
-/// Longest secret, and the length to which the problem of a drill is cut.
+/// Maximum length of a secret in bytes. The error text of a drill is truncated to the same length.
 const TEXT_BYTES_MAX: usize = 1_024;
 
-/// The row of one volume.
+/// The label secret and the drills of one volume.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct VolumeRecovery {
     secret: Option<Secret>,
     kit_refused: bool,
-    /// Its drills.
+    /// The schedule of the volume's drills, and the last result.
     pub drills: Drills,
 }
 
 impl VolumeRecovery {
-    /// The secret of its kit, if that may open the label.
+    /// Returns the secret of the volume's recovery kit, if the kit may open the label.
     pub fn label_secret(self) -> Option<Secret> {
         self.secret.filter(|_| !self.kit_refused)
     }
@@ -64,7 +64,7 @@ pub(super) fn change<K: Kv>(
 }
 
 impl<K: Kv> State<K> {
-    /// The row of a volume.
+    /// Reads the label secret and the drills of a volume.
     pub fn volume_recovery(&self, id: VolumeId) -> Result<VolumeRecovery, KvError> {
         Ok(self.row(&key(id))?.unwrap_or_default())
     }

@@ -65,7 +65,7 @@ pub(super) fn undelete<K: Kv>(
     Ok(Applied::Volume(Box::new(volume)))
 }
 
-/// Deletes a removed volume for good, if its grace ends until `until_ms`.
+/// Deletes a removed volume for good, if its grace ends no later than `until_ms`.
 pub(super) fn purge<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,

@@ -16,10 +16,11 @@ pub const SESSION_TTL_MS: u64 = 24 * 3_600_000;
 /// Log time between two sweeps of expired sessions and tokens.
 pub const SWEEP_INTERVAL_MS: u64 = 10 * 60_000;
 
-/// Sessions removed in one sweep. The next sweep continues.
+/// Maximum number of sessions that one sweep removes. The next sweep removes the rest.
 pub const SWEEP_MAX: usize = 256;
 
-/// If the oldest pending request moves on by at most this many, the old answers are deleted without looking for them.
+/// If the oldest pending request advances by at most this many numbers, the old answers are deleted by key, without a
+/// scan.
 const STEP_MAX: u64 = 32;
 
 /// The state of a client's session.
@@ -75,7 +76,7 @@ pub(super) fn remember<K: Kv>(
 ) -> Result<(), KvError> {
     let floor = session.floor.max(id.oldest_pending.min(id.sequence));
     if floor - session.floor <= STEP_MAX {
-        // The common case. Deleting all of them is cheaper than looking which exist.
+        // This is the common case. Deleting every key is cheaper than checking which keys exist.
         for sequence in session.floor..floor {
             state.delete(answer_key(id, sequence));
         }

@@ -8,9 +8,9 @@ use qsfs_types::api::{Applied, MetadError, StrandedData, Volume};
 use qsfs_zstor::id::{ClientId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-/// Most reports of one volume.
+/// Maximum number of reports about one volume.
 const REPORTS_MAX: usize = 256;
-/// Longest host name and path together.
+/// Maximum length in bytes of a host name and a path together.
 const TEXT_BYTES_MAX: usize = 4_352;
 
 /// The newest report of one client.
@@ -25,7 +25,8 @@ pub struct StrandedReport {
 }
 
 impl StrandedReport {
-    /// False while the client is the writer, and so still sends the changes.
+    /// Whether the reported changes are stranded. They are not while the client is the writer, because it still sends
+    /// them.
     pub fn is_stranded(&self, volume: &Volume) -> bool {
         self.data.kept_aside || self.data.epoch != volume.epoch || volume.lease.is_none()
     }
@@ -58,7 +59,7 @@ pub(super) fn set<K: Kv>(
             data: data.clone(),
         });
     }
-    // Also an empty list, because the row shows that the log has needed this feature level.
+    // An empty list is stored too, because the row proves that this feature level is in use.
     state.put_row(key(id), &reports);
     Ok(Applied::Done)
 }

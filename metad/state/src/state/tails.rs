@@ -8,7 +8,7 @@ use qsfs_types::api::{Applied, MetadError, SEGMENTS_MAX, TailLog, Volume, Volume
 use qsfs_zstor::id::{BackendId, Epoch, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most members of a segment.
+/// Maximum number of backends that store one segment.
 const MEMBERS_MAX: usize = 8;
 
 pub(super) fn key(id: VolumeId) -> RowKey {
@@ -27,7 +27,7 @@ pub(super) fn change<K: Kv>(
     Ok(Applied::Done)
 }
 
-/// Sets or ends the request. The end of an earlier one leaves a later one alone.
+/// Stores a snapshot request, or with `done` removes it. Finishing an earlier request does not remove a later request.
 pub(super) fn request_snapshot<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,
@@ -40,7 +40,8 @@ pub(super) fn request_snapshot<K: Kv>(
     })
 }
 
-/// Replaces the log. A writer that was taken over cannot, so it cannot escape its fenced segments.
+/// Replaces the list of segments. A writer whose volume was taken over is refused, so it cannot replace its fenced
+/// segments by new segments.
 pub(super) fn set_log<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,
@@ -70,8 +71,8 @@ impl<K: Kv> State<K> {
         Ok(self.row(&key(id))?.unwrap_or_default())
     }
 
-    /// The backends that hold a part of a tail, each with the volumes. Removed volumes count, because they can be
-    /// brought back.
+    /// Returns the backends that hold a part of a tail, each with the volumes of these tails. Removed volumes count,
+    /// because they can be brought back.
     pub fn tails_by_backend(&self) -> Result<BTreeMap<BackendId, Vec<Volume>>, KvError> {
         let mut held = BTreeMap::<_, Vec<_>>::new();
         for volume in self.kept_volumes()? {
@@ -84,8 +85,8 @@ impl<K: Kv> State<K> {
         Ok(held)
     }
 
-    /// Forgets a log that the writer of `epoch` has not taken over, because the volume continues without it. That
-    /// happens with a client of a version without tails, and after a restore from a backup.
+    /// Forgets the segments of a tail that the writer of `epoch` has not taken over, because the volume continues
+    /// without it. That happens with a client of a version without tails, and after a restore from a backup.
     pub(super) fn forget_tail_before(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), KvError> {
         let mut tail = self.tail(id)?;
         if tail.log.epoch < epoch && !tail.log.segments.is_empty() {

@@ -22,17 +22,17 @@ use qsfs_zstor::record::{EncodingRecord, ShardState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Most deletions in one `OrderDeletes` or `OrderEarlyDeletes`.
+/// Maximum number of deletions in one `OrderDeletes` or `OrderEarlyDeletes`.
 pub const ORDER_PLACES_MAX: usize = 1_024;
 
 /// A shard of one encoding attempt on a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Place {
-    /// The backend.
+    /// The backend that stores the shard.
     pub backend: BackendId,
-    /// The volume.
+    /// The volume of the datafile.
     pub volume: VolumeId,
-    /// The datafile.
+    /// The datafile that the shard encodes.
     pub datafile: DatafileId,
     /// The salt, which identifies the encoding attempt.
     pub salt: Salt,
@@ -43,7 +43,7 @@ pub struct Place {
 /// When a shard may be deleted, and whether this was ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Due {
-    /// Log time.
+    /// The log time from which the shard may be deleted.
     pub due_ms: u64,
     /// The deletion was ordered and may run at any moment.
     pub ordered: bool,
@@ -182,7 +182,7 @@ fn remove<K: Kv>(state: &mut State<K>, place: &Place) -> Result<bool, KvError> {
     Ok(true)
 }
 
-/// Marks those of the deletions as ordered that are due until `due_until_ms`.
+/// Marks the given deletions as ordered, if they are due no later than `due_until_ms`.
 pub(super) fn order<K: Kv>(
     state: &mut State<K>,
     places: &[Place],

@@ -194,7 +194,7 @@ pub(super) fn take<K: Kv>(
     Ok(volume)
 }
 
-/// Lets the records of a volume become tombstones.
+/// Marks a volume as deleted, so that `reap` turns its records into tombstones.
 pub(super) fn start_reaping<K: Kv>(state: &mut State<K>, id: VolumeId) {
     state.put(deleting_key(id), Vec::new());
     state.changed_keys().volumes = true;

@@ -38,7 +38,7 @@ const DURABLE_END_FILE: &str = "reached";
 /// The end is stored when the log has not grown for this long.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// While the log grows, the end is stored after this many such periods.
+/// While the log grows, the end is stored after this many periods of `QUIET`.
 const TIMES_MAX: u32 = 5;
 
 /// The content of the file. Older versions know, and wrote, only the first field.
@@ -107,7 +107,7 @@ impl DurableEndFile {
     }
 
     /// Stores the newest durable entry, and the newest committed one. A leader also knows of commits that are not
-    /// durable on its own disk yet; these count only once they are.
+    /// durable on its own disk yet; such a commit is stored only when it has become durable here.
     fn update(
         &self,
         log: &Mutex<Segments>,

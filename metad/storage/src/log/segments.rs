@@ -64,7 +64,7 @@ impl LogSize {
     }
 }
 
-/// Encoded bytes up to the newest entry.
+/// Returns the total encoded bytes up to the newest entry.
 fn reached(locations: &BTreeMap<u64, LogEntryLocation>) -> u64 {
     locations
         .last_key_value()
@@ -181,11 +181,11 @@ impl Segments {
         }
     }
 
-    /// The highest index up to which the log after `behind` is at most `most` large, but at least the next index.
-    /// `None` if there are no further entries.
+    /// Returns the highest index for which the entries after `behind` fit into `most`, but includes at least one entry.
+    /// Returns `None` if there are no further entries.
     pub fn fitting(&self, behind: u64, most: LogSize) -> Option<u64> {
         let (last, _) = self.locations.range(behind + 1..).next_back()?;
-        // `upto` fits, `above` may not.
+        // This is a binary search: the entries up to `upto` fit, and the entries up to `above` may not.
         let mut upto = behind + 1;
         let mut above = last + 1;
         while above - upto > 1 {
@@ -199,8 +199,8 @@ impl Segments {
         Some(upto)
     }
 
-    /// The highest index up to which the log can be purged if the newest entries up to `upto` are kept, as many as both
-    /// limits of `kept` allow.
+    /// Returns the highest index up to which the log can be purged. Of the entries up to `upto`, the newest are kept,
+    /// as many as both limits of `kept` allow.
     pub fn purgeable(&self, upto: u64, kept: LogSize) -> Option<u64> {
         let (newest, end) = self.locations.range(..=upto).next_back()?;
         let mut there = self.locations.range(..=upto).rev();
@@ -264,8 +264,8 @@ impl Segments {
     }
 
     fn roll(&mut self) -> Result<(), LogError> {
-        // The mark proves that everything before it was durable. If that does not verify later, it is damage and not a
-        // torn tail.
+        // The mark proves that everything before it was durable. If these bytes do not verify later, that is damage and
+        // not a torn tail.
         self.active.mark()?;
         let id = self.active.header().id;
         let next = create_segment(&self.media, &self.dir, id + 1, self.segment_bytes)?;

@@ -88,10 +88,10 @@ pub struct LogStore {
     work: Arc<dyn BlockingPool>,
     watermark: Watermark,
     durable_end: Arc<DurableEndFile>,
-    /// As leader, the node sends nothing until then.
+    /// If the node leads, it sends nothing until this time.
     paused_until: Arc<Mutex<Option<Instant>>>,
-    /// The id of this node. It leads if this is its committed vote. `None`: it never leads, so every append is durable
-    /// when it is reported.
+    /// The id of this node. The node leads if its committed vote is for this id. With `None` it never leads, so every
+    /// append is durable when it is reported.
     node_id: Option<u64>,
     /// The vote that this process saved last.
     vote: Arc<Mutex<Option<Vote>>>,
@@ -147,8 +147,8 @@ impl LogStore {
     }
 
     /// Restores the commit index from disk before the node takes part in the cluster. The entries up to it are then
-    /// applied again, so that the node can answer from them while there is no leader. This covers at most `most` after
-    /// the applied entry, to keep the start short. The rest is applied when there is a leader.
+    /// applied again, so that the node can answer from them while there is no leader. To keep the start short, `most`
+    /// limits how much of the log is applied in this way. The rest is applied when there is a leader.
     pub fn restore_commit_index(&self, applied: Option<LogId>, most: LogSize) {
         let stored = self.durable_end.committed();
         let segments = self.segments.lock();
@@ -257,8 +257,8 @@ impl LogStore {
         self.watermark.wait(end).await
     }
 
-    /// Whether these entries may be reported before they are durable. Only entries that this node appends as the
-    /// current leader may, and no membership entries.
+    /// Whether these entries may be reported before they are durable. That is allowed only if this node appends them as
+    /// the current leader, and never for membership entries.
     fn appends_as_leader(&self, entries: &[LogEntry]) -> bool {
         let vote = *self.vote.lock();
         let (Some(vote), Some(own)) = (vote, self.node_id) else {
@@ -329,7 +329,8 @@ impl LogStore {
         self.segments.lock().amount(behind, upto)
     }
 
-    /// The highest index up to which the log can be purged if `kept` of the entries up to `upto` is kept.
+    /// Returns the highest index up to which the log can be purged. Of the entries up to `upto`, the newest are kept,
+    /// as many as `kept` allows.
     pub fn purgeable(&self, upto: u64, kept: LogSize) -> Option<u64> {
         self.segments.lock().purgeable(upto, kept)
     }

@@ -22,10 +22,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// If the last sync took less, a task may sync itself.
+/// If the last sync took less than this, the caller syncs directly instead of waking the thread.
 const QUICK: Duration = Duration::from_millis(1);
 
-/// Most appends of a leader that wait to become durable after they were reported. Further appends are reported when
+/// Maximum number of appends of a leader that were reported but are not durable yet. Further appends are reported when
 /// they are durable.
 const AHEAD_MAX: usize = 1_024;
 
@@ -88,7 +88,7 @@ impl Syncer {
             queue: Mutex::default(),
             filled: Condvar::new(),
             filled_task: Notify::new(),
-            // Unknown, so treated as slow.
+            // The speed of the disk is not known yet, so it counts as slow.
             newest_us: AtomicU64::new(u64::MAX),
             watermark,
             has_thread: work.has_threads(),

@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// The position of `EntryPayload::Normal` among its enum's variants.
 const NORMAL: u8 = 1;
 
-/// Few proposals are larger.
+/// The buffer size for a proposal whose size is not known. Few proposals are larger.
 const USUAL_BYTES: usize = 512;
 
 /// A proposal in decoded and encoded form. Clones share both.

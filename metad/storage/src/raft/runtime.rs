@@ -13,7 +13,8 @@ use std::time::Duration;
 /// openraft's deadlines of appends and votes are at most this long. Its other deadlines are longer, and stay as they
 /// are.
 const MESSAGE_TIMEOUT_MAX: Duration = Duration::from_millis(super::config::ELECTION_MS.0);
-/// Their replacement: longer than every deadline of our network, also for a large message on a slow link.
+/// The deadline that replaces those short deadlines. It is longer than every deadline of our network, also for a large
+/// message on a slow link.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// tokio with the differences that the module describes.

@@ -42,12 +42,12 @@ impl EntryChanges {
     }
 }
 
-/// A part of the changes.
+/// One page of changes, as a watcher reads it.
 #[derive(Debug)]
 pub struct Page {
     /// The changes, in log order.
     pub entries: Vec<Arc<EntryChanges>>,
-    /// These are all changes up to this index.
+    /// The page has all changes up to this index.
     pub through: u64,
 }
 

@@ -93,7 +93,7 @@ pub(super) struct Flusher {
     pub(super) next_id: u64,
     /// Number of parts of the current root.
     pub(super) root_parts: u32,
-    /// Pages that the current directory no longer names. Copies in progress may still read them.
+    /// Pages that the current directory no longer refers to. Copies in progress may still read them.
     pub(super) freed: Vec<u64>,
 }
 

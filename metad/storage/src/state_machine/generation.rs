@@ -34,7 +34,7 @@ pub(super) fn open_generation(
     Ok(Current { kv, raft })
 }
 
-/// Fills a new directory with the rows of a snapshot that passes `right`, and makes it durable.
+/// Fills a new directory with the rows of a snapshot and makes it durable. The snapshot must pass the check `right`.
 pub(super) fn load_generation(
     env: &Environment,
     state: &Path,

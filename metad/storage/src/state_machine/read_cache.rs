@@ -10,13 +10,13 @@ use qsfs_metad_state::state::kv::RowKey;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 
-/// Most cached rows.
+/// Maximum number of cached rows.
 const ROWS_MAX: usize = 1_024;
 
-/// Longest cached value.
+/// Maximum size of a cached value.
 const VALUE_BYTES_MAX: usize = 4 << 10;
 
-/// Most cached gaps.
+/// Maximum number of cached gaps, which are ranges of keys without rows.
 const GAPS_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]

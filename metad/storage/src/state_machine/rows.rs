@@ -32,7 +32,7 @@ use std::sync::{Arc, OnceLock};
 #[doc(hidden)]
 pub use crate::compat::rows::*;
 
-/// Memory of the newest rows at which they should be moved to the store, as counted by [`Changes::bytes`].
+/// When the newest rows take this much memory, as counted by [`Changes::bytes`], they should be moved to the store.
 pub const RECENT_BYTES_MAX: usize = 8 << 20;
 
 /// At this many times [`RECENT_BYTES_MAX`], commits have to wait for a move.
@@ -437,7 +437,7 @@ fn check_pages(store: &dyn KvStore, directory: &Directory) -> Result<Vec<u64>, K
         let id = id.ok_or_else(|| KvError::Damaged("a page has no number".into()))?;
         match expected.remove(&id) {
             Some(Some((first, below))) => block::check(page, first, below)?,
-            // A segment, which was verified when the directory was loaded.
+            // This page is a segment, which was verified when the directory was loaded.
             Some(None) => {}
             None => nameless.push(id),
         }

@@ -15,7 +15,7 @@ pub use crate::compat::sled_kv::*;
 /// Size of sled's cache.
 pub const CACHE_BYTES: u64 = 48 << 20;
 
-/// Attempts to open a directory whose lock a closing process still holds, 20 ms apart.
+/// Maximum number of attempts, 20 ms apart, to open a directory whose lock a closing process still holds.
 const OPEN_TRIES: u32 = 100;
 
 /// Stores in sled.
@@ -77,7 +77,7 @@ impl SledStore {
         for entry in std::fs::read_dir(&dir)? {
             match std::fs::File::open(entry?.path()) {
                 Ok(file) => file.sync_all()?,
-                // It was replaced meanwhile, by a page that is newer than what is being flushed.
+                // The page was replaced meanwhile by a newer page, which this flush need not cover.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }

@@ -29,7 +29,7 @@ pub(super) struct BackendSpace {
     pub(super) shard_bytes: u64,
     /// Bytes of shards that wait for their deletion.
     pub(super) deleting_bytes: u64,
-    /// Used bytes that are neither of these.
+    /// Used bytes that belong to neither kind of shard, such as tails and orphans.
     pub(super) other_bytes: u64,
 }
 
@@ -51,7 +51,8 @@ impl BackendSpace {
         share(self.kept_bytes(), self.capacity_bytes)
     }
 
-    /// Whether this backend is more than `gap` fuller than `target`, and may give it a shard of `bytes`.
+    /// Whether this backend may give a shard of `bytes` to `target`. It must be fuller than `target` by more than
+    /// `gap`, and `target` must have room and must not become the fuller backend.
     pub(super) fn may_give(&self, target: &Self, bytes: u64, gap: u64) -> bool {
         if self.fullness() <= target.fullness().saturating_add(gap) {
             return false;
@@ -64,7 +65,7 @@ impl BackendSpace {
             && target.has_room_for(bytes)
     }
 
-    /// Moves leave the last of the space to pushes and repairs.
+    /// Whether a moved shard of `bytes` fits. Moves must leave a reserve for pushes and repairs.
     fn has_room_for(&self, bytes: u64) -> bool {
         let reserve_bytes = (self.usable_bytes / 100 * SHORT_BELOW_PERCENT).max(ROOM_BYTES);
         let free_bytes = self.usable_bytes.saturating_sub(self.occupied_bytes());

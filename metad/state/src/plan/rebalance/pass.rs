@@ -20,7 +20,8 @@ const PAGE: usize = 32;
 
 /// What the search for the next move has found.
 pub(super) enum NextMove {
-    /// This job, for this agent. The pass offers its shard again until [`RebalancePass::note_ordered`] is called.
+    /// A move was found: the agent and its job. The pass offers the same shard again until
+    /// [`RebalancePass::note_ordered`] is called.
     Found(AgentId, Box<RebuildJob>),
     /// The work of this step is used up.
     Unfinished,

@@ -4,10 +4,10 @@ use crate::raft::LogEntry;
 use openraft::RaftLogId;
 use std::collections::VecDeque;
 
-/// Newest entries that are kept decoded, for replication and apply.
+/// Maximum number of entries that are kept decoded.
 pub const CACHED_ENTRIES_MAX: usize = 2_048;
 
-/// Most encoded bytes of the entries that are kept decoded.
+/// Maximum encoded size of the entries that are kept decoded.
 pub const CACHED_BYTES_MAX: usize = 2 << 20;
 
 /// The newest entries, decoded.

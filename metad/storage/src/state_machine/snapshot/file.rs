@@ -78,7 +78,7 @@ impl SnapshotFile {
         self.prepared.take()
     }
 
-    /// The path of the file.
+    /// Returns where the snapshot is stored.
     pub fn path(&self) -> &Path {
         &self.path
     }
