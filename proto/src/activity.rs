@@ -9,11 +9,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-/// So many received bytes count as progress of a transfer. Pings and the small answers of other calls must not.
+/// Each time this many bytes have been received, a transfer counts as making progress. Pings and the small answers of
+/// other calls stay below this size.
 const RECEIVED_STEP_BYTES: usize = 16 << 10;
 /// A write of this size is part of a transfer.
 const LARGE_WRITE_BYTES: usize = 2 << 10;
-/// Written bytes are expected to leave the buffers at this rate: an eighth of the slowest link.
+/// The rate at which written bytes are assumed to leave the buffers: an eighth of the rate of the slowest link.
 const DRAIN_BYTES_PER_S: f64 = 32_000.0;
 /// Longest time that written bytes are expected to spend in buffers.
 const DRAIN_MAX: Duration = Duration::from_secs(8);
@@ -25,7 +26,7 @@ pub(crate) struct Activity(Arc<Mutex<ActivityState>>);
 #[derive(Debug)]
 struct ActivityState {
     heard_at: Instant,
-    /// Until when a transfer is known or expected to move. It may be in the future.
+    /// Until when a transfer is known or expected to make progress. The time may be in the future.
     moving_until: Instant,
     /// Bytes received since the last step.
     received_bytes: usize,
@@ -64,7 +65,7 @@ impl Activity {
         self.lock().moving_until
     }
 
-    /// Since when nothing shows that the connection works.
+    /// Returns the last time at which the connection showed a sign of life.
     pub(crate) fn silent_since(&self) -> Instant {
         let state = self.lock();
         state.heard_at.max(state.moving_until)

@@ -77,7 +77,8 @@ impl AgentProbe {
             opened: Instant::now(),
             round_trip,
         };
-        // The agent closes a connection that selects no namespace. The address is reached whatever it answers.
+        // Select a namespace, or the agent closes the connection. The address counts as reached whatever the agent
+        // answers.
         let mut select = vec!["SELECT", &address.namespace];
         select.extend(
             address

@@ -52,7 +52,7 @@ pub(crate) fn endpoint_of(address: &str) -> Result<Endpoint, ConnectError> {
     if !has_port {
         return Err(ConnectError::NoPort(address.to_owned()));
     }
-    // tonic needs a scheme. TLS is added by `Dial`, so it must not be https.
+    // tonic needs a scheme. TLS is added by `Dial`, so the scheme must not be https.
     Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
         ConnectError::InvalidAddress {
             address: address.to_owned(),

@@ -5,7 +5,7 @@
 //! that metad applies it once. If no attempt succeeds, the error is `NoQuorum` or `Unreachable` when the mutation was
 //! certainly not applied, and `Unknown` otherwise.
 //!
-//! All deadlines hold on a fast network. A slow link prolongs them by its [allowance](crate::round_trip), and an
+//! All deadlines apply to a fast network. A slow link prolongs them by its [allowance](crate::round_trip), and an
 //! attempt goes on while a large request or answer moves.
 
 mod agent_session;
@@ -53,23 +53,23 @@ pub const MUTATIONS_IN_FLIGHT_MAX: usize = 64;
 pub const PAGE_MAX: u32 = 1_024;
 /// Maximum number of records in one commit, and of ids in one request for records.
 pub const RECORDS_MAX: usize = 1_024;
-/// Age of a node's state from which [`MetadClient::monotonic`] does not accept it.
+/// [`MetadClient::monotonic`] does not accept the state of a node that is this old or older.
 const MONOTONIC_AGE_MS: u64 = 10_000;
 
 /// Deadlines of a client on a fast network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// One attempt with one node, from the request to the answer.
+    /// Deadline for one attempt with one node, from the request to the answer.
     pub attempt: Duration,
-    /// TCP and TLS handshake.
+    /// Deadline for the TCP and TLS handshakes.
     pub connect: Duration,
-    /// A read with all its attempts.
+    /// Deadline for a read with all its attempts.
     pub read: Duration,
-    /// A mutation with all its attempts.
+    /// Deadline for a mutation with all its attempts.
     pub mutation: Duration,
     /// First pause between two rounds over the endpoints. It doubles up to `backoff_max`, with jitter.
     pub backoff: Duration,
-    /// Longest pause.
+    /// Longest pause between two rounds over the endpoints.
     pub backoff_max: Duration,
 }
 
@@ -603,7 +603,7 @@ impl MetadClient {
             query: query.to_wire(),
         };
         let kind = match &query {
-            // Without an answer, it is unknown whether they were carried out.
+            // These two queries change state, so their outcome is unknown if the answer is lost.
             Query::RemoveMember(_) | Query::TransferLeader(_) => CallKind::Mutation,
             _ => CallKind::Read,
         };

@@ -17,9 +17,10 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
-/// Time for the attempt that goes on in the background, without the allowance.
+/// Deadline for the connection attempt that continues in the background. The allowance of the link is added.
 const LONG_ATTEMPT: Duration = Duration::from_secs(20);
-/// Longest time by which transfers on its connection prolong a call: the largest message at 2 Mbit/s, twice.
+/// Longest time by which transfers on the connection extend the deadline of a call. The largest message can be sent
+/// twice in this time at 2 Mbit/s.
 const TRANSFER_MAX: Duration = Duration::from_secs(600);
 
 /// Makes the first call on a new channel, which takes one round trip.
@@ -81,7 +82,7 @@ struct ConnectorState<S, E> {
 struct Attempts<E> {
     /// Start and error of the newest attempt.
     newest: Option<(Instant, Failure<E>)>,
-    /// Error of the attempt that has [`LONG_ATTEMPT`].
+    /// Receives the error of the background attempt, whose deadline is [`LONG_ATTEMPT`].
     long: Option<Failure<E>>,
     stop: DropGuard,
 }
@@ -118,8 +119,8 @@ where
         open.filter(|open| open.generation == self.dial.generation())
     }
 
-    /// Returns the open connection unless it is `stale`, or else opens one. `None` means that `limit` and the allowance
-    /// are over.
+    /// Returns the open connection unless it is `stale`, and otherwise opens a new connection. Returns `None` when
+    /// `limit` plus the allowance has passed.
     pub(crate) async fn connect(
         &self,
         stale: Option<&Connection<S>>,
@@ -163,7 +164,7 @@ where
         }
     }
 
-    /// Stops using this connection, but not a newer one.
+    /// Stops using the failed connection. A newer connection stays in use.
     pub(crate) fn forget(&self, failed: &Connection<S>) {
         self.state.send_if_modified(|state| {
             state

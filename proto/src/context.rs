@@ -49,7 +49,7 @@ pub enum ContextError {
         step: &'static str,
         /// Path of the file.
         path: PathBuf,
-        /// Cause.
+        /// The error of the operating system.
         #[source]
         source: io::Error,
     },
@@ -58,7 +58,7 @@ pub enum ContextError {
     Malformed {
         /// Path of the file.
         path: PathBuf,
-        /// Reason.
+        /// What is wrong with the file.
         reason: String,
     },
     /// The certificate or key in the file cannot be used.
@@ -66,7 +66,7 @@ pub enum ContextError {
     Identity {
         /// Path of the file.
         path: PathBuf,
-        /// Cause.
+        /// Why the certificate or key cannot be used.
         #[source]
         source: IdentityError,
     },
@@ -129,7 +129,7 @@ impl Context {
         };
         let text = read(path, CONTEXT_BYTES_MAX)?;
         let file: ContextFile = toml::from_str(&text)
-            // Tidied only if it does not parse, because a path may contain any character.
+            // The text is tidied only if it does not parse, because tidying could change a path.
             .or_else(|error| toml::from_str(&text::tidy(&text)).map_err(|_| error))
             // The full error would quote the line, which may contain the key.
             .map_err(|error| malformed(error.message().to_owned()))?;

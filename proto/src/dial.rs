@@ -57,7 +57,8 @@ pub trait Dial: Send + Sync + 'static {
 /// Time after which the next address of a name is tried as well, when there is no connection yet.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 
-/// Most bytes that wait unsent in the kernel. With few of them, the writes of a large message show that it moves.
+/// Maximum number of bytes that wait unsent in the kernel. With a small buffer, each write of a large message shows
+/// that the transfer makes progress.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 /// Sets the options of a gRPC connection, on either side.

@@ -53,7 +53,7 @@ pub enum IdentityError {
         step: &'static str,
         /// Path of the file.
         path: PathBuf,
-        /// Cause.
+        /// The error of the operating system.
         #[source]
         source: io::Error,
     },
@@ -62,7 +62,7 @@ pub enum IdentityError {
     Malformed {
         /// The part, such as `certificate`.
         what: &'static str,
-        /// Reason.
+        /// What is wrong with that part.
         reason: String,
     },
     /// The certificate does not contain a QSFS identity.
@@ -245,9 +245,9 @@ impl From<UnknownRole> for IdentityError {
 /// Period in which a certificate is valid. Times are in ms since the epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// Start. The CA backdates it by [`Self::BACKDATED_MS`], or by the lifetime if that is shorter.
+    /// Start of the validity. The CA backdates it by [`Self::BACKDATED_MS`], or by the lifetime if that is shorter.
     pub begins_ms: u64,
-    /// End.
+    /// The time at which the certificate expires.
     pub ends_ms: u64,
 }
 

@@ -26,9 +26,9 @@ const ROUND_PAUSE: Duration = Duration::from_millis(250);
 /// Deadlines of joining on a fast network.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct JoinDeadlines {
-    /// All attempts together.
+    /// Deadline for all attempts together.
     pub(crate) whole: Duration,
-    /// One attempt.
+    /// Deadline for one attempt.
     pub(crate) attempt: Duration,
 }
 

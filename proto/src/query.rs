@@ -1,4 +1,5 @@
-//! Reads and idempotent operations as one enum, so that authorization and encoding match over all of them.
+//! All reads and idempotent operations as one enum, so that authorization and encoding can each handle them in one
+//! exhaustive `match`.
 
 use crate::api::{
     Agent, Backend, BackendFacts, ClusterSettings, KnownClient, Member, PlacementAnswer,
@@ -8,7 +9,7 @@ use crate::status::Status;
 use qsfs_zstor::id::{BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
 
-/// A request that is not a `Mutation`. It can be repeated safely.
+/// A request that is not a `Mutation`. It has no request id, because repeating it is safe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Query {
     Volume(VolumeName),
@@ -53,7 +54,7 @@ pub(crate) enum Query {
     },
     RemoveMember(MetadId),
     TransferLeader(MetadId),
-    /// PEM signing request. The caller gets a new certificate for its own identity.
+    /// Asks for a new certificate for the caller's own identity. The value is a signing request as PEM.
     RenewCertificate(String),
     CertificateLife,
     RemovedVolumes,
@@ -65,7 +66,7 @@ pub(crate) enum Query {
 }
 
 impl Query {
-    /// Name of the operation in metrics.
+    /// Returns the name under which metrics count this kind of query.
     pub(crate) const fn operation(&self) -> &'static str {
         match self {
             Self::Volume(_) => "volume",
@@ -115,7 +116,7 @@ pub(crate) enum Answer {
     Settings(ClusterSettings),
     Tokens(Vec<TokenInfo>),
     Certificate(String),
-    /// Lifetime in ms.
+    /// The lifetime of new certificates, in ms.
     CertificateLife(u64),
     RemovedVolumes(RemovedVolumes),
     FencedClients(Vec<String>),

@@ -27,9 +27,9 @@ pub const RAFT_MESSAGE_BYTES_MAX: usize = 64 << 20;
 pub(crate) const RAFT_CALLS_IN_FLIGHT_MAX: usize = 64;
 /// Maximum size of an encoded message: the payload and its envelope.
 pub(crate) const RAFT_FRAME_BYTES_MAX: usize = RAFT_MESSAGE_BYTES_MAX + 4_096;
-/// The time of a call with at most this payload counts as a round trip.
+/// A call whose payload is at most this large is used to measure the round trip.
 const SMALL_PAYLOAD_BYTES: usize = 1 << 10;
-/// How long the reply to such a call is still awaited after its deadline, to learn that the link has become slow.
+/// How long the reply to a small call is still awaited after its deadline, to learn whether the link has become slow.
 const LATE_REPLY_MAX: Duration = Duration::from_secs(5);
 
 /// Kind of a call.
@@ -55,19 +55,19 @@ pub enum RaftCallError {
     /// There is no connection, or it broke. The request may have arrived.
     #[error("metad {target} at {address} is unreachable: {reason}")]
     Unreachable {
-        /// Peer.
+        /// Raft id of the peer that was called.
         target: MetadId,
-        /// `host:port`.
+        /// Address of the peer, as `host:port`.
         address: String,
-        /// Reason.
+        /// Why the connection failed.
         reason: String,
     },
     /// There was no reply in time. The request may have arrived.
     #[error("metad {target} at {address} did not reply within {deadline:?}")]
     Timeout {
-        /// Peer.
+        /// Raft id of the peer that was called.
         target: MetadId,
-        /// `host:port`.
+        /// Address of the peer, as `host:port`.
         address: String,
         /// Deadline of the call.
         deadline: Duration,
@@ -75,9 +75,9 @@ pub enum RaftCallError {
     /// The peer replied with an error.
     #[error("metad {target} at {address} refused: {reason}")]
     Refused {
-        /// Peer.
+        /// Raft id of the peer that was called.
         target: MetadId,
-        /// `host:port`.
+        /// Address of the peer, as `host:port`.
         address: String,
         /// Error text of the peer.
         reason: String,
@@ -175,7 +175,7 @@ impl RaftPeer {
         })
     }
 
-    /// Sends a request and waits for the reply. `deadline` holds on a fast network: it is prolonged by the
+    /// Sends a request and waits for the reply. `deadline` applies to a fast network: it is prolonged by the
     /// [allowance](crate::round_trip) of the link, and while a large message moves. The frequent calls are sent in
     /// order over one stream, everything else as separate calls.
     pub async fn call(

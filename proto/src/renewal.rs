@@ -294,7 +294,7 @@ impl Renewal {
             RenewalStep::Keep => current,
             RenewalStep::Renew => {
                 let identity = request(&*self.signer, &current).await?;
-                // Used before it is saved, so that this process can continue if saving fails.
+                // The certificate is used before it is saved, so that this process can continue if saving fails.
                 self.live.replace(identity.clone())?;
                 self.unkept = true;
                 identity

@@ -10,18 +10,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The constant deadlines have room for a round trip of this length.
+/// The constant deadlines already include a round trip of this length.
 const FAST_ROUND_TRIP: Duration = Duration::from_millis(50);
-/// Longer round trips count as this one: 600 ms of distance, and a full buffer of 2 s in each direction.
+/// Longest round trip that is taken into account: 600 ms of distance, and a full buffer of 2 s in each direction.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
-/// Round trips in an allowance.
+/// The allowance is this multiple of the part of the round trip that exceeds `FAST_ROUND_TRIP`.
 const ROUND_TRIPS: u32 = 6;
-/// A sample counts for one to two periods of this length, or until newer samples replace it.
+/// A sample stays in the peak for one to two periods of this length. Without newer samples it stays longer.
 const PERIOD: Duration = Duration::from_secs(8);
-/// A peak is dropped early after so many samples in a row that are far below it. It came from a peer that was stopped
-/// or cut off, or from a queue that is gone.
+/// A peak is dropped early after this many consecutive samples far below it. Such a peak came from a peer that was
+/// stopped or cut off, or from a queue that is gone.
 const DISPROVING_SAMPLES: u8 = 3;
-/// A sample is far below the peak if this multiple of it is still below.
+/// A sample counts as far below the peak if the peak is more than this many times as long.
 const FAR_BELOW: u32 = 8;
 /// Without a new sample for this time, nothing is known about the link.
 const KNOWLEDGE_LIFE: Duration = Duration::from_secs(60);
@@ -32,7 +32,8 @@ pub fn allowance_for(round_trip: Duration) -> Duration {
     counted.saturating_sub(FAST_ROUND_TRIP) * ROUND_TRIPS
 }
 
-/// The longest of the recent samples of a delay. Silence does not lower it: that is when it is needed.
+/// The longest recent sample of a delay. The peak does not fall as soon as samples stop, because it is needed most
+/// during silence.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RecentPeak {
     /// Start of the current period.
@@ -91,7 +92,7 @@ impl RoundTrip {
         !self.allowance().is_zero() && self.lock().low.0 > 0
     }
 
-    /// Adds the time of a call for which the peer may have worked. It can only lower the estimate.
+    /// Adds the duration of a call that may include work of the peer. Such a sample can only lower the estimate.
     pub(crate) fn record_at_most(&self, bound: Duration) {
         self.record(bound.min(self.longest()));
     }

@@ -57,15 +57,17 @@ pub use crate::compat::server::*;
 /// Limits on the connections of a metad node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionSlots {
-    /// All connections, including TLS handshakes. Further ones wait to be accepted.
+    /// Maximum number of connections, including TLS handshakes. Further connections wait to be accepted.
     pub connections: usize,
-    /// Connections of agents, clients and admins. The rest is reserved for handshakes and for other metad nodes.
+    /// Maximum number of connections of agents, clients and admins. The remaining connections are reserved for
+    /// handshakes and for other metad nodes.
     pub members: usize,
-    /// Connections of one identity. All clients that joined with a token have the same identity.
+    /// Maximum number of connections with the same identity. All clients that joined with a token have the same
+    /// identity.
     pub each: usize,
-    /// Concurrent TLS handshakes. A further one replaces the oldest.
+    /// Maximum number of concurrent TLS handshakes. At the limit, a new handshake replaces the oldest.
     pub handshakes: usize,
-    /// Connections without a client certificate. A further one replaces the oldest.
+    /// Maximum number of connections without a client certificate. At the limit, a new connection replaces the oldest.
     pub strangers: usize,
 }
 
@@ -91,7 +93,8 @@ const JOIN_BYTES_MAX: usize = 128 << 10;
 pub const STREAMS_MAX: u32 = 256;
 /// Time that open calls have to finish after `shutdown`.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
-/// Silence after which either side sends an HTTP/2 ping. It also keeps the connection in the table of a NAT router.
+/// Silence after which either side sends an HTTP/2 ping. The ping also keeps the connection in the table of a NAT
+/// router.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time without an answer to a ping after which a connection is closed. On a slow link a ping may wait long behind a
 /// large message. Calls and sessions notice a dead connection much sooner by their own deadlines.
@@ -149,8 +152,8 @@ pub trait MetadService: Send + Sync + 'static {
     /// on a node that is not the leader fails with `NotLeader`.
     async fn barrier(&self, consistency: Consistency) -> Result<Freshness, CallError>;
 
-    /// [`Self::barrier`] for the periodic report of a process. Only the leader answers, but a majority need not confirm
-    /// again that it leads if it did so a moment ago.
+    /// Works like [`Self::barrier`], for the periodic report of a process. Only the leader answers. If a majority
+    /// confirmed the leader a moment ago, no new confirmation is needed.
     async fn report_barrier(&self) -> Result<Freshness, CallError> {
         self.barrier(Consistency::Linearizable).await
     }
@@ -192,8 +195,8 @@ pub trait MetadService: Send + Sync + 'static {
     /// Reads all agents.
     async fn agents(&self, caller: &PeerIdentity) -> Result<Vec<Agent>, CallError>;
 
-    /// Reads a page of the shards that records place on a backend, after `after`, ascending by (volume, datafile). All
-    /// shards of one record are in one page, so that it may have slightly more than `limit`.
+    /// Reads a page of the shards that records place on a backend, after `after`, ascending by (volume, datafile). A
+    /// record is never split between pages, so a page may have slightly more than `limit` shards.
     async fn backend_shards(
         &self,
         caller: &PeerIdentity,
@@ -230,8 +233,8 @@ pub trait MetadService: Send + Sync + 'static {
         volume: Option<VolumeId>,
     ) -> Result<String, CallError>;
 
-    /// Signs a new certificate for the caller, with the role and subject of its present one. Refused when the agent or
-    /// volume of the certificate was removed. Returns PEM.
+    /// Signs a new certificate for the caller, with the role and subject of its present certificate. Refused when the
+    /// agent or volume of the certificate was removed. Returns PEM.
     async fn renew_certificate(
         &self,
         caller: &PeerIdentity,
@@ -264,7 +267,8 @@ pub trait MetadService: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// The requests that need the name of a client. `None` if the service does not know clients.
+    /// Returns the handler for requests that need the name of a client, or `None` if the service keeps no list of
+    /// clients.
     fn directory(&self) -> Option<&dyn Directory> {
         None
     }
@@ -272,9 +276,9 @@ pub trait MetadService: Send + Sync + 'static {
     /// Called when a process connects, with the expiry of its certificate in ms since the epoch.
     fn heard_certificate(&self, caller: &PeerIdentity, expires_ms: u64);
 
-    /// When the cluster was last restored from a backup or recovered from a single node, in seconds since the epoch; 0
-    /// is never, `None` when this node does not know it yet. Nodes from before a restore may start again; clients
-    /// recognize them by this time and ignore them.
+    /// Returns when the cluster was last restored from a backup or recovered from a single node, in seconds since the
+    /// epoch. The time is 0 if that never happened, and `None` if this node does not know it yet. Clients use the time
+    /// to recognize and ignore nodes from before a restore that were started again.
     fn began_anew(&self) -> Option<u64>;
 
     /// Starts a scrub of one backend, or of all.
@@ -313,16 +317,16 @@ pub trait Directory: Send + Sync {
     /// Refuses a fenced client. Called before each of its requests.
     fn check(&self, name: &str) -> Result<(), CallError>;
 
-    /// Notes that a client exists, without waiting.
+    /// Records that a client exists. Returns without waiting for the commit.
     fn seen(&self, caller: &PeerIdentity, name: &str);
 
     /// Notes that a client has got this certificate for a recovery kit.
     async fn issued(&self, caller: &PeerIdentity, name: &str, volume: Option<VolumeId>, pem: &str);
 
-    /// [`MetadService::renew_certificate`] for a client, which keeps its name.
+    /// Works like [`MetadService::renew_certificate`] for a client. The new certificate has the same name.
     fn renew(&self, caller: &PeerIdentity, name: &str, csr_pem: &str) -> Result<String, CallError>;
 
-    /// Takes the report of a process. Returns the names of the fenced clients to an agent.
+    /// Stores the report of a process. If the process is an agent, returns the names of the fenced clients.
     async fn report(
         &self,
         caller: &PeerIdentity,
@@ -340,7 +344,7 @@ pub trait Directory: Send + Sync {
     fn web_ticket(&self, caller: &PeerIdentity, name: &str) -> Secret;
 }
 
-/// An open watch.
+/// A running watch, from which the server reads the events for one client.
 #[derive(Debug)]
 pub struct Watch {
     /// Events in ascending order.
@@ -403,7 +407,7 @@ pub(crate) async fn serve_within(
     serve_connections(incoming(listener, config, slots, kill), grpc, shutdown).await
 }
 
-/// [`serve`] on connections that are authenticated already. For simulations, which have no TLS.
+/// Works like [`serve`] on connections that are authenticated already. Simulations use it, because they have no TLS.
 pub async fn serve_known(
     connections: impl futures::Stream<Item = (Box<dyn ByteStream>, Option<PeerIdentity>)> + Send + Unpin,
     own: PeerIdentity,

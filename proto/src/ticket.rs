@@ -1,7 +1,7 @@
 //! Tickets, with which a browser reads the web page in the name of a client.
 //!
-//! A ticket is authenticated with a key that is derived from that of the certificate authority. So every metadata node
-//! can check it, and none has to remember it.
+//! A ticket is authenticated with a key that is derived from the key of the certificate authority. So every metadata
+//! node can check it, and none has to remember it.
 
 use crate::ca::CertificateAuthority;
 use crate::identity::PeerIdentity;
@@ -23,7 +23,7 @@ pub struct Ticket {
     pub issued_ms: u64,
 }
 
-/// Where a ticket is presented. One that was made for one use is not valid for the other.
+/// Where a ticket is presented. A ticket is valid only for the use for which it was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TicketUse {
     /// In a login link, which stays in the history of a terminal.

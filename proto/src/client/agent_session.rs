@@ -17,8 +17,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-/// Silence after which the session checks whether its connection still works. The reports of the agent are answered
-/// more often.
+/// Silence after which the session checks whether its connection still works. A working connection is never silent for
+/// so long, because the agent's reports are answered more often.
 const QUIET: Duration = AGENT_REPORT_INTERVAL.saturating_add(Duration::from_millis(500));
 /// Silence after which the leader counts as gone on a fast network.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
@@ -46,7 +46,8 @@ pub(super) async fn open(at: OpenNode, agent: AgentId) -> Result<AgentSession, S
             _ = until(given_up, until_replaced(&node, &open, QUIET)) => {
                 node.forget(&open);
                 let silent = MetadError::Unreachable("the session broke: the leader is silent".into());
-                // Without room for the reason, the end of the channel says enough.
+                // If the channel has no room for the reason, closing it still tells the agent that the session has
+                // ended.
                 drop(sender.try_send(Err(silent)));
             }
         }

@@ -33,9 +33,9 @@ pub(super) type NodeConnector = Connector<NodeConnection, AttemptError>;
 #[derive(Clone)]
 pub(super) struct NodeConnection {
     pub(super) stub: Stub<VersionedChannel>,
-    /// Its answer, which says to which cluster it belongs.
+    /// The node's answer to the greeting, which says to which cluster the node belongs.
     pub(super) hello: pb::HelloReply,
-    /// `None` when the node is of an older version without this stream.
+    /// The stream of mutations. It is `None` if the node is of an older version without this stream.
     mutations: Arc<OnceCell<Option<CallStream<pb::MutateCall, pb::MutateReply>>>>,
 }
 
@@ -89,7 +89,8 @@ impl NodeConnection {
     }
 }
 
-/// Returns when `open` has proven dead, and the next call gets another connection. The checks begin after `quiet`.
+/// Returns when the connection `open` has proven dead; the next call then gets another connection. The checks begin
+/// after the time `quiet`.
 pub(super) async fn until_replaced(
     node: &NodeConnector,
     open: &Connection<NodeConnection>,

@@ -19,16 +19,17 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
 
-/// Maximum number of nodes that a client remembers, given and learned ones.
+/// Maximum number of nodes that a client remembers, whether they were configured or learned from the cluster.
 const NODES_MAX: usize = 32;
 
-/// Shortest time for an attempt. No node answers faster.
+/// A further attempt is not started with less time left than this, because no node answers faster.
 const ATTEMPT_MIN: Duration = Duration::from_millis(5);
 
 /// Silence after which a call checks whether its connection still works.
 const CALL_QUIET: Duration = Duration::from_millis(500);
 
-/// Allowances by which the deadline of a whole call is prolonged. It may have to connect to two nodes.
+/// On a slow link, the deadline of a whole call grows by this many times the link's allowance, because the call may
+/// have to connect to two nodes.
 const CALL_ALLOWANCES: u32 = 2;
 
 /// Whether a call changes state, so that a lost answer matters.
@@ -53,7 +54,7 @@ struct NodesState {
     given: Vec<String>,
     /// All known nodes in the order in which they are tried: current members first, then those that may be gone.
     known: Vec<String>,
-    /// Node at which the last call succeeded, or that the last hint named.
+    /// The node at which the last call succeeded, or that another node last reported as the leader.
     leader: Option<String>,
     /// The connector of each node that was tried, by address.
     connectors: HashMap<String, Arc<NodeConnector>>,
@@ -62,8 +63,8 @@ struct NodesState {
 }
 
 impl NodesState {
-    /// Whether a node that reports this time of the last restore belongs to the current cluster. A node with an older
-    /// one was left behind by a restore.
+    /// Whether a node belongs to the current cluster, given the time of the last restore that it reports. A node that
+    /// reports an older time was left behind by a restore.
     fn is_current(&mut self, began_anew: Option<u64>) -> bool {
         let Some(began_anew) = began_anew else {
             return true;
@@ -76,15 +77,15 @@ impl NodesState {
 /// Why an attempt has no result.
 #[derive(Clone)]
 pub(super) enum AttemptError {
-    /// The request was refused. `decided`: the refusal is the cluster's final answer to this request; otherwise it is
-    /// that of one node, which says nothing about earlier attempts.
+    /// The request was refused. If `decided` is true, the refusal is the cluster's final answer to this request.
+    /// Otherwise only one node has refused, which says nothing about earlier attempts.
     Final { error: MetadError, decided: bool },
-    /// The node is not the leader; with a hint if it knows the leader.
+    /// The node is not the leader. The value is the address of the leader, if the node knows it.
     Redirected(Option<String>),
-    /// The node did not answer. `sent`: the request may have been carried out.
+    /// The node did not answer. If `sent` is true, the request may have been carried out.
     Lost { reason: String, sent: bool },
-    /// The node runs, but gave no answer. The request may have been carried out. `replaced`: the connection was dead,
-    /// and there is a new one; otherwise the answer was too late.
+    /// The node runs but gave no answer, so the request may have been carried out. If `replaced` is true, the
+    /// connection was dead and a new connection is open. Otherwise the deadline passed.
     Unanswered { reason: String, replaced: bool },
 }
 
@@ -113,7 +114,7 @@ pub(super) struct OpenNode {
 /// Results of earlier attempts, which determine the final error.
 #[derive(Default)]
 struct AttemptHistory {
-    /// Why the mutation may have been applied.
+    /// The failure of an attempt that may have applied the mutation.
     uncertain: Option<String>,
     /// Newest failure of a node that answered but is not the leader.
     no_leader: Option<String>,
@@ -129,8 +130,8 @@ struct NextNode {
 }
 
 impl AttemptHistory {
-    /// The final error after a refusal. The outcome is unknown if an earlier attempt may have succeeded and only one
-    /// node refused.
+    /// Returns the final error after a refusal. The outcome is unknown if an earlier attempt may have succeeded and the
+    /// refusal is not the cluster's final answer.
     fn refused(self, kind: CallKind, error: MetadError, decided: bool) -> MetadError {
         match (kind, self.uncertain) {
             (CallKind::Mutation, Some(reason)) if !decided => MetadError::Unknown(format!(
@@ -177,7 +178,8 @@ impl KnownNodes {
         }
     }
 
-    /// Repeats `call` until it gets an answer or a refusal, or until the deadline, which slow links prolong.
+    /// Repeats `call` until it gets an answer or a refusal, or until the deadline passes. The deadline is later on slow
+    /// links.
     pub(super) async fn run<T, F>(
         &self,
         kind: CallKind,
@@ -254,8 +256,9 @@ impl KnownNodes {
         }
     }
 
-    /// The next node: the hinted one, else for the first attempt the known leader, else the next in the list. Also
-    /// returns whether a round is complete, so that the call has to pause.
+    /// Chooses the node for the next attempt. A leader hint comes first. Without a hint, the first attempt goes to the
+    /// known leader and later attempts follow the list. Also returns whether a round over all nodes is complete, in
+    /// which case the call has to pause.
     fn next(&self, hinted: Option<String>, next_node: &mut NextNode) -> (String, bool) {
         let state = self.lock();
         let known = state.known.len().max(1);
@@ -267,8 +270,8 @@ impl KnownNodes {
         };
         next_node.tries += 1;
         let address = hinted.or(first).unwrap_or_else(|| {
-            // Hints do not advance the cursor. Otherwise a follower that keeps naming a dead leader could hide other
-            // nodes.
+            // Hints do not advance the cursor. Otherwise a follower that keeps pointing to a dead leader could hide
+            // other nodes.
             let next = state.known.get(next_node.cursor % known).cloned();
             next_node.cursor += 1;
             next.unwrap_or_default()
@@ -276,7 +279,7 @@ impl KnownNodes {
         (address, round_over)
     }
 
-    /// One attempt with one node. On a fast network, the node has `attempt_max` to answer.
+    /// Makes one attempt with one node. On a fast network, the node has `attempt_max` to answer.
     pub(super) async fn attempt<T, F>(
         &self,
         address: &str,
@@ -374,7 +377,7 @@ impl KnownNodes {
         self.connector(address).round_trip.allowance()
     }
 
-    /// Remembers the leader that a node named.
+    /// Remembers the address that a node reported as the leader's.
     fn learn(&self, leader: Option<&str>) {
         let mut state = self.lock();
         state.leader = leader.map(str::to_owned);
@@ -386,7 +389,7 @@ impl KnownNodes {
         }
     }
 
-    /// Remembers the current nodes of the cluster. Nodes known before are tried after them.
+    /// Remembers the current members of the cluster. Other known nodes are tried after the members.
     pub(super) fn learn_members<'a>(&self, addresses: impl Iterator<Item = &'a str>) {
         let mut state = self.lock();
         let members: Vec<String> = addresses.map(str::to_owned).collect();

@@ -31,8 +31,8 @@ const WATCH_QUEUE_MAX: usize = 64;
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of changes accepted for one index. The largest log entry makes fewer.
 const INDEX_CHANGES_MAX: usize = 1 << 20;
-/// Number of rounds in which some nodes refuse and the others cannot be reached, after which the watch ends with the
-/// refusal.
+/// The watch ends with a refusal after this many rounds in which some nodes refuse it and the other nodes cannot be
+/// reached.
 const REFUSED_ROUNDS_MAX: u32 = 3;
 
 /// A running watch. Dropping it ends the watch.
@@ -61,13 +61,12 @@ impl WatchStream {
         }
     }
 
-    /// Why there has been no event since the newest one, as text; `None` when there is no problem. The watch keeps
-    /// trying.
+    /// Returns why no further events arrive, as text; `None` when there is no problem. The watch keeps trying.
     pub fn trouble(&self) -> Option<String> {
         self.trouble.borrow().clone()
     }
 
-    /// All problems as they occur. [`Self::trouble`] may miss short ones.
+    /// Returns a receiver of every problem as it occurs. Polling [`Self::trouble`] may miss a short problem.
     #[cfg(test)]
     pub(crate) fn troubles(&self) -> watch::Receiver<Option<String>> {
         self.trouble.clone()

@@ -1,7 +1,7 @@
 //! The name under which the certificate of a client, an admin or a recovery kit is listed and fenced.
 //!
-//! A certificate carries its name as organizational unit. One without it is named after its public key, so that those
-//! of all versions have a name. A renewal writes the name into the new certificate.
+//! A certificate carries its name as organizational unit. A certificate without that field is named after its public
+//! key, so that certificates of older versions have a name too. A renewal writes the name into the new certificate.
 
 use super::{Identity, PeerIdentity, VolumeScope, certificate_from_pem};
 use crate::api::Role;
@@ -10,7 +10,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Name under which a metadata node itself reads the status for its charts. It is not listed.
 pub const METAD_CLIENT_NAME: &str = "metad";
-/// Most characters of the part of a name that a user chooses.
+/// Maximum number of characters in the part of a name that a user chooses.
 const LABEL_CHARS_MAX: usize = 40;
 
 /// Makes a name from a label, such as a host name, and bytes that only this client has.
@@ -30,7 +30,7 @@ pub fn new_client_name(label: &str, unique: &[u8]) -> String {
     format!("{label}-{}", &blake3::hash(unique).to_hex()[..8])
 }
 
-/// The name of a certificate; `None` for those of metadata nodes and agents.
+/// Returns the name of a certificate, or `None` if it belongs to a metadata node or an agent.
 pub fn client_name(der: &CertificateDer<'_>) -> Option<String> {
     let peer = PeerIdentity::from_certificate(der).ok()?;
     let label = match (peer.role, peer.volume_scope()) {

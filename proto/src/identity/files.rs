@@ -119,8 +119,8 @@ fn read_pem(path: &Path) -> Result<String, IdentityError> {
     Ok(super::tidy_pem(&text))
 }
 
-/// Locks a directory against other processes that save an identity there. It is held only while files are read and
-/// written.
+/// Locks a directory against other processes that save an identity there. The lock is held only while files are read
+/// and written.
 pub(crate) struct DirectoryLock {
     _dir: fs::File,
 }

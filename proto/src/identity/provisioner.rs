@@ -6,7 +6,7 @@
 use super::{PeerIdentity, Role};
 use qsfs_zstor::id::VolumeId;
 
-/// Its subject. Its role is that of a client.
+/// The subject of a provisioner's certificate. The role of that certificate is client.
 pub const SUBJECT: &str = "provisioner";
 const MARK: &[u8; 6] = b"provis";
 

@@ -35,7 +35,8 @@ use tracing::{debug, warn};
 
 /// Time for a TLS handshake.
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
-/// Lifetime of a connection without a client certificate or above a limit. It has to suffice for a join on a slow link.
+/// Lifetime of a connection that has no client certificate or exceeds a limit. It has to suffice for a join on a slow
+/// link.
 const UNAUTHENTICATED_LIFETIME: Duration = Duration::from_secs(60);
 /// Pause after a failed accept. Without it, the next one would fail too, for example when there are no file descriptors
 /// left.
@@ -78,7 +79,8 @@ pub(super) struct AcceptedConnection {
     _slots: (Option<OwnedSemaphorePermit>, Option<MemberSlots>),
 }
 
-/// The slot of the client's identity, and the one among all authenticated connections.
+/// The two slots of a connection: one among the connections of its identity, and one among all authenticated
+/// connections.
 type MemberSlots = (Option<PeerSlot>, Option<OwnedSemaphorePermit>);
 
 /// A connection that needs no handshake because its client is known already.

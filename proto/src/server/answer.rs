@@ -14,7 +14,8 @@ impl GrpcService {
             .ok_or_else(|| MetadError::Invalid("this service does not know clients".into()))
     }
 
-    /// `client` is the name of the caller, if it is a client or an admin.
+    /// Asks the service and filters its answer. `client` is the name of the caller, if the caller is a client or an
+    /// admin.
     pub(super) async fn answer(
         &self,
         peer: &PeerIdentity,

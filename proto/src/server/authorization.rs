@@ -71,7 +71,7 @@ fn permit(caller: &PeerIdentity, allowed: &Allowed<'_>) -> Result<(), MetadError
     }
 }
 
-/// Checks a mutation.
+/// Checks that the caller's certificate permits the mutation.
 pub(super) fn permit_mutation(
     caller: &PeerIdentity,
     mutation: &Mutation,

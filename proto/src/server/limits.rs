@@ -231,8 +231,8 @@ where
     }
 }
 
-/// Body of an answer. It keeps the call's account until the client has received the answer. It is passed on in small
-/// parts, because HTTP/2 takes a whole part as soon as the client accepts any of it.
+/// Body of an answer. The body keeps the call's account until the client has received the answer. The body is passed on
+/// in small parts, because HTTP/2 takes a whole part as soon as the client accepts any of it.
 struct HeldResponse {
     inner: Body,
     rest: Bytes,

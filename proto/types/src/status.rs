@@ -104,11 +104,11 @@ impl QuorumStatus {
 /// Further failures that all data survives. The three numbers are alternatives and do not add up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct LossBudget {
-    /// Number of locations, whichever they are.
+    /// Number of locations that may fail, whichever they are.
     pub locations: u32,
-    /// Number of nodes, whichever they are.
+    /// Number of nodes that may fail, whichever they are.
     pub nodes: u32,
-    /// Number of backends, whichever they are.
+    /// Number of backends that may fail, whichever they are.
     pub backends: u32,
 }
 

@@ -8,17 +8,17 @@ use serde::{Deserialize, Serialize};
 /// A shard that was found bad.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardReport {
-    /// Volume.
+    /// The volume of the datafile.
     pub volume: VolumeId,
-    /// Datafile.
+    /// The datafile that the shard encodes.
     pub datafile: DatafileId,
     /// Index of the shard in the record.
     pub shard: u32,
-    /// Backend it was read from: a report about a shard that has moved since is ignored.
+    /// The backend from which the shard was read. A report is ignored if the shard has moved since.
     pub backend: BackendId,
     /// `Missing` or `Corrupt`.
     pub state: ShardState,
-    /// Found by a scrub (else by a read).
+    /// True if a scrub found the problem, false if a read did.
     pub by_scrub: bool,
 }
 
@@ -71,7 +71,7 @@ pub enum AgentOrder {
 /// Report of an agent, sent on its session stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AgentReport {
-    /// The agent runs; with the facts of all its backends.
+    /// Shows that the agent runs, and carries the facts of all its backends.
     Heartbeat {
         /// One entry per backend of this agent.
         facts: Vec<BackendFacts>,
@@ -80,11 +80,11 @@ pub enum AgentReport {
     },
     /// A rebuild ended.
     RebuildDone {
-        /// Volume.
+        /// The volume of the datafile.
         volume: VolumeId,
-        /// Datafile.
+        /// The datafile that the shard encodes.
         datafile: DatafileId,
-        /// Shard.
+        /// Index of the shard in the record.
         shard: u32,
         /// Number of stored bytes.
         bytes: u64,
@@ -93,15 +93,15 @@ pub enum AgentReport {
     },
     /// All pieces of a shard were deleted.
     ShardDeleted {
-        /// Backend that had them.
+        /// The backend that had the pieces.
         backend: BackendId,
-        /// Volume.
+        /// The volume of the datafile.
         volume: VolumeId,
-        /// Datafile.
+        /// The datafile that the shard encoded.
         datafile: DatafileId,
         /// Salt of the encoding attempt.
         salt: Salt,
-        /// Shard.
+        /// Index of the shard in the record.
         shard: u32,
     },
     /// Re-encoding ended.

@@ -15,7 +15,7 @@ pub enum MetadError {
         "volume is held by {holder} (epoch {epoch}); stop it, wait for its lease to end, or take over with --takeover"
     )]
     Held {
-        /// `host:pid`.
+        /// The client that holds the lease, as `host:pid`.
         holder: String,
         /// Epoch of the holder.
         epoch: Epoch,
@@ -32,7 +32,7 @@ pub enum MetadError {
     /// The record changed meanwhile.
     #[error("record changed meanwhile: version is {current}")]
     VersionConflict {
-        /// Version now.
+        /// The version that the record has now.
         current: u64,
     },
     /// A named object does not exist.

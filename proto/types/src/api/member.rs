@@ -10,9 +10,9 @@ pub struct Member {
     pub id: MetadId,
     /// Name, such as `m1`.
     pub name: NodeName,
-    /// Location.
+    /// The location in which the node runs.
     pub location: LocationName,
-    /// `host:port`.
+    /// The `host:port` at which others reach the node.
     pub address: String,
     /// Whether it votes; otherwise it is a learner.
     pub voter: bool,

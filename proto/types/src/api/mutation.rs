@@ -15,38 +15,39 @@ use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 
-/// A change of the replicated state that a program asks for. The first words name the roles that may ask for it.
+/// A change of the replicated state that a program asks for. The description of each variant begins with the roles that
+/// may ask for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mutation {
     /// Admin: create a volume.
     CreateVolume {
-        /// Chosen by the caller, so that a repeated request creates no second volume.
+        /// Id of the new volume. The caller chooses it, so that a repeated request creates no second volume.
         id: VolumeId,
-        /// Unique name.
+        /// Name of the new volume, which no other volume may have.
         name: VolumeName,
-        /// Checked against the backends of the cluster.
+        /// Policy of the new volume. It is refused if the backends of the cluster cannot meet it.
         policy: Policy,
         /// Random name of the volume key.
         key_id: KeyId,
-        /// Settings of the volume.
+        /// The push interval, datafile size and quota of the new volume.
         settings: VolumeSettings,
     },
     /// Admin: change the settings of a volume.
     AlterVolume {
-        /// Id of the volume.
+        /// The volume whose settings change.
         volume: VolumeId,
-        /// New settings.
+        /// The settings that replace the present settings.
         settings: VolumeSettings,
     },
-    /// Admin: delete a volume without grace. All its records become tombstones.
+    /// Admin: delete a volume at once, so that it cannot be brought back. All its records become tombstones.
     DeleteVolume {
-        /// Id of the volume.
+        /// The volume to delete.
         volume: VolumeId,
     },
     /// Client: acquire the lease of a volume under a new epoch. Refused while another client holds it, unless
     /// `takeover` is set.
     AcquireLease {
-        /// Volume.
+        /// The volume that the client wants to write.
         volume: VolumeId,
         /// Id of the client, from its state directory.
         client: ClientId,
@@ -55,85 +56,86 @@ pub enum Mutation {
         /// Take the lease even if it has not expired.
         takeover: bool,
     },
-    /// Client: renew the lease. Refused as fenced when the epoch is not the volume's.
+    /// Client: renew the lease. The request is refused as fenced if `epoch` is not the current epoch of the volume.
     RenewLease {
-        /// Volume.
+        /// The volume whose lease is renewed.
         volume: VolumeId,
-        /// Epoch held.
+        /// The epoch under which the client holds the lease.
         epoch: Epoch,
         /// State of the client, for display.
         report: ClientReport,
     },
     /// Client: give the lease back.
     ReleaseLease {
-        /// Volume.
+        /// The volume whose lease is given back.
         volume: VolumeId,
-        /// Epoch held.
+        /// The epoch under which the client holds the lease.
         epoch: Epoch,
     },
     /// Client: commit datafiles, all or none. Refused when the epoch is outdated, when the head would go back, or when
-    /// a stripe would not survive the loss of one backend. Only a policy with one data shard allows such a stripe.
+    /// a stripe would not survive the loss of one backend. The last rule has an exception for policies with one data
+    /// shard.
     CommitDatafiles {
-        /// Volume.
+        /// The volume of the datafiles.
         volume: VolumeId,
-        /// Epoch held.
+        /// The epoch under which the client holds the lease.
         epoch: Epoch,
-        /// New records with version 0.
+        /// The encoding records of the datafiles, each with version 0.
         records: Vec<EncodingRecord>,
-        /// New head, if there is a journal datafile among them.
+        /// The new head of the volume, if one of the datafiles is a journal.
         head: Option<Head>,
     },
     /// Client: release datafiles that are not needed any more. Their records become tombstones.
     ReleaseDatafiles {
-        /// Volume.
+        /// The volume of the datafiles.
         volume: VolumeId,
-        /// Epoch held.
+        /// The epoch under which the client holds the lease.
         epoch: Epoch,
         /// Ids of the datafiles; unknown ones are ignored.
         datafiles: Vec<DatafileId>,
     },
-    /// Agent: record that a shard was stored on another backend, or rebuilt in place. Refused when the record has
-    /// changed since.
+    /// Agent: record that a shard was stored on another backend, or rebuilt in place. Refused if the record has changed
+    /// since the rebuild read it.
     SwapShard {
-        /// Volume.
+        /// The volume of the datafile.
         volume: VolumeId,
-        /// Datafile.
+        /// The datafile that the shard encodes.
         datafile: DatafileId,
-        /// Shard.
+        /// Index of the shard in the record.
         shard: u32,
         /// Backend that had the shard.
         from: BackendId,
-        /// Backend that has it now; the same as `from` after a rebuild in place.
+        /// The backend that has the shard now. After a rebuild in place it is the same as `from`.
         to: BackendId,
         /// Version of the record that the rebuild used.
         version: u64,
     },
     /// Client or agent: report damaged and missing shards.
     ReportShards {
-        /// The shards.
+        /// One report for each damaged or missing shard.
         reports: Vec<ShardReport>,
     },
     /// Agent: register itself. A repeated request for the same location and node returns the same id.
     RegisterAgent {
-        /// Location.
+        /// The location in which the agent runs.
         location: LocationName,
-        /// Node.
+        /// Name of the machine on which the agent runs.
         node: NodeName,
     },
     /// Agent: register a backend. A repeated request for the same endpoint and namespace returns the same id.
     RegisterBackend {
-        /// Agent that hosts or attached it.
+        /// The agent that hosts or attached the backend.
         agent: AgentId,
-        /// How to reach it.
+        /// How clients and other agents reach the backend.
         address: BackendAddress,
         /// Capacity in bytes.
         capacity_bytes: u64,
     },
-    /// Admin: say what a backend is to do.
+    /// Admin: choose whether a backend serves, is drained or is retired.
     SetBackendIntent {
-        /// Id of the backend.
+        /// The backend whose intent changes.
         backend: BackendId,
-        /// New intent.
+        /// What the backend is to do from now on.
         intent: Intent,
     },
     /// Admin: change the settings of the cluster.
@@ -144,7 +146,7 @@ pub enum Mutation {
         hash: [u8; 32],
         /// Role that the joining process gets.
         role: Role,
-        /// Lifetime in ms.
+        /// Lifetime of the token in ms.
         ttl_ms: u64,
     },
     /// Admin: revoke a join token.
@@ -152,79 +154,82 @@ pub enum Mutation {
         /// First 8 hexadecimal digits of the hash, as listed.
         prefix: String,
     },
-    /// Admin: set the lifetime of new certificates. It is not part of [`ClusterSettings`], whose format in logs is
-    /// fixed.
+    /// Admin: set the lifetime of new certificates. The lifetime is not a field of [`ClusterSettings`], because the
+    /// encoding of that struct in the Raft log cannot change.
     SetCertificateLife {
-        /// Lifetime in ms.
+        /// Lifetime of new certificates in ms.
         life_ms: u64,
     },
-    /// Admin: remove a volume. It can be brought back during its grace.
+    /// Admin: remove a volume. It can be brought back until its grace period ends.
     RemoveVolume {
-        /// Id of the volume.
+        /// The volume to remove.
         volume: VolumeId,
     },
     /// Admin: bring a removed volume back.
     UndeleteVolume {
-        /// Id of the volume.
+        /// The removed volume to bring back.
         volume: VolumeId,
-        /// Its name from now on.
+        /// The name that the volume has from now on.
         name: VolumeName,
     },
     /// Admin: delete a removed volume for good before its grace is over.
     PurgeVolume {
-        /// Id of the volume.
+        /// The removed volume to delete.
         volume: VolumeId,
     },
-    /// Admin: set the grace of volumes that are removed from now on. Like the lifetime of certificates, it is not part
-    /// of [`ClusterSettings`].
+    /// Admin: set how long volumes that are removed from now on can be brought back. Like the lifetime of certificates,
+    /// this time is not a field of [`ClusterSettings`].
     SetVolumeGrace {
-        /// Grace in ms.
+        /// How long a removed volume can be brought back, in ms.
         grace_ms: u64,
     },
-    /// Writer: delete the shards of pushes that were never committed. One that was committed after all is left alone.
+    /// Writer: delete the shards of pushes that were never committed. If a push was committed after all, its shards
+    /// stay.
     AbandonStripes {
-        /// Id of the volume.
+        /// The volume that the pushes were for.
         volume: VolumeId,
         /// Epoch of the writer.
         epoch: Epoch,
-        /// Where shards may have been stored. Their hashes are not used.
+        /// The records of the pushes, which say where shards may have been stored. Their hashes are not used.
         records: Vec<EncodingRecord>,
     },
     /// Admin: give a volume another name.
     RenameVolume {
-        /// Id of the volume.
+        /// The volume to rename.
         volume: VolumeId,
-        /// Its name from now on.
+        /// The name that the volume has from now on.
         name: VolumeName,
     },
     /// Admin: change the policy of a volume. Its datafiles are re-encoded if the geometry changes.
     SetPolicy {
-        /// Id of the volume.
+        /// The volume whose policy changes.
         volume: VolumeId,
-        /// Checked against the backends of the cluster.
+        /// The new policy. It is refused if the backends of the cluster cannot meet it.
         policy: Policy,
     },
     /// Writer: announce that it encrypts with a new key.
     RotateKey {
-        /// Id of the volume.
+        /// The volume whose key changes.
         volume: VolumeId,
         /// Epoch of the writer.
         epoch: Epoch,
         /// Id of the new key.
         key_id: KeyId,
     },
-    /// Admin, or the agent of the backend: if it is down, rebuild its shards elsewhere without further waiting.
+    /// Admin, or the agent of the backend: declare a backend lost if it is down, so that its shards are rebuilt
+    /// elsewhere without further waiting.
     GiveUpBackend {
-        /// Id of the backend.
+        /// The backend to give up.
         backend: BackendId,
-        /// Also move its shards away while it is up, because another backend replaces it.
+        /// Whether to drain the backend too, because another backend replaces it. Its shards then move away even if it
+        /// is up.
         drain: bool,
     },
     /// Admin: change the address of a metadata node.
     SetMemberAddress {
-        /// Id of the node.
+        /// The metadata node whose address changes.
         member: MetadId,
-        /// Its new `host:port`.
+        /// The new `host:port` of the node.
         address: String,
     },
     /// Admin: refuse the certificates with these names for good.
@@ -232,82 +237,84 @@ pub enum Mutation {
         /// Names of known clients.
         names: Vec<String>,
     },
-    /// Writer: say where the tail is. Refused as fenced when the epoch of the log is not the volume's.
+    /// Writer: record which backends hold the segments of the tail. The request is refused as fenced if the epoch in
+    /// `log` is not the current epoch of the volume.
     SetTailLog {
-        /// Id of the volume.
+        /// The volume that the tail belongs to.
         volume: VolumeId,
-        /// Replaces the present log.
+        /// The new list of segments, which replaces the stored list.
         log: TailLog,
     },
     /// Admin: choose when an `fsync` returns.
     SetFsync {
-        /// Id of the volume.
+        /// The volume whose mode changes.
         volume: VolumeId,
-        /// New mode.
+        /// The mode for mounts that have no option of their own.
         mode: FsyncMode,
     },
     /// Client: ask the writer for a handover.
     SetHandover {
-        /// Id of the volume.
+        /// The volume to hand over.
         volume: VolumeId,
-        /// `None` withdraws the request.
+        /// The request for a handover, or `None` to withdraw the request.
         handover: Option<Handover>,
     },
     /// Writer: set the secret with which the recovery kit opens the label of the cluster.
     SetLabelSecret {
-        /// Id of the volume.
+        /// The volume of the recovery kit.
         volume: VolumeId,
         /// Epoch of the writer.
         epoch: Epoch,
-        /// Derived from the present key.
+        /// The secret, which is derived from the present key of the volume.
         secret: Secret,
     },
     /// Admin: choose whether the recovery kit of a volume opens the label of the cluster.
     SetKitRecovery {
-        /// Id of the volume.
+        /// The volume of the recovery kit.
         volume: VolumeId,
-        /// True for new volumes.
+        /// Whether the kit may open the label. For a new volume it may.
         allowed: bool,
     },
     /// Client: set the schedule of drills.
     ScheduleDrills {
-        /// Id of the volume.
+        /// The volume that the drills recover.
         volume: VolumeId,
-        /// Time between two drills; 0 for none.
+        /// Time between two drills in ms. The value 0 turns scheduled drills off.
         every_ms: u64,
     },
     /// Client: record a drill.
     RecordDrill {
-        /// Id of the volume.
+        /// The volume that the drill recovered.
         volume: VolumeId,
-        /// Its outcome.
+        /// The outcome of the drill.
         result: DrillResult,
     },
-    /// Client: ask the writer for a change of the snapshots, in the place of an earlier request.
+    /// Client: ask the writer to make or remove a snapshot. The request replaces any earlier request.
     RequestSnapshot {
-        /// Id of the volume.
+        /// The volume of the snapshot.
         volume: VolumeId,
-        /// The change.
+        /// Which snapshot to make or remove.
         request: SnapshotRequest,
-        /// From the writer: the change is committed, which ends this request.
+        /// The writer sets this flag when it has committed the change, which ends the request.
         done: bool,
     },
     /// Admin: pause, resume or limit repairs and scrubs.
     ControlRepairs(RepairChange),
-    /// Writer: replace the record of a datafile whose shards are gone by that of another stripe with the same contents.
+    /// Writer: replace the record of a datafile whose shards are gone. The new record describes another stripe with the
+    /// same contents.
     ReplaceRecord {
         /// Epoch of the writer.
         epoch: Epoch,
-        /// The new record, with the version and the epoch of the present one.
+        /// The new record. It carries the version and the epoch of the record that it replaces.
         record: EncodingRecord,
     },
     /// Client: say whether a state directory has changes that exist nowhere else.
     SetStranded {
-        /// Id of the volume.
+        /// The volume that the changes belong to.
         volume: VolumeId,
         /// Id of the client, from that state directory.
         client: ClientId,
-        /// `None` once they are in the tail, committed, exported or discarded.
+        /// Where the changes are, or `None` once they are in the tail, committed, exported or discarded.
         data: Option<StrandedData>,
     },
 }
@@ -315,15 +322,15 @@ pub enum Mutation {
 /// Result of a [`Mutation`] that was applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
-    /// No value.
+    /// The mutation was applied and returns no value.
     Done,
     /// The volume after the change.
     Volume(Box<Volume>),
-    /// Granted epoch.
+    /// The epoch under which the lease was granted.
     Epoch(Epoch),
-    /// Id of the agent.
+    /// The id under which the agent is registered.
     Agent(AgentId),
-    /// Id of the backend.
+    /// The id under which the backend is registered.
     Backend(BackendId),
     /// Version of the record after the change.
     Version(u64),

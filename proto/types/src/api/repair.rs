@@ -23,7 +23,7 @@ pub struct RepairControls {
 /// The rate at which a location receives repair traffic from other locations, and at which it sends such traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairLimit {
-    /// The location.
+    /// The location to which the limit applies.
     pub location: LocationName,
     /// A rate, or rates by time of day, such as `08:00=1MB,23:00=off`.
     pub limit: String,
@@ -40,7 +40,7 @@ pub enum RepairChange {
     SetLimit(RepairLimit),
     /// Removes the limit of a location.
     RemoveLimit(LocationName),
-    /// Changes nothing, but records that all metadata nodes know these changes. Later ones are then accepted while a
-    /// node is down.
+    /// Changes nothing, but records that all metadata nodes know these changes. Later changes are then accepted even
+    /// while a node is down.
     Enable,
 }

@@ -1,4 +1,4 @@
-//! Names a mutation, so that a repeated one is recognized.
+//! The id of a mutation, by which metad recognizes a repeated request.
 
 use qsfs_zstor::id::ClientId;
 use serde::{Deserialize, Serialize};

@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 pub struct StrandedData {
     /// Name of the machine.
     pub host: String,
-    /// The state directory there.
+    /// Path of the state directory on that machine.
     pub state_dir: String,
     /// Epoch of the writer that made the changes.
     pub epoch: Epoch,
-    /// Whether the volume went on without them, so that they can only be exported.
+    /// Whether the volume has continued without these changes, so that they can only be exported.
     pub kept_aside: bool,
 }

@@ -5,7 +5,7 @@ use qsfs_zstor::id::{BackendId, ClientId, Epoch, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Most segments of one tail. Each failure of a member adds one until the next push.
+/// Maximum number of segments in one tail. Each failure of a member adds a segment, which stays until the next push.
 pub const SEGMENTS_MAX: usize = 64;
 
 /// When an `fsync` returns.
@@ -16,7 +16,8 @@ pub enum FsyncMode {
     Local,
     /// When it is also on the disks of two locations.
     Remote,
-    /// Like `Remote`, but like `Local` after an `fsync` has waited for so many ms, until the tail has caught up.
+    /// Works like `Remote`. Once an `fsync` has waited for this many ms, the mode works like `Local` until the tail has
+    /// caught up.
     Degrade(u64),
 }
 
@@ -49,7 +50,7 @@ pub struct TailSegment {
     pub members: Vec<BackendId>,
     /// Whether a remote `fsync` may rely on the segment.
     pub required: bool,
-    /// Number of acknowledged entries, once its writer has moved on.
+    /// Number of acknowledged entries. It is set when the writer has moved on to another segment.
     pub acknowledged: Option<u64>,
     /// Set by a takeover: operations with a higher sequence number are not part of the volume.
     pub last_sequence: Option<u64>,
@@ -71,7 +72,7 @@ pub struct TailLog {
 /// A request to the writer to leave the volume to a standby.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
-    /// Epoch of that writer. The request ends with it.
+    /// Epoch of the writer that is asked. The request expires when this epoch ends.
     pub epoch: Epoch,
     /// The standby that shall become the writer.
     pub to: ClientId,
@@ -80,13 +81,14 @@ pub struct Handover {
 /// What metad stores about the tail and the failover of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct VolumeTail {
-    /// Applies to mounts without an option of their own.
+    /// The mode for mounts that have no `fsync` option of their own.
     pub fsync: FsyncMode,
     /// The newest request for a handover.
     pub handover: Option<Handover>,
     /// Where the tail is.
     pub log: TailLog,
-    /// What another machine asks of the writer. It is here because mounts read this row anyway.
+    /// The snapshot that another machine asks the writer to make or remove. The request is stored here because mounts
+    /// read this row anyway.
     pub snapshot_request: Option<SnapshotRequest>,
 }
 

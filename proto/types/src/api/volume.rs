@@ -44,7 +44,7 @@ pub struct Volume {
     pub epoch: Epoch,
     /// Lease of the current writer, if there is one.
     pub lease: Option<Lease>,
-    /// Start and end of recovery.
+    /// The range of journals from which the volume can be recovered.
     pub head: Head,
     /// Settings of the volume.
     pub settings: VolumeSettings,
@@ -89,13 +89,13 @@ pub struct ClientReport {
     /// mutations, whose format is fixed.
     #[serde(skip)]
     pub disk_full: String,
-    /// `None` if the mount has no tail. Not part of logged mutations either.
+    /// The state of the tail, or `None` if the mount has no tail. The field is not stored in the Raft log.
     #[serde(skip)]
     pub tail: Option<super::TailReport>,
-    /// `None` unless a push is moving bytes. Not part of logged mutations either.
+    /// The progress of the push, or `None` unless a push is moving bytes. The field is not stored in the Raft log.
     #[serde(skip)]
     pub upload: Option<UploadReport>,
-    /// `None` unless the schedule should have made a snapshot by now. Not part of logged mutations either.
+    /// The scheduled snapshot that should have been made by now, if any. The field is not stored in the Raft log.
     #[serde(skip)]
     pub overdue_snapshot: Option<OverdueSnapshot>,
 }
