@@ -121,7 +121,7 @@ impl OwnBackend {
     }
 }
 
-/// Removes the gauges of all backends. The next heartbeat sets those of the remaining ones.
+/// Removes the gauges of all backends. The next heartbeat sets the gauges of the remaining backends.
 pub(crate) fn clear_gauges() {
     for gauge in [
         &gauges::BACKEND_HEALTHY,

@@ -20,9 +20,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
-/// Time in which a command sends its request or takes the answer.
+/// Deadline for a command to send its request, and again to read the answer.
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
-/// Time in which the agent answers. It may wait for metad several times.
+/// Deadline for the agent's answer. The agent may have to wait for metad several times.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
 
 /// A change of a running agent.

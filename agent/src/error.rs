@@ -14,7 +14,7 @@ pub enum AgentError {
         action: &'static str,
         /// File or directory.
         path: PathBuf,
-        /// Cause.
+        /// The error of the operating system.
         #[source]
         source: std::io::Error,
     },
@@ -97,7 +97,7 @@ pub enum AgentError {
     Config {
         /// Configuration file.
         path: PathBuf,
-        /// Reason.
+        /// Why the file cannot be read.
         reason: String,
     },
     /// The listening address cannot be used.
@@ -105,16 +105,16 @@ pub enum AgentError {
     Listen {
         /// Listening address.
         address: String,
-        /// Cause.
+        /// The error of the operating system.
         #[source]
         source: std::io::Error,
     },
     /// The storage of a backend could not be created or opened.
     #[error("cannot set up backend {path}: {reason}")]
     Backend {
-        /// Directory.
+        /// Directory of the backend.
         path: PathBuf,
-        /// Reason.
+        /// Why the storage cannot be used.
         reason: String,
     },
     /// A 0-db namespace cannot be attached.
@@ -122,9 +122,9 @@ pub enum AgentError {
     Attach {
         /// `host:port` of the server.
         endpoint: String,
-        /// Namespace.
+        /// Name of the namespace on that server.
         namespace: String,
-        /// Reason.
+        /// Why the namespace cannot be attached.
         reason: String,
     },
     /// The join token is invalid or for another role.
@@ -144,7 +144,7 @@ pub enum AgentError {
     Server {
         /// Listening address.
         address: String,
-        /// Reason.
+        /// Why the server failed.
         reason: String,
     },
     /// metad gave an answer of the wrong kind.

@@ -24,7 +24,8 @@ impl Gate {
         });
     }
 
-    /// Holds work that is not known to be paused, or lets it go again.
+    /// Closes the gate while the agent asks metad whether the work is paused, and opens it afterwards. A paused gate
+    /// stays closed.
     pub(crate) fn set_asking(&self, asking: bool) {
         self.0.send_modify(|state| {
             if *state != GateState::Paused {

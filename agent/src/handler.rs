@@ -18,7 +18,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
-/// Time between two looks for segments that are not listed. A writer lists a new segment much sooner, or gives it up.
+/// Time between two searches for tail segments that metad does not list. A writer registers a new segment much sooner,
+/// or gives the segment up.
 const SWEEP_EVERY: Duration = Duration::from_secs(60);
 /// Requests without an entry are shorter than this.
 const SHORT_REQUEST_BYTES: usize = 64;
@@ -44,7 +45,7 @@ impl HostedHandler {
             .filter_map(|backend| backend.label_path())
     }
 
-    /// Removes segments that were not listed twice in a row. Runs until it is dropped.
+    /// Removes the tail segments that metad did not list in two consecutive searches. Runs until it is dropped.
     pub(crate) async fn sweep(self: Arc<Self>, client: MetadClient) {
         let mut unlisted = BTreeSet::new();
         loop {

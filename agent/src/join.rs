@@ -217,7 +217,7 @@ fn resume(
     }
     let metad = wanted.metad;
     if any_port {
-        // Backends may already be registered with the port chosen then.
+        // Keep the saved port, because backends may already be registered with it.
         return Ok(AgentConfig { metad, ..known });
     }
     Ok(AgentConfig {
@@ -271,7 +271,7 @@ async fn register(
     data.save(config)
 }
 
-/// Registers the agent. One that is already registered gets the same id.
+/// Registers the agent. An agent that is already registered gets the same id again.
 pub(crate) async fn register_agent(
     config: &mut AgentConfig,
     client: &MetadClient,
@@ -288,7 +288,7 @@ pub(crate) async fn register_agent(
     Ok(agent)
 }
 
-/// Registers the backends of the agent. Those that are already registered get the same ids.
+/// Registers the backends of the agent. Backends that are already registered get the same ids again.
 pub(crate) async fn register_backends(
     config: &mut AgentConfig,
     client: &MetadClient,

@@ -30,9 +30,9 @@ pub struct MetadSession {
 /// Records that a shard was stored on another backend, provided that the record has not changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardSwap {
-    /// Volume.
+    /// The volume of the datafile.
     pub volume: VolumeId,
-    /// Datafile.
+    /// The datafile that the shard encodes.
     pub datafile: DatafileId,
     /// Index of the shard.
     pub shard: u32,
@@ -48,7 +48,7 @@ pub struct ShardSwap {
 #[async_trait]
 pub trait MetadApi: Send + Sync + 'static {
     /// When the cluster was last restored from a backup or recovered from a single node, in seconds since the epoch; 0
-    /// is never. It is up to date before the first answer of such a cluster arrives.
+    /// is never. The value is updated before any answer of the restored cluster is returned.
     fn began_anew_s(&self) -> u64 {
         0
     }

@@ -200,7 +200,7 @@ fn check_addresses(tls: ClientTls, cluster: ClusterId) -> AddressProbe {
     })
 }
 
-/// Makes `backends` those of the configuration. New ones are opened and added to `stores`.
+/// Updates `backends` to match the configuration. New backends are opened and added to `stores`.
 fn open_backends(
     engine: &Arc<Engine>,
     config: &AgentConfig,
@@ -267,7 +267,7 @@ pub(crate) fn spawn_tasks(
     );
     let mut scrub_orders: BTreeMap<BackendId, mpsc::Sender<()>> = BTreeMap::new();
     for backend in backends.iter() {
-        // Holds one order, because several pending orders would have the effect of one.
+        // The channel holds one order, because several pending orders would start only one scrub.
         let (sender, orders) = mpsc::channel(1);
         scrub_orders.insert(backend.id, sender);
         let scrubber = Scrubber {

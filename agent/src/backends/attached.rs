@@ -49,7 +49,7 @@ pub(crate) async fn check_address(
     }
 }
 
-/// Writes the marker of this agent, unless the namespace belongs to another one.
+/// Writes the marker of this agent, unless the namespace belongs to another agent.
 pub(crate) async fn mark(attached: &AttachedConfig, owner: &str) -> Result<(), AgentError> {
     let client = connect_plain(&attached.address());
     let marked = async {

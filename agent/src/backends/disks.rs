@@ -1,5 +1,5 @@
-//! Finds backends that do not fit their disks. They are allowed, because that is how a cluster is tried out on one
-//! machine.
+//! Finds backends that are larger than their disk or share a disk. Such backends only cause a warning, because that is
+//! how a cluster is tried out on one machine.
 
 use crate::config::HostedConfig;
 use nix::sys::statvfs::statvfs;
@@ -18,12 +18,12 @@ fn disk_of(dir: &Path) -> Option<(u64, u64)> {
     ))
 }
 
-/// Describes backends that are larger than their disk or share one. Blocking.
+/// Returns a warning for each backend that is larger than its disk or shares a disk. Blocks on file I/O.
 pub(crate) fn warnings(backends: &[HostedConfig]) -> Vec<String> {
     let mut dirs = BTreeSet::new();
     let mut disks = BTreeMap::new();
     let mut found = Vec::new();
-    // Of two backends with one directory, the later one has replaced the other.
+    // If two backends have the same directory, the later backend has replaced the earlier backend.
     for backend in backends
         .iter()
         .rev()

@@ -149,8 +149,8 @@ pub(crate) fn create(
     Ok(())
 }
 
-/// Creates the probe file, but only beside the marker. Both are reached through one open directory, so that nothing is
-/// written to the bare mount point of a disk that is unmounted at this moment.
+/// Creates the probe file, but only beside the marker. Both files are opened through one handle of the directory.
+/// Otherwise the probe could land on the bare mount point if the disk is unmounted in between.
 fn create_probe_file(dir: &Path) -> io::Result<fs::File> {
     let dir = fs::File::open(dir)?;
     fstatat(&dir, MARKER_FILE, AtFlags::empty())?;
@@ -346,7 +346,7 @@ impl HostedBackend {
             })
     }
 
-    /// `None` while the disk of this backend is not there.
+    /// Returns the path of the cluster's label, or `None` while the disk of this backend is missing.
     pub(crate) fn label_path(&self) -> Option<PathBuf> {
         self.check_marker()
             .ok()
@@ -400,7 +400,8 @@ impl BackendStore for HostedBackend {
             Err(error) => return Err(store_error(&error)),
         };
         if got.is_none() {
-            // An open namespace whose directory was removed finds no key. That does not mean that the piece is missing.
+            // Check that the directory still exists: a namespace whose directory was removed finds no key, although the
+            // piece may not be missing.
             namespace.is_alive().map_err(|error| store_error(&error))?;
         }
         Ok(got)

@@ -16,7 +16,7 @@ pub(crate) enum BackendProblem {
     #[error(transparent)]
     ProbeAborted(Arc<JoinError>),
 
-    // Hosted backends.
+    // The variants from here on apply to hosted backends.
     #[error("it has not been opened yet")]
     NotOpened,
     #[error("its disk does not respond, or its files are still being read")]
@@ -40,7 +40,7 @@ pub(crate) enum BackendProblem {
     #[error(transparent)]
     Engine(#[from] EngineError),
 
-    // Attached backends.
+    // The variants from here on apply to attached backends.
     #[error("the namespace is locked or frozen")]
     Locked,
     #[error(

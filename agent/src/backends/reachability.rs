@@ -68,9 +68,9 @@ struct AddressHistory {
     reached: bool,
     /// Number of failed checks since the last success.
     failures: u32,
-    /// Start of the first of them.
+    /// When the first of these failed checks began.
     since: Instant,
-    /// Error of the last of them.
+    /// The error of the last failed check.
     problem: String,
 }
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 /// Deadline for connecting to an attached 0-db of this agent, with the selection of the namespace.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for a backend of another agent: several round trips over a link that may be long, full and lossy.
+/// Deadline for connecting to a backend of another agent. That takes several round trips over a link that may be long,
+/// congested and lossy.
 const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which a connection may move no byte while a request waits.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);

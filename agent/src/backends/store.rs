@@ -33,7 +33,7 @@ pub enum BackendStoreError {
 /// A key found by a scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredKey {
-    /// The key.
+    /// The key as the backend stores it.
     pub key: Bytes,
     /// When its value was written, in ms since the epoch.
     pub set_ms: u64,
@@ -59,7 +59,7 @@ pub struct StoredKeyPage {
     pub keys: Vec<StoredKey>,
 }
 
-/// Stores pieces. Every call ends unless it keeps making progress.
+/// Stores pieces. A call that stops making progress fails after a timeout.
 #[async_trait]
 pub trait BackendStore: Send + Sync + 'static {
     /// Reads a value. The backend verifies it as far as it can.
@@ -174,7 +174,8 @@ impl BackendStores {
         }
     }
 
-    /// The way from a backend to this agent; `None` if the backend is at this agent's location, or unknown.
+    /// Returns the route from a backend at another location to this agent. Returns `None` if the backend is at this
+    /// agent's location, or unknown.
     pub(crate) fn route(&self, backend: BackendId) -> Option<Route> {
         let own: Vec<_> = self.own.lock().keys().copied().collect();
         let known = self.known.lock();

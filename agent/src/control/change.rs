@@ -18,11 +18,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A change on its way.
+/// A change of the agent that was checked but is not saved yet.
 pub(crate) struct PlannedChange {
     /// The configuration after the change.
     pub(crate) config: AgentConfig,
-    /// What happens, for people.
+    /// A description of the change for the operator.
     pub(crate) text: String,
     engine: Arc<Engine>,
     apply: bool,
@@ -39,7 +39,7 @@ fn disk_error(dir: &Path) -> impl FnOnce(EngineError) -> AgentError {
     }
 }
 
-/// Plans a change, and with `apply` carries out all of it except for the configuration.
+/// Plans a change. With `apply` it also carries the change out, but does not save the configuration.
 pub(crate) async fn prepare(
     (change, apply): (&AgentChange, bool),
     (agent, config): (AgentId, &AgentConfig),
@@ -82,7 +82,7 @@ pub(crate) async fn prepare(
 }
 
 impl PlannedChange {
-    /// Blocking.
+    /// Plans the part of the change that concerns this machine. Blocks on I/O.
     fn on_this_machine(mut self, change: &AgentChange) -> Result<Self, AgentError> {
         self.text = match change {
             AgentChange::Attach {
@@ -145,7 +145,7 @@ impl PlannedChange {
             );
         }
         let mut new = new_backend(spec, spec.dir.clone());
-        // An interrupted attach has left its marker.
+        // Reuse the namespace if an interrupted attach has left its marker.
         new.namespace = hosted::marked_namespace(&spec.dir).unwrap_or(new.namespace);
         let own = &self.config.backend;
         let in_use = own.iter().find(|own| own.namespace == new.namespace);
@@ -204,7 +204,7 @@ impl PlannedChange {
         listen: Option<SocketAddr>,
     ) -> Result<String, AgentError> {
         let old = self.config.listen;
-        // Unless an address translation is in front of the agent, it listens where others reach it.
+        // Without address translation, the agent listens on the port at which others reach it.
         let port = |address: &str| address.rsplit_once(':')?.1.parse::<u16>().ok();
         let follows = match advertise.parse() {
             Ok(address) if self.config.endpoint == old.to_string() => address,
@@ -214,7 +214,7 @@ impl PlannedChange {
             _ => old,
         };
         let listen = listen.unwrap_or(follows);
-        // The present port is taken by this agent.
+        // The present port cannot be tested, because this agent is listening on it.
         check_bind(if listen.port() == old.port() {
             SocketAddr::new(listen.ip(), 0)
         } else {

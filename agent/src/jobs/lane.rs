@@ -1,23 +1,24 @@
-//! The fetches of all repairs from one agent at another location.
+//! A *lane* limits the pieces that all repairs together fetch from one agent at another location.
 //!
-//! A lane has a window of pieces that follows the speed of that agent. So a slow agent is never asked for much: a row
-//! can still choose another source, and little traffic is left to arrive after a pause.
+//! The number of pieces in flight, the *window*, follows the speed of that agent. So few requests wait at a slow agent:
+//! other rows can still use another source, and traffic stops soon when repairs are paused.
 
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-/// Fewest pieces in flight. With two, the link is not idle while the next request travels.
+/// Minimum number of pieces in flight. With two, the link is not idle while the next request travels.
 const WINDOW_MIN: usize = 2;
-/// Most pieces in flight.
+/// Maximum number of pieces in flight.
 const WINDOW_MAX: usize = 32;
-/// The window holds about what the agent delivers in this time, which is several of the longest round trips.
+/// The window is sized to about as many pieces as the other agent delivers in this time. The time covers several of the
+/// longest round trips.
 const PIECE_TIME: Duration = Duration::from_secs(2);
 /// Time after which an agent that was slow is tried again as if it were fast.
 const SLOW_FOR: Duration = Duration::from_secs(60);
 
-/// The window after a piece that took this long.
+/// Returns the new size of the window after a piece took `took` to arrive.
 fn next_window(window: usize, took: Duration) -> usize {
     if took > PIECE_TIME {
         (window - 1).max(WINDOW_MIN)
@@ -64,7 +65,8 @@ impl Lane {
         LaneSlot { lane: self, permit }
     }
 
-    /// A number that grows with the rate of the agent. It is highest if no limit of that rate has shown lately.
+    /// Returns a relative measure of how fast the other agent delivers: the size of the window if a piece was late
+    /// recently, and otherwise the maximum.
     pub(super) fn speed(&self) -> usize {
         let state = self.state.lock();
         match state.late_at {

@@ -1,9 +1,9 @@
-//! The pieces that rebuilds have stored on this agent's backends and that no record names yet. They are kept for a
+//! The pieces that rebuilds have stored on this agent's backends and that no record refers to yet. They are kept for a
 //! while, so that the next job for the shard need not fetch them again: the retry of a failed job, or the job for a
 //! shard that was made along with another.
 //!
-//! Invariant: whoever stores or deletes such pieces holds their entry. The list is not persistent; after a crash, a
-//! scrub deletes them.
+//! Invariant: a task locks the entry of such pieces while it stores or deletes them. The list is not persistent; after
+//! a crash, a scrub deletes them.
 
 use super::ShardKey;
 use parking_lot::Mutex;
@@ -17,13 +17,13 @@ use tokio::time::Instant;
 
 /// Time for which pieces wait for their job, which may be queued behind other jobs on a slow link.
 const KEEP_FOR: Duration = Duration::from_secs(3_600);
-/// Number of shards from which no further ones are kept.
+/// Maximum number of shards whose pieces are kept.
 const SHARDS_MAX: usize = 64;
 
 /// The pieces of one shard on one backend.
 #[derive(Debug)]
 pub(super) struct Leftover {
-    /// The record when the first of them was stored.
+    /// The encoding record as it was when the first piece was stored.
     pub(super) record: EncodingRecord,
     pub(super) shard: u32,
     pub(super) backend: BackendId,
@@ -42,7 +42,8 @@ pub(super) enum Fate {
 }
 
 impl Leftover {
-    /// Decides from the current record of the stripe, which is `None` if it was released.
+    /// Decides what happens to the pieces. `current` is the present record of the stripe, or `None` if the stripe was
+    /// released.
     pub(super) fn fate(&self, current: Option<&EncodingRecord>, now: Instant) -> Fate {
         let before = &self.record.shards[self.shard as usize];
         let slot = current.map(|record| &record.shards[self.shard as usize]);
@@ -114,7 +115,7 @@ impl Leftovers {
         Some(LeftoverHold { all: self, entry })
     }
 
-    /// Holds the entries that no job uses, each when the iterator reaches it.
+    /// Iterates over the entries that no job uses, and locks each entry when the iterator reaches it.
     pub(super) fn unused(&self) -> impl Iterator<Item = LeftoverHold<'_>> {
         let keys: Vec<_> = self.0.lock().keys().copied().collect();
         keys.into_iter().filter_map(|key| {
@@ -138,7 +139,7 @@ impl Leftovers {
 impl Drop for LeftoverHold<'_> {
     fn drop(&mut self) {
         let mut all = self.all.0.lock();
-        // The list has one reference and this hold another. A third belongs to a job that waits.
+        // The list and this hold each have a reference to the entry. A third reference means that a job waits for it.
         let is_awaited = Arc::strong_count(OwnedMutexGuard::mutex(&self.entry)) > 2;
         if self.entry.stored_at.is_none() && !is_awaited {
             all.remove(&(

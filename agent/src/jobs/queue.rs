@@ -55,9 +55,9 @@ impl Default for JobLimits {
 /// Identifies a shard of one encoding attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardKey {
-    /// Volume.
+    /// The volume of the datafile.
     pub volume: VolumeId,
-    /// Datafile.
+    /// The datafile that the shard encodes.
     pub datafile: DatafileId,
     /// Salt of the encoding attempt.
     pub salt: Salt,
@@ -164,7 +164,7 @@ pub enum JobEvent {
     Ended {
         /// Id of the run.
         ticket: JobId,
-        /// Its result.
+        /// How the run ended.
         outcome: JobOutcome,
     },
     /// The session with the leader ended. Waiting jobs are dropped, because the next leader orders them again.

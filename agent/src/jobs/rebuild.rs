@@ -119,7 +119,7 @@ impl Rebuilder {
                 JobOutcome::Rebuilt { bytes }
             }
             failed => {
-                // A backend that cannot store needs its room, and pieces that gave a wrong hash are of no use.
+                // Discard the pieces if the backend cannot store more and needs the room, or if they gave a wrong hash.
                 let is_useless = matches!(
                     failed,
                     Some(Err(JobError::Store { .. } | JobError::Rebuild(_)))
@@ -180,13 +180,13 @@ impl Rebuilder {
                 result => break result,
             }
         };
-        // The jobs for these shards may be ordered as soon as this one is recorded.
+        // Release the spare shards first: their jobs may be ordered as soon as this shard is recorded.
         drop(spares);
         let swapped = match made {
             Ok(bytes) => self.swap(job, record).await.map(|()| bytes),
             Err(error) => Err(error),
         };
-        // Only after the swap, because a report changes the version of the record.
+        // Report damaged sources only after the swap, because a report changes the version of the record.
         let reports = sources.reports();
         if !reports.is_empty() {
             tracing::warn!(
@@ -269,7 +269,7 @@ impl Rebuilder {
     pub(crate) async fn tidy_up(&self) {
         for mut hold in self.leftovers.unused() {
             if !self.stores.traffic.heal.is_open() {
-                // The time of a pause does not count.
+                // While repairs are paused, the age of the pieces is reset, so that they are not deleted.
                 hold.entry.stored_at = hold.entry.stored_at.map(|_| Instant::now());
                 continue;
             }
@@ -277,8 +277,8 @@ impl Rebuilder {
         }
     }
 
-    /// Deletes the pieces of a leftover, unless a record refers to them or, with `may_keep`, a job may still come for
-    /// them.
+    /// Deletes the pieces of a leftover unless a record refers to them. With `may_keep`, the pieces also stay while a
+    /// job may still need them.
     async fn settle(&self, leftover: &mut Leftover, may_keep: bool) {
         if leftover.stored_at.is_none() {
             return;

@@ -52,7 +52,7 @@ enum ReencodeError {
 struct Spool {
     stripe: Stripe,
     file: File,
-    /// The number of rows in the file, and a rebuilder for each data shard that has seen them.
+    /// The number of rows in the file, and one rebuilder per data shard, which has processed these rows.
     rows: Mutex<(u32, Vec<ShardRebuilder>)>,
 }
 

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// Time between two looks for fetched data that is no longer needed.
+/// Time between two checks for fetched data that is no longer needed.
 const TIDY_EVERY: Duration = Duration::from_secs(5);
 
 /// Task that handles the events of the session.
@@ -117,7 +117,7 @@ impl JobRunner {
     ) -> Option<ShardJob> {
         match order {
             AgentOrder::Reencode { from, to } => {
-                // metad orders one at a time, so it has given up an earlier one.
+                // metad orders one re-encoding at a time, so it has given up any earlier re-encoding.
                 reencoding.abort_all();
                 let reencoder = Arc::clone(reencoder);
                 reencoding.spawn(async move { reencoder.run(&from, &to).await });
@@ -164,7 +164,7 @@ impl JobRunner {
     }
 }
 
-/// Runs until it is dropped.
+/// Periodically removes fetched data that is no longer needed. Runs until it is dropped.
 async fn tidy_up(rebuilder: Arc<Rebuilder>, reencoder: Arc<ObjectReencoder>) {
     loop {
         tokio::time::sleep(TIDY_EVERY).await;

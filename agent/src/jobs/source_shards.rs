@@ -1,8 +1,8 @@
 //! Reads the shards from which a lost shard is rebuilt. For each row it chooses the backends to read from.
 //!
-//! A copy of the wanted piece comes first, then the shards at this location. The rest of a row comes from the other
-//! locations that have room first, so that each contributes what its link and its limit allow. A much slower location
-//! is asked only for pieces that no other location has.
+//! An existing copy of the wanted piece is preferred, then the shards at this location. The rest of a row is fetched
+//! from whichever other locations can take a request first, so that each location contributes what its link and its
+//! limit allow. A much slower location is asked only for pieces that no other location has.
 //!
 //! Invariants: every returned payload was verified and belongs to the requested piece; when a shard's piece is damaged
 //! or its backend does not answer, another shard replaces it for that row, and it is read last for further rows.
@@ -98,7 +98,7 @@ struct SourceShard {
     backend: BackendId,
     rank: u8,
     store: Arc<dyn BackendStore>,
-    /// `None` at this location.
+    /// The route from the shard's backend, or `None` if the backend is at this location.
     route: Option<Route>,
 }
 
@@ -115,14 +115,14 @@ impl SourceShard {
     }
 }
 
-/// How much a source is preferred. Less is better, and the fields count in their order.
+/// The rank of a source. Lower is better, and the fields are compared in the order of their declaration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Preference {
     failures: u32,
     rank: u8,
     is_distant: bool,
     is_slow: bool,
-    /// Orders sources that do not compete for a row.
+    /// A fixed order for sources that are read in turn instead of competing for a row.
     fixed_place: Option<u32>,
 }
 
@@ -160,7 +160,7 @@ pub(crate) struct SourceShards {
 /// Payloads of one row, by shard.
 pub(crate) type RowPayloads = Vec<(usize, Bytes)>;
 
-/// What the wanted piece of a row is made from.
+/// The payloads from which the wanted piece of a row is made.
 pub(crate) struct FetchedRow {
     pub(crate) payloads: RowPayloads,
     /// The backend that had the piece itself. If `None`, the payloads are those of `k` other shards.
@@ -227,7 +227,7 @@ impl SourceShards {
     ) -> Self {
         let mut sources = Self::new(record, stripe, Some(wanted), stores);
         if !sources.is_local() {
-            // The agent that rebuilt a neighbour may have made this shard too.
+            // The agent that rebuilt another shard at this location may have made this shard too.
             own.extend(&sources.neighbours);
         }
         own.push(record.shards[wanted as usize].backend);
@@ -297,7 +297,7 @@ impl SourceShards {
                         copied_from: Some(copy.backend),
                     });
                 }
-                // Otherwise every row would wait for the timeout.
+                // Stop using this copy, or every row would wait for the timeout.
                 Err(PieceProblem::Unavailable(_)) => {
                     self.learned.lock().excluded_copies.insert(copy.backend);
                 }
@@ -320,7 +320,7 @@ impl SourceShards {
             if lacking == 0 {
                 waiting.clear();
             } else if waiting.is_empty() {
-                // The best sources that are left compete.
+                // Wait for all of the best remaining sources at once, and ask whichever has room first.
                 let best = unasked.first().map(|(preference, _)| *preference);
                 let equals = unasked
                     .iter()
@@ -442,14 +442,14 @@ impl SourceShards {
         }
     }
 
-    /// After a result with a wrong hash, although every piece verified: changes the sources so that another pass can
-    /// succeed. Returns false if nothing is left to try.
+    /// Changes the sources after a pass in which every piece verified but the shard had a wrong hash, so that another
+    /// pass can succeed. Returns false if nothing is left to try.
     pub(crate) fn distrust(&self) -> bool {
         let found = self.find_corrupt_sources();
         let mut learned = self.learned.lock();
         let copied = std::mem::take(&mut learned.copied);
         let was_steady = std::mem::replace(&mut learned.steady, true);
-        // The last pass has stored wrong pieces, too.
+        // Exclude all copies, because the last pass has stored wrong pieces there too.
         learned
             .excluded_copies
             .extend(self.copies.iter().map(|copy| copy.backend));

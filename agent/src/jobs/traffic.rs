@@ -1,7 +1,8 @@
 //! Applies the pauses and limits of the cluster to this agent, and counts its repair traffic.
 //!
-//! The agent that fetches a piece keeps both limits: that of its own location and that of the source. A source that
-//! delayed its answers would look dead. Traffic within a location has no limit.
+//! The agent that fetches a piece enforces both the limit of its own location and the limit of the source's location.
+//! The source cannot enforce a limit, because it would look dead if it delayed its answers. Traffic within a location
+//! has no limit.
 
 use super::lane::{Lane, LaneSlot};
 use crate::gate::Gate;
@@ -18,8 +19,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-/// Time after which the agent asks again if metad did not answer, and how many agents share the limits while it
-/// fetches.
+/// Time between two requests for the repair status. The agent asks again if metad did not answer, and while it fetches
+/// under a limit, to learn how many agents share that limit.
 const ASK_EVERY: Duration = Duration::from_secs(3);
 
 /// This agent's shares of the limit of one location.
@@ -29,7 +30,7 @@ struct LocationThrottles {
     outgoing: Throttle,
 }
 
-/// The way from an agent at another location to this agent.
+/// The limits and the lane that apply to fetches from one agent at another location.
 pub(crate) struct Route {
     lane: Arc<Lane>,
     from: Arc<LocationThrottles>,
@@ -81,7 +82,8 @@ impl RepairTraffic {
         self.fetching.notify_one();
     }
 
-    /// Nothing is admitted during a pause, or all of it would be sent at once afterwards.
+    /// Waits until the throttle allows `bytes`. Nothing is admitted during a pause, or all admitted requests would be
+    /// sent at once afterwards.
     async fn admit(&self, throttle: &Throttle, bytes: u64) {
         loop {
             self.heal.pass().await;
@@ -92,7 +94,7 @@ impl RepairTraffic {
         }
     }
 
-    /// Takes over the pauses and limits in a status. Returns whether there are limits.
+    /// Applies the pauses and limits of a status. Returns whether there are limits.
     pub(crate) fn apply(&self, status: ResilverStatus) -> bool {
         let controls = status.controls.unwrap_or_default();
         for set in &controls.limits {
@@ -119,7 +121,8 @@ impl RepairTraffic {
         !controls.limits.is_empty()
     }
 
-    /// Holds repairs and scrubs until [`Self::follow`] has asked metad, or lets them go.
+    /// Blocks repairs and scrubs until [`Self::follow`] has asked metad. With `false`, unblocks them unless they are
+    /// paused.
     pub(crate) fn set_asking(&self, asking: bool) {
         self.heal.set_asking(asking);
         self.scrub.set_asking(asking);
@@ -137,7 +140,7 @@ impl RepairTraffic {
                 .repair_status()
                 .await
                 .map(|status| self.apply(status));
-            // Without an answer the last known state holds: repairs must not depend on the status.
+            // Without an answer, the last known pauses and limits stay in force: repairs must not depend on the status.
             self.set_asking(false);
             let is_due = async {
                 sleep(ASK_EVERY).await;

@@ -9,9 +9,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two refreshes while three nodes or more are known.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
-/// The same while two nodes are known, so that a third is about to join.
+/// Time between two refreshes while two nodes are known, when a third node is probably about to join.
 const REFRESH_INTERVAL_PAIR: Duration = Duration::from_secs(5);
-/// The same while only one node is known. If that node fails, the agent cannot learn of any other.
+/// Time between two refreshes while only one node is known. If that node fails, the agent cannot learn of any other
+/// node.
 const REFRESH_INTERVAL_ALONE: Duration = Duration::from_millis(500);
 
 /// Task that asks metad for its nodes and saves their addresses.

@@ -1,5 +1,5 @@
-//! Reports this process to metad, whose answer names the fenced clients. They are saved, so that an agent also refuses
-//! them when it starts while metad cannot be reached.
+//! Reports this process to metad, whose answer lists the fenced clients. Their names are saved, so that an agent also
+//! refuses them when it starts while metad cannot be reached.
 
 use crate::AgentError;
 use qsfs_disk::atomic_file::{self, FileMode};
@@ -12,7 +12,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 
-/// The names of the fenced clients, and the file that has one of them in each line.
+/// The names of the fenced clients, and the file that stores them, one per line.
 pub(crate) struct FencedClients {
     path: PathBuf,
     names: watch::Sender<BTreeSet<String>>,
@@ -34,7 +34,7 @@ impl FencedClients {
         Ok(Self { path, names })
     }
 
-    /// The list for the server of the backends.
+    /// Returns the list of fenced clients in the form that the 0-db server checks.
     pub(crate) fn revocation(&self) -> Revocation {
         Revocation {
             name_of: qsfs_proto::identity::client_name,
@@ -42,7 +42,7 @@ impl FencedClients {
         }
     }
 
-    /// Runs until it is dropped.
+    /// Reports to metad periodically, and saves the fenced clients that the answer lists. Runs until it is dropped.
     pub(crate) async fn follow(self, client: MetadClient) {
         loop {
             let fenced_clients = self.names.borrow().len() as u64;
@@ -64,7 +64,7 @@ impl FencedClients {
                     ) {
                         tracing::warn!(%error, "cannot save the names of the fenced clients");
                     }
-                    // Confirms them at once.
+                    // Report again at once, so that metad learns that this agent refuses the new clients.
                     continue;
                 }
             }

@@ -160,7 +160,7 @@ impl SessionTask {
         )
     }
 
-    /// Whether twice the time between heartbeats is still far from making the backends suspect.
+    /// Whether every second heartbeat can be left out without any risk that metad marks the backends as suspect.
     fn may_skip_heartbeats(&self) -> bool {
         let settings = self.settings.borrow();
         let is_patient =
@@ -184,7 +184,7 @@ impl SessionTask {
     }
 }
 
-/// Counts the heartbeats in a row that say the same, so that an idle agent can leave out every second one.
+/// Counts consecutive identical heartbeats, so that an idle agent can leave out every second heartbeat.
 #[derive(Debug, Default)]
 struct Repetitions {
     said: (Vec<BackendFacts>, Vec<AddressCheck>),

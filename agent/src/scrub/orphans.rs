@@ -109,7 +109,7 @@ impl Orphans {
         self.first_seen_ms.contains_key(key)
     }
 
-    /// Forgets all orphans except the given ones, which a complete scrub has found.
+    /// Forgets all orphans except those in `found`, the result of a complete scrub.
     pub fn keep_met(&mut self, found: &BTreeSet<ShardKey>) {
         self.first_seen_ms.retain(|key, _| found.contains(key));
     }

@@ -59,7 +59,7 @@ pub(crate) struct ScrubProgress {
 /// The pieces of a shard in one page of a backend's keys.
 #[derive(Debug, Default)]
 struct StoredShard {
-    /// When the newest of them was written, in ms since the epoch.
+    /// When the newest of these pieces was written, in ms since the epoch.
     set_ms: u64,
     bytes: u64,
     keys: Vec<Bytes>,
@@ -156,7 +156,7 @@ impl Scrubber {
         };
     }
 
-    /// Settings or an order that arrived already.
+    /// Returns new settings or an order if either has arrived, without waiting.
     fn pending(&mut self) -> Option<ScrubEvent> {
         if self.settings.has_changed().unwrap_or(false) {
             return self.take_settings();
@@ -191,7 +191,7 @@ impl Scrubber {
         match action {
             ScrubAction::FetchPage { after } => {
                 if after.1 == DatafileId(0) {
-                    // Before the first page, so that this scrub reads every piece from the disk.
+                    // Drop the caches before the first page, so that this scrub reads every piece from the disk.
                     self.store.drop_caches().await;
                 }
                 match self

@@ -21,10 +21,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// Time between two looks for retired backends.
+/// Time between two checks for retired backends.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// What outlasts a change of the configuration.
+/// The parts of a running agent that stay the same when its configuration changes.
 pub(super) struct Supervisor {
     pub(super) agent: AgentId,
     pub(super) config: AgentConfig,
@@ -45,7 +45,8 @@ enum Interruption {
 }
 
 impl Supervisor {
-    /// Runs until `stop`, or cancels it and returns a configuration with which the server must start anew, too.
+    /// Runs the tasks until `stop` is cancelled. If a change also requires a restart of the server, cancels `stop` and
+    /// returns the new configuration.
     pub(super) async fn run(mut self, stop: &CancellationToken) -> Option<AgentConfig> {
         let _stop_at_end = stop.clone().drop_guard();
         let control = ControlSocket::bind(self.data.path());
@@ -148,7 +149,8 @@ impl Supervisor {
         if let Some(backend) = listed.iter().find(|backend| backend.id == id) {
             let engine = Arc::clone(&self.engine);
             let namespace = backend.address.namespace.clone();
-            // Its disk may hang, and that of a dead one is closed already.
+            // Do not wait for the namespace to close, because its disk may hang. The namespace on a dead disk is closed
+            // already.
             tokio::task::spawn_blocking(move || engine.close_namespace(&namespace));
         }
     }
