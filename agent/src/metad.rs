@@ -23,7 +23,7 @@ pub use crate::compat::metad::*;
 pub struct MetadSession {
     /// Reports to metad.
     pub reports: mpsc::Sender<AgentReport>,
-    /// Orders from metad.
+    /// Receives the orders of the leader, or the error that ends the session.
     pub orders: mpsc::Receiver<Result<AgentOrder, MetadError>>,
 }
 

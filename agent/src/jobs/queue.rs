@@ -31,9 +31,9 @@ pub const WINDOW_ROWS_MAX: u32 = 8;
 /// Limits on jobs that run at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JobLimits {
-    /// Number of rebuilds.
+    /// Maximum number of running rebuilds.
     pub rebuilds_max: usize,
-    /// Number of deletions.
+    /// Maximum number of running deletions.
     pub deletions_max: usize,
     /// Bytes of pieces that all running rebuilds together hold in memory.
     pub bytes_max: u64,

@@ -177,8 +177,8 @@ async fn store_shards(
 ) -> Result<Vec<ShardHash>, ReencodeError> {
     let encoder = Arc::new(StripeEncoder::new(Stripe::of(record)?));
     let mut hashes = ShardHashes::new(encoder.stripe());
-    // metad expects this agent to store the shards of all its listed backends. That includes a backend that an
-    // interrupted attach has not opened.
+    // Use metad's list of backends, not the open backends: metad expects this agent to store the shards of every
+    // backend that is listed for it, even if an interrupted attach has not opened that backend.
     let listed = stores.listed();
     let agent = listed
         .iter()

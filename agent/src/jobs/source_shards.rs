@@ -134,7 +134,7 @@ struct SourceHealth {
     excluded: Vec<u32>,
     /// The backends whose copies of the wanted shard are not read any more.
     excluded_copies: BTreeSet<BackendId>,
-    /// Whether a copy has supplied a piece since copies were last excluded.
+    /// Whether any piece was taken from an existing copy of the wanted shard since the last call of `distrust`.
     copied: bool,
     /// Whether all rows use the same shards, so that the hashes of these shards become known.
     steady: bool,

@@ -45,7 +45,8 @@ fn cut(key: &[u8]) -> usize {
     at.min(key.len())
 }
 
-/// The part of a key behind the cut: its bytes, then their number. Tails compare like the bytes that they hold.
+/// The part of a key after the cut, stored as its bytes followed by its length. Values of this type sort in the same
+/// order as the bytes that they hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct KeyTail([u8; TAIL_BYTES_MAX + 1]);
 

@@ -125,7 +125,7 @@ pub struct MemoryKv {
 }
 
 impl MemoryKv {
-    /// Applies a batch.
+    /// Writes the changed rows. A change without a value deletes its row.
     pub fn commit(&mut self, changes: impl IntoIterator<Item = Changed>) {
         for (key, value) in changes {
             match value {
