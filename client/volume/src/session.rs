@@ -55,7 +55,6 @@ use crate::push::saved_records::SavedRecords;
 use crate::push::transfer::TransferContext;
 use crate::recover::{Recovered, RecoveryReport};
 use crate::state::ClientFile;
-use crate::store::ids::IdGeneration;
 use crate::store::layout::StateDir;
 use crate::store::{LocalStore, StoreEvents, StoreSettings};
 use crate::tail::TailOptions;
@@ -317,7 +316,7 @@ impl Session {
             .unverified()
             .keep_all(&local, inputs.began_anew);
         cache.compared(inputs.began_anew);
-        cache.open_read_cache(volume.id, IdGeneration::new(&volume, inputs.began_anew));
+        cache.open_read_cache(volume.id, inputs.generation);
         fetcher.keep_in(&cache);
         let store = Arc::new(VolumeStore::new(
             Arc::clone(&local),

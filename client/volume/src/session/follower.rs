@@ -46,7 +46,8 @@ pub(super) struct Follower {
     namespace: Arc<Namespace>,
     /// The newest meta datafile that was applied.
     head: DatafileId,
-    epoch: Epoch,
+    /// The epoch of the volume for which the caches are valid. `None` if that is not known.
+    epoch: Option<Epoch>,
     /// The epoch of the last restore of metad that was checked: after that restore, the volume still had `head`.
     began_anew: u64,
     reader: TailReader,
@@ -99,7 +100,7 @@ impl Follower {
             fetcher: Arc::clone(fetcher),
             namespace: Arc::clone(namespace),
             head,
-            epoch: context.epoch.get(),
+            epoch: Some(context.epoch.get()),
             began_anew: context.cluster.began_anew(),
             reader: TailReader::new(TailLink::of(context)),
             receiver: TailReceiver::new(&context.store, namespace),
@@ -111,6 +112,7 @@ impl Follower {
     /// restored at `began_anew`. Programs already see the namespace.
     pub(super) fn resume_at(&mut self, head: DatafileId, began_anew: u64) {
         self.head = head;
+        self.epoch = None;
         self.began_anew = began_anew;
         self.receiver.begin_reading(true);
     }
@@ -245,14 +247,17 @@ impl Follower {
     async fn follow_head(&mut self, volume: &Volume) -> Result<(), MountError> {
         self.check()?;
         self.check_restore(volume).await?;
-        if std::mem::replace(&mut self.epoch, volume.epoch) != volume.epoch {
+        if self.epoch.replace(volume.epoch) != Some(volume.epoch) {
             // A new writer of an older version may use the ids of released datafiles again.
             self.fetcher.clear();
-            if let Some(read_cache) = self.fetcher.read_cache() {
-                block_in_place(|| {
-                    read_cache.set_generation(IdGeneration::new(volume, self.began_anew))
-                });
-            }
+            let generation = IdGeneration::new(volume, self.began_anew);
+            let store = &self.context.store;
+            block_in_place(|| {
+                if let Some(read_cache) = self.fetcher.read_cache() {
+                    read_cache.set_generation(generation);
+                }
+                generation.save(store.media().as_ref(), store.dir());
+            });
         }
         if volume.head.datafile <= self.head {
             return Ok(());

@@ -11,6 +11,7 @@ use crate::lease::HeldLease;
 use crate::push::saved_records::SavedRecords;
 use crate::recover::history::LocalHistory;
 use crate::recover::{RecoverFrom, Recovered, local_datafiles, offline, recover_as, take_back};
+use crate::store::ids::IdGeneration;
 use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::local_names;
 use crate::tail::link::TailLink;
@@ -30,6 +31,7 @@ pub(super) struct MountInputs {
     /// The epoch at which the cluster started after its last restore from a backup, as of the time when the records
     /// were read. 0 if the cluster was never restored.
     pub(super) began_anew: u64,
+    pub(super) generation: IdGeneration,
     pub(super) backends: Arc<Backends>,
     pub(super) fetcher: Arc<Fetcher>,
     pub(super) recovered: Recovered,
@@ -52,6 +54,8 @@ impl MountInputs {
         let records = Arc::new(
             records_for_recovery(cluster.as_ref(), &parts.media, &parts.dir, &volume).await?,
         );
+        let generation = IdGeneration::new(&volume, began_anew);
+        block_in_place(|| generation.save(parts.media.as_ref(), &parts.dir));
         take_back_unknown(parts, &volume, &records, began_anew, standby)?;
         let connector = Arc::clone(&parts.connector);
         let backends = Arc::new(Backends::new(Arc::clone(&cluster), connector));
@@ -128,6 +132,7 @@ impl MountInputs {
         Ok(Self {
             view,
             began_anew,
+            generation,
             backends,
             fetcher,
             recovered,
@@ -155,9 +160,14 @@ impl MountInputs {
             tail: VolumeTail::default(),
             asked: Instant::now(),
         };
+        let began_anew = parts.client_file.began_anew();
+        let epoch = view.volume.epoch;
         Ok(Self {
             view,
-            began_anew: parts.client_file.began_anew(),
+            began_anew,
+            generation: block_in_place(|| {
+                IdGeneration::saved(parts.media.as_ref(), &parts.dir, epoch, began_anew)
+            }),
             fetcher: Fetcher::new(
                 cluster,
                 Arc::clone(&backends),

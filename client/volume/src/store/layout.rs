@@ -12,6 +12,7 @@
 //! STATE/pins                         the pinned paths
 //! STATE/pushing/                     where unfinished pushes store shards ([`crate::push`])
 //! STATE/read-cache/                  what was fetched from the backends
+//! STATE/read-cache-generation        what the datafile ids of older versions meant at the last contact with metad
 //! STATE/received/                    data that a follower has from the tail of the writer
 //! STATE/spool/                       objects that are being pushed, unlinked as soon as they are created
 //! STATE/aside/epoch-{epoch}/         what a fenced writer had not pushed ([`super::fenced_data`])
@@ -128,6 +129,11 @@ impl StateDir {
     /// The directory of the read cache.
     pub(crate) fn read_cache(&self) -> PathBuf {
         self.root.join("read-cache")
+    }
+
+    /// The file that tells an offline start which entries of the read cache are valid.
+    pub(crate) fn read_cache_generation(&self) -> PathBuf {
+        self.root.join("read-cache-generation")
     }
 
     /// Control socket of the running mount.
