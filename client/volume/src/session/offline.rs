@@ -179,7 +179,9 @@ impl Session {
             block_in_place(|| store.adopt_committed(&committed)).map_err(MountError::from)?;
         }
         let head = committed_head(store);
-        if !is_part_of_volume(store, head, volume.head, &by_id, began_anew) {
+        // A restore raises the epoch to `began_anew`, which is 0 without a restore.
+        let is_after_restore = self.client_file.lock().epoch().0 >= began_anew;
+        if !is_part_of_volume(store, head, volume.head, &by_id, is_after_restore) {
             return Err(ReconnectError::Mismatch);
         }
         if store.unpushed_bytes() > 0 && !self.can_push(view, head, &by_id).await? {
@@ -243,16 +245,17 @@ fn committed_head(store: &LocalStore) -> DatafileId {
 }
 
 /// Whether the local journals up to `head` are a part of the history that leads to the head of the volume.
+/// `is_after_restore` says that the state directory has written or followed the volume since the last restore of metad.
 fn is_part_of_volume(
     store: &LocalStore,
     head: DatafileId,
     volume: Head,
     records: &RecordsById<'_>,
-    began_anew: u64,
+    is_after_restore: bool,
 ) -> bool {
     if head < volume.recover_from {
-        // A checkpoint has replaced the local journals. Without a restore, all committed journals are of one history.
-        return began_anew == 0;
+        // A checkpoint has replaced the local journals. All commits since the last restore are of one history.
+        return is_after_restore;
     }
     let is_local = |record: &&EncodingRecord| {
         let file = store.catalog().get(record.datafile);
