@@ -17,7 +17,6 @@ use crate::store::LocalStore;
 use crate::store::catalog::LocalFile;
 use crate::store::ids::IdGeneration;
 use crate::store::layout::Stage;
-use crate::store::usage::now_us;
 use eviction::{Candidate, Extent, high_water, low_water};
 use parking_lot::Mutex;
 use pins::PinnedRanges;
@@ -27,7 +26,7 @@ use read_cache::{ReadCache, SegmentKey};
 pub use status::{CacheStatus, Evicted, ReadCacheStatus};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -44,7 +43,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The read cache leaves this many times the reserve of the disk free, so that it never causes a write to be refused.
 const FREE_RESERVES: u64 = 3;
 /// Segments of the read cache that are loaded before a mount starts. The default limit needs fewer.
-const LOADED_AT_START: usize = 4096;
+pub(crate) const LOADED_AT_START: usize = 4096;
+/// Pinned bytes that one automatic eviction may copy. Reads that need room wait for the eviction.
+const COPIED_BYTES_MAX: u64 = 128 << 20;
 
 /// A copy of committed data on the local disk.
 #[derive(Debug, Clone, Copy)]
@@ -66,6 +67,8 @@ pub struct Cache {
     /// The size to which the read cache may grow before something must be evicted.
     read_room_bytes: AtomicU64,
     pins: Mutex<Arc<PinnedRanges>>,
+    /// See [`Self::defer_eviction`].
+    is_deferred: AtomicBool,
     max_age: Mutex<Option<Duration>>,
     /// Held during an eviction, so that two threads do not both evict for the same excess.
     evicting: Mutex<()>,
@@ -106,6 +109,7 @@ impl Cache {
             read_cache: OnceLock::new(),
             read_room_bytes: AtomicU64::new(0),
             pins: Mutex::default(),
+            is_deferred: AtomicBool::new(false),
             max_age: Mutex::default(),
             evicting: Mutex::default(),
             searched_at: AtomicU64::new(0),
@@ -133,6 +137,11 @@ impl Cache {
         self.measure_room();
     }
 
+    /// Loads the segments that [`Self::open_read_cache`] has left out. No size includes them before that. Blocking.
+    pub(crate) fn load_read_cache(&self, cancelled: &CancellationToken) {
+        while !cancelled.is_cancelled() && self.read_cache().is_some_and(ReadCache::load_next) {}
+    }
+
     pub(crate) fn read_cache(&self) -> Option<&ReadCache> {
         self.read_cache.get()
     }
@@ -143,7 +152,21 @@ impl Cache {
 
     /// Replaces the pinned bytes. The ranges of each datafile must be sorted and must not overlap.
     pub fn set_pinned(&self, ranges: BTreeMap<DatafileId, Vec<Range<u64>>>) {
-        *self.pins.lock() = Arc::new(PinnedRanges(ranges));
+        *self.pins.lock() = Arc::new(PinnedRanges::new(ranges));
+    }
+
+    /// Makes the cache evict only for a full disk, until [`Self::resume_eviction`]. This is for the time in which the
+    /// pinned bytes or the limit of the state directory are not known.
+    pub(crate) fn defer_eviction(&self) {
+        self.is_deferred.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn resume_eviction(&self) {
+        self.is_deferred.store(false, Ordering::Release);
+    }
+
+    fn is_deferred(&self) -> bool {
+        self.is_deferred.load(Ordering::Acquire)
     }
 
     /// The size that all pinned data together may have.
@@ -155,6 +178,11 @@ impl Cache {
     /// Sets the time after which unused copies are evicted even if there is room.
     pub(crate) fn set_max_age(&self, max_age: Option<Duration>) {
         *self.max_age.lock() = max_age;
+    }
+
+    /// The time after which unused copies are evicted. `None` if no copy may be evicted for its age now.
+    pub(crate) fn max_age(&self) -> Option<Duration> {
+        self.max_age.lock().filter(|_| !self.is_deferred())
     }
 
     /// The size to which the local datafiles and the read cache can grow together without filling the disk.
@@ -266,7 +294,11 @@ impl Cache {
     /// Evicts copies to meet the limit. On a full disk, evicts everything that may be evicted, except pinned data for
     /// which the disk has room.
     fn look(&self, disk_is_full: bool) {
-        self.shrink(if disk_is_full { 0 } else { self.limit_bytes });
+        self.shrink(match disk_is_full {
+            true => 0,
+            false if self.is_deferred() => u64::MAX,
+            false => self.limit_bytes,
+        });
     }
 
     /// Evicts copies if the local data is above the high water mark of this limit, and holds writers if data that
@@ -283,6 +315,7 @@ impl Cache {
                 self.candidates(&datafiles),
                 target_bytes,
                 pinned_room,
+                COPIED_BYTES_MAX,
             ));
         }
         self.measure_room();
@@ -297,31 +330,38 @@ impl Cache {
         }
     }
 
-    /// Does the work that can wait: loads the rest of the read cache, and evicts copies that are too old or that no
-    /// file uses any more. Blocking.
+    /// Does the work that can wait: loads the rest of the read cache, and evicts copies that no file uses any more.
+    /// Blocking.
     pub(crate) fn tidy(&self, namespace: &Namespace, cancelled: &CancellationToken) {
+        self.load_read_cache(cancelled);
         if let Some(read_cache) = self.read_cache() {
-            while !cancelled.is_cancelled() && read_cache.load_next() {}
+            read_cache.forget_if_deleted();
             let sequence = namespace.applied_sequence();
             if self.searched_at.swap(sequence, Ordering::Relaxed) != sequence {
                 read_cache.remove_datafiles(|id| matches!(namespace.live_bytes(id), Ok(0)));
             }
         }
-        let max_age = *self.max_age.lock();
-        if let Some(max_age) = max_age {
-            let is_old = |last_used_us| {
-                Duration::from_micros(now_us().saturating_sub(last_used_us)) > max_age
-            };
-            self.evict_unpinned(|copy| is_old(copy.last_used));
+    }
+
+    /// Evicts the copies that were older than [`Self::max_age`] at the time `at_us`. Blocking.
+    pub(crate) fn evict_old(&self, at_us: u64) {
+        if let Some(max_age) = self.max_age() {
+            let is_old =
+                |last_used_us| Duration::from_micros(at_us.saturating_sub(last_used_us)) > max_age;
+            self.evict_unpinned(|copy| is_old(copy.last_used), COPIED_BYTES_MAX);
         }
     }
 
     /// Evicts the copies that match, except for their pinned bytes.
-    fn evict_unpinned(&self, matches: impl Fn(&Candidate<LocalCopy>) -> bool) -> Evicted {
+    fn evict_unpinned(
+        &self,
+        matches: impl Fn(&Candidate<LocalCopy>) -> bool,
+        copied_bytes_max: u64,
+    ) -> Evicted {
         let _evicting = self.evicting.lock();
         let mut copies = self.candidates(&self.datafiles().0);
         copies.retain(matches);
-        let evicted = self.evict(eviction::choose(copies, 0, u64::MAX));
+        let evicted = self.evict(eviction::choose(copies, 0, u64::MAX, copied_bytes_max));
         self.measure_room();
         evicted
     }
@@ -357,7 +397,7 @@ impl Cache {
             };
         }
         while self.read_cache().is_some_and(ReadCache::load_next) {}
-        let evicted = self.evict_unpinned(|_| true);
+        let evicted = self.evict_unpinned(|_| true, u64::MAX);
         self.enforce_limit();
         let status = self.status();
         let mut kept = Vec::new();
@@ -418,10 +458,13 @@ impl Cache {
 
     /// Copies ranges of a local datafile to the read cache, so that they stay local when the datafile is evicted.
     fn copy_to_read_cache(&self, id: DatafileId, ranges: &[Range<u64>]) {
-        let Some(read_cache) = self.read_cache() else {
+        let Some((read_cache, file)) = self.read_cache().zip(self.store.catalog().get(id)) else {
             return;
         };
-        for part in ranges.iter().cloned().flat_map(reads::in_parts) {
+        let ranges = ranges
+            .iter()
+            .map(|range| range.start..range.end.min(file.bytes));
+        for part in ranges.flat_map(reads::in_parts) {
             let mut buffer = reads::buffer_for(&part);
             if matches!(self.store.read_data(id, part.start, &mut buffer), Ok(true)) {
                 read_cache.put(id, part.start, &buffer);

@@ -21,6 +21,7 @@ mod warm;
 
 use crate::cache::Cache;
 use crate::control::{LocalContents, PinList, PinState, PinStatus};
+use crate::store::usage::BLOCK_BYTES;
 use crate::volume_store::VolumeStore;
 use fill::{FillError, Filler};
 use parking_lot::Mutex;
@@ -29,7 +30,9 @@ use qsfs_fs::filesystem::{FileSystem, FsError};
 use qsfs_fs::namespace::{Ino, NamespaceError};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::units;
+use ranges::DataRanges;
 use set::{PINS_MAX, PinSet, PinView, PinsView};
+use std::borrow::Cow;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -126,6 +129,10 @@ pub(crate) struct Pins {
     view: watch::Sender<Arc<PinsView>>,
     /// Why pinned data cannot be fetched or kept.
     problem: Mutex<Option<String>>,
+    /// Why the stored pins could not be loaded, until new pins are stored.
+    load_problem: Mutex<Option<String>>,
+    /// The blocks of the trees that are being warmed. `view` and the pinned bytes of the cache change under this lock.
+    warming: Mutex<Vec<Arc<DataRanges>>>,
     /// Wakes [`Self::track`] when a scan may be due earlier than it knows.
     rescheduled: Notify,
     /// Makes [`Self::keep_local`] begin anew when a pin was added or removed.
@@ -134,7 +141,8 @@ pub(crate) struct Pins {
 }
 
 impl Pins {
-    /// Loads the pins of the state directory, and keeps them until `cancelled` is cancelled.
+    /// Loads the pins of the state directory, and keeps them until `cancelled` is cancelled. Resumes the eviction as
+    /// soon as the cache knows their data.
     pub(crate) fn start(
         filesystem: &Arc<FileSystem>,
         store: &Arc<VolumeStore>,
@@ -142,12 +150,26 @@ impl Pins {
         cancelled: CancellationToken,
     ) -> Arc<Self> {
         let dir = store.local().dir();
+        let mut load_problem = None;
         let paths = file::load(dir).unwrap_or_else(|error| {
             let path = dir.root().join(file::FILE);
-            tracing::error!(path = %path.display(), %error, "the pins cannot be read; pin the paths again");
+            let problem = format!(
+                "the pins cannot be read from {}: {error}; pin the paths again",
+                path.display()
+            );
+            tracing::error!("{problem}");
+            load_problem = Some(problem);
             Vec::new()
         });
-        let set = PinSet::new(Arc::clone(filesystem), paths, cancelled.clone());
+        if paths.is_empty() {
+            cache.resume_eviction();
+        }
+        let set = PinSet::new(
+            Arc::clone(filesystem),
+            paths,
+            BLOCK_BYTES,
+            cancelled.clone(),
+        );
         let pins = Arc::new(Self {
             filesystem: Arc::clone(filesystem),
             store: Arc::clone(store),
@@ -156,6 +178,8 @@ impl Pins {
             view: watch::Sender::new(Arc::new(set.view(0))),
             set: Mutex::new(set),
             problem: Mutex::default(),
+            load_problem: Mutex::new(load_problem),
+            warming: Mutex::default(),
             rescheduled: Notify::new(),
             requested: Notify::new(),
             cancelled: cancelled.clone(),
@@ -189,12 +213,15 @@ impl Pins {
     ) -> Result<PinList, PinError> {
         // Everything happens on the blocking thread, which also finishes if the client goes away.
         let changed = self.blocking(|pins| {
+            // Right after the start, the other pins and the room for them are not known yet.
+            pins.update();
             let mut set = pins.set.lock();
             let changed = change(pins, &mut set);
             pins.publish(&mut set);
             pins.rescheduled.notify_one();
             if changed.is_ok() {
                 *pins.problem.lock() = None;
+                *pins.load_problem.lock() = None;
                 pins.requested.notify_one();
             }
             changed
@@ -207,11 +234,14 @@ impl Pins {
     pub(crate) async fn list(self: &Arc<Self>) -> Result<PinList, PinError> {
         self.blocking(|pins| {
             let view = pins.view();
+            let problem = pins.problem.lock().clone();
             PinList {
                 pins: view.pins.iter().map(|pin| pins.status(pin)).collect(),
                 bytes: view.bytes,
                 limit_bytes: pins.cache.pinned_bytes_max(),
-                problem: pins.problem.lock().clone().unwrap_or_default(),
+                problem: problem
+                    .or_else(|| pins.load_problem.lock().clone())
+                    .unwrap_or_default(),
             }
         })
         .await
@@ -256,6 +286,8 @@ impl Pins {
 
     /// Brings the pins up to date, and returns when the next scan is due. Blocking.
     fn update(&self) -> Option<Instant> {
+        // The room for pins includes the space that the read cache already takes on the disk.
+        self.cache.load_read_cache(&self.cancelled);
         let mut set = self.set.lock();
         if set.update(Instant::now()) {
             self.publish(&mut set);
@@ -269,11 +301,24 @@ impl Pins {
             return;
         }
         let view = set.view(self.cache.pinned_bytes_max());
-        if view.bytes > view.kept.bytes() {
+        if view.bytes > view.kept_blocks.bytes() {
             set.hurry();
         }
-        self.cache.set_pinned(view.kept.by_datafile());
+        let warming = self.warming.lock();
+        self.protect(&view, &warming);
+        self.cache.resume_eviction();
         self.view.send_replace(Arc::new(view));
+    }
+
+    /// Tells the cache what to keep: the pins, and in the room that they leave, the trees that are being warmed.
+    fn protect(&self, view: &PinsView, warming: &[Arc<DataRanges>]) {
+        let mut blocks = Cow::Borrowed(&view.kept_blocks);
+        for tree in warming {
+            blocks
+                .to_mut()
+                .insert_up_to(tree, self.cache.pinned_bytes_max());
+        }
+        self.cache.set_pinned(blocks.by_datafile());
     }
 
     /// Updates the pins whenever the namespace has changed or a scan is due.

@@ -208,9 +208,24 @@ impl Session {
     }
 
     /// As [`Self::begin`], with these options. A standby must also run [`Self::change_roles`].
-    pub async fn begin_with(
+    pub async fn begin_with(parts: SessionParts, options: TailOptions) -> Result<Self, MountError> {
+        Self::begin_online(parts, options, |_| {}).await
+    }
+
+    /// As [`Self::begin_with`], but the cache evicts only for a full disk until [`Self::start_pins`] has found the
+    /// pinned data.
+    pub(crate) async fn begin_before_pins(
+        parts: SessionParts,
+        options: TailOptions,
+    ) -> Result<Self, MountError> {
+        Self::begin_online(parts, options, Cache::defer_eviction).await
+    }
+
+    /// `prepare_cache` is called before any task can evict.
+    async fn begin_online(
         mut parts: SessionParts,
         options: TailOptions,
+        prepare_cache: fn(&Cache),
     ) -> Result<Self, MountError> {
         let cluster = Arc::clone(&parts.cluster);
         let volume = parts.volume.id;
@@ -231,6 +246,7 @@ impl Session {
         let inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
         let view = inputs.view.clone();
         let (session, events) = Self::assemble(&parts, options, inputs, id, lease.as_ref())?;
+        prepare_cache(session.cache());
         session.take_first_role(kept, &view).await?;
         session.start_tasks(events, parts.snapshot.is_some());
         Ok(session)

@@ -104,7 +104,8 @@ impl Volume {
     }
 
     /// Opens a volume for one command, such as a check. The volume renews its lease and pushes, but it has no control
-    /// socket, sends no reports and keeps its role.
+    /// socket, sends no reports and keeps its role. It does not know the cache limit and the pins of the mount that
+    /// shares its state directory, so it evicts only if the disk is full.
     pub async fn open_for_command(mut options: VolumeOptions) -> Result<Self, MountError> {
         // An offline volume would never join the cluster, because that is a change of its role.
         options.allow_offline = false;

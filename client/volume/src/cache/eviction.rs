@@ -2,6 +2,9 @@
 //!
 //! The order is that of a segmented LRU. Copies that were read at most once go first, so that a backup of the whole
 //! volume does not push out what is used regularly. Pinned bytes go last.
+//!
+//! To evict the unpinned part of a copy, its pinned part must be copied. So copies that are almost fully pinned go
+//! after the other copies, and the bytes that one eviction copies are limited.
 
 #[doc(hidden)]
 pub use crate::compat::eviction::*;
@@ -13,6 +16,8 @@ const LOW_WATER_PERCENT: u64 = 85;
 const PROTECTED_PERCENT: u64 = 80;
 /// The share of the limit that pins may take.
 const PINNED_PERCENT: u64 = 75;
+/// A copy is almost fully pinned if more than this share of it is pinned.
+const ALMOST_PINNED_PERCENT: u64 = 87;
 
 /// A copy of committed data, which may be evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +34,10 @@ pub(crate) struct Candidate<K> {
 }
 
 impl<K> Candidate<K> {
+    fn is_almost_pinned(&self) -> bool {
+        self.pinned_bytes > percent(self.bytes, ALMOST_PINNED_PERCENT)
+    }
+
     pub(crate) fn map_key<L>(self, map: impl FnOnce(K) -> L) -> Candidate<L> {
         Candidate {
             key: map(self.key),
@@ -68,11 +77,13 @@ fn percent(bytes: u64, percent: u64) -> u64 {
 }
 
 /// Returns the copies to evict, so that the remaining copies take at most `target_bytes`. Pinned bytes are evicted only
-/// as far as they exceed `pinned_room_bytes`.
+/// as far as they exceed `pinned_room_bytes`. Once `copied_bytes_max` must be copied, further copies with pinned bytes
+/// are left to the next eviction.
 pub(crate) fn choose<K: Copy>(
     mut copies: Vec<Candidate<K>>,
     target_bytes: u64,
     pinned_room_bytes: u64,
+    copied_bytes_max: u64,
 ) -> Vec<(K, Extent)> {
     copies.sort_by_key(|copy| copy.last_used);
     let mut used: u64 = copies.iter().map(|copy| copy.bytes).sum();
@@ -95,10 +106,16 @@ pub(crate) fn choose<K: Copy>(
         protected_bytes -= if copy.is_reused { unpinned(copy) } else { 0 };
         is_protected
     });
-    for copy in unprotected.iter().chain(&protected) {
+    let mut in_order = [unprotected, protected].concat();
+    in_order.sort_by_key(Candidate::is_almost_pinned);
+    let mut copied_bytes = 0;
+    for copy in &in_order {
         if used > target_bytes && unpinned(copy) > 0 {
             used -= unpinned(copy);
-            chosen.push((copy.key, Extent::Unpinned));
+            if copy.pinned_bytes == 0 || copied_bytes < copied_bytes_max {
+                copied_bytes += copy.pinned_bytes;
+                chosen.push((copy.key, Extent::Unpinned));
+            }
         }
     }
     chosen
@@ -133,7 +150,7 @@ mod tests {
         fn reaches_the_target_in_order_and_keeps_pins_that_fit(
             copies in copies(), target in 0_u64..2_000, pinned_room in 0_u64..600,
         ) {
-            let chosen = choose(copies.clone(), target, pinned_room);
+            let chosen = choose(copies.clone(), target, pinned_room, u64::MAX);
             let extent = |copy: &Candidate<usize>| chosen.iter().find(|(key, _)| *key == copy.key).map(|one| one.1);
             let left = |copy: &Candidate<usize>| match extent(copy) {
                 None => (copy.bytes, copy.pinned_bytes),
@@ -152,7 +169,8 @@ mod tests {
             for gone in copies.iter().filter(|copy| extent(copy) == Some(Extent::Unpinned)) {
                 for kept in copies.iter().filter(|copy| extent(copy).is_none() && copy.pinned_bytes < copy.bytes) {
                     let is_kept_for_reuse = kept.is_reused && !gone.is_reused;
-                    prop_assert!(kept.last_used >= gone.last_used || is_kept_for_reuse);
+                    let is_kept_for_pins = kept.is_almost_pinned() && !gone.is_almost_pinned();
+                    prop_assert!(kept.last_used >= gone.last_used || is_kept_for_reuse || is_kept_for_pins);
                 }
             }
         }
@@ -168,10 +186,28 @@ mod tests {
                 last_used: key,
                 is_reused: key < reused_copies,
             });
-            let chosen = choose(copies.collect(), 50, 0);
+            let chosen = choose(copies.collect(), 50, 0, 0);
             chosen.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
         };
         assert_eq!(evicted(40), Vec::from_iter(40..90));
         assert_eq!(evicted(90), Vec::from_iter(0..50));
+    }
+
+    #[test]
+    fn almost_fully_pinned_copies_go_last_and_few_are_copied_at_once() {
+        let evicted = |target_bytes| {
+            let copies = (0..).zip([99, 99, 99, 10, 0]);
+            let copies = copies.map(|(key, pinned_bytes)| Candidate {
+                key,
+                bytes: 100,
+                pinned_bytes,
+                last_used: key,
+                is_reused: false,
+            });
+            let chosen = choose(copies.collect(), target_bytes, u64::MAX, 100);
+            chosen.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
+        };
+        assert_eq!(evicted(400), [3, 4]);
+        assert_eq!(evicted(0), [3, 4, 0]);
     }
 }

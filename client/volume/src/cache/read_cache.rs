@@ -130,6 +130,11 @@ impl ReadCache {
         Some(self.index.lock().segments.get(&key)?.usage.clone())
     }
 
+    /// Returns the usage of the segment that contains this offset. Does not block.
+    pub(crate) fn usage_at(&self, datafile: DatafileId, offset: u64) -> Option<Usage> {
+        SegmentKey::split(datafile, offset..offset + 1).find_map(|(key, _)| self.usage(key))
+    }
+
     /// Notes which blocks a file holds now, and removes the file if it holds none.
     fn update_index(&self, key: SegmentKey, file: &SegmentFile, usage: Usage) {
         let blocks = Blocks::held_by(file);
@@ -239,9 +244,15 @@ impl ReadCache {
             if !blocks_of(&part).any(|block| blocks.contains(block)) {
                 continue;
             }
-            let _locked = self.lock(key).read();
+            let locked = self.lock(key).read();
+            let opened = self.open_file(key);
+            drop(locked);
+            let Ok(file) = opened else {
+                self.forget_segment_if_deleted(key);
+                continue;
+            };
             let start = key.range().start;
-            for found in self.open_file(key).iter().flat_map(|file| file.held(&part)) {
+            for found in file.held(&part) {
                 match held.last_mut() {
                     Some(last) if last.end == start + found.start => last.end = start + found.end,
                     _ => held.push(start + found.start..start + found.end),
@@ -249,6 +260,20 @@ impl ReadCache {
             }
         }
         held
+    }
+
+    fn forget_segment_if_deleted(&self, key: SegmentKey) {
+        let _locked = self.lock(key).write();
+        if !self.media.exists(&self.path(key)) {
+            self.index.lock().remove(key);
+        }
+    }
+
+    /// Empties the index if a user has deleted the directory, so that the pins notice their loss.
+    pub(crate) fn forget_if_deleted(&self) {
+        if !self.media.exists(&self.dir) {
+            self.remove_datafiles(|_| true);
+        }
     }
 
     /// Returns the parts of a range that are not cached.
@@ -262,12 +287,18 @@ impl ReadCache {
 
     /// Stores bytes of a datafile, as far as the disk takes them.
     pub(crate) fn put(&self, datafile: DatafileId, offset: u64, bytes: &[u8]) {
+        self.put_with(datafile, offset, bytes, &Usage::new());
+    }
+
+    /// As [`Self::put`], for bytes that have this usage.
+    pub(crate) fn put_with(&self, datafile: DatafileId, offset: u64, bytes: &[u8], used: &Usage) {
         for (key, part) in SegmentKey::split(datafile, offset..offset + bytes.len() as u64) {
             let at = index(key.range().start + part.start - offset);
             self.load(key);
             let _locked = self.lock(key).write();
             let mut usage = self.usage(key).unwrap_or_default();
-            usage.last_used_us = Usage::new().last_used_us;
+            usage.last_used_us = usage.last_used_us.max(used.last_used_us);
+            usage.is_reused |= used.is_reused;
             self.write_locked(
                 key,
                 [(part.start, &bytes[at..][..index(part.end - part.start)])],

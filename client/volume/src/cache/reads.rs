@@ -1,6 +1,7 @@
 //! Serves reads from the read cache, and fills it within the limit.
 
 use super::Cache;
+use crate::store::usage::Usage;
 use qsfs_fs::store_api::DataExtent;
 use qsfs_zstor::id::DatafileId;
 use std::ops::Range;
@@ -24,23 +25,28 @@ impl Cache {
     /// Adds fetched bytes to the read cache, and evicts other copies for them if necessary. The bytes are not kept if
     /// unpushed or pinned data leaves no room. Blocking.
     pub(crate) fn keep(&self, datafile: DatafileId, offset: u64, bytes: &[u8]) {
+        self.keep_with(datafile, offset, bytes, &Usage::new());
+    }
+
+    /// As [`Self::keep`], for bytes that have this usage.
+    fn keep_with(&self, datafile: DatafileId, offset: u64, bytes: &[u8], usage: &Usage) {
         let Some(read_cache) = self.read_cache() else {
             return;
         };
         let needed = bytes.len() as u64;
         let fits = || read_cache.bytes() + needed <= self.read_room_bytes.load(Ordering::Relaxed);
-        if !fits() {
+        if !fits() && !self.is_deferred() {
             let limit_bytes = self.limit_bytes.min(self.room_on_disk());
             // Lower the limit by enough that the bytes fit below its high water mark.
             self.shrink(limit_bytes.saturating_sub(2 * needed));
         }
         if fits() {
-            read_cache.put(datafile, offset, bytes);
+            read_cache.put_with(datafile, offset, bytes, usage);
         }
     }
 
     /// Copies what the read cache has of bytes that compaction has moved, so that they are found at their new place.
-    /// Blocking.
+    /// They keep their place in the order of eviction. Blocking.
     pub(crate) fn follow_move(&self, (datafile, offset): (DatafileId, u64), copy: &DataExtent) {
         let Some(read_cache) = self.read_cache() else {
             return;
@@ -48,8 +54,15 @@ impl Cache {
         let held = read_cache.held(datafile, offset..offset + u64::from(copy.bytes));
         for part in held.into_iter().flat_map(in_parts) {
             let mut buffer = buffer_for(&part);
-            if read_cache.read(datafile, part.start, &mut buffer) {
-                self.keep(copy.datafile, copy.offset + (part.start - offset), &buffer);
+            if read_cache.read(datafile, part.start, &mut buffer)
+                && let Some(usage) = read_cache.usage_at(datafile, part.start)
+            {
+                self.keep_with(
+                    copy.datafile,
+                    copy.offset + (part.start - offset),
+                    &buffer,
+                    &usage,
+                );
             }
         }
     }

@@ -84,6 +84,7 @@ impl Eviction {
             copies.collect(),
             low_water(limit_bytes).saturating_sub(kept),
             0,
+            0,
         );
         let mut actions = Vec::new();
         if used > high_water(limit_bytes) && !chosen.is_empty() {

@@ -173,9 +173,12 @@ impl Pins {
                 result = Err(Shortfall::NoRoom);
                 return ControlFlow::Break(());
             }
-            // The attempt continues, so that one lost datafile does not keep all others away.
             result = Err(Shortfall::Failure);
-            ControlFlow::Continue(())
+            match outcome {
+                Err(FillError::Store(StoreError::Offline(_))) => ControlFlow::Break(()),
+                // The attempt continues, so that one lost datafile does not keep all others away.
+                _ => ControlFlow::Continue(()),
+            }
         });
         fetching.await;
         if is_outdated {

@@ -1,5 +1,6 @@
 //! A set of bytes of datafiles, kept as sorted and merged ranges.
 
+use crate::store::usage::whole_blocks;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -39,6 +40,14 @@ impl DataRanges {
     pub(super) fn iter(&self) -> impl Iterator<Item = (DatafileId, Range<u64>)> {
         let ranges = self.ends.iter();
         ranges.map(|(&(datafile, start), &end)| (datafile, start..end))
+    }
+
+    /// Returns the blocks that the ranges touch.
+    pub(super) fn in_blocks(&self, block_bytes: u64) -> Self {
+        let ranges = self.iter();
+        ranges
+            .map(|(datafile, range)| (datafile, whole_blocks(&range, block_bytes)))
+            .collect()
     }
 
     pub(super) fn insert(&mut self, datafile: DatafileId, range: Range<u64>) {

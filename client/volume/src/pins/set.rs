@@ -127,7 +127,9 @@ pub(super) struct PinsView {
     pub(super) pins: Vec<PinView>,
     /// The data to keep local. If not everything fits, older pins and older data come first.
     pub(super) kept: DataRanges,
-    /// The size of the data of all pins.
+    /// The blocks that `kept` takes in the cache.
+    pub(super) kept_blocks: DataRanges,
+    /// The size of the blocks of all pins.
     pub(super) bytes: u64,
     /// Whether no pin waits for a scan.
     pub(super) is_exact: bool,
@@ -138,6 +140,8 @@ pub(super) struct PinsView {
 pub(super) struct PinSet {
     filesystem: Arc<FileSystem>,
     cancelled: CancellationToken,
+    /// The unit in which the cache keeps data.
+    block_bytes: u64,
     pins: Vec<Pin>,
 }
 
@@ -146,11 +150,13 @@ impl PinSet {
     pub(super) fn new(
         filesystem: Arc<FileSystem>,
         paths: Vec<PathBuf>,
+        block_bytes: u64,
         cancelled: CancellationToken,
     ) -> Self {
         Self {
             filesystem,
             cancelled,
+            block_bytes,
             pins: paths.into_iter().map(Pin::new).collect(),
         }
     }
@@ -220,7 +226,8 @@ impl PinSet {
     }
 
     fn check_room(&mut self, new: &Pin, limit_bytes: u64) -> Result<(), PinError> {
-        if union(self.pins.iter().chain([new])).bytes() <= limit_bytes {
+        let blocks = new.tree.ranges.in_blocks(self.block_bytes);
+        if check_fit(&new.path, &blocks, self.blocks(), limit_bytes).is_ok() {
             return Ok(());
         }
         // Do not refuse a pin because of data that the other pins no longer need.
@@ -228,7 +235,16 @@ impl PinSet {
             let root = resolve(&self.filesystem, &pin.path)?.map(|found| found.ino);
             pin.scan(&self.filesystem, root, &self.cancelled)?;
         }
-        check_fit(&new.path, &new.tree.ranges, union(&self.pins), limit_bytes)
+        check_fit(&new.path, &blocks, self.blocks(), limit_bytes)
+    }
+
+    /// Returns the blocks that all pins need in the cache.
+    fn blocks(&self) -> DataRanges {
+        let mut all = DataRanges::default();
+        for pin in &self.pins {
+            all.insert_all(&pin.tree.ranges.in_blocks(self.block_bytes));
+        }
+        all
     }
 
     /// Removes a pin if `save` accepts the remaining paths.
@@ -255,10 +271,21 @@ impl PinSet {
             is_exact: self.pins.iter().all(|pin| pin.need.is_none()),
             ..PinsView::default()
         };
+        let limit_bytes = limit_bytes - limit_bytes % self.block_bytes;
         let mut all_fit = true;
         for pin in &self.pins {
-            let fits = view.kept.insert_up_to(&pin.tree.ranges, limit_bytes);
+            let data = &pin.tree.ranges;
+            let fits = view
+                .kept_blocks
+                .insert_up_to(&data.in_blocks(self.block_bytes), limit_bytes);
             all_fit &= fits;
+            let left_out = match fits {
+                true => DataRanges::default(),
+                false => data.without(&view.kept_blocks).collect(),
+            };
+            for (datafile, range) in data.without(&left_out) {
+                view.kept.insert(datafile, range);
+            }
             let state = match (pin.root, pin.need) {
                 _ if !fits => Some(PinState::TooLarge),
                 (_, Some(ScanNeed::Urgent)) => Some(PinState::Scanning),
@@ -273,22 +300,14 @@ impl PinSet {
             });
         }
         view.bytes = match all_fit {
-            true => view.kept.bytes(),
-            false => union(&self.pins).bytes(),
+            true => view.kept_blocks.bytes(),
+            false => self.blocks().bytes(),
         };
         view
     }
 }
 
-fn union<'a>(pins: impl IntoIterator<Item = &'a Pin>) -> DataRanges {
-    let mut all = DataRanges::default();
-    for pin in pins {
-        all.insert_all(&pin.tree.ranges);
-    }
-    all
-}
-
-/// Fails unless the data of a path fits into `limit_bytes` together with what is pinned.
+/// Fails unless the blocks of a path fit into `limit_bytes` together with the pinned blocks.
 pub(super) fn check_fit(
     path: &Path,
     data: &DataRanges,

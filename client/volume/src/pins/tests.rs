@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// A filesystem whose data is in memory, with its pins.
+/// A filesystem whose data is in memory, with its pins. Their blocks have one byte, so that all sizes are exact.
 struct PinnedVolume {
     filesystem: Arc<FileSystem>,
     store: Arc<MemoryStore>,
@@ -45,7 +45,7 @@ impl PinnedVolume {
         let filesystem =
             Arc::new(FileSystem::new(namespace, store.clone(), options, at(1)).unwrap());
         Self {
-            set: PinSet::new(filesystem.clone(), Vec::new(), CancellationToken::new()),
+            set: PinSet::new(filesystem.clone(), Vec::new(), 1, CancellationToken::new()),
             filesystem,
             store,
             began: Instant::now(),
@@ -356,6 +356,26 @@ fn a_pin_is_refused_only_for_data_that_is_still_used_and_older_pins_come_first()
     );
     let view = volume.set.view(1_000);
     assert_eq!((view.kept.bytes(), view.bytes), (1_000, 1_100));
+}
+
+#[test]
+fn scattered_extents_count_with_the_blocks_that_they_touch() {
+    let mut volume = PinnedVolume::new();
+    let filesystem = volume.filesystem.clone();
+    volume.set = PinSet::new(filesystem, Vec::new(), 100, CancellationToken::new());
+    let scattered = volume.file(Ino::ROOT, "scattered", 0);
+    let other = volume.file(Ino::ROOT, "other", 0);
+    for step in 0..4 {
+        volume.write(scattered, step * 10, 10);
+        volume.write(other, step * 190, 190);
+    }
+    let refusal = volume.pin("scattered", 399).unwrap_err().to_string();
+    assert!(refusal.contains("needs 400 B"), "{refusal}");
+    volume.pin("scattered", 400).unwrap();
+    assert_eq!(volume.states(400), [(None, 40)]);
+    let view = volume.set.view(399);
+    assert_eq!(view.pins[0].state, Some(PinState::TooLarge));
+    assert_eq!((view.kept.bytes(), view.bytes), (30, 400));
 }
 
 #[test]

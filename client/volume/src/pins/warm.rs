@@ -6,6 +6,7 @@ use super::set::check_fit;
 use super::tree::TreeData;
 use super::{PinError, Pins, tree_root};
 use crate::control::{LocalContents, Progress, Warmed};
+use crate::store::usage::BLOCK_BYTES;
 use parking_lot::Mutex;
 use qsfs_fs::store_api::StoreError;
 use std::ops::ControlFlow;
@@ -27,6 +28,29 @@ struct WarmingPlan {
     requests: Vec<FillRequest>,
     /// Data that is local now, but that a follower may drop before the requests are done.
     from_tail: DataRanges,
+    protection: Protection,
+}
+
+/// Keeps the blocks of a tree in the cache like a pin, until it is dropped. Otherwise the end of the tree would evict
+/// its beginning, because copies that were read twice go later.
+struct Protection {
+    pins: Arc<Pins>,
+    blocks: Arc<DataRanges>,
+}
+
+impl Protection {
+    fn new(pins: Arc<Pins>, blocks: DataRanges) -> Self {
+        let blocks = Arc::new(blocks);
+        pins.change_warming(|trees| trees.push(Arc::clone(&blocks)));
+        Self { pins, blocks }
+    }
+}
+
+impl Drop for Protection {
+    fn drop(&mut self) {
+        self.pins
+            .change_warming(|trees| trees.retain(|tree| !Arc::ptr_eq(tree, &self.blocks)));
+    }
 }
 
 impl Pins {
@@ -62,6 +86,12 @@ impl Pins {
         }
     }
 
+    fn change_warming(&self, change: impl FnOnce(&mut Vec<Arc<DataRanges>>)) {
+        let mut warming = self.warming.lock();
+        change(&mut warming);
+        self.protect(&self.view(), &warming);
+    }
+
     async fn warm_once(
         self: &Arc<Self>,
         path: &Path,
@@ -71,6 +101,7 @@ impl Pins {
             tree,
             requests,
             from_tail,
+            protection,
         } = self.plan_warming(path.to_owned()).await?;
         self.fetch_once(&requests, progress).await?;
         let dropped = self.blocking(move |pins| pins.filler.plan(&from_tail));
@@ -81,6 +112,7 @@ impl Pins {
             local_bytes: pins.filler.local_bytes(&tree.ranges),
         });
         let contents = contents.await?;
+        drop(protection);
         Ok(Warmed {
             contents,
             fetched_bytes: progress.lock().done_bytes,
@@ -90,7 +122,11 @@ impl Pins {
     async fn plan_warming(self: &Arc<Self>, path: PathBuf) -> Result<WarmingPlan, PinError> {
         let cancelled = self.cancelled.child_token();
         let _stops_scan = cancelled.clone().drop_guard();
+        let owner = Arc::clone(self);
         let planned = self.blocking(move |pins| {
+            // Right after the start, the pins and the room for them are not known yet.
+            pins.update();
+            pins.rescheduled.notify_one();
             let root = tree_root(&pins.filesystem, &path)?;
             let tree = TreeData::scan(pins.filesystem.namespace(), root, &cancelled)?;
             let from_tail = tree
@@ -98,16 +134,23 @@ impl Pins {
                 .iter()
                 .filter(|range| pins.filler.is_from_tail(range))
                 .collect();
+            let protection = Protection::new(owner, tree.ranges.in_blocks(BLOCK_BYTES));
             let requests = pins.filler.plan(&tree.ranges);
             // The end of a tree that does not fit would evict its beginning.
             if !requests.is_empty() {
-                let pinned = pins.view().kept.clone();
-                check_fit(&path, &tree.ranges, pinned, pins.cache.pinned_bytes_max())?;
+                let pinned = pins.view().kept_blocks.clone();
+                check_fit(
+                    &path,
+                    &protection.blocks,
+                    pinned,
+                    pins.cache.pinned_bytes_max(),
+                )?;
             }
             Ok(WarmingPlan {
                 tree,
                 requests,
                 from_tail,
+                protection,
             })
         });
         planned.await?

@@ -13,6 +13,7 @@
 use super::mount::Mount;
 use super::role::Role;
 use crate::push::transfer::TransferContext;
+use crate::store::usage::now_us;
 use crate::store::{StoreEvent, StoreEvents};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,8 +49,10 @@ enum MountJob {
     MakeRoom,
     /// Bring the cache back to its limit.
     Evict,
-    /// Evict copies that are too old or unused.
+    /// Evict copies that no file uses.
     TidyCache,
+    /// Evict copies that are too old.
+    EvictOld,
     Seal,
     /// Take a checkpoint if one is due.
     Checkpoint,
@@ -107,6 +110,7 @@ impl JobSchedule {
             MountEvent::Tick => vec![
                 Run(MountJob::Refresh),
                 Run(MountJob::TidyCache),
+                Run(MountJob::EvictOld),
                 Run(MountJob::Evict),
                 Run(MountJob::Snapshots),
                 Run(MountJob::Compact),
@@ -172,16 +176,16 @@ impl EventLoop {
                     FollowUp::Report => self.context.epoch.renew_now(),
                     FollowUp::Run(job) => {
                         let mount = Arc::clone(&self.mount);
-                        let backends = Arc::clone(&self.context.backends);
+                        let context = self.context.clone();
                         let max_age = self.backends_max_age();
                         let cancelled = cancelled.clone();
                         running.spawn(async move {
                             if job == MountJob::Refresh {
                                 // A failure does no harm: callers that need fresh data refresh it themselves.
-                                let refresh = backends.refresh(max_age);
+                                let refresh = context.backends.refresh(max_age);
                                 let _ = cancelled.run_until_cancelled(refresh).await;
                             }
-                            run(job, mount, cancelled).await;
+                            run(job, mount, &context, cancelled).await;
                             job
                         });
                     }
@@ -200,11 +204,42 @@ impl EventLoop {
     }
 }
 
-async fn run(job: MountJob, mount: Arc<Mount>, cancelled: CancellationToken) {
+/// Returns the time against which the age of copies is measured, or `None` if no copy may be evicted for its age,
+/// for example because it could not be fetched again.
+pub(super) async fn time_for_ageing(mount: &Mount, context: &TransferContext) -> Option<u64> {
+    if mount.cache.max_age().is_none() || mount.role.get().is_offline() {
+        return None;
+    }
+    // Only an answer after this time counts: a machine that wakes from sleep may have lost its network, although its
+    // last poll seems recent.
+    let asked_us = now_us();
+    let answer = context
+        .cluster
+        .volume_after_earlier_reads(context.volume)
+        .await;
+    answer.is_ok().then_some(asked_us)
+}
+
+async fn run(
+    job: MountJob,
+    mount: Arc<Mount>,
+    context: &TransferContext,
+    cancelled: CancellationToken,
+) {
+    let mut ageing_us = None;
+    if job == MountJob::EvictOld {
+        let asking = time_for_ageing(&mount, context);
+        ageing_us = cancelled.run_until_cancelled(asking).await.flatten();
+    }
     let work = move || match job {
         MountJob::MakeRoom => mount.cache.make_room(),
         MountJob::Evict => mount.cache.enforce_limit(),
-        // Copies are not evicted by age while they cannot be fetched again.
+        MountJob::EvictOld => {
+            if let Some(at_us) = ageing_us {
+                mount.cache.evict_old(at_us);
+            }
+        }
+        // An offline follower lacks the changes that it had from the tail, so data may only seem to be unused.
         MountJob::TidyCache if mount.role.get() == Role::Offline => {}
         MountJob::TidyCache => mount.cache.tidy(mount.filesystem.namespace(), &cancelled),
         MountJob::Seal => mount.seal(),

@@ -54,6 +54,7 @@ type RecordsById<'a> = BTreeMap<DatafileId, &'a EncodingRecord>;
 impl Session {
     /// Begins a read-only session from the state directory alone. `cause` says why the cluster cannot be used. Only the
     /// id, the name and the key of `parts.volume` need to be true. [`Self::change_roles`] joins the cluster later.
+    /// Eviction is deferred as in [`Self::begin_before_pins`].
     pub(crate) async fn begin_offline(
         parts: SessionParts,
         options: TailOptions,
@@ -63,6 +64,7 @@ impl Session {
         let view = inputs.view.clone();
         let id = lease::holder_id(parts.client, &parts.dir);
         let (session, events) = Self::assemble(&parts, options, inputs, id, None)?;
+        session.cache().defer_eviction();
         if !parts.read_only {
             // As on a standby, the front end must allow writes later, and must expect changes of other writers.
             session.filesystem.set_standby();

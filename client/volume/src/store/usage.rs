@@ -4,18 +4,29 @@ use std::ops::Range;
 
 /// Usage is recorded per block of this size.
 pub(crate) const BLOCK_BYTES: u64 = 16 << 10;
+/// After a pause of this many microseconds, a read in a block that was read in part counts as a second use.
+const PAUSE_US: u64 = 300_000_000;
 
 /// When a local copy was last used, and whether any of its bytes were read twice.
 ///
 /// A block counts as read when its last byte is read. So a program that reads many small files in one block, each of
-/// them once, does not make the block look reused.
+/// them once, does not make the block look reused. A small file that contains no such byte is recognised when it is
+/// read again after a pause.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Usage {
     /// Time of the last use, in microseconds since the Unix epoch.
     pub(crate) last_used_us: u64,
     pub(crate) is_reused: bool,
-    /// One bit for each block that was read.
-    read_blocks: Vec<u64>,
+    blocks: Vec<BlockBits>,
+}
+
+/// What is known about 64 blocks, with one bit for each.
+#[derive(Debug, Clone, Copy, Default)]
+struct BlockBits {
+    /// The last byte was read.
+    read: u64,
+    /// Any byte was read.
+    touched: u64,
 }
 
 impl Usage {
@@ -29,33 +40,49 @@ impl Usage {
 
     /// Returns the usage of a copy from an earlier mount. Its `blocks` count as read once.
     pub(crate) fn restored(last_used_us: u64, is_reused: bool, blocks: usize) -> Self {
+        let all = BlockBits {
+            read: u64::MAX,
+            touched: u64::MAX,
+        };
         Self {
             last_used_us: last_used_us.min(now_us()),
             is_reused,
-            read_blocks: vec![u64::MAX; blocks.div_ceil(64)],
+            blocks: vec![all; blocks.div_ceil(64)],
         }
     }
 
     /// Records that these bytes of the copy were just read.
     pub(crate) fn note_read(&mut self, range: Range<u64>) {
-        self.last_used_us = now_us();
-        for block in range.start / BLOCK_BYTES..range.end / BLOCK_BYTES {
+        let previous_us = std::mem::replace(&mut self.last_used_us, now_us());
+        let is_after_pause = self.last_used_us.saturating_sub(previous_us) >= PAUSE_US;
+        for block in range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES) {
             let (word, bit) = position(block);
-            if self.read_blocks.len() <= word {
-                self.read_blocks.resize(word + 1, 0);
+            if self.blocks.len() <= word {
+                self.blocks.resize(word + 1, BlockBits::default());
             }
-            self.is_reused |= self.read_blocks[word] & bit != 0;
-            self.read_blocks[word] |= bit;
+            let bits = &mut self.blocks[word];
+            self.is_reused |= is_after_pause && bits.touched & bit != 0;
+            bits.touched |= bit;
+            if block < range.end / BLOCK_BYTES {
+                self.is_reused |= bits.read & bit != 0;
+                bits.read |= bit;
+            }
         }
     }
 
     /// Whether the block that contains this offset was read.
     pub(crate) fn was_read(&self, offset: u64) -> bool {
         let (word, bit) = position(offset / BLOCK_BYTES);
-        self.read_blocks
+        self.blocks
             .get(word)
-            .is_some_and(|word| word & bit != 0)
+            .is_some_and(|bits| bits.read & bit != 0)
     }
+}
+
+/// Extends a range to the borders of the blocks that it touches.
+pub(crate) const fn whole_blocks(range: &Range<u64>, block_bytes: u64) -> Range<u64> {
+    range.start / block_bytes * block_bytes
+        ..range.end.div_ceil(block_bytes).saturating_mul(block_bytes)
 }
 
 /// Returns the index of a block's word in the bitmap, and the mask of its bit.
@@ -83,5 +110,15 @@ mod tests {
         assert!(!usage.is_reused);
         usage.note_read(0..BLOCK_BYTES);
         assert!(usage.is_reused);
+    }
+
+    #[test]
+    fn a_small_file_is_reused_when_it_is_read_again_after_a_pause() {
+        let mut usage = Usage::new();
+        for (offset, is_reused) in [(100, false), (BLOCK_BYTES, false), (100, true)] {
+            usage.last_used_us -= 2 * PAUSE_US;
+            usage.note_read(offset..offset + 50);
+            assert_eq!(usage.is_reused, is_reused);
+        }
     }
 }

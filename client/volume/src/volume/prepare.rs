@@ -72,7 +72,7 @@ pub(super) async fn begin_session(
         .await
         .map_err(|error| with_obstacle(error, obstacle))?;
     Ok((
-        Session::begin_with(parts, options.tail).await?,
+        Session::begin_before_pins(parts, options.tail).await?,
         setup.services(),
     ))
 }

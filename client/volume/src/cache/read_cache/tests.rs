@@ -99,7 +99,7 @@ proptest! {
                 }
                 Step::Evict(id, pinned) => {
                     let had = has(&cache, id, pinned.clone());
-                    let pins = PinnedRanges([(id, vec![pinned.clone()])].into());
+                    let pins = PinnedRanges::new([(id, vec![pinned.clone()])].into());
                     for segment in cache.candidates(&pins) {
                         cache.evict(segment.key, &pins);
                     }
@@ -151,6 +151,22 @@ fn a_damaged_block_is_dropped_alone() {
     assert_eq!(cache.damaged(), 1);
     assert!(has(&cache, DATAFILE, 0..BLOCK_BYTES));
     assert!(has(&cache, DATAFILE, 2 * BLOCK_BYTES..3 * BLOCK_BYTES));
+}
+
+#[test]
+fn deleted_files_are_forgotten() {
+    let media = SimMedia::new();
+    let cache = open(&media, VOLUME);
+    put(&cache, DATAFILE, WINDOW);
+    let before = cache.bytes();
+    for path in files(&media) {
+        media.remove(&path).expect("the file was listed");
+    }
+    assert!(cache.held(DATAFILE, 0..SEGMENT_BYTES).is_empty());
+    assert_eq!(cache.bytes(), before / 2);
+    media.remove_dir(Path::new(DIR)).expect("it is empty");
+    cache.forget_if_deleted();
+    assert_eq!(cache.bytes(), 0);
 }
 
 #[test]

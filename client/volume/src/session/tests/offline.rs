@@ -1,6 +1,7 @@
 //! Sessions that begin without the cluster, or lose it.
 
 use super::*;
+use crate::session::event_loop::time_for_ageing;
 use crate::session::role::Role;
 use crate::store::layout::Stage;
 use crate::store::open::local_names;
@@ -348,4 +349,80 @@ async fn a_running_session_refuses_only_the_reads_that_need_what_is_away() {
     })
     .await;
     check_names(&session, &["unknown"]).await;
+}
+
+/// The first commit after an upgrade changed the generation that the next start computed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_offline_start_keeps_cached_datafiles_of_older_versions_until_it_joins() {
+    const OLD: DatafileId = DatafileId(7);
+    let has_old = |session: &Session| {
+        let read_cache = session.cache().read_cache().unwrap();
+        read_cache.read(OLD, 0, &mut [0; 3])
+    };
+    let (cluster, base) = cluster();
+    let session = Session::begin(client(&cluster, &base, 1)).await.unwrap();
+    write(&session, "new", b"new");
+    sync(&session).await.unwrap();
+    // No file uses the datafile, so a running session would tidy it away.
+    session.stop().await;
+    session.cache().read_cache().unwrap().put(OLD, 0, b"old");
+    kill(session).await;
+
+    let session = begin_offline(&cluster, client(&cluster, &base, 1))
+        .await
+        .unwrap();
+    assert!(has_old(&session));
+    assert_eq!(reconnect(&cluster, &session).await, Role::Writer);
+    assert!(!has_old(&session));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_age_only_while_they_can_be_fetched_again() {
+    let ages = async |session: &Session| {
+        session.cache().resume_eviction();
+        session.cache().set_max_age(Some(Duration::ZERO));
+        time_for_ageing(&session.mount, &session.context)
+            .await
+            .is_some()
+    };
+    let (cluster, base) = cluster();
+    let session = Session::begin(client(&cluster, &base, 1)).await.unwrap();
+    write(&session, "file", b"file");
+    sync(&session).await.unwrap();
+    let backup = cluster.back_up();
+    assert!(ages(&session).await);
+    cluster.0.lock().unreachable = true;
+    assert!(!ages(&session).await);
+    kill(session).await;
+
+    let session = begin_offline(&cluster, client(&cluster, &base, 1))
+        .await
+        .unwrap();
+    cluster.restore(&backup);
+    assert_eq!(reconnect(&cluster, &session).await, Role::Outdated);
+    assert!(!ages(&session).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_earlier_restore_does_not_keep_a_session_from_joining_after_a_checkpoint() {
+    let (cluster, base) = cluster();
+    let write_as = async |number, name: &str| {
+        let session = Session::begin(client(&cluster, &base, number))
+            .await
+            .unwrap();
+        write(&session, name, name.as_bytes());
+        checkpoint::take(session.local(), session.filesystem.namespace()).unwrap();
+        session.end(soon(), &|_| {}).await.unwrap();
+        kill(session).await;
+    };
+    write_as(1, "first").await;
+    cluster.restore(&cluster.back_up());
+    write_as(1, "second").await;
+    write_as(2, "third").await;
+
+    let session = begin_offline(&cluster, client(&cluster, &base, 1))
+        .await
+        .unwrap();
+    assert_eq!(reconnect(&cluster, &session).await, Role::Writer);
+    check_names(&session, &["first", "second", "third"]).await;
 }

@@ -1,18 +1,40 @@
 //! The read cache of whole sessions.
 
 use super::*;
+use crate::cache::LOADED_AT_START;
 use crate::control::{KeepRule, SnapshotAction};
+use crate::store::usage::now_us;
 use qsfs_fs::filesystem::Caller;
+use qsfs_fs::store_api::DataExtent;
 
 const MIB: usize = 1 << 20;
 
-async fn follower(cluster: &FakeCluster, dir: &Path, limit_mib: u64) -> Session {
-    let parts = SessionParts {
+fn follower_parts(cluster: &FakeCluster, dir: &Path, limit_mib: u64) -> SessionParts {
+    SessionParts {
         read_only: true,
         cache_limit_bytes: Some(limit_mib << 20),
         ..parts(cluster, dir, 2)
-    };
-    Session::begin(parts).await.unwrap()
+    }
+}
+
+async fn follower(cluster: &FakeCluster, dir: &Path, limit_mib: u64) -> Session {
+    Session::begin(follower_parts(cluster, dir, limit_mib))
+        .await
+        .unwrap()
+}
+
+/// Returns a cluster whose volume has these files, with their sizes in MiB. Their seed is their size.
+async fn cluster_with(files: &[(&str, usize)]) -> (FakeCluster, tempfile::TempDir) {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let writer = begin(&cluster, temp.path()).await;
+    for (name, mib) in files {
+        write(&writer, name, &contents(*mib as u64, mib * MIB));
+        sync(&writer).await.unwrap();
+    }
+    writer.end(soon(), &|_| {}).await.unwrap();
+    kill(writer).await;
+    (cluster, tempfile::tempdir().unwrap())
 }
 
 /// Reads a file with empty memory caches, checks its contents, and returns whether anything was fetched.
@@ -85,9 +107,7 @@ async fn a_scan_of_the_volume_spares_what_was_read_twice_and_what_is_pinned() {
 
     reader.cache().set_max_age(Some(Duration::ZERO));
     until("unused copies stay", async || {
-        reader
-            .cache()
-            .tidy(reader.filesystem.namespace(), &CancellationToken::new());
+        reader.cache().evict_old(now_us());
         missing_bytes(&reader, "daily") == 2 << 20
     })
     .await;
@@ -153,4 +173,142 @@ async fn compaction_puts_extents_in_order_and_a_follower_keeps_them() {
     }
     reader.stop().await;
     writer.stop().await;
+}
+
+/// A command, and a mount before the first scan of its pins, evicted pinned data.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_is_evicted_until_the_pins_are_known() {
+    let (cluster, temp) = cluster_with(&[("pinned", 1), ("other", 6), ("unread", 2)]).await;
+    let reader = follower(&cluster, temp.path(), 20).await;
+    let pins = reader.start_pins();
+    for name in ["pinned", "other"] {
+        pins.warm(name.into(), &|_| {}).await.unwrap();
+    }
+    pins.pin("pinned".into()).await.unwrap();
+    drop(pins);
+    kill(reader).await;
+
+    let parts = follower_parts(&cluster, temp.path(), 4);
+    let reader = Session::begin_before_pins(parts, TailOptions::default())
+        .await
+        .unwrap();
+    let missing = || ["pinned", "other"].map(|name| missing_bytes(&reader, name));
+    let evict = || {
+        reader.cache().enforce_limit();
+        reader.cache().evict_old(u64::MAX);
+    };
+    reader.cache().set_max_age(Some(Duration::ZERO));
+    assert!(fetches(&reader, "unread", &contents(2, 2 * MIB)).await);
+    evict();
+    assert_eq!(missing(), [0, 0]);
+    reader.start_pins().catch_up().await;
+    evict();
+    assert_eq!(missing(), [0, 6 << 20]);
+    reader.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_room_for_pins_is_measured_with_the_whole_read_cache() {
+    let (cluster, temp) = cluster_with(&[("file", 1)]).await;
+    let reader = follower(&cluster, temp.path(), 1_000).await;
+    let datafile = extents_of(&reader, "file")[0].datafile;
+    let read_cache = reader.cache().read_cache().unwrap();
+    for segment in 1..LOADED_AT_START as u64 + 10 {
+        read_cache.put(datafile, segment << 22, b"x");
+    }
+    let bytes = read_cache.bytes();
+    kill(reader).await;
+    let reader = follower(&cluster, temp.path(), 1_000).await;
+    reader.start_pins().catch_up().await;
+    assert_eq!(reader.cache().status().read_cache.bytes, bytes);
+    reader.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pinned_files_that_share_a_block_survive_the_eviction_of_their_datafile() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let writer = begin(&cluster, temp.path()).await;
+    let files = [
+        ("a", 100),
+        ("b", 100),
+        ("c", 100),
+        ("d", 100_000),
+        ("e", 100),
+    ];
+    for (name, bytes) in files {
+        write(&writer, name, &contents(1, bytes));
+    }
+    sync(&writer).await.unwrap();
+    // No task keeps these pins, so nothing is fetched again.
+    let pinned = ["a", "c", "e"];
+    let extents = pinned.map(|name| extents_of(&writer, name)[0]);
+    let ranges = extents.map(|one| one.offset..one.offset + one.bytes);
+    writer
+        .cache()
+        .set_pinned([(extents[0].datafile, ranges.into())].into());
+    assert_eq!(writer.evict_all().datafiles, 1);
+    assert!(missing_bytes(&writer, "d") > 0);
+    assert_eq!(pinned.map(|name| missing_bytes(&writer, name)), [0; 3]);
+    for name in pinned {
+        assert_eq!(read(&writer, name).await.unwrap(), contents(1, 100));
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_warmed_tree_displaces_reused_copies_instead_of_its_own_beginning() {
+    let (cluster, temp) = cluster_with(&[("daily", 12), ("tree", 13)]).await;
+    let reader = follower(&cluster, temp.path(), 20).await;
+    for _ in 0..2 {
+        fetches(&reader, "daily", &contents(12, 12 * MIB)).await;
+    }
+    let pins = reader.start_pins();
+    let warmed = pins.warm("tree".into(), &|_| {}).await.unwrap();
+    assert_eq!(warmed.contents.local_bytes, 13 << 20);
+    reader.evict_all();
+    assert!(missing_bytes(&reader, "tree") > 0);
+    reader.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn moved_data_keeps_its_usage() {
+    let (cluster, temp) = cluster_with(&[("daily", 1), ("other", 2)]).await;
+    let reader = follower(&cluster, temp.path(), 20).await;
+    for _ in 0..2 {
+        fetches(&reader, "daily", &contents(1, MIB)).await;
+    }
+    let source = extents_of(&reader, "daily")[0];
+    // The copy is in a datafile that is in use, so that it is not tidied away.
+    let copy = DataExtent {
+        datafile: extents_of(&reader, "other")[0].datafile,
+        offset: 1 << 30,
+        bytes: 1_000,
+        crc: 0,
+    };
+    reader
+        .cache()
+        .follow_move((source.datafile, source.offset), &copy);
+    let read_cache = reader.cache().read_cache().unwrap();
+    let before = read_cache.usage_at(source.datafile, source.offset).unwrap();
+    let after = read_cache.usage_at(copy.datafile, copy.offset).unwrap();
+    assert!(after.is_reused && after.last_used_us <= before.last_used_us);
+    reader.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_file_of_pins_is_reported_until_a_path_is_pinned() {
+    let (cluster, temp) = cluster_with(&[("file", 1)]).await;
+    let reader = follower(&cluster, temp.path(), 20).await;
+    std::fs::write(temp.path().join("pins"), "damage").unwrap();
+    let pins = reader.start_pins();
+    assert!(
+        pins.list()
+            .await
+            .unwrap()
+            .problem
+            .contains("pin the paths again")
+    );
+    assert_eq!(pins.pin("file".into()).await.unwrap().problem, "");
+    reader.stop().await;
 }
