@@ -16,6 +16,9 @@ use std::time::{Duration, Instant};
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 /// A look at a large pin keeps the mount busy, so the pause is at least this many times as long as the look.
 const LOOK_PAUSE_FACTOR: u32 = 4;
+/// `cache pin` stops waiting if the mount reports a problem and nothing has arrived for this long. The problem alone
+/// means little, because it may be over or belong to another pin.
+const STALLED_AFTER: Duration = Duration::from_secs(30);
 
 /// Arguments of `qsfs cache warm`.
 #[derive(Debug, Args)]
@@ -108,8 +111,36 @@ pub(crate) async fn pin(arguments: &PinArguments) -> anyhow::Result<()> {
     }
     match arguments.json {
         true => print_json("pinned", &list),
-        false if list.pins.is_empty() => print("nothing is pinned\n"),
+        false if list.pins.is_empty() && list.problem.is_empty() => print("nothing is pinned\n"),
         false => print(&describe(&list, &found.root)),
+    }
+}
+
+/// Tells whether the mount is still getting closer to completing a pin.
+struct FetchProgress {
+    most_local_bytes: u64,
+    /// The data of the other pins counts too, because the mount may fetch it first.
+    least_missing_bytes: u64,
+    advanced_at: Instant,
+}
+
+impl FetchProgress {
+    const fn new(now: Instant) -> Self {
+        Self {
+            most_local_bytes: 0,
+            least_missing_bytes: u64::MAX,
+            advanced_at: now,
+        }
+    }
+
+    /// Notes what is local of the pin and what is missing of all pins, and returns whether the fetch has stalled.
+    fn has_stalled(&mut self, local_bytes: u64, missing_bytes: u64, now: Instant) -> bool {
+        if local_bytes > self.most_local_bytes || missing_bytes < self.least_missing_bytes {
+            self.advanced_at = now;
+        }
+        self.most_local_bytes = self.most_local_bytes.max(local_bytes);
+        self.least_missing_bytes = self.least_missing_bytes.min(missing_bytes);
+        now - self.advanced_at >= STALLED_AFTER
     }
 }
 
@@ -124,16 +155,20 @@ async fn until_local(client: &Client, path: &Path, mut list: PinList) -> anyhow:
     let bar = progress::bytes("fetching").with_finish(indicatif::ProgressFinish::AndClear);
     bar.set_length(first.bytes - first.local_bytes);
     let mut pause = LOOK_EVERY;
+    let mut fetch = FetchProgress::new(Instant::now());
     loop {
         let pin = of_path(&list)?;
         let local_bytes = pin.contents.local_bytes;
+        let missing = |pin: &PinStatus| pin.contents.bytes - pin.contents.local_bytes;
+        let missing_bytes = list.pins.iter().map(missing).sum();
+        let has_stalled = fetch.has_stalled(local_bytes, missing_bytes, Instant::now());
         match pin.state {
             PinState::Local => return Ok(list),
             PinState::Fetching if local_bytes >= first.bytes => return Ok(list),
             PinState::TooLarge | PinState::NotFound => {
                 bail!("the path is pinned, but its state is: {}", state(&pin));
             }
-            _ if !list.problem.is_empty() => bail!(
+            _ if has_stalled && !list.problem.is_empty() => bail!(
                 "the path is pinned, but its data is not local yet, and the mount keeps trying to fetch it: {}",
                 printable(&list.problem)
             ),
@@ -169,10 +204,13 @@ pub(crate) async fn unpin(path: &Path) -> anyhow::Result<()> {
     Err(first_refusal.unwrap_or_else(not_mounted).into())
 }
 
-/// Describes the pins of the mount at `root`. The text is empty if there are none.
+/// Describes the pins of the mount at `root`. The text is empty if there are none and nothing is wrong.
 pub(crate) fn describe(list: &PinList, root: &Path) -> String {
     if list.pins.is_empty() {
-        return String::new();
+        return match list.problem.is_empty() {
+            true => String::new(),
+            false => format!("{}\n", printable(&list.problem)),
+        };
     }
     let mut table = TextTable::new(&["PINNED", "FILES", "SIZE", "LOCAL", "STATE"]);
     for pin in &list.pins {
@@ -214,6 +252,19 @@ const fn state(pin: &PinStatus) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_fetch_has_stalled_only_if_no_pin_gets_closer_to_its_end() {
+        let start = Instant::now();
+        let mut fetch = FetchProgress::new(start);
+        let mut look = |step: u32, local_bytes, missing_bytes| {
+            fetch.has_stalled(local_bytes, missing_bytes, start + STALLED_AFTER * step)
+        };
+        assert!(!look(0, 0, 100));
+        assert!(!look(1, 0, 90));
+        assert!(!look(2, 10, 200));
+        assert!(look(3, 10, 150));
+    }
 
     #[test]
     fn a_mount_that_does_not_know_the_request_is_called_older() {
