@@ -1,6 +1,7 @@
-//! `qsfs info`: show which datafiles, shards and backends hold a file, how much of it is local, and the limits of
-//! its mount.
+//! `qsfs info`: show which datafiles, shards and backends hold a file, how much of it is local, and the hit rate and
+//! the limits of its mount.
 
+use crate::cache::describe_reads;
 use crate::cache::pins::if_known;
 use crate::limit;
 use crate::output::{TextTable, print, print_json};
@@ -39,10 +40,12 @@ pub(crate) async fn run(arguments: &InfoArguments) -> anyhow::Result<()> {
         let mut file = serde_json::to_value(&info)?;
         file["local_bytes"] = json!(local.map(|local| local.values().sum::<u64>()));
         file["mount"] = json!({"limits": report.limits, "backlog": report.backlog});
+        file["mount"]["read_cache"] = json!(report.cache.read_cache);
         return print_json("file", &file);
     }
     show(&info, local.as_ref())?;
-    print(&format!("\n{}", limit::describe(&report)))
+    let reads = describe_reads(&report.cache.read_cache);
+    print(&format!("\n{reads}{}", limit::describe(&report)))
 }
 
 /// Prints the file. `local` is `None` if the mount is too old to tell.

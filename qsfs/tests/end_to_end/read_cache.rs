@@ -66,6 +66,9 @@ fn fetched_data_survives_a_kill_is_verified_and_goes_by_age() {
         "{}",
         status.stdout
     );
+    let file = warm.dir.join("file");
+    let info = cluster.qsfs(&["info", file.to_str().unwrap()]).ok();
+    assert!(info.stdout.contains("hit rate: 100 %"), "{}", info.stdout);
     let segments = files_below(&warm.state.join("read-cache")).unwrap();
     kill(&cluster, warm);
 
@@ -73,10 +76,13 @@ fn fetched_data_survives_a_kill_is_verified_and_goes_by_age() {
         let file = fs::File::options().write(true).open(path).unwrap();
         file.write_all_at(&[0; 100], 5_000).unwrap();
     }
-    let damaged = mount_and_read(&["--cache-max-age", "2s"]);
+    let damaged = mount_and_read(&[]);
     assert!(count(&cluster, &damaged, "damaged") > 0);
+    kill(&cluster, damaged);
+
+    let ageing = mount_and_read(&["--cache-max-age", "2s"]);
     wait_for("unused copies to be evicted", || {
-        let bytes = count(&cluster, &damaged, "bytes");
+        let bytes = count(&cluster, &ageing, "bytes");
         holds(bytes == 0, bytes)
     });
 }
