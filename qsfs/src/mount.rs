@@ -38,6 +38,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+/// How long a mount with `allow_offline` that has found no key waits to hear whether the volume exists.
+const NAME_CHECK_MAX: Duration = Duration::from_secs(5);
+
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MountArguments {
     /// Name of the volume, or VOLUME@SNAPSHOT for a snapshot
@@ -198,9 +201,10 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
     let allow_offline = parsed_options(&arguments).allow_offline;
     let volume_options = options.volume_options();
     let check = async move { local_volume::check_volume(&volume_options).await };
+    let mut running_check = None;
     if allow_offline {
         // The check also refreshes the addresses of metad, but the mount must not wait for that.
-        tokio::spawn(check);
+        running_check = Some(tokio::spawn(check));
     } else {
         check.await?;
     }
@@ -237,6 +241,12 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
     };
     let ended = serve(options, more, ready, shutdown).await;
     let _ = reporter.await;
+    // A mistyped name of a volume has no key either.
+    if let (Err(MountError::NoKey { .. }), Some(check)) = (&ended, running_check)
+        && let Ok(Ok(checked)) = tokio::time::timeout(NAME_CHECK_MAX, check).await
+    {
+        checked?;
+    }
     ended.map_err(|error| failure(error, &advice))
 }
 

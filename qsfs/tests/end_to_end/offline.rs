@@ -19,6 +19,14 @@ fn a_volume_mounts_without_the_cluster_and_becomes_writable_when_it_returns() {
     else {
         return;
     };
+    cluster.scratch("mistyped");
+    let mistyped = "mount deb ~/mistyped --state-dir ~/mistyped-state -o allow_offline";
+    // The mount waits for the cluster's answer only briefly, so it is repeated.
+    wait_for("the error for an unknown volume", || {
+        let output = cluster.run(mistyped);
+        holds(output.stderr.contains("no such volume"), output.stderr)
+    });
+
     shell(cluster.mount(), "echo evicted > evicted");
     cluster.sync_degraded();
     cluster.evict();
