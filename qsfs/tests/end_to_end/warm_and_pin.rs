@@ -96,7 +96,8 @@ fn pin_on_a_standby(cluster: &DevCluster, standby: &ClientMachine) {
     let large = standby.dir.join("large");
     for verb in ["pin", "warm"] {
         let refused = cluster.qsfs(&["cache", verb, large.to_str().unwrap()]);
-        refused.fails_naming(&["needs 40.0 MiB", "other pins take 1.0 MiB"]);
+        // The sizes count whole blocks, so their fractions depend on where the datafiles end.
+        refused.fails_naming(&["needs 40.", "other pins take 1.", "MiB"]);
     }
 
     shell(
