@@ -21,6 +21,7 @@ pub use write_retry::WriteRetry;
 use crate::backlog::WaitLimit;
 use crate::control::{Progress, server};
 use crate::error::MountError;
+use crate::pins;
 use crate::session::Session;
 use crate::state::StateLock;
 use crate::store::layout::StateDir;
@@ -104,12 +105,16 @@ impl Volume {
     }
 
     /// Opens a volume for one command, such as a check. The volume renews its lease and pushes, but it has no control
-    /// socket, sends no reports and keeps its role. It does not know the cache limit and the pins of the mount that
-    /// shares its state directory, so it evicts only if the disk is full.
+    /// socket, sends no reports and keeps its role. It may share its state directory with a mount, so it evicts only
+    /// for a full disk, unless the options have a cache limit and nothing is pinned.
     pub async fn open_for_command(mut options: VolumeOptions) -> Result<Self, MountError> {
         // An offline volume would never join the cluster, because that is a change of its role.
         options.allow_offline = false;
         let (volume, _) = Self::recover(&options).await?;
+        let has_no_pins = || pins::file::load(&volume.dir).is_ok_and(|paths| paths.is_empty());
+        if options.cache_limit_bytes.is_some() && has_no_pins() {
+            volume.session.cache().resume_eviction();
+        }
         Ok(volume)
     }
 

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 pub(crate) const FILE: &str = "pins";
 
 /// Reads the paths. Each is stored with a slash before it and a zero byte after it.
-pub(super) fn load(dir: &StateDir) -> std::io::Result<Vec<PathBuf>> {
+pub(crate) fn load(dir: &StateDir) -> std::io::Result<Vec<PathBuf>> {
     let bytes = match std::fs::read(dir.root().join(FILE)) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         read => read?,
