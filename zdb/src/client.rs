@@ -23,6 +23,7 @@ use pipeline::Request;
 use pool::{Delivery, Pool, Retry};
 use qsfs_link::Class;
 use redis::Value;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -250,14 +251,42 @@ impl ZdbClient {
     /// Get the value of a key; `None` if the key does not exist.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
         let request = Request::new(&[b"GET", key]);
+        self.read("GET", request, GET_ANSWER_BYTES).await
+    }
+
+    /// Get a part of a value, cut at its end; `None` if the key does not exist. A server that cannot send parts, such
+    /// as the original 0-db, is asked for the whole value.
+    pub async fn get_part(
+        &self,
+        key: &[u8],
+        part: Range<usize>,
+    ) -> Result<Option<Bytes>, ClientError> {
+        let offset = part.start.to_string();
+        let length = part.len().to_string();
+        let request = Request::new(&[b"GETPART", key, offset.as_bytes(), length.as_bytes()]);
+        match self.read("GETPART", request, part.len()).await {
+            Err(ClientError::Refused { .. }) => {
+                let value = self.get(key).await?;
+                Ok(value.map(|value| crate::part_of(&value, &part)))
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn read(
+        &self,
+        command: &str,
+        request: Request,
+        answer_bytes: usize,
+    ) -> Result<Option<Bytes>, ClientError> {
         let delivery = Delivery {
-            answer_bytes: GET_ANSWER_BYTES,
+            answer_bytes,
             ..self.delivery(Class::Read, Retry::Once)
         };
         match self.pool.request(request, delivery).await {
             Ok(Value::Nil) => Ok(None),
             Ok(Value::BulkString(value)) => Ok(Some(Bytes::from(value))),
-            Ok(other) => Err(self.unexpected_answer("GET", &other)),
+            Ok(other) => Err(self.unexpected_answer(command, &other)),
             Err(ClientError::Refused { endpoint, text }) if text.starts_with("Internal Error") => {
                 Err(ClientError::Corrupt { endpoint, text })
             }

@@ -31,3 +31,9 @@ pub mod server;
 
 #[doc(hidden)]
 pub use compat::*;
+
+/// Returns the bytes of a value that lie in `part`. The result is shorter than `part` if the value ends before.
+pub fn part_of(value: &bytes::Bytes, part: &std::ops::Range<usize>) -> bytes::Bytes {
+    let end = part.end.min(value.len());
+    value.slice(part.start.min(end)..end)
+}

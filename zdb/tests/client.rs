@@ -94,6 +94,8 @@ async fn suite(client: &ZdbClient) {
     client.set(first, value.clone()).await.unwrap();
     for (key, value) in &values {
         assert!(client.get(key).await.unwrap().as_ref() == Some(value));
+        let part = client.get_part(key, 50..70_000).await.unwrap().unwrap();
+        assert!(part.iter().eq(value.iter().take(70_000).skip(50)));
         assert!(client.exists(key).await.unwrap());
         assert_eq!(client.check(key).await.unwrap(), Some(true));
     }

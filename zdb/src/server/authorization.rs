@@ -59,6 +59,7 @@ impl Rights {
             | ZdbCommand::Check
             | ZdbCommand::Length
             | ZdbCommand::KeyTime => arguments.iter().all(own),
+            ZdbCommand::GetPart => arguments.first().is_none_or(own),
             ZdbCommand::Set | ZdbCommand::Tail => *set && arguments.first().is_none_or(own),
             ZdbCommand::Ping
             | ZdbCommand::Hello
@@ -94,5 +95,26 @@ impl Rights {
             | ZdbCommand::Label
             | ZdbCommand::Stop => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_are_sent_only_of_keys_with_the_prefix() {
+        let rights = Rights::Keys {
+            prefix: b"own".to_vec(),
+            set: false,
+        };
+        let permit = |key| {
+            rights.permit(
+                ZdbCommand::GetPart,
+                &["GETPART", key, "0", "9"].map(Bytes::from),
+            )
+        };
+        assert!(permit("own-1"));
+        assert!(!permit("other-1"));
     }
 }

@@ -4,6 +4,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ZdbCommand {
     Get,
+    GetPart,
     Set,
     SetX,
     Del,
@@ -48,11 +49,12 @@ pub(super) enum ZdbCommand {
 }
 
 /// Names of the commands, the most frequent ones first.
-const NAMES: [(&str, ZdbCommand); 42] = [
+const NAMES: [(&str, ZdbCommand); 43] = [
     ("GET", ZdbCommand::Get),
     ("SET", ZdbCommand::Set),
     ("DEL", ZdbCommand::Del),
     ("TAIL", ZdbCommand::Tail),
+    ("GETPART", ZdbCommand::GetPart),
     ("SETX", ZdbCommand::SetX),
     ("MGET", ZdbCommand::MGet),
     ("EXISTS", ZdbCommand::Exists),

@@ -139,6 +139,7 @@ impl ClientSession {
             ZdbCommand::Set | ZdbCommand::SetX => value_commands::set(self, &request),
             ZdbCommand::Del => value_commands::delete(self, &request),
             ZdbCommand::Get => value_commands::get(self, request),
+            ZdbCommand::GetPart => value_commands::get_part(self, &request),
             ZdbCommand::MGet => value_commands::mget(self, request),
             _ => self
                 .execute_now(command, &request)
@@ -201,6 +202,7 @@ impl ClientSession {
             | ZdbCommand::SetX
             | ZdbCommand::Del
             | ZdbCommand::Get
+            | ZdbCommand::GetPart
             | ZdbCommand::MGet => Err(RespValue::error(INTERNAL)),
         }
     }

@@ -5,6 +5,7 @@ use super::resp::{RespValue, engine_error};
 use super::session::{ClientSession, CommandResponse};
 use crate::engine::{EngineError, KEY_BYTES_MAX, KeyStat, Namespace, WriteAnswer};
 use bytes::Bytes;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// A write that was submitted to the engine.
@@ -54,6 +55,8 @@ pub(super) struct Values {
     pub(super) keys: Vec<Bytes>,
     /// Whether the values are sent as an array.
     pub(super) array: bool,
+    /// The bytes of each value that are sent, if not all.
+    part: Option<Range<usize>>,
 }
 
 impl Values {
@@ -67,7 +70,11 @@ impl Values {
     /// Read the value of a key as a reply.
     pub(super) async fn read(&self, key: &[u8]) -> Result<RespValue, EngineError> {
         let value = self.namespace.get(key).await?;
-        Ok(value.map_or(RespValue::Nil, RespValue::Bulk))
+        let sent = |value: Bytes| match &self.part {
+            Some(part) => crate::part_of(&value, part),
+            None => value,
+        };
+        Ok(value.map(sent).map_or(RespValue::Nil, RespValue::Bulk))
     }
 }
 
@@ -132,6 +139,30 @@ pub(super) fn get(
         namespace,
         keys: request,
         array: false,
+        part: None,
+    }))
+}
+
+/// `GETPART key offset length`. The whole value is read and verified, so damage is found as by GET.
+pub(super) fn get_part(
+    session: &ClientSession,
+    request: &[Bytes],
+) -> Result<CommandResponse, RespValue> {
+    let [_, key, offset, length] = request else {
+        return Err(RespValue::error("Unexpected arguments"));
+    };
+    let number = |text: &Bytes| {
+        let number = std::str::from_utf8(text)
+            .ok()
+            .and_then(|text| text.parse::<usize>().ok());
+        number.ok_or_else(|| RespValue::error("Invalid arguments"))
+    };
+    let start = number(offset)?;
+    Ok(CommandResponse::Values(Values {
+        keys: vec![key_argument(key)?.clone()],
+        part: Some(start..start.saturating_add(number(length)?)),
+        namespace: Arc::clone(session.current()?),
+        array: false,
     }))
 }
 
@@ -150,6 +181,7 @@ pub(super) fn mget(
         namespace: Arc::clone(session.readable()?),
         keys: request,
         array: true,
+        part: None,
     }))
 }
 
