@@ -21,6 +21,7 @@ use qsfs_zstor::id::BackendId;
 use qsfs_zstor::placement::{Candidate, Site, capacity_per_shard, narrowed_geometry};
 use qsfs_zstor::policy::Geometry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -70,6 +71,16 @@ pub trait PieceStore: Send + Sync + 'static {
     /// Like [`Self::get`], as traffic of this class.
     async fn get_as(&self, _class: Class, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
         self.get(key).await
+    }
+    /// Like [`Self::get_as`], but returns only a part of the value, cut at its end.
+    async fn get_part(
+        &self,
+        class: Class,
+        key: &[u8],
+        part: Range<usize>,
+    ) -> Result<Option<Bytes>, ClientError> {
+        let value = self.get_as(class, key).await?;
+        Ok(value.map(|value| qsfs_zdb::part_of(&value, &part)))
     }
     /// Like [`Self::set`], as traffic of this class.
     async fn set_as(&self, _class: Class, key: &[u8], value: Bytes) -> Result<(), ClientError> {
@@ -128,6 +139,15 @@ impl PieceStore for ZdbClient {
 
     async fn get_as(&self, class: Class, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
         Self::get(&self.with_class(class), key).await
+    }
+
+    async fn get_part(
+        &self,
+        class: Class,
+        key: &[u8],
+        part: Range<usize>,
+    ) -> Result<Option<Bytes>, ClientError> {
+        Self::get_part(&self.with_class(class), key, part).await
     }
 
     async fn set_as(&self, class: Class, key: &[u8], value: Bytes) -> Result<(), ClientError> {

@@ -6,6 +6,9 @@
 //!                                                                          its row, by the speed of their backends
 //! ```
 //!
+//! A small read at a random place fetches single chunks, as parts of pieces. All other reads fetch groups of chunks, as
+//! whole pieces.
+//!
 //! Invariants: only authenticated bytes are returned; a read times out only if no bytes arrive; concurrent requests for
 //! the same piece or chunk share one fetch; memory is bounded by the chunk cache, the pieces of the schedule and the
 //! reads in progress.
@@ -35,6 +38,7 @@ use byte_cache::ByteCache;
 use bytes::Bytes;
 use flights::Flights;
 pub use object::Object;
+use object::{Chunks, ChunksKey};
 use parking_lot::Mutex;
 use qsfs_fs::read_ahead::{READ_AHEAD_BYTES_MAX, ReaderPosition};
 use qsfs_fs::store_api::StoreError;
@@ -42,10 +46,12 @@ use qsfs_link::Class;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::codec::{ChunkError, ObjectError, PIECE_BYTES, StripeError, TooFewShards};
-use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
+use qsfs_zstor::id::{BackendId, DatafileId, Stream, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
+use range::Transfer;
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -53,6 +59,10 @@ use std::time::{Duration, Instant};
 #[doc(hidden)]
 pub use crate::compat::fetch::*;
 
+/// Plaintext bytes of a group: the consecutive chunks that are handled together, because most reads need them all.
+pub(crate) const GROUP_BYTES: u32 = qsfs_zstor::codec::CHUNK_BYTES;
+/// A read of at most this size may fetch single chunks instead of groups.
+const SMALL_READ_BYTES: u64 = 128 << 10;
 /// Size of the cache of plaintext chunks.
 pub const CHUNK_CACHE_BYTES: usize = 96 << 20;
 /// Limit on the bytes of pieces in memory. This covers pieces that were read ahead, and pieces that are kept to
@@ -67,9 +77,9 @@ pub const TRY_AGAIN_FOR: Duration = Duration::from_secs(8);
 /// If a backend sends nothing for this long, on top of the delay expected from the link, its pieces are reconstructed
 /// from other shards.
 pub const HEDGE_AFTER: Duration = Duration::from_millis(1_500);
-/// Limit on the chunks that are decrypted ahead of a sequential reader.
+/// Limit on the groups of chunks that are decrypted ahead of a sequential reader.
 pub const READ_AHEAD_CHUNKS: u32 = 6;
-/// Limit on the chunks that read-ahead fetches or decrypts at the same time, for all readers together.
+/// Limit on the groups of chunks that read-ahead fetches or decrypts at the same time, for all readers together.
 pub const READ_AHEAD_MAX: usize = 12;
 
 /// Why bytes cannot be read now.
@@ -176,8 +186,8 @@ pub struct Fetcher {
     objects: Mutex<Objects>,
     object_flights: Flights<(DatafileId, Class), ObjectResult>,
     record_flights: Flights<DatafileId, Result<EncodingRecord, FetchError>>,
-    chunks: Mutex<ByteCache<(DatafileId, u32)>>,
-    chunk_flights: Flights<(DatafileId, u32), ChunkResult>,
+    chunks: Mutex<ByteCache<ChunksKey>>,
+    chunk_flights: Flights<ChunksKey, ChunkResult>,
     /// The cache on the local disk, if the fetcher belongs to a mount.
     cache: OnceLock<Arc<Cache>>,
     reachability: reach::Reachability,
@@ -304,41 +314,64 @@ impl Fetcher {
         if end > plain_bytes {
             return Err(FetchError::PastEnd(plain_bytes));
         }
-        let covering = object.header().chunks_covering(offset..end);
-        self.read_ahead(class, &object, covering.clone());
-        let chunks = covering
-            .clone()
-            .map(|chunk| self.chunk(class, &object, chunk));
-        let chunks = futures::future::join_all(chunks).await;
-        let chunk_bytes = u64::from(object.header().chunk_bytes());
-        let first = u64::from(covering.start) * chunk_bytes;
-        let index = |at: u64| usize::try_from(at).unwrap_or(usize::MAX);
-        if let [only] = &chunks[..] {
-            return Ok(only
-                .clone()?
-                .slice(index(offset - first)..index(end - first)));
-        }
-        let mut out = Vec::with_capacity(bytes as usize);
-        for (chunk, start) in chunks
-            .into_iter()
-            .zip((first..).step_by(index(chunk_bytes)))
-        {
-            let chunk = chunk?;
-            let from = index(offset.saturating_sub(start)).min(chunk.len());
-            let to = index(end - start).min(chunk.len());
-            out.extend_from_slice(&chunk[from..to]);
-        }
-        Ok(Bytes::from(out))
+        let wanted: Vec<Chunks> = if self.is_small_read(class, &object, offset..end) {
+            let chunks = object.header().chunks_covering(offset..end);
+            chunks.map(|chunk| chunk..chunk + 1).collect()
+        } else {
+            let groups = object.groups_covering(offset..end);
+            self.read_ahead(class, &object, groups.clone());
+            groups.map(|group| object.group(group)).collect()
+        };
+        let read = async |chunks: Chunks| {
+            let held = object.plain_range(&chunks);
+            let index = |at: u64| {
+                usize::try_from(at.clamp(held.start, held.end) - held.start).unwrap_or(usize::MAX)
+            };
+            let plain = self.plaintext(class, &object, chunks).await?;
+            Ok::<_, FetchError>(plain.slice(index(offset)..index(end)))
+        };
+        let parts = futures::future::try_join_all(wanted.into_iter().map(read)).await?;
+        Ok(match &parts[..] {
+            [only] => only.clone(),
+            parts => parts.concat().into(),
+        })
     }
 
-    /// Reads one plaintext chunk from memory, the read cache or the backends.
-    async fn chunk(
+    /// Whether a read should fetch only its own chunks. That is so if a program waits for a few bytes at a random place,
+    /// and their groups are not on their way already.
+    fn is_small_read(&self, class: Class, object: &Object, range: Range<u64>) -> bool {
+        if class != Class::Read || object.group_chunks() == 1 {
+            return false;
+        }
+        let chunks = object.header().chunks_covering(range.clone());
+        let is_in_order = object.streak().lock().note_chunks(&chunks);
+        let is_expected = |group| {
+            let chunks = object.group(group);
+            self.is_loaded_or_loading(object, &chunks) || {
+                let schedule = self.pieces.schedule.lock();
+                range::pieces_of(object, object.cipher_range(&chunks))
+                    .all(|piece| schedule.expects(object, piece))
+            }
+        };
+        range.end - range.start <= SMALL_READ_BYTES
+            && !is_in_order
+            && !object.groups_covering(range).all(is_expected)
+    }
+
+    /// Whether the plaintext of these chunks is in memory or on its way there.
+    fn is_loaded_or_loading(&self, object: &Object, chunks: &Chunks) -> bool {
+        let key = object.key_of(chunks);
+        self.chunk_flights.contains(&key) || self.chunks.lock().contains(&key)
+    }
+
+    /// Reads the plaintext of chunks from memory, the read cache or the backends.
+    async fn plaintext(
         self: &Arc<Self>,
         class: Class,
         object: &Arc<Object>,
-        chunk: u32,
+        chunks: Chunks,
     ) -> ChunkResult {
-        let key = (object.record().datafile, chunk);
+        let key = object.key_of(&chunks);
         if let Some(cached) = self.chunks.lock().get(&key) {
             return Ok(cached);
         }
@@ -346,36 +379,48 @@ impl Fetcher {
         let flight = self.chunk_flights.join(&key, Err(FetchError::Lost), || {
             let fetcher = Arc::clone(self);
             let object = Arc::clone(object);
+            let key = key.clone();
             async move {
-                let plain = fetcher.load_chunk(class, object, chunk).await?;
+                let plain = fetcher.load_chunks(class, object, &key.1).await?;
                 fetcher.chunks.lock().put(key, plain.clone());
                 Ok(plain)
             }
         });
         // The fetch in progress may be of a less urgent class. Requesting its pieces in our class too moves them to the
         // front.
-        let range = object.header().object_range(chunk..chunk + 1);
-        let _urged = (has_joined && !self.is_on_disk(object, chunk))
-            .then(|| self.await_range(object, range, class, &[]));
+        let _urged = (has_joined && !self.is_on_disk(object, &chunks)).then(|| {
+            self.await_range(
+                object,
+                object.cipher_range(&chunks),
+                class,
+                Transfer::of(object, &chunks),
+                &[],
+            )
+        });
         flight.await
     }
 
-    async fn fetch_chunk(
+    async fn fetch_chunks(
         self: &Arc<Self>,
         class: Class,
         object: Arc<Object>,
-        chunk: u32,
+        chunks: &Chunks,
     ) -> ChunkResult {
-        let range = object.header().object_range(chunk..chunk + 1);
-        let (object, cipher) = self.read_object(object, range.clone(), class).await?;
-        match open_chunk(&object, chunk, cipher).await {
+        let range = object.cipher_range(chunks);
+        let transfer = Transfer::of(&object, chunks);
+        let (object, cipher) = self
+            .read_object(object, range.clone(), class, transfer)
+            .await?;
+        let open = |cipher| open_chunks(&object, chunks.clone(), cipher);
+        match open(cipher).await {
             Err(FetchError::Chunk(error)) => {
-                let id = object.record().datafile;
-                tracing::error!(
-                    datafile = %id, chunk, %error,
-                    "a chunk does not authenticate; reading it from other shards"
-                );
-                let open = |cipher| open_chunk(&object, chunk, cipher);
+                // A part of a piece has no hash of its own, so ordinary damage shows only here.
+                if transfer == Transfer::Pieces {
+                    tracing::error!(
+                        datafile = %object.record().datafile, %error,
+                        "a chunk does not authenticate; reading it from other shards"
+                    );
+                }
                 let opened = self.read_around_forgery(&object, range, class, open).await;
                 opened.ok_or(FetchError::Chunk(error))
             }
@@ -416,21 +461,29 @@ impl Fetcher {
 
     async fn load_object(self: &Arc<Self>, class: Class, record: EncodingRecord) -> ObjectResult {
         let id = record.datafile;
-        // Connect to the backends of all shards now, because read-ahead will need them if the read continues.
+        // Connect to the backends of all shards now, because further reads and read-ahead will need them.
         if class == Class::Read && record.plain_bytes > u64::from(PIECE_BYTES) {
             let holders = record.shards.iter().map(|shard| shard.backend);
+            self.backends.connect_ahead(Class::Read, holders.clone());
             self.backends.connect_ahead(Class::ReadAhead, holders);
         }
+        // A journal is read whole, so the rest of the header's piece is needed too.
+        let transfer = match record.stream {
+            Stream::Data => Transfer::Parts,
+            Stream::Meta => Transfer::Pieces,
+        };
         let object = Arc::new(Object::without_header(record)?);
         let range = 0..object.stripe().object_header_bytes() as u64;
-        let (object, bytes) = self.read_object(object, range.clone(), class).await?;
+        let (object, bytes) = self
+            .read_object(object, range.clone(), class, transfer)
+            .await?;
         let key = self.key.lock().clone();
         let open = |bytes: Vec<u8>| {
             std::future::ready(object.open_header(&key, &bytes).map_err(FetchError::Header))
         };
         let opened = match open(bytes).await {
             Ok(opened) => opened,
-            // The key is wrong, or a piece is forged.
+            // The key is wrong, or a piece is damaged or forged.
             Err(first) => {
                 let second = self.read_around_forgery(&object, range, class, open).await;
                 second.ok_or(first)?
@@ -468,9 +521,9 @@ impl Fetcher {
     }
 }
 
-async fn open_chunk(object: &Arc<Object>, chunk: u32, cipher: Vec<u8>) -> ChunkResult {
+async fn open_chunks(object: &Arc<Object>, chunks: Chunks, cipher: Vec<u8>) -> ChunkResult {
     let object = Arc::clone(object);
-    let open = move || object.open_chunk(chunk, cipher);
+    let open = move || object.open_chunks(chunks, &cipher);
     let opened = tokio::task::spawn_blocking(open)
         .await
         .map_err(|_| FetchError::Lost)?;

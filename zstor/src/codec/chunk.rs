@@ -20,6 +20,8 @@ pub const TAG_BYTES: usize = 16;
 
 /// zstd level of new chunks; `docs/internals/format.md` has the measurements. Chunks of every level can be read.
 const ZSTD_LEVEL: i32 = 1;
+/// zstd level of chunks below [`CHUNK_BYTES`]. The higher level makes up for most of what a short chunk loses.
+const ZSTD_LEVEL_OF_SMALL_CHUNKS: i32 = 3;
 /// A chunk is stored compressed only if that saves at least 1/64 of it: less is not worth the time to decompress it.
 const MIN_SAVING: usize = 64;
 /// Maximum number of idle zstd contexts that are kept for reuse; each takes about 1 MiB.
@@ -181,9 +183,13 @@ impl ChunkSealer {
         if room == 0 {
             return Ok(false);
         }
+        let level = match self.chunk_bytes < CHUNK_BYTES as usize {
+            true => ZSTD_LEVEL_OF_SMALL_CHUNKS,
+            false => ZSTD_LEVEL,
+        };
         let mut context = match self.contexts.take() {
             Some(context) => context,
-            None => Compressor::new(ZSTD_LEVEL).map_err(|error| ChunkError::Zstd {
+            None => Compressor::new(level).map_err(|error| ChunkError::Zstd {
                 chunk,
                 reason: error.to_string(),
             })?,

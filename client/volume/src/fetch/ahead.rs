@@ -2,13 +2,14 @@
 //!
 //! - The filesystem announces the extents that a sequential reader of a file will get to. Their pieces are fetched far
 //!   ahead, from all sites at once.
-//! - Reads that go through a datafile in order, such as `tar` over many small files, get the next few chunks.
+//! - Reads that go through a datafile in order, such as `tar` over many small files, get the next few groups of
+//!   chunks.
 //!
-//! In both cases a few chunks are decrypted ahead.
+//! In both cases a few groups are decrypted ahead.
 
 use super::range::pieces_of;
 use super::schedule::{Need, Want};
-use super::{Fetcher, Object, READ_AHEAD_CHUNKS, ReaderPosition};
+use super::{Chunks, Fetcher, Object, READ_AHEAD_CHUNKS, ReaderPosition};
 use qsfs_fs::namespace::FileExtent;
 use qsfs_link::Class;
 use qsfs_zstor::codec::PieceRef;
@@ -18,39 +19,58 @@ use std::ops::Range;
 use std::sync::Arc;
 use tracing::Instrument;
 
-/// Reads may be out of order by this many chunks and still count as sequential, because the kernel sends several reads
+/// Reads may be out of order by this many groups and still count as sequential, because the kernel sends several reads
 /// at once.
-const DISORDER_CHUNKS: u32 = 4;
+const DISORDER_GROUPS: u32 = 4;
 /// Reading the beginning of one large file already adds this much to `Streak::signs`. That much evidence is ignored, so
-/// that it does not cause chunks of other files to be fetched.
+/// that it does not cause groups of other files to be fetched.
 const SIGNS_OF_ONE_FILE: u32 = 2;
+/// Once small reads have advanced by this many chunks in order, whole groups are fetched for them.
+const CHUNKS_IN_ORDER_MIN: u32 = 3;
 
 /// Recognises reads that go through a datafile in order, beyond what the read-ahead of one file covers.
 #[derive(Debug, Default)]
 pub(super) struct Streak {
-    /// Index after the furthest chunk that was read.
+    /// Index after the furthest group that was read.
     next: u32,
-    /// Evidence that the datafile is read in order. It counts each chunk that was reached without the read-ahead of a
+    /// Evidence that the datafile is read in order. It counts each group that was reached without the read-ahead of a
     /// file, and each file that had read-ahead.
     signs: u32,
     had_reader: bool,
+    /// The chunks that reads have passed in order, beginning after the first of these reads.
+    run: Option<Chunks>,
 }
 
 impl Streak {
-    /// Records a read. If it reaches a new chunk in order, returns how many further chunks should be fetched.
+    /// Records the chunks of a read, and returns whether the latest reads went through enough chunks in order.
+    pub(super) fn note_chunks(&mut self, reading: &Chunks) -> bool {
+        let run = self
+            .run
+            .take()
+            .filter(|run| reading.start.abs_diff(run.end) <= 1);
+        let run = run.map_or(reading.end..reading.end, |run| {
+            run.start..run.end.max(reading.end)
+        });
+        let is_long = run.end - run.start >= CHUNKS_IN_ORDER_MIN;
+        self.run = Some(run);
+        is_long
+    }
+
+    /// Records a read of groups. If it reaches a new group in order, returns how many further groups should be fetched.
     fn note(&mut self, reading: &Range<u32>, has_reader: impl FnOnce() -> bool) -> Option<u32> {
-        if reading.start > self.next + DISORDER_CHUNKS || reading.end + DISORDER_CHUNKS < self.next
+        if reading.start > self.next + DISORDER_GROUPS || reading.end + DISORDER_GROUPS < self.next
         {
             *self = Self {
                 next: reading.end,
+                run: self.run.take(),
                 ..Self::default()
             };
         }
-        let new_chunks = reading.end.checked_sub(self.next).filter(|new| *new > 0)?;
+        let new_groups = reading.end.checked_sub(self.next).filter(|new| *new > 0)?;
         let has_reader = has_reader();
         self.signs += match has_reader {
             true => u32::from(!self.had_reader),
-            false => new_chunks.min(reading.end - reading.start),
+            false => new_groups.min(reading.end - reading.start),
         };
         self.next = reading.end;
         self.had_reader = has_reader;
@@ -59,7 +79,7 @@ impl Streak {
 }
 
 impl Fetcher {
-    /// Fetches and decrypts the next chunks if the datafile is read sequentially.
+    /// Fetches and decrypts the next groups if the datafile is read sequentially.
     pub(super) fn read_ahead(
         self: &Arc<Self>,
         class: Class,
@@ -67,28 +87,25 @@ impl Fetcher {
         reading: Range<u32>,
     ) {
         let has_reader = || self.pieces.schedule.lock().has_reader(object);
-        let Some(fetched_chunks) = object.streak().lock().note(&reading, has_reader) else {
+        let Some(fetched_groups) = object.streak().lock().note(&reading, has_reader) else {
             return;
         };
-        let following = reading.end..object.header().chunks();
-        for (distance, chunk) in (0..READ_AHEAD_CHUNKS).zip(following) {
+        let following = reading.end..object.groups_covering(0..u64::MAX).end;
+        for (distance, group) in (0..READ_AHEAD_CHUNKS).zip(following) {
+            let chunks = object.group(group);
             let is_in_memory = || {
                 let schedule = self.pieces.schedule.lock();
-                let range = object.header().object_range(chunk..chunk + 1);
-                pieces_of(object, range).all(|piece| schedule.has(object, piece))
+                pieces_of(object, object.cipher_range(&chunks))
+                    .all(|piece| schedule.has(object, piece))
             };
-            if distance < fetched_chunks || is_in_memory() {
-                self.decrypt_ahead(class.max(Class::ReadAhead), object, chunk);
+            if distance < fetched_groups || is_in_memory() {
+                self.decrypt_ahead(class.max(Class::ReadAhead), object, chunks);
             }
         }
     }
 
-    fn decrypt_ahead(self: &Arc<Self>, class: Class, object: &Arc<Object>, chunk: u32) {
-        let key = (object.record().datafile, chunk);
-        if self.chunks.lock().contains(&key)
-            || self.chunk_flights.contains(&key)
-            || self.is_on_disk(object, chunk)
-        {
+    fn decrypt_ahead(self: &Arc<Self>, class: Class, object: &Arc<Object>, chunks: Chunks) {
+        if self.is_loaded_or_loading(object, &chunks) || self.is_on_disk(object, &chunks) {
             return;
         }
         let Ok(permit) = Arc::clone(&self.ahead).try_acquire_owned() else {
@@ -97,8 +114,8 @@ impl Fetcher {
         let fetcher = Arc::clone(self);
         let object = Arc::clone(object);
         let fetching = async move {
-            // A failure is ignored here. A read that needs the chunk fetches it again and reports the failure.
-            let _ = fetcher.chunk(class, &object, chunk).await;
+            // A failure is ignored here. A read that needs the group fetches it again and reports the failure.
+            let _ = fetcher.plaintext(class, &object, chunks).await;
             drop(permit);
         };
         tokio::spawn(fetching.in_current_span());
@@ -115,8 +132,8 @@ impl Fetcher {
                 return;
             };
             let range = offset..offset.saturating_add(u64::from(bytes));
-            for chunk in object.header().chunks_covering(range) {
-                fetcher.decrypt_ahead(Class::ReadAhead, &object, chunk);
+            for group in object.groups_covering(range) {
+                fetcher.decrypt_ahead(Class::ReadAhead, &object, object.group(group));
             }
         };
         tokio::spawn(fetching.in_current_span());
@@ -149,6 +166,7 @@ impl Fetcher {
                 fetcher.pieces.want(wants.map(|(piece, end)| Want {
                     object: Arc::clone(&object),
                     piece,
+                    part: None,
                     class: Class::ReadAhead,
                     need: Need::Reader {
                         position: position.clone(),
@@ -164,18 +182,20 @@ impl Fetcher {
 
     /// The pieces that are needed to read these extents, each with the offset in the file up to which it is needed.
     fn pieces_ahead(&self, object: &Object, extents: &[FileExtent]) -> BTreeMap<PieceRef, u64> {
-        let header = object.header();
         let mut pieces = BTreeMap::new();
         for extent in extents {
-            for chunk in header.chunks_covering(extent.offset..extent.offset + extent.bytes) {
-                if self.chunks.lock().contains(&(extent.datafile, chunk))
-                    || self.is_on_disk(object, chunk)
+            for group in object.groups_covering(extent.offset..extent.offset + extent.bytes) {
+                let chunks = object.group(group);
+                if self.chunks.lock().contains(&object.key_of(&chunks))
+                    || self.is_on_disk(object, &chunks)
                 {
                     continue;
                 }
-                let chunk_end = u64::from(chunk + 1) * u64::from(header.chunk_bytes());
-                let end = extent.start + extent.bytes.min(chunk_end - extent.offset);
-                let range = header.object_range(chunk..chunk + 1);
+                let end = extent.start
+                    + extent
+                        .bytes
+                        .min(object.plain_range(&chunks).end - extent.offset);
+                let range = object.cipher_range(&chunks);
                 pieces.extend(pieces_of(object, range).map(|piece| (piece, end)));
             }
         }
@@ -189,25 +209,36 @@ mod tests {
 
     fn ahead_after(reads: impl IntoIterator<Item = (u32, bool)>) -> u32 {
         let mut streak = Streak::default();
-        let note = |(chunk, has_reader)| streak.note(&(chunk..chunk + 1), || has_reader);
+        let note = |(group, has_reader)| streak.note(&(group..group + 1), || has_reader);
         reads.into_iter().filter_map(note).last().unwrap_or(0)
     }
 
     #[test]
-    fn one_large_file_causes_no_chunks_of_other_files_to_be_fetched() {
-        assert_eq!(ahead_after((0..30).map(|chunk| (chunk, chunk > 0))), 0);
+    fn one_large_file_causes_no_groups_of_other_files_to_be_fetched() {
+        assert_eq!(ahead_after((0..30).map(|group| (group, group > 0))), 0);
     }
 
     #[test]
-    fn many_files_in_order_get_the_next_chunks() {
-        assert!(ahead_after((0..10).map(|chunk| (chunk, false))) >= READ_AHEAD_CHUNKS);
-        assert!(ahead_after((0..16).map(|chunk| (chunk, chunk % 3 > 0))) >= READ_AHEAD_CHUNKS);
+    fn many_files_in_order_get_the_next_groups() {
+        assert!(ahead_after((0..10).map(|group| (group, false))) >= READ_AHEAD_CHUNKS);
+        assert!(ahead_after((0..16).map(|group| (group, group % 3 > 0))) >= READ_AHEAD_CHUNKS);
+    }
+
+    #[test]
+    fn small_reads_are_in_order_only_after_several_neighbouring_chunks() {
+        let in_order = |chunks: [u32; 6]| {
+            let mut streak = Streak::default();
+            chunks.map(|chunk| u8::from(streak.note_chunks(&(chunk..chunk + 1))))
+        };
+        assert_eq!(in_order([7, 8, 8, 9, 10, 11]), [0, 0, 0, 0, 1, 1]);
+        assert_eq!(in_order([0, 2, 4, 5, 30, 31]), [0, 0, 1, 1, 0, 0]);
+        assert_eq!(in_order([5, 6, 3, 4, 9, 10]), [0; 6]);
     }
 
     #[test]
     fn random_reads_get_nothing_ahead() {
         assert_eq!(
-            ahead_after([9, 40, 41, 3, 60, 22].map(|chunk| (chunk, false))),
+            ahead_after([9, 40, 41, 3, 60, 22].map(|group| (group, false))),
             0
         );
     }

@@ -1,6 +1,6 @@
 //! Connects the fetcher to the read cache on the local disk.
 
-use super::{ChunkResult, FetchError, Fetcher, Object};
+use super::{ChunkResult, Chunks, FetchError, Fetcher, Object};
 use crate::cache::Cache;
 use crate::cache::read_cache::ReadCache;
 use bytes::Bytes;
@@ -12,16 +12,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 
-/// Returns the bytes of the datafile that a chunk holds.
-fn plain_range(object: &Object, chunk: u32) -> Range<u64> {
-    let header = object.header();
-    let start = u64::from(chunk) * u64::from(header.chunk_bytes());
-    start
-        ..header
-            .plain_bytes()
-            .min(start + u64::from(header.chunk_bytes()))
-}
-
 impl Fetcher {
     /// Makes the fetcher keep file contents in this cache. Only the first call has an effect.
     pub(crate) fn keep_in(&self, cache: &Arc<Cache>) {
@@ -32,7 +22,7 @@ impl Fetcher {
         self.cache.get()?.read_cache()
     }
 
-    /// Whether a read at this offset can be answered from memory.
+    /// Whether the group that contains this offset is in memory.
     pub(crate) fn is_in_memory(&self, id: DatafileId, offset: u64) -> bool {
         let object = self
             .objects
@@ -41,44 +31,50 @@ impl Fetcher {
             .get(&id)
             .map(|(_, object)| Arc::clone(object));
         object.is_some_and(|object| {
-            let chunk = offset / u64::from(object.header().chunk_bytes());
-            u32::try_from(chunk).is_ok_and(|chunk| self.chunks.lock().contains(&(id, chunk)))
+            let mut groups = object.groups_covering(offset..offset + 1);
+            groups.any(|group| {
+                self.chunks
+                    .lock()
+                    .contains(&object.key_of(&object.group(group)))
+            })
         })
     }
 
-    /// Whether the read cache probably has a chunk.
-    pub(super) fn is_on_disk(&self, object: &Object, chunk: u32) -> bool {
+    /// Whether the read cache probably has these chunks.
+    pub(super) fn is_on_disk(&self, object: &Object, chunks: &Chunks) -> bool {
         let id = object.record().datafile;
         self.read_cache()
-            .is_some_and(|cache| cache.seems_to_hold(id, plain_range(object, chunk)))
+            .is_some_and(|cache| cache.seems_to_hold(id, object.plain_range(chunks)))
     }
 
-    /// Reads a chunk from the read cache, or else from the backends. What is fetched for a program is added to the read
+    /// Reads chunks from the read cache, or else from the backends. What is fetched for a program is added to the read
     /// cache.
-    pub(super) async fn load_chunk(
+    pub(super) async fn load_chunks(
         self: &Arc<Self>,
         class: Class,
         object: Arc<Object>,
-        chunk: u32,
+        chunks: &Chunks,
     ) -> ChunkResult {
-        if let Some(plain) = self.read_from_disk(&object, chunk).await {
+        if let Some(plain) = self.read_from_disk(&object, chunks).await {
             return Ok(plain);
         }
-        let plain = self.fetch_chunk(class, Arc::clone(&object), chunk).await?;
+        let plain = self
+            .fetch_chunks(class, Arc::clone(&object), chunks)
+            .await?;
         if matches!(class, Class::Read | Class::ReadAhead) {
-            self.keep_on_disk(&object, chunk, plain.clone()).await;
+            self.keep_on_disk(&object, chunks, plain.clone()).await;
         }
         Ok(plain)
     }
 
-    async fn read_from_disk(&self, object: &Object, chunk: u32) -> Option<Bytes> {
+    async fn read_from_disk(&self, object: &Object, chunks: &Chunks) -> Option<Bytes> {
         let cache = Arc::clone(
             self.cache
                 .get()
-                .filter(|_| self.is_on_disk(object, chunk))?,
+                .filter(|_| self.is_on_disk(object, chunks))?,
         );
         let id = object.record().datafile;
-        let range = plain_range(object, chunk);
+        let range = object.plain_range(chunks);
         let read = move || {
             let mut plain = vec![0; usize::try_from(range.end - range.start).ok()?];
             cache
@@ -89,7 +85,7 @@ impl Fetcher {
         spawn_blocking(read).await.ok()?
     }
 
-    async fn keep_on_disk(&self, object: &Object, chunk: u32, plain: Bytes) {
+    async fn keep_on_disk(&self, object: &Object, chunks: &Chunks, plain: Bytes) {
         // Journals are kept as whole files by the local store.
         let Some(cache) = self
             .cache
@@ -100,11 +96,11 @@ impl Fetcher {
         };
         let cache = Arc::clone(cache);
         let id = object.record().datafile;
-        let offset = plain_range(object, chunk).start;
+        let offset = object.plain_range(chunks).start;
         let _ = spawn_blocking(move || cache.keep(id, offset, &plain)).await;
     }
 
-    /// Fetches the chunks of a range, all at once, and adds them to the read cache.
+    /// Fetches the groups of a range, all at once, and adds them to the read cache.
     pub(crate) async fn warm(
         self: &Arc<Self>,
         id: DatafileId,
@@ -116,8 +112,8 @@ impl Fetcher {
             if range.end > object.header().plain_bytes() {
                 return Err(FetchError::PastEnd(object.header().plain_bytes()));
             }
-            let chunks = object.header().chunks_covering(range);
-            try_join_all(chunks.map(|chunk| self.warm_chunk(&object, chunk))).await?;
+            let groups = object.groups_covering(range);
+            try_join_all(groups.map(|group| self.warm_group(&object, group))).await?;
             Ok(())
         };
         self.while_bytes_arrive(warm)
@@ -125,17 +121,19 @@ impl Fetcher {
             .map_err(|error| error.of_datafile(id))
     }
 
-    async fn warm_chunk(
+    async fn warm_group(
         self: &Arc<Self>,
         object: &Arc<Object>,
-        chunk: u32,
+        group: u32,
     ) -> Result<(), FetchError> {
-        let key = (object.record().datafile, chunk);
-        let is_known = self.chunks.lock().contains(&key) || self.chunk_flights.contains(&key);
-        let plain = self.chunk(Class::ReadAhead, object, chunk).await?;
-        // The chunk may have been evicted from the disk since it was fetched, or compaction may have fetched it.
+        let chunks = object.group(group);
+        let is_known = self.is_loaded_or_loading(object, &chunks);
+        let plain = self
+            .plaintext(Class::ReadAhead, object, chunks.clone())
+            .await?;
+        // The group may have been evicted from the disk since it was fetched, or compaction may have fetched it.
         if is_known {
-            self.keep_on_disk(object, chunk, plain).await;
+            self.keep_on_disk(object, &chunks, plain).await;
         }
         Ok(())
     }

@@ -1,11 +1,18 @@
 //! A stored object: its encoding record and, once it was read, its header.
 
+use super::GROUP_BYTES;
 use super::ahead::Streak;
 use parking_lot::Mutex;
 use qsfs_zstor::codec::{ChunkError, ChunkOpener, ObjectError, ObjectHeader, Stripe, StripeError};
+use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
+use std::ops::Range;
 use std::sync::Arc;
+
+/// Consecutive chunks that are fetched, decrypted and cached together: one chunk, or a whole group.
+pub(super) type Chunks = Range<u32>;
+pub(super) type ChunksKey = (DatafileId, Chunks);
 
 struct OpenedHeader {
     header: ObjectHeader,
@@ -105,15 +112,70 @@ impl Object {
         self.opened().key.expose() == key.expose()
     }
 
-    /// Decrypts and decompresses a chunk.
-    pub(super) fn open_chunk(&self, chunk: u32, cipher: Vec<u8>) -> Result<Vec<u8>, ChunkError> {
+    /// Number of chunks in every group except the last.
+    pub(super) fn group_chunks(&self) -> u32 {
+        (GROUP_BYTES / self.header().chunk_bytes()).max(1)
+    }
+
+    /// Returns the indices of the groups that contain a range of the datafile.
+    pub(super) fn groups_covering(&self, plain: Range<u64>) -> Range<u32> {
+        let chunks = self.header().chunks_covering(plain);
+        chunks.start / self.group_chunks()..chunks.end.div_ceil(self.group_chunks())
+    }
+
+    /// Returns the chunks of a group.
+    pub(super) fn group(&self, index: u32) -> Chunks {
+        let start = index * self.group_chunks();
+        start..self.header().chunks().min(start + self.group_chunks())
+    }
+
+    /// Returns the bytes of the datafile that these chunks hold.
+    pub(super) fn plain_range(&self, chunks: &Chunks) -> Range<u64> {
+        let header = self.header();
+        let offset = |chunk| {
+            header
+                .plain_bytes()
+                .min(u64::from(chunk) * u64::from(header.chunk_bytes()))
+        };
+        offset(chunks.start)..offset(chunks.end)
+    }
+
+    /// Returns the bytes of the object that these chunks take.
+    pub(super) fn cipher_range(&self, chunks: &Chunks) -> Range<u64> {
+        self.header().object_range(chunks.clone())
+    }
+
+    /// Returns the key of these chunks in the memory of the fetcher.
+    pub(super) fn key_of(&self, chunks: &Chunks) -> ChunksKey {
+        (self.record.datafile, chunks.clone())
+    }
+
+    /// Decrypts and decompresses chunks. `cipher` has the bytes of [`Self::cipher_range`].
+    pub(super) fn open_chunks(
+        &self,
+        chunks: Chunks,
+        mut cipher: &[u8],
+    ) -> Result<Vec<u8>, ChunkError> {
         let OpenedHeader { header, opener, .. } = self.opened();
-        opener.open(
-            chunk,
-            header.entry(chunk),
-            header.plain_bytes_of(chunk),
-            cipher,
-        )
+        let mut plain = Vec::with_capacity(
+            chunks
+                .clone()
+                .map(|chunk| header.plain_bytes_of(chunk))
+                .sum(),
+        );
+        for chunk in chunks {
+            let entry = header.entry(chunk);
+            let sealed = cipher
+                .split_off(..entry.cipher_bytes as usize)
+                .unwrap_or_default();
+            plain.extend_from_slice(&opener.open(
+                chunk,
+                entry,
+                header.plain_bytes_of(chunk),
+                sealed.to_vec(),
+            )?);
+        }
+        Ok(plain)
     }
 
     /// Returns the state that recognises sequential reads of the object.

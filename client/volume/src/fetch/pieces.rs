@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::PieceRef;
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::piece::verify_piece;
+use qsfs_zstor::piece::{PIECE_HEADER_BYTES, verify_piece};
 use qsfs_zstor::record::ShardState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -125,7 +125,8 @@ impl Fetcher {
         }
     }
 
-    /// Reads one piece from its backend. The tracing span of this read is nested in the span of the datafile.
+    /// Reads one piece, or a part of it, from its backend. The tracing span of this read is nested in the span of the
+    /// datafile.
     #[tracing::instrument(
         name = "fetch",
         level = "info",
@@ -136,6 +137,7 @@ impl Fetcher {
         let PieceRequest {
             object,
             piece,
+            part,
             backend,
             class,
             ..
@@ -149,7 +151,14 @@ impl Fetcher {
         let key = object.stripe().piece_key(shard, piece.piece).to_bytes();
         self.counters.pieces.fetch_add(1, Ordering::Relaxed);
         let begun = Instant::now();
-        let value = match client.get_as(*class, &key).await {
+        let answer = match part {
+            Some(part) => {
+                let in_value = PIECE_HEADER_BYTES + part.start..PIECE_HEADER_BYTES + part.end;
+                client.get_part(*class, &key, in_value).await
+            }
+            None => client.get_as(*class, &key).await,
+        };
+        let value = match answer {
             Ok(Some(value)) => {
                 qsfs_metrics::transferred("shards", "read", value.len());
                 tracing::debug!(piece = piece.piece, elapsed = ?begun.elapsed(), "piece read");
@@ -167,6 +176,11 @@ impl Fetcher {
             }
         };
         self.backends.note_ok(backend);
+        if let Some(part) = part {
+            let is_complete = value.len() == part.len();
+            let too_short = || PieceFailure::Corrupt("the piece is too short".to_owned());
+            return is_complete.then_some(value).ok_or_else(too_short);
+        }
         let (header, payload) =
             verify_piece(&value).map_err(|error| PieceFailure::Corrupt(error.to_string()))?;
         let expected = header.expect(object.stripe(), shard, piece.piece);

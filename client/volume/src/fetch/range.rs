@@ -4,10 +4,10 @@
 //! again, and all shards are tried again for a while.
 
 use super::schedule::{Delivery, Need, Want};
-use super::{FetchError, Fetcher, Object, TRY_AGAIN_FOR, search};
+use super::{Chunks, FetchError, Fetcher, Object, TRY_AGAIN_FOR, search};
 use qsfs_link::Class;
 use qsfs_proto::backoff::Backoff;
-use qsfs_zstor::codec::{PieceRef, ReadPlan};
+use qsfs_zstor::codec::{PieceRef, PieceSlice, ReadPlan, StripeCoder};
 use qsfs_zstor::record::EncodingRecord;
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,17 +21,85 @@ const PAUSE_FIRST: Duration = Duration::from_millis(200);
 /// reached again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// A piece of at most this size is always fetched whole, because the next read probably needs the rest.
+const SMALL_PIECE_BYTES: u32 = 32 << 10;
+
+/// What is requested from the backends for a range of an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Transfer {
+    /// The whole pieces that contain the range. Each is verified by its hash, and may serve later reads.
+    Pieces,
+    /// Only the bytes of the range. They are not verified until they are decrypted.
+    Parts,
+}
+
+impl Transfer {
+    /// Returns how chunks are fetched: a group as pieces, and anything less as parts.
+    pub(super) fn of(object: &Object, chunks: &Chunks) -> Self {
+        match *chunks == object.group(chunks.start / object.group_chunks()) {
+            true => Self::Pieces,
+            false => Self::Parts,
+        }
+    }
+
+    fn has_parts(self, object: &Object) -> bool {
+        self == Self::Parts && object.record().shard_bytes > u64::from(SMALL_PIECE_BYTES)
+    }
+}
+
 /// Receives the delivery for a wanted piece. Dropping the receiver tells the schedule that the piece is no longer
 /// wanted.
 type Awaited = oneshot::Receiver<Result<Delivery, FetchError>>;
 
 /// The data pieces that contain a range of the object.
 pub(super) fn pieces_of(object: &Object, range: Range<u64>) -> impl Iterator<Item = PieceRef> {
-    let slices = object.stripe().layout().locate(range).into_iter();
-    slices.map(|slice| PieceRef {
+    object
+        .stripe()
+        .layout()
+        .locate(range)
+        .into_iter()
+        .map(|slice| piece_of(&slice))
+}
+
+const fn piece_of(slice: &PieceSlice) -> PieceRef {
+    PieceRef {
         shard: slice.shard,
         piece: slice.piece,
-    })
+    }
+}
+
+/// Puts a range together from one delivery for each of its slices. Blocking.
+fn assemble(
+    object: &Object,
+    range: Range<u64>,
+    transfer: Transfer,
+    deliveries: Vec<Delivery>,
+) -> Vec<u8> {
+    let layout = object.stripe().layout();
+    if !transfer.has_parts(object) {
+        let mut plan = ReadPlan::new(layout, range);
+        for (piece, payload) in deliveries.into_iter().flat_map(|delivery| delivery.pieces) {
+            plan.supply(piece, payload);
+        }
+        return plan.assemble();
+    }
+    let mut bytes = Vec::new();
+    for (slice, delivery) in layout.locate(range).iter().zip(&deliveries) {
+        let present: Vec<_> = delivery
+            .pieces
+            .iter()
+            .map(|(piece, part)| (piece.shard, &part[..]))
+            .collect();
+        match present[..] {
+            [(shard, part)] if shard == slice.shard => bytes.extend_from_slice(part),
+            _ => {
+                let made =
+                    StripeCoder::new(layout.geometry()).reconstruct(&present, &[slice.shard]);
+                bytes.extend(made.expect("a delivery has k parts of one length").concat());
+            }
+        }
+    }
+    bytes
 }
 
 impl Fetcher {
@@ -46,8 +114,11 @@ impl Fetcher {
         mut object: Arc<Object>,
         range: Range<u64>,
         class: Class,
+        transfer: Transfer,
     ) -> Result<(Arc<Object>, Vec<u8>), FetchError> {
-        let mut outcome = self.try_range(&object, range.clone(), class, &[]).await;
+        let mut outcome = self
+            .try_range(&object, range.clone(), class, transfer, &[])
+            .await;
         let deadline = Instant::now() + TRY_AGAIN_FOR;
         let mut pause = Duration::ZERO;
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
@@ -75,7 +146,7 @@ impl Fetcher {
                 pause = backoff.next_pause();
                 // The backends may come back before metad does, so retry the read and ask metad at the same time.
                 moved = tokio::select! {
-                    Ok(bytes) = self.try_range(&object, range.clone(), class, &[]) => {
+                    Ok(bytes) = self.try_range(&object, range.clone(), class, transfer, &[]) => {
                         return Ok((Arc::clone(&object), bytes));
                     }
                     newer = self.newer_record(object.record()) => newer?,
@@ -87,7 +158,9 @@ impl Fetcher {
                     self.keep(object.record().datafile, &object);
                 }
             }
-            outcome = self.try_range(&object, range.clone(), class, &[]).await;
+            outcome = self
+                .try_range(&object, range.clone(), class, transfer, &[])
+                .await;
         }
     }
 
@@ -107,10 +180,10 @@ impl Fetcher {
     /// Reads a range again after its bytes did not authenticate. Returns the first successful result of `open`, or
     /// `None` if no attempt succeeds.
     ///
-    /// Every piece matched its own hash, so either the key is wrong or someone without the key has forged a piece. The
-    /// forged piece may contain the range, or may have been used to reconstruct it. So the range is first read only
-    /// from the shards that contain it, and then reconstructed only from the other shards. With a wrong key, both
-    /// attempts fail.
+    /// Either the key is wrong, or someone without the key has forged a piece, or a part of a piece was damaged. The
+    /// bad piece may contain the range, or may have been used to reconstruct it. So the range is first read only from
+    /// the shards that contain it, and then reconstructed only from the other shards. Both attempts read whole pieces,
+    /// so that damage is found and reported. With a wrong key, both attempts fail.
     pub(super) async fn read_around_forgery<T, F: Future<Output = Result<T, FetchError>>>(
         &self,
         object: &Arc<Object>,
@@ -121,7 +194,9 @@ impl Fetcher {
         let (direct, others): (Vec<usize>, Vec<usize>) = (0..object.record().shards.len())
             .partition(|shard| pieces_of(object, range.clone()).any(|piece| piece.shard == *shard));
         for without in [others, direct] {
-            if let Ok(bytes) = self.try_range(object, range.clone(), class, &without).await
+            if let Ok(bytes) = self
+                .try_range(object, range.clone(), class, Transfer::Pieces, &without)
+                .await
                 && let Ok(opened) = open(bytes).await
             {
                 return Some(opened);
@@ -136,16 +211,19 @@ impl Fetcher {
         object: &Arc<Object>,
         range: Range<u64>,
         class: Class,
+        transfer: Transfer,
         without: &[usize],
     ) -> Vec<Awaited> {
         let span = self.span(object);
         let left_out = |shard: &usize| (*shard, format!("shard {shard} is left out"));
-        let (wants, awaited): (Vec<_>, _) = pieces_of(object, range)
-            .map(|piece| {
+        let slices = object.stripe().layout().locate(range).into_iter();
+        let (wants, awaited): (Vec<_>, _) = slices
+            .map(|slice| {
                 let (waiter, delivery) = oneshot::channel();
                 let want = Want {
                     object: Arc::clone(object),
-                    piece,
+                    piece: piece_of(&slice),
+                    part: transfer.has_parts(object).then_some(slice.range),
                     class,
                     need: Need::Waiter(waiter),
                     failed: without.iter().map(left_out).collect(),
@@ -163,21 +241,18 @@ impl Fetcher {
         object: &Arc<Object>,
         range: Range<u64>,
         class: Class,
+        transfer: Transfer,
         without: &[usize],
     ) -> Result<Vec<u8>, FetchError> {
-        let mut plan = ReadPlan::new(object.stripe().layout(), range.clone());
-        let mut degraded = false;
-        for delivery in self.await_range(object, range, class, without) {
-            let delivery = delivery.await.map_err(|_| FetchError::Lost)??;
-            degraded |= delivery.degraded;
-            for (piece, payload) in delivery.pieces {
-                plan.supply(piece, payload);
-            }
+        let mut deliveries = Vec::new();
+        for delivery in self.await_range(object, range.clone(), class, transfer, without) {
+            deliveries.push(delivery.await.map_err(|_| FetchError::Lost)??);
         }
-        if degraded {
+        if deliveries.iter().any(|delivery| delivery.degraded) {
             self.counters.reconstructed.fetch_add(1, Ordering::Relaxed);
         }
-        tokio::task::spawn_blocking(move || plan.assemble())
+        let object = Arc::clone(object);
+        tokio::task::spawn_blocking(move || assemble(&object, range, transfer, deliveries))
             .await
             .map_err(|_| FetchError::Lost)
     }

@@ -116,8 +116,8 @@ impl Fetcher {
         reach == Reach::Cluster || reach.allows_read(self.has_record(id))
     }
 
-    /// Whether all chunks of a range are in memory or in the read cache.
-    fn has_chunks(&self, id: DatafileId, range: Range<u64>) -> bool {
+    /// Whether all groups of a range are in memory or in the read cache.
+    fn has_groups(&self, id: DatafileId, range: Range<u64>) -> bool {
         let known = self
             .objects
             .lock()
@@ -125,11 +125,13 @@ impl Fetcher {
             .get(&id)
             .map(|(_, object)| Arc::clone(object));
         known.is_some_and(|object| {
-            let has_chunk = |chunk| {
-                self.is_on_disk(&object, chunk) || self.chunks.lock().contains(&(id, chunk))
+            let has_group = |group| {
+                let chunks = object.group(group);
+                self.is_on_disk(&object, &chunks)
+                    || self.chunks.lock().contains(&object.key_of(&chunks))
             };
             range.end <= object.header().plain_bytes()
-                && object.header().chunks_covering(range).all(has_chunk)
+                && object.groups_covering(range).all(has_group)
         })
     }
 
@@ -139,7 +141,7 @@ impl Fetcher {
         id: DatafileId,
         range: Range<u64>,
     ) -> Result<(), StoreError> {
-        if self.is_reachable(id) || self.has_chunks(id, range) {
+        if self.is_reachable(id) || self.has_groups(id, range) {
             return Ok(());
         }
         let has_record = self.has_record(id);

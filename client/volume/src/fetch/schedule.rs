@@ -8,6 +8,8 @@
 //! sources. A chosen piece is requested only if the window of its backend has room. Otherwise it just adds to the
 //! backlog that later choices of this step see, and the next step chooses again with newer measurements.
 //!
+//! A want may be for a part of a piece. The same part of all pieces of its row is then treated as a row of its own.
+//!
 //! Invariants: a piece is never requested while it is in memory or on its way; a row gets more than `k` pieces only by
 //! a hedge; each class has its own windows, so that a program waits for room behind read-ahead only in rows that are
 //! read ahead.
@@ -27,6 +29,7 @@ use qsfs_zstor::codec::{PIECE_BYTES, PieceRef, TooFewShards};
 use qsfs_zstor::id::{BackendId, DatafileId, Salt};
 use qsfs_zstor::record::ShardState;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::oneshot;
@@ -50,7 +53,8 @@ const COUNTED_BYTES_MIN: usize = 64 << 10;
 /// Limit on the bytes of wanted pieces that are requested ahead, for all readers together.
 const AHEAD_BYTES_MAX: u64 = READ_AHEAD_BYTES_MAX + (8 << 20);
 
-type RowId = (DatafileId, Salt, u32);
+/// A row of a stripe, with the start and end of the part if the row does not have whole pieces.
+type RowId = (DatafileId, Salt, Option<(usize, usize)>, u32);
 
 /// The answer to a waiting read: the wanted piece, or `k` other pieces of its row.
 #[derive(Debug)]
@@ -77,6 +81,8 @@ pub(super) enum Need {
 pub(super) struct Want {
     pub(super) object: Arc<Object>,
     pub(super) piece: PieceRef,
+    /// The wanted bytes of the payload, if not all.
+    pub(super) part: Option<Range<usize>>,
     pub(super) class: Class,
     pub(super) need: Need,
     /// The shards that must not be used, or have failed, each with the reason.
@@ -91,7 +97,8 @@ impl Want {
     }
 
     fn piece_bytes(&self) -> usize {
-        self.object.stripe().layout().piece_len(self.piece.piece)
+        let whole = || self.object.stripe().layout().piece_len(self.piece.piece);
+        self.part.as_ref().map_or_else(whole, Range::len)
     }
 }
 
@@ -100,6 +107,8 @@ impl Want {
 pub(super) struct PieceRequest {
     pub(super) object: Arc<Object>,
     pub(super) piece: PieceRef,
+    /// The bytes of the payload to fetch, if not all.
+    pub(super) part: Option<Range<usize>>,
     pub(super) backend: BackendId,
     pub(super) class: Class,
     pub(super) span: tracing::Span,
@@ -196,8 +205,9 @@ pub(super) struct Schedule {
     hedge_debt_bytes: f64,
 }
 
-fn row_id(object: &Object, row: u32) -> RowId {
-    (object.record().datafile, object.record().salt, row)
+fn row_id(object: &Object, row: u32, part: Option<&Range<usize>>) -> RowId {
+    let part = part.map(|part| (part.start, part.end));
+    (object.record().datafile, object.record().salt, part, row)
 }
 
 fn counted_bytes(bytes: usize) -> usize {
@@ -207,7 +217,7 @@ fn counted_bytes(bytes: usize) -> usize {
 impl Schedule {
     /// Adds a wanted piece. Returns false if it was delivered from memory, so that no step is needed.
     pub(super) fn want(&mut self, want: Want) -> bool {
-        let id = row_id(&want.object, want.piece.piece);
+        let id = row_id(&want.object, want.piece.piece, want.part.as_ref());
         let row = self.rows.entry(id).or_default();
         let shards = want.object.record().shards.len().max(row.slots.len());
         row.slots.resize_with(shards, Slot::default);
@@ -244,7 +254,7 @@ impl Schedule {
         true
     }
 
-    /// Records the end of a request: its verified payload, or its failure.
+    /// Records the end of a request: its payload, or its failure.
     pub(super) fn complete(
         &mut self,
         request: &PieceRequest,
@@ -253,7 +263,7 @@ impl Schedule {
         let bytes = outcome.as_ref().map_or(0, Bytes::len);
         self.speeds.completed(request.backend, bytes as u64);
         self.hedge_debt_bytes = (self.hedge_debt_bytes - bytes as f64 * HEDGED_PART).max(0.0);
-        let id = row_id(&request.object, request.piece.piece);
+        let id = row_id(&request.object, request.piece.piece, request.part.as_ref());
         let row = self.rows.get_mut(&id).expect("rows with a request stay");
         let shard = request.piece.shard;
         row.slots[shard].request = None;
@@ -284,18 +294,25 @@ impl Schedule {
 
     /// Whether a data piece is in memory or can be reconstructed from there.
     pub(super) fn has(&self, object: &Object, piece: PieceRef) -> bool {
-        let row = self.rows.get(&row_id(object, piece.piece));
+        let row = self.rows.get(&row_id(object, piece.piece, None));
         let slots = row.map_or(&[][..], |row| &row.slots);
         let is_here = |slot: &&Slot| slot.payload.is_some();
         slots.get(piece.shard).filter(is_here).is_some()
             || slots.iter().filter(is_here).count() >= object.record().geometry.data()
     }
 
+    /// Whether a whole data piece is in memory or wanted.
+    pub(super) fn expects(&self, object: &Object, piece: PieceRef) -> bool {
+        let row = self.rows.get(&row_id(object, piece.piece, None));
+        let mut wants = row.into_iter().flat_map(|row| &row.wants);
+        wants.any(|queued| queued.want.piece == piece) || self.has(object, piece)
+    }
+
     /// Whether a sequential reader of a file will read more of this object.
     pub(super) fn has_reader(&self, object: &Object) -> bool {
         let rows = self
             .rows
-            .range(row_id(object, 0)..=row_id(object, u32::MAX));
+            .range(row_id(object, 0, None)..=row_id(object, u32::MAX, None));
         rows.flat_map(|(_, row)| &row.wants).any(|queued| {
             matches!(&queued.want.need, Need::Reader { position, .. } if position.strong_count() > 0)
         })
@@ -414,9 +431,12 @@ impl Schedule {
             }
             bytes -= counted_bytes(slot.payload.take().map_or(0, |payload| payload.len()));
         }
-        let is_used = |slot: &Slot| slot.payload.is_some() || slot.request.is_some();
-        self.rows
-            .retain(|_, row| !row.wants.is_empty() || row.slots.iter().any(is_used));
+        // A part serves only one chunk, which the fetcher keeps decrypted.
+        self.rows.retain(|(_, _, part, _), row| {
+            let is_used =
+                |slot: &Slot| slot.request.is_some() || (slot.payload.is_some() && part.is_none());
+            !row.wants.is_empty() || row.slots.iter().any(is_used)
+        });
     }
 }
 
@@ -697,6 +717,7 @@ impl Plan {
                 shard,
                 ..want.piece
             },
+            part: want.part.clone(),
             backend,
             class,
             span: want.span.clone(),

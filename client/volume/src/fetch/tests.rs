@@ -4,6 +4,7 @@
 
 use super::*;
 use crate::backends::{Connector, PieceStore};
+use crate::push::encode::DATA_CHUNK_BYTES;
 use crate::testing::{FakeCluster, Trouble};
 use async_trait::async_trait;
 use qsfs_fs::namespace::FileExtent;
@@ -11,11 +12,12 @@ use qsfs_proto::api::Backend;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{
     CHUNK_BYTES, ChunkSealer, ObjectHeader, ObjectIds, PIECE_BYTES, ShardHashes, Stripe,
-    StripeEncoder,
+    StripeEncoder, TAG_BYTES,
 };
 use qsfs_zstor::id::{BackendId, Epoch, Salt, Stream};
 use qsfs_zstor::piece::encode_piece;
-use rand::RngCore;
+use rand::rngs::StdRng;
+use rand::{Rng, RngCore, SeedableRng};
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 
@@ -23,6 +25,10 @@ const ID: DatafileId = DatafileId(1);
 
 /// Stores a datafile of noise at 4+2, with shard `i` on backend `i + 1`.
 fn store(cluster: &FakeCluster, bytes: usize) -> (Vec<u8>, Stripe) {
+    store_in_chunks(cluster, bytes, DATA_CHUNK_BYTES)
+}
+
+fn store_in_chunks(cluster: &FakeCluster, bytes: usize, chunk_bytes: u32) -> (Vec<u8>, Stripe) {
     let (mut plain, mut chunks, key) = (vec![0; bytes], Vec::new(), FakeCluster::key());
     rand::rng().fill_bytes(&mut plain);
     let ids = ObjectIds {
@@ -32,10 +38,10 @@ fn store(cluster: &FakeCluster, bytes: usize) -> (Vec<u8>, Stripe) {
         epoch: Epoch(1),
         salt: Salt::from_bytes([2; Salt::LEN]),
     };
-    let sealer = ChunkSealer::new(&key, &ids, CHUNK_BYTES);
-    let entries = (0..).zip(plain.chunks(CHUNK_BYTES as usize));
+    let sealer = ChunkSealer::new(&key, &ids, chunk_bytes);
+    let entries = (0..).zip(plain.chunks(chunk_bytes as usize));
     let entries = entries.map(|(number, chunk)| sealer.seal(number, chunk, &mut chunks).unwrap());
-    let header = ObjectHeader::new(ids, CHUNK_BYTES, bytes as u64, entries.collect()).unwrap();
+    let header = ObjectHeader::new(ids, chunk_bytes, bytes as u64, entries.collect()).unwrap();
     let object = [header.encode(&key), chunks].concat();
     let stripe = Stripe::of_object(&header, "4+2".parse().unwrap(), PIECE_BYTES).unwrap();
     let encoder = StripeEncoder::new(stripe);
@@ -101,7 +107,11 @@ async fn what_was_read_ahead_is_not_fetched_again() {
     cluster.set_trouble(&[1, 2, 3, 4, 5, 6], Some(Trouble::Down));
     read_all(&fetcher, &plain).await;
     let pieces = fetcher.counters().pieces.load(Ordering::Relaxed);
-    assert_eq!(pieces, 4 * u64::from(stripe.layout().pieces_per_shard()));
+    // One more request has fetched the header.
+    assert_eq!(
+        pieces,
+        4 * u64::from(stripe.layout().pieces_per_shard()) + 1
+    );
 }
 
 /// Backends that never answer read-ahead.
@@ -175,4 +185,120 @@ async fn backends_that_return_are_read_although_metad_is_still_away() {
         cluster.set_trouble(&all, None);
     };
     tokio::join!(read_all(&fetcher, &plain), come_back);
+}
+
+/// Backends that add up the bytes which they send.
+struct Counting<T>(T, Arc<AtomicU64>);
+
+impl Connector for Counting<FakeCluster> {
+    fn connect(&self, backend: &Backend) -> Arc<dyn PieceStore> {
+        Arc::new(Counting(self.0.connect(backend), Arc::clone(&self.1)))
+    }
+}
+
+impl<T> Counting<T> {
+    fn count(&self, value: Option<Bytes>) -> Option<Bytes> {
+        value.inspect(|value| {
+            self.1.fetch_add(value.len() as u64, Ordering::Relaxed);
+        })
+    }
+}
+
+#[async_trait]
+impl PieceStore for Counting<Arc<dyn PieceStore>> {
+    async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
+        Ok(self.count(self.0.get(key).await?))
+    }
+
+    async fn get_part(
+        &self,
+        class: Class,
+        key: &[u8],
+        part: Range<usize>,
+    ) -> Result<Option<Bytes>, ClientError> {
+        Ok(self.count(self.0.get_part(class, key, part).await?))
+    }
+
+    async fn set(&self, key: &[u8], value: Bytes) -> Result<(), ClientError> {
+        self.0.set(key, value).await
+    }
+
+    async fn delete(&self, key: &[u8]) -> Result<bool, ClientError> {
+        self.0.delete(key).await
+    }
+}
+
+/// Reads 4 KiB of every chunk of a datafile, out of order and while these backends are down. Returns the median of
+/// the bytes that a read has fetched. The other reads may have been hedged, if the machine has stalled.
+async fn bytes_of_a_small_read(down: &[u64]) -> u64 {
+    const CHUNKS: usize = 101;
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let (plain, _) = store(&cluster, CHUNKS * DATA_CHUNK_BYTES as usize);
+    cluster.set_trouble(down, Some(Trouble::Down));
+    let sent = Arc::new(AtomicU64::new(0));
+    let fetcher = fetcher(&cluster, Counting(cluster.clone(), Arc::clone(&sent))).await;
+    let mut fetched = Vec::new();
+    for chunk in (0..CHUNKS).map(|step| step * 37 % CHUNKS) {
+        let offset = chunk * DATA_CHUNK_BYTES as usize + 8_192;
+        assert!(fetcher.read(ID, offset as u64, 4_096).await.unwrap() == plain[offset..][..4_096]);
+        fetched.push(sent.swap(0, Ordering::Relaxed));
+    }
+    fetched.sort_unstable();
+    fetched[CHUNKS / 2]
+}
+
+#[tokio::test]
+async fn a_small_read_fetches_one_chunk_or_reconstructs_it_from_parts() {
+    let chunk_bytes = u64::from(DATA_CHUNK_BYTES) + TAG_BYTES as u64;
+    assert_eq!(bytes_of_a_small_read(&[]).await, chunk_bytes);
+    let degraded = bytes_of_a_small_read(&[1, 2]).await;
+    assert!(degraded <= 4 * chunk_bytes, "{degraded}");
+}
+
+#[tokio::test]
+async fn small_reads_in_order_go_over_to_whole_pieces() {
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let (plain, _) = store(&cluster, 8 << 20);
+    let fetcher = fetcher(&cluster, cluster.clone()).await;
+    for (index, part) in (0_u64..).zip(plain.chunks(16 << 10)) {
+        assert!(fetcher.read(ID, index << 14, 16 << 10).await.unwrap() == part);
+    }
+    // The datafile has 128 chunks, in 20 data pieces and 10 parity pieces.
+    let requests = fetcher.counters().pieces.load(Ordering::Relaxed);
+    assert!(requests < 64, "{requests}");
+}
+
+#[tokio::test]
+async fn any_range_is_read_with_any_chunk_size() {
+    let mut random = StdRng::seed_from_u64(35);
+    for chunk_bytes in [1_000, DATA_CHUNK_BYTES, CHUNK_BYTES, 3 * CHUNK_BYTES / 2] {
+        for bytes in [1, 70_000, 3_300_000] {
+            let cluster = FakeCluster::new("4+2", 0, 2);
+            let (plain, _) = store_in_chunks(&cluster, bytes, chunk_bytes);
+            let fetcher = fetcher(&cluster, cluster.clone()).await;
+            for _ in 0..40 {
+                let start = random.random_range(0..bytes);
+                let longest = (bytes - start).min(1 << random.random_range(0..21));
+                let expected = &plain[start..][..random.random_range(0..=longest)];
+                let read = fetcher.read(ID, start as u64, expected.len().try_into().unwrap());
+                assert!(read.await.unwrap() == expected);
+                if random.random_ratio(1, 4) {
+                    fetcher.clear();
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_small_read_reports_a_damaged_piece_and_reads_around_it() {
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let (plain, stripe) = store(&cluster, 7_000_000);
+    let key = (BackendId(1), stripe.piece_key(0, 0).to_bytes().to_vec());
+    let mut damaged = cluster.0.lock().pieces[&key].to_vec();
+    damaged[100_000] ^= 1;
+    cluster.0.lock().pieces.insert(key, damaged.into());
+    let fetcher = fetcher(&cluster, cluster.clone()).await;
+    assert!(fetcher.read(ID, 70_000, 100).await.unwrap() == plain[70_000..][..100]);
+    assert!(fetcher.counters().reported.load(Ordering::Relaxed) > 0);
 }

@@ -1,8 +1,9 @@
 //! Encoding: verifies a sealed local datafile, compresses and encrypts it, and writes the object to a spool. Two
-//! threads share the chunks.
+//! threads share the chunks, a group of [`GROUP_BYTES`] at a time.
 
 use super::spool::Spool;
 use crate::compaction::pause_after;
+use crate::fetch::GROUP_BYTES;
 use crate::store::LocalStore;
 use crate::store::append::meta_header;
 use crate::store::catalog::LocalFile;
@@ -11,6 +12,7 @@ use qsfs_disk::datafile::Datafile;
 use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::codec::{
     CHUNK_BYTES, ChunkEntry, ChunkError, ChunkSealer, ObjectError, ObjectHeader, ObjectIds,
+    TAG_BYTES,
 };
 use qsfs_zstor::id::Stream;
 use qsfs_zstor::key::VolumeKey;
@@ -43,7 +45,23 @@ pub enum EncodeError {
     Thread,
 }
 
-type SealedChunk = Result<(ChunkEntry, Vec<u8>), EncodeError>;
+/// The chunks of a group: their entries for the header, and their ciphertext.
+type SealedGroup = Result<(Vec<ChunkEntry>, Vec<u8>), EncodeError>;
+
+/// Size of the chunks of file contents. A chunk is the least that a read can fetch and authenticate.
+pub(crate) const DATA_CHUNK_BYTES: u32 = 64 << 10;
+/// A datafile that would have more chunks gets larger ones, because its first read must fetch the table of all chunks.
+const DATA_CHUNKS_MAX: u64 = 4096;
+
+/// Returns the chunk size for a datafile. Journals are always read whole, so they get large chunks, which compress
+/// better.
+fn chunk_bytes_of(stream: Stream, plain_bytes: u64) -> u32 {
+    let least = plain_bytes.div_ceil(DATA_CHUNKS_MAX).next_power_of_two();
+    match (stream, u32::try_from(least)) {
+        (Stream::Data, Ok(least)) => least.clamp(DATA_CHUNK_BYTES, CHUNK_BYTES),
+        _ => CHUNK_BYTES,
+    }
+}
 
 /// A source of verified plaintext.
 struct PlainReader<'a> {
@@ -66,7 +84,7 @@ impl PlainReader<'_> {
     }
 }
 
-/// Encodes the whole datafile into a spool. While `may_pause` returns true, chunks are encoded one at a time, with a
+/// Encodes the whole datafile into a spool. While `may_pause` returns true, groups are encoded one at a time, with a
 /// pause after each. Blocking.
 pub(crate) fn encode_paced(
     store: &LocalStore,
@@ -80,9 +98,12 @@ pub(crate) fn encode_paced(
         // Open the datafile even if it seems empty: if its checksums are missing, its size is unknown.
         Stream::Data => PlainReader { store, file }.read(0, &mut [])?,
     }
-    let chunks = ObjectHeader::chunks_of(file.bytes, CHUNK_BYTES)?;
+    let chunk_bytes = chunk_bytes_of(file.name.stream, file.bytes);
+    let chunks = ObjectHeader::chunks_of(file.bytes, chunk_bytes)?;
+    let group_chunks = GROUP_BYTES / chunk_bytes;
+    let groups = chunks.div_ceil(group_chunks);
     let header_bytes = ObjectHeader::encoded_len(chunks) as u64;
-    let tags = u64::from(chunks) * qsfs_zstor::codec::TAG_BYTES as u64;
+    let tags = u64::from(chunks) * TAG_BYTES as u64;
     let spool = Spool::new(
         store.media(),
         &store.dir().spool(),
@@ -90,32 +111,35 @@ pub(crate) fn encode_paced(
     );
     let spool = spool.map_err(EncodeError::Spool)?;
     let plain = PlainReader { store, file };
-    let sealer = ChunkSealer::new(key, ids, CHUNK_BYTES);
+    let sealer = ChunkSealer::new(key, ids, chunk_bytes);
     let turn = Mutex::new(());
-    let seal = |chunk: u32, buf: &mut Vec<u8>| -> SealedChunk {
+    let seal = |group: u32, buf: &mut Vec<u8>| -> SealedGroup {
         let paced = may_pause().then(|| (turn.lock(), Instant::now()));
-        let offset = u64::from(chunk) * u64::from(CHUNK_BYTES);
-        let bytes = (file.bytes - offset).min(u64::from(CHUNK_BYTES));
+        let offset = u64::from(group) * u64::from(GROUP_BYTES);
+        let bytes = (file.bytes - offset).min(u64::from(GROUP_BYTES));
         buf.resize(usize::try_from(bytes).unwrap_or(usize::MAX), 0);
         plain.read(offset, buf)?;
-        let mut out = Vec::new();
-        let entry = sealer.seal(chunk, buf, &mut out)?;
+        let mut out = Vec::with_capacity(buf.len() + group_chunks as usize * TAG_BYTES);
+        let entries = (group * group_chunks..)
+            .zip(buf.chunks(chunk_bytes as usize))
+            .map(|(chunk, plain)| sealer.seal(chunk, plain, &mut out))
+            .collect::<Result<_, _>>()?;
         out.shrink_to_fit();
         if let Some((_turn, begun)) = paced {
             std::thread::sleep(pause_after(begun));
         }
-        Ok((entry, out))
+        Ok((entries, out))
     };
     let entries = std::thread::scope(|scope| {
-        let (sender, odd) = mpsc::sync_channel::<SealedChunk>(1);
+        let (sender, odd) = mpsc::sync_channel::<SealedGroup>(1);
         let seal = &seal;
         let span = tracing::Span::current();
         scope.spawn(move || {
             let _entered = span.enter();
             let mut buf = Vec::new();
-            for chunk in (1..chunks).step_by(2) {
+            for group in (1..groups).step_by(2) {
                 // The receiver is dropped if the first thread failed.
-                if sender.send(seal(chunk, &mut buf)).is_err() {
+                if sender.send(seal(group, &mut buf)).is_err() {
                     return;
                 }
             }
@@ -123,20 +147,21 @@ pub(crate) fn encode_paced(
         let mut entries = Vec::with_capacity(chunks as usize);
         let mut at = header_bytes;
         let mut buf = Vec::new();
-        for chunk in 0..chunks {
-            let (entry, bytes) = if chunk % 2 == 0 {
-                seal(chunk, &mut buf)?
+        for group in 0..groups {
+            let (group_entries, bytes) = if group % 2 == 0 {
+                seal(group, &mut buf)?
             } else {
                 odd.recv().map_err(|_| EncodeError::Thread)??
             };
+            let end = at + bytes.len() as u64;
             spool.put(bytes, at).map_err(EncodeError::Spool)?;
-            at += u64::from(entry.cipher_bytes);
-            entries.push(entry);
+            at = end;
+            entries.extend(group_entries);
         }
         drop(odd);
         Ok::<_, EncodeError>(entries)
     })?;
-    let header = ObjectHeader::new(*ids, CHUNK_BYTES, file.bytes, entries)?;
+    let header = ObjectHeader::new(*ids, chunk_bytes, file.bytes, entries)?;
     spool
         .write_at(&header.encode(key), 0)
         .map_err(EncodeError::Spool)?;
@@ -163,5 +188,18 @@ fn verify_meta(store: &LocalStore, file: &LocalFile) -> Result<(), EncodeError> 
             Err(damaged(report.length, "its end is missing".to_owned()))
         }
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_journals_and_very_large_datafiles_get_large_chunks() {
+        let sizes = [0, 64 << 20, 256 << 20, (256 << 20) + 1, 1 << 40];
+        let kib = sizes.map(|bytes| chunk_bytes_of(Stream::Data, bytes) >> 10);
+        assert_eq!(kib, [64, 64, 64, 128, 1024]);
+        assert_eq!(chunk_bytes_of(Stream::Meta, 100), CHUNK_BYTES);
     }
 }

@@ -106,6 +106,7 @@ impl World {
                 self.schedule.want(Want {
                     object: Arc::clone(object),
                     piece,
+                    part: None,
                     class,
                     need: need(start + MIB),
                     failed: Vec::new(),
