@@ -30,6 +30,8 @@ pub enum BenchRow {
     Push,
     /// Rate and bytes of a cold sequential read
     Read,
+    /// Time and bytes of cold reads of 4 KiB
+    Small,
     /// First and second read of a large file
     File,
     /// First and second read of a tree of small files

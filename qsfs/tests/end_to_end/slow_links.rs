@@ -8,6 +8,7 @@ use qsfs_jepsen_tests::{process, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 const MB: u64 = 1_000_000;
@@ -52,6 +53,29 @@ fn a_home_line_carries_each_byte_once() {
     });
     // Shards and packet headers make 1.56. The tail sends some bytes of so small a file, too.
     assert_ratio("sent per byte", pushed.sent_by(C1), 24 * MB, 1.5, 2.0);
+
+    mount.evict();
+    let offsets = (1..=20).map(|step| step * 613 % 1_900 * 4_096);
+    let fetched = cluster.network.count_bytes(|| {
+        let [source, copy] =
+            [files[0].clone(), mount.path_of(&files[0])].map(|path| fs::File::open(path).unwrap());
+        for offset in offsets {
+            let block = |file: &fs::File| {
+                let mut block = [0; 4_096];
+                file.read_exact_at(&mut block, offset).unwrap();
+                block
+            };
+            assert!(block(&source) == block(&copy));
+        }
+    });
+    // A chunk has 64 KiB. The rest is for packet headers, connections and hedges.
+    assert_ratio(
+        "fetched per small read, of 128 KiB",
+        fetched.sent_to(C1),
+        20 << 17,
+        0.4,
+        1.0,
+    );
 
     mount.evict();
     cluster

@@ -22,6 +22,9 @@ const BLOCK_BYTES: usize = 4_096;
 const PAUSE: Duration = Duration::from_millis(300);
 /// Number of small reads or writes on an idle link.
 const SAMPLES_AT_REST: usize = 8;
+/// Number of reads at random places, and the size of their file, which is so large that few of them meet.
+const RANDOM_READS: usize = 30;
+const RANDOM_FILE_BYTES: u64 = 60_000_000;
 /// Time until a new cluster has stored the backup of its metadata, which would count as idle traffic.
 const FIRST_BACKUP_TIME: Duration = Duration::from_secs(75);
 /// Less than a datafile, so that no push begins before `qsfs sync`.
@@ -54,6 +57,7 @@ pub(super) fn measure(
         BenchRow::Bare => Vec::new(),
         BenchRow::Push => bench.push(),
         BenchRow::Read => bench.read(),
+        BenchRow::Small => bench.small_reads(),
         BenchRow::File => bench.reread_file(),
         BenchRow::Tree => bench.reread_tree(),
         BenchRow::Sqlite => bench.reread_database(),
@@ -122,6 +126,11 @@ fn fsync_block(mount: &LabMount) -> Duration {
 fn read_cold_block(mount: &LabMount, source: &Path, file_bytes: u64) -> Duration {
     mount.evict();
     sleep(PAUSE);
+    read_block(mount, source, file_bytes)
+}
+
+/// Returns the time to read a block at a random place of a file.
+fn read_block(mount: &LabMount, source: &Path, file_bytes: u64) -> Duration {
     let file = File::open(mount.path_of(source)).expect("the file can be opened");
     let offset = rand::random_range(0..file_bytes / BLOCK_BYTES as u64) * BLOCK_BYTES as u64;
     timed(|| {
@@ -205,6 +214,41 @@ impl Bench<'_> {
             figure(
                 "bytes fetched per byte read",
                 ratio(sent.sent_to(C1), bytes),
+            ),
+        ]
+    }
+
+    fn small_reads(&self) -> Vec<Figure> {
+        let source = self.fill(RANDOM_FILE_BYTES);
+        let mount = self.cluster.mount(C1, VOLUME, "");
+        let with_round_trips = |times: &[Duration]| {
+            let median = percentile(times, 50);
+            format!(
+                "{:.0}, {:.1}",
+                ms(median),
+                median.div_duration_f64(self.bare.round_trip)
+            )
+        };
+        let first =
+            [(); SAMPLES_AT_REST].map(|()| read_cold_block(&mount, &source, RANDOM_FILE_BYTES));
+        let mut further = Vec::new();
+        let sent = self.cluster.network.count_bytes(|| {
+            further.extend(
+                [(); RANDOM_READS].map(|()| read_block(&mount, &source, RANDOM_FILE_BYTES)),
+            );
+        });
+        vec![
+            figure(
+                "first 4 KiB of a datafile: median ms, round trips",
+                with_round_trips(&first),
+            ),
+            figure(
+                "further random 4 KiB: median ms, round trips",
+                with_round_trips(&further),
+            ),
+            figure(
+                "KiB fetched per random read",
+                (sent.sent_to(C1) / RANDOM_READS as u64 / 1024).to_string(),
             ),
         ]
     }
