@@ -62,7 +62,7 @@ pub(crate) enum Decision {
     Wait(Duration),
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Flow {
     window: Window,
     /// The connections that are sending, and when each of them last asked.
@@ -105,7 +105,13 @@ impl<Peer: Ord + Copy> Windows<Peer> {
         let more_urgent = &self.waits_until[..sender.class as usize];
         let yields = more_urgent.iter().any(|until| *until > now);
         let baseline = self.baselines.entry(sender.peer).or_default();
-        let flow = self.flows.entry((sender.peer, sender.class)).or_default();
+        let flow = self
+            .flows
+            .entry((sender.peer, sender.class))
+            .or_insert_with(|| Flow {
+                window: Window::new(sender.class),
+                connections: BTreeMap::new(),
+            });
         flow.window.set_yielding(yields);
         if let Some(round_trip) = seen.round_trip {
             baseline.add(now, round_trip);

@@ -1,10 +1,13 @@
 //! The window of one flow, and how it follows the round trip.
 
 use super::baseline::{Baseline, QUEUE_TARGET};
+use crate::Class;
 use std::time::Duration;
 
 /// The first window, like that of TCP.
 const FIRST_BYTES: f64 = 16_384.0;
+/// The first window of reads that a program waits for. It holds a chunk, so a small read takes one round trip.
+const FIRST_READ_BYTES: f64 = 73_728.0;
 /// The smallest window holds a remote `fsync` of 4 KiB.
 const BYTES_MIN: f64 = 6_144.0;
 /// The largest window fills 1 Gbit/s at 500 ms.
@@ -50,10 +53,13 @@ pub(super) struct Window {
     helpless_since: Option<Duration>,
 }
 
-impl Default for Window {
-    fn default() -> Self {
+impl Window {
+    pub(super) const fn new(class: Class) -> Self {
         Self {
-            bytes: FIRST_BYTES,
+            bytes: match class {
+                Class::Read => FIRST_READ_BYTES,
+                _ => FIRST_BYTES,
+            },
             yielding_bytes: None,
             boost: BOOST_FIRST,
             round_trip: Duration::ZERO,
@@ -62,9 +68,7 @@ impl Default for Window {
             helpless_since: None,
         }
     }
-}
 
-impl Window {
     pub(super) fn round_trip(&self) -> Duration {
         self.round_trip.max(ROUND_TRIP_MIN)
     }
