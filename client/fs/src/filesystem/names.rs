@@ -429,10 +429,6 @@ impl FileSystem {
             .open_files
             .open_directory(ino, self.namespace.newest_cookie());
         self.snapshot_opened(ino, Some(handle));
-        let is_open = |handle| self.open_files.is_directory_open(handle);
-        self.walks
-            .lock()
-            .note_directory(ino, handle, is_open, std::time::Instant::now());
         Ok(handle)
     }
 
@@ -456,6 +452,13 @@ impl FileSystem {
             && (self.removed.get(ino).is_some() || self.retained(ino).is_some());
         if is_removed {
             return Ok(());
+        }
+        // Opening alone does not make a directory the root of a walk: `tar -C` opens one, and reads only a part of it.
+        if offset == 0 {
+            let is_open = |handle| self.open_files.is_directory_open(handle);
+            self.walks
+                .lock()
+                .note_directory(ino, handle, is_open, std::time::Instant::now());
         }
         let newest = self.namespace.newest_cookie();
         let limit = self.open_files.directory_limit(handle, offset, newest);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// Limit on the walks that are followed at once.
 const WALKS_MAX: usize = 8;
-/// Limit on the opened directories that are remembered as possible roots of a walk.
+/// Limit on the listed directories that are remembered as possible roots of a walk.
 const ROOTS_MAX: usize = 16;
 /// A walk or a possible root is forgotten after this time without a read.
 const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -184,25 +184,25 @@ impl Walk {
     }
 }
 
-/// A directory that a program has opened.
+/// A directory that a program has listed.
 #[derive(Debug, Clone, Copy)]
 struct Root {
     ino: Ino,
     handle: u64,
-    opened: Instant,
+    listed: Instant,
 }
 
 /// The walks of all programs on a filesystem.
 #[derive(Debug, Default)]
 pub(crate) struct TreeWalks {
-    /// The directories that were opened and may become the roots of walks, oldest first.
+    /// The directories that were listed and may become the roots of walks, oldest first.
     roots: VecDeque<Root>,
     /// The walk that was continued last is at the front.
     walks: VecDeque<Walk>,
 }
 
 impl TreeWalks {
-    /// Records that a program has opened a directory. `is_open` says whether a handle is still open.
+    /// Records that a program has begun to list a directory. `is_open` says whether a handle is still open.
     pub(crate) fn note_directory(
         &mut self,
         ino: Ino,
@@ -217,7 +217,7 @@ impl TreeWalks {
         self.roots.push_back(Root {
             ino,
             handle,
-            opened: now,
+            listed: now,
         });
     }
 
@@ -253,7 +253,7 @@ impl TreeWalks {
         read: &FileRead,
         is_open: impl Fn(u64) -> bool,
     ) -> Option<Walk> {
-        self.roots.retain(|root| read.now - root.opened < IDLE_MAX);
+        self.roots.retain(|root| read.now - root.listed < IDLE_MAX);
         let (open, closed): (Vec<&Root>, Vec<&Root>) =
             self.roots.iter().partition(|root| is_open(root.handle));
         let found = open

@@ -27,6 +27,16 @@ fn tree(fs: &FileSystem, name: &[u8]) -> (Ino, Vec<Ino>) {
     (root, files.concat())
 }
 
+/// Opens a directory and begins to list it.
+fn list(fs: &FileSystem, ino: Ino) -> u64 {
+    let handle = fs.opendir(ino).unwrap();
+    fs.readdir(ino, handle, 0, false, &mut |_| {
+        std::ops::ControlFlow::Break(())
+    })
+    .unwrap();
+    handle
+}
+
 fn read(fs: &FileSystem, ino: Ino, bytes: usize) {
     assert!(
         !fs.read(ino, 0, &mut vec![0; bytes])
@@ -45,10 +55,11 @@ fn two_readers_get_each_file_of_their_trees_once_and_no_other_files() {
     let (fs, store, _dir) = fresh(1 << 20);
     let trees = [b"1", b"2", b"3"].map(|name| tree(&fs, name));
     store.remote.store(true, Ordering::Relaxed);
-    // A shell has listed the parent of the trees.
-    fs.releasedir(fs.opendir(Ino::ROOT).unwrap());
+    // A shell has listed the parent of the trees, and a program keeps it open.
+    fs.releasedir(list(&fs, Ino::ROOT));
+    fs.opendir(Ino::ROOT).unwrap();
     for (root, _) in &trees[..2] {
-        fs.opendir(*root).unwrap();
+        list(&fs, *root);
     }
     for (index, (first, second)) in (0..).zip(trees[0].1.iter().zip(&trees[1].1)) {
         read(&fs, *first, FILE_BYTES);
@@ -74,7 +85,7 @@ fn readers_that_skip_most_bytes_get_nothing() {
         (|index| index.pow(3) % 599, FILE_BYTES),
     ];
     for (number, (file_at, bytes)) in readers.into_iter().enumerate() {
-        fs.opendir(root).unwrap();
+        list(&fs, root);
         for index in 0..200 {
             read(&fs, files[file_at(index)], bytes);
         }
