@@ -337,8 +337,8 @@ impl Fetcher {
         })
     }
 
-    /// Whether a read should fetch only its own chunks. That is so if a program waits for a few bytes at a random place,
-    /// and their groups are not on their way already.
+    /// Whether a read should fetch only its own chunks. That is so if a program waits for a few bytes at a random
+    /// place, and their groups are not on their way already.
     fn is_small_read(&self, class: Class, object: &Object, range: Range<u64>) -> bool {
         if class != Class::Read || object.group_chunks() == 1 {
             return false;

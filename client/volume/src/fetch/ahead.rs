@@ -163,14 +163,14 @@ impl Fetcher {
                 };
                 let span = fetcher.span(&object);
                 let wants = fetcher.pieces_ahead(&object, &extents).into_iter();
-                fetcher.pieces.want(wants.map(|(piece, end)| Want {
+                fetcher.pieces.want(wants.map(|(piece, ends)| Want {
                     object: Arc::clone(&object),
                     piece,
                     part: None,
                     class: Class::ReadAhead,
                     need: Need::Reader {
                         position: position.clone(),
-                        end,
+                        ends,
                     },
                     failed: Vec::new(),
                     span: span.clone(),
@@ -180,9 +180,13 @@ impl Fetcher {
         }
     }
 
-    /// The pieces that are needed to read these extents, each with the offset in the file up to which it is needed.
-    fn pieces_ahead(&self, object: &Object, extents: &[FileExtent]) -> BTreeMap<PieceRef, u64> {
-        let mut pieces = BTreeMap::new();
+    /// The pieces that are needed to read these extents, each with the `ends` of [`Need::Reader`].
+    fn pieces_ahead(
+        &self,
+        object: &Object,
+        extents: &[FileExtent],
+    ) -> BTreeMap<PieceRef, BTreeMap<u32, u64>> {
+        let mut pieces = BTreeMap::<_, BTreeMap<_, _>>::new();
         for extent in extents {
             for group in object.groups_covering(extent.offset..extent.offset + extent.bytes) {
                 let chunks = object.group(group);
@@ -195,8 +199,10 @@ impl Fetcher {
                     + extent
                         .bytes
                         .min(object.plain_range(&chunks).end - extent.offset);
-                let range = object.cipher_range(&chunks);
-                pieces.extend(pieces_of(object, range).map(|piece| (piece, end)));
+                for piece in pieces_of(object, object.cipher_range(&chunks)) {
+                    // The extents are in the order of the file, so the first one has the lowest end.
+                    pieces.entry(piece).or_default().entry(group).or_insert(end);
+                }
             }
         }
         pieces

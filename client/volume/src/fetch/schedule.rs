@@ -69,10 +69,12 @@ pub(super) struct Delivery {
 pub(super) enum Need {
     /// A read that is in progress. Dropping the receiver ends the need.
     Waiter(oneshot::Sender<Result<Delivery, FetchError>>),
-    /// A sequential reader, until it has passed the offset `end` of its file.
+    /// A sequential reader, until it has passed all `ends`.
     Reader {
         position: Weak<ReaderPosition>,
-        end: u64,
+        /// For each group of chunks in the piece, the offset in the file by which the reader has first needed that
+        /// group. From then on the group is cached, so later uses do not need the piece.
+        ends: BTreeMap<u32, u64>,
     },
 }
 
@@ -229,16 +231,19 @@ impl Schedule {
             Need::Waiter(_) => {}
             // A file with small extents has many extents in one piece, so extend an existing want instead of adding
             // another.
-            Need::Reader { position, end } => {
+            Need::Reader { position, ends } => {
                 for known in &mut row.wants {
                     if let Need::Reader {
                         position: other,
-                        end: known_end,
+                        ends: known_ends,
                     } = &mut known.want.need
                         && other.ptr_eq(position)
                         && known.want.piece == want.piece
                     {
-                        *known_end = (*known_end).max(*end);
+                        for (group, end) in ends {
+                            let known_end = known_ends.entry(*group).or_insert(*end);
+                            *known_end = (*known_end).min(*end);
+                        }
                         return true;
                     }
                 }
@@ -446,8 +451,11 @@ fn order_wants(rows: &mut [&mut Row], now: Instant) -> Vec<(usize, usize)> {
     for (row_index, row) in rows.iter_mut().enumerate() {
         row.wants.retain_mut(|queued| match &queued.want.need {
             Need::Waiter(waiter) => !waiter.is_closed(),
-            Need::Reader { position, end } => {
-                let distance = position.upgrade().and_then(|at| at.distance(*end, now));
+            Need::Reader { position, ends } => {
+                let nearest = |at: Arc<ReaderPosition>| {
+                    ends.values().filter_map(|end| at.distance(*end, now)).min()
+                };
+                let distance = position.upgrade().and_then(nearest);
                 distance.inspect(|bytes| queued.rank = *bytes).is_some()
             }
         });

@@ -302,3 +302,27 @@ async fn a_small_read_reports_a_damaged_piece_and_reads_around_it() {
     assert!(fetcher.read(ID, 70_000, 100).await.unwrap() == plain[70_000..][..100]);
     assert!(fetcher.counters().reported.load(Ordering::Relaxed) > 0);
 }
+
+/// The pieces of a file that was written out of order stayed wanted until their last use, and were fetched again
+/// whenever memory had run short meanwhile.
+#[tokio::test]
+async fn a_piece_is_wanted_only_until_the_first_use_of_its_groups() {
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    store(&cluster, 7_000_000);
+    let fetcher = fetcher(&cluster, cluster.clone()).await;
+    let object = fetcher.object(ID).await.unwrap();
+    let reader = Arc::new(ReaderPosition::new(0, Instant::now()));
+    let extent = |start, offset| FileExtent {
+        start,
+        datafile: ID,
+        offset,
+        bytes: 100,
+    };
+    fetcher.prefetch_for(&reader, &[extent(0, 5_000), extent(1 << 30, 0)]);
+    let is_wanted = || fetcher.pieces.schedule.lock().has_reader(&object);
+    until(is_wanted).await;
+    reader.advance(100, Instant::now());
+    // A read makes the schedule take a step.
+    fetcher.read(ID, 6_000_000, 1).await.unwrap();
+    assert!(!is_wanted());
+}

@@ -134,7 +134,7 @@ impl World {
                     let ahead = ahead.start..ahead.end.min(reader.file.end);
                     self.want(ahead, Class::ReadAhead, |end| Need::Reader {
                         position: position.clone(),
-                        end,
+                        ends: BTreeMap::from([(u32::try_from(end / MIB).unwrap(), end)]),
                     });
                 }
             }
