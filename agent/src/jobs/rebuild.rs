@@ -4,10 +4,10 @@
 //! read the record ─▶ for each row: fetch k pieces ─▶ reconstruct ─▶ store ─▶ compare the hash ─▶ swap ─▶ report
 //! ```
 //!
-//! Invariants: the new backend is recorded only when all pieces are durable and the shard's hash matches the record;
-//! pieces are deleted only after a fresh read shows that no record places the shard there; memory holds a few rows,
-//! never the whole shard. A crash leaves at most pieces that belong to no record, which the next job for the shard uses
-//! or a later scrub deletes.
+//! Invariants: the new backend is recorded only when all pieces are durable, the shard's hash matches the record, and
+//! the other shards are where they were when the job was planned; pieces are deleted only after a fresh read shows that
+//! no record places the shard there; memory holds a few rows, never the whole shard. A crash leaves at most pieces that
+//! belong to no record, which the next job for the shard uses or a later scrub deletes.
 
 use crate::backends::store::{BackendStore, BackendStoreError, BackendStores};
 use crate::jobs::leftovers::{Fate, Leftover, LeftoverHold, Leftovers};
@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 /// Maximum number of attempts to record the new backend. An attempt fails when another shard of the same record was
-/// changed meanwhile.
+/// reported or repaired meanwhile.
 const SWAP_TRIES_MAX: u32 = 16;
 /// Maximum number of concurrent deletions of pieces of one shard.
 const DELETES_IN_FLIGHT: usize = 8;
@@ -46,6 +46,10 @@ enum JobError {
     Released,
     #[error("the shard was moved to backend {0} meanwhile")]
     Moved(BackendId),
+    #[error(
+        "shard {0} of the datafile was moved meanwhile, so the new backend must be chosen again"
+    )]
+    OtherShardMoved(u32),
     #[error("cannot read enough shards: {0}")]
     SourceShards(TooFewSources),
     #[error("cannot store on backend {backend}: {reason}")]
@@ -77,6 +81,16 @@ enum RebuildState {
     Wanted(EncodingRecord),
     /// An earlier run has rebuilt it.
     Done,
+}
+
+/// Fails if another shard is no longer where it was when the job was planned. A job outlives the session and the leader
+/// that ordered it, and two moves that are each safe can together put too many shards in one place.
+fn check_other_shards(job: &RebuildJob, record: &EncodingRecord) -> Result<(), JobError> {
+    let mut shards = (0u32..).zip(job.record.shards.iter().zip(&record.shards));
+    match shards.find(|(shard, (then, now))| *shard != job.shard && then.backend != now.backend) {
+        Some((shard, _)) => Err(JobError::OtherShardMoved(shard)),
+        None => Ok(()),
+    }
 }
 
 impl Rebuilder {
@@ -233,6 +247,7 @@ impl Rebuilder {
         if now.backend != planned_from && now.backend != job.to {
             return Err(JobError::Moved(now.backend));
         }
+        check_other_shards(job, &record)?;
         Ok(RebuildState::Wanted(record))
     }
 
@@ -249,7 +264,7 @@ impl Rebuilder {
             };
             match self.cluster.swap_shard(swap).await {
                 Ok(()) => return Ok(()),
-                // Another shard of the record was swapped or reported; the rebuilt shard is still valid.
+                // Another shard of the record has changed; the rebuilt shard is still valid.
                 Err(MetadError::VersionConflict { .. } | MetadError::Unknown(_)) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -261,6 +276,7 @@ impl Rebuilder {
             if now.backend != from {
                 return Err(JobError::Moved(now.backend));
             }
+            check_other_shards(job, &record)?;
         }
         Err(JobError::Contended)
     }

@@ -172,6 +172,31 @@ async fn a_record_that_changes_meanwhile_is_read_again() {
     assert_eq!(bench.metad.record(&record).shards[0].backend, BackendId(6));
 }
 
+/// An agent finished a move that the leader had given up, although another shard had moved to the same backend since.
+#[tokio::test]
+async fn a_shard_is_not_recorded_after_another_shard_has_moved() {
+    let bench = Bench::at_locations("aabbcCc", 6);
+    let record = bench.commit(1, "4+2", OBJECT_BYTES).await;
+    let job = bench.job(&record, 5, 6);
+    bench.stores.traffic.heal.set_paused(true);
+    let mut running = std::pin::pin!(rebuild(&bench, &job));
+    assert!(futures::poll!(&mut running).is_pending());
+    let other = ShardSwap {
+        volume: record.volume,
+        datafile: record.datafile,
+        shard: 4,
+        from: BackendId(4),
+        to: BackendId(6),
+        version: record.version,
+    };
+    bench.metad.swap_shard(other).await.unwrap();
+    bench.stores.traffic.heal.set_paused(false);
+    for outcome in [running.await, rebuild(&bench, &job).await] {
+        assert!(error(outcome).starts_with("shard 4 of the datafile was moved"));
+    }
+    assert_eq!(bench.metad.record(&record).shards[5].backend, BackendId(5));
+}
+
 #[tokio::test]
 async fn a_repeated_rebuild_succeeds_at_once_and_deletes_nothing() {
     let bench = Bench::new(7);
@@ -223,6 +248,7 @@ async fn the_shards_that_a_location_has_lost_cross_the_links_once() {
             ..rebuilder(&bench)
         };
         let agent = if second == 6 { &first } else { &other };
+        let record = bench.metad.record(&record);
         succeed(agent, &bench.job(&record, 5, second)).await;
         first.tidy_up().await;
         let rows = bench.backends[0].len();
