@@ -158,7 +158,7 @@ async fn handle_report(
                 if awaited == Some(true)
                     && term
                         .rebalancer
-                        .end_move(&mut term.facts, name, error.is_some(), now_ms)
+                        .end_move(&mut term.facts, name, error.as_deref(), now_ms)
                 {
                     return;
                 }

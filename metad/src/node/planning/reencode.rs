@@ -70,7 +70,10 @@ impl Reencoder {
     async fn reencode_volume(&self, id: VolumeId) {
         let mut after = DatafileId(0);
         let mut attempts = 0;
-        while let Some(repairs) = self.memory.with_term(|term| term.facts.running.len()) {
+        // Rebalancing goes on while re-encoding is stuck, and must not keep it from continuing.
+        let count_repairs =
+            |term: &mut LeaderTerm| term.facts.running.len() - term.rebalancer.running(&term.facts);
+        while let Some(repairs) = self.memory.with_term(count_repairs) {
             if repairs > 0 || self.is_paused() {
                 sleep(LOOK_EVERY).await;
                 continue;

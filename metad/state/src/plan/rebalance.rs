@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A move is an ordinary rebuild job, for which the agent copies the shard. `fullness` says which moves are allowed,
-//! and `pass` searches for them. Nothing is stored: a new leader measures the backends again.
+//! `pass` searches for them, and `setbacks` remembers the moves that went wrong. Nothing is stored: a new leader
+//! measures the backends again.
 //!
 //! Invariants:
 //! - no move is ordered unless all backends are up, nothing is being repaired, and repairs are not paused;
@@ -16,9 +17,10 @@
 
 mod fullness;
 mod pass;
+mod setbacks;
 
 use super::deleting_bytes::DeletingBytes;
-use super::facts::{Facts, RETRY_MS, RecordName};
+use super::facts::{Facts, JOB_DEADLINE_MS, RETRY_MS, RecordName};
 use super::index::Index;
 use super::{Decision, Limits, Plan};
 use crate::state::State;
@@ -30,6 +32,7 @@ use qsfs_types::backoff::Backoff;
 use qsfs_types::status::RebalanceStatus;
 use qsfs_types::units;
 use qsfs_zstor::id::{AgentId, BackendId};
+use setbacks::MoveSetbacks;
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
@@ -111,6 +114,11 @@ pub struct Rebalancer {
     /// No step is taken before this time, because a move has failed.
     retry_ms: u64,
     failures: Backoff,
+    setbacks: MoveSetbacks,
+    /// The number of records to re-encode at the last step.
+    to_reencode: u64,
+    /// Moves wait for re-encoding until this time, which progress postpones.
+    reencoding_until_ms: u64,
 }
 
 impl Default for Rebalancer {
@@ -127,6 +135,9 @@ impl Default for Rebalancer {
                 Duration::from_millis(first_ms),
                 Duration::from_millis(max_ms),
             ),
+            setbacks: MoveSetbacks::default(),
+            to_reencode: 0,
+            reencoding_until_ms: 0,
         }
     }
 }
@@ -142,23 +153,21 @@ impl Rebalancer {
         now_ms: u64,
         limits: &Limits,
     ) -> Result<Plan, KvError> {
-        // A job also ends without a report: with the session of its agent, or at its deadline.
-        self.moves
-            .retain(|name, _| facts.running.contains_key(name));
+        self.drop_unanswered_moves(facts, now_ms);
         let mut plan =
             super::plan_beside_moves(state, index, facts, now_ms, limits, self.moves.len())?;
         let judges = |decision: &Decision| matches!(decision, Decision::SetVerdicts(_));
         if now_ms >= self.next_step_ms.max(self.retry_ms) && !plan.decisions.iter().any(judges) {
             self.next_step_ms = now_ms + MEASURE_EVERY_MS;
             self.hold = self.find_hold(state, index, facts, deleting)?;
-            // During outages and repairs, the measured fullness says little about the fullness afterwards.
-            if matches!(self.hold, None | Some(RebalanceHold::Paused)) {
-                let mut spaces = measure(state, index, facts, deleting)?;
-                self.advance_phase(&spaces, delay_ms(index), now_ms);
-                self.order_moves(state, index, &mut spaces, now_ms, &mut plan)?;
-                let fullness = || spaces.iter().map(BackendSpace::fullness);
-                self.spread = fullness().max().unwrap_or(0) - fullness().min().unwrap_or(0);
+            if self.waits_for_reencoding(state, index, now_ms)? {
+                self.hold.get_or_insert(RebalanceHold::Repairs);
             }
+            let mut spaces = measure(state, index, facts, deleting)?;
+            self.advance_phase(&spaces, delay_ms(index), now_ms);
+            self.order_moves(state, index, &mut spaces, now_ms, &mut plan)?;
+            let fullness = || spaces.iter().map(BackendSpace::fullness);
+            self.spread = fullness().max().unwrap_or(0) - fullness().min().unwrap_or(0);
         }
         // If the step gave way to verdicts, the next plan follows as soon as these are applied.
         let wake_ms = self.next_step_ms.max(self.retry_ms);
@@ -168,24 +177,41 @@ impl Rebalancer {
         Ok(plan)
     }
 
+    /// A job also ends without a report: with the session of its agent, or at its deadline.
+    fn drop_unanswered_moves(&mut self, facts: &Facts, now_ms: u64) {
+        self.moves.retain(|name, ordered| {
+            let is_running = facts.running.contains_key(name);
+            if !is_running {
+                self.setbacks.note_unanswered(*name, ordered.to, now_ms);
+            }
+            is_running
+        });
+        // The last pass may have found no move only because it had to skip these records.
+        if self.setbacks.expire(now_ms) && matches!(self.phase, RebalancePhase::Unimprovable(_)) {
+            self.phase = RebalancePhase::Even;
+        }
+    }
+
     /// Ends the running job of a record if that job is a move, and returns whether it was one. A failed move does not
     /// count as a failed rebuild, which would delay a later repair of the record.
     pub fn end_move(
         &mut self,
         facts: &mut Facts,
         name: RecordName,
-        failed: bool,
+        error: Option<&str>,
         now_ms: u64,
     ) -> bool {
-        if self.moves.remove(&name).is_none() {
+        let Some(ended) = self.moves.remove(&name) else {
             return false;
-        }
+        };
         facts.running.remove(&name);
         self.next_step_ms = now_ms;
-        if failed {
+        if let Some(error) = error {
+            self.setbacks.note_failure(ended.to, error);
             let pause_ms = u64::try_from(self.failures.next_pause().as_millis());
             self.retry_ms = now_ms + pause_ms.unwrap_or(RETRY_MS.1);
         } else {
+            self.setbacks.note_success(ended.to);
             self.failures.reset();
         }
         true
@@ -217,6 +243,10 @@ impl Rebalancer {
         let mut status = RebalanceStatus::default();
         status.spread_points = self.spread.div_ceil(POINT);
         status.running = self.running(facts) as u64;
+        let delay = delay.map(|delay| match self.setbacks.worst_target() {
+            Some(target) => format!("{delay} ({target})"),
+            None => delay,
+        });
         status.waiting_for = self.hold.map(|hold| hold.to_string()).or(delay);
         Some(status)
     }
@@ -240,20 +270,39 @@ impl Rebalancer {
         }
         // Blocked records do not delay rebalancing: they may stay blocked for ever, or wait for the room that a move
         // makes.
-        let mut repairing = !index.is_complete()
+        let repairing = !index.is_complete()
             || !deleting.is_counted()
             || index.pending_records() > 0
             || facts.running.len() > self.moves.len();
-        for volume in index.volumes() {
-            // A removed volume is not re-encoded.
-            repairing |=
-                index.health(volume.id).to_reencode > 0 && state.volume(volume.id)?.is_some();
-        }
         if repairing {
             return Ok(Some(RebalanceHold::Repairs));
         }
         let paused = state.repair_controls()?.heal_paused_ms.is_some();
         Ok(paused.then_some(RebalanceHold::Paused))
+    }
+
+    /// Whether records are being re-encoded. Re-encoding that makes no progress does not count: it may never end, or
+    /// may need the room that a move makes.
+    fn waits_for_reencoding<K: Kv>(
+        &mut self,
+        state: &State<K>,
+        index: &Index,
+        now_ms: u64,
+    ) -> Result<bool, KvError> {
+        let mut to_reencode = 0;
+        for volume in index.volumes() {
+            let records = index.health(volume.id).to_reencode;
+            // A removed volume is not re-encoded.
+            if records > 0 && state.volume(volume.id)?.is_some() {
+                to_reencode += records;
+            }
+        }
+        let before = std::mem::replace(&mut self.to_reencode, to_reencode);
+        // Whatever holds the moves also holds re-encoding, so that time does not count.
+        if before == 0 || to_reencode < before || self.hold.is_some() {
+            self.reencoding_until_ms = now_ms + JOB_DEADLINE_MS;
+        }
+        Ok(to_reencode > 0 && now_ms < self.reencoding_until_ms)
     }
 
     fn advance_phase(&mut self, spaces: &[BackendSpace], delay_ms: u64, now_ms: u64) {
@@ -277,11 +326,15 @@ impl Rebalancer {
         };
         self.phase = if !spaces.iter().any(is_too_full) {
             RebalancePhase::Even
-        } else if now_ms < since_ms + delay_ms {
+        } else if now_ms < since_ms + delay_ms || self.hold.is_some() {
+            // A pass relies on its first measurement, which outages and repairs would distort.
             RebalancePhase::Uneven { since_ms }
         } else {
             RebalancePhase::Moving(RebalancePass::new(spaces.to_vec()))
         };
+        if !matches!(self.phase, RebalancePhase::Uneven { .. }) {
+            self.setbacks.forgive_targets();
+        }
     }
 
     /// Continues the pass, if there is one, and counts the running moves in `spaces`.
@@ -312,7 +365,7 @@ impl Rebalancer {
         let moves_max = MOVES_MAX.min(index.settings().rebuilds_max as usize);
         let mut work_left = STEP_WORK;
         while self.hold.is_none() && self.moves.len() < moves_max {
-            match pass.next_move(state, index, spaces, &mut work_left)? {
+            match pass.next_move(state, index, spaces, &self.setbacks, &mut work_left)? {
                 NextMove::Found(agent, job) => {
                     let name = (job.record.volume, job.record.datafile);
                     // Wait until the best move can run: a shard that went to another backend might have to move twice.
@@ -339,7 +392,8 @@ impl Rebalancer {
                 }
                 NextMove::None if !self.moves.is_empty() => break,
                 NextMove::None if pass.has_ordered() => {
-                    // Measure again at once, so that the status has no gap if another pass is needed.
+                    // Measure again at once, so that the status has no gap if another pass is needed. That pass also
+                    // repeats the moves that have failed.
                     self.phase = RebalancePhase::Even;
                     self.advance_phase(spaces, delay_ms(index), now_ms);
                     break;

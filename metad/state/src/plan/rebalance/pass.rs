@@ -4,6 +4,7 @@
 //! of each backend at most once, in steps of limited cost.
 
 use super::fullness::{BackendSpace, POINT, keeps_tolerance};
+use super::setbacks::MoveSetbacks;
 use crate::plan::index::{Index, PlacedShard};
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
@@ -68,6 +69,7 @@ impl RebalancePass {
         state: &State<K>,
         index: &Index,
         spaces: &[BackendSpace],
+        setbacks: &MoveSetbacks,
         work_left: &mut usize,
     ) -> Result<NextMove, KvError> {
         let mut emptiest_first: Vec<_> = spaces.iter().collect();
@@ -75,7 +77,9 @@ impl RebalancePass {
         for source in emptiest_first.iter().rev() {
             let mut targets = emptiest_first.clone();
             targets.retain(|target| {
-                source.may_give(target, 0, MOVE_ABOVE) && !self.givers.contains(&target.backend)
+                source.may_give(target, 0, MOVE_ABOVE)
+                    && !self.givers.contains(&target.backend)
+                    && !setbacks.keeps_failing(target.backend)
             });
             while !targets.is_empty() && !self.finished.contains(&source.backend) {
                 let after = self.examined.get(&source.backend).copied();
@@ -88,7 +92,9 @@ impl RebalancePass {
                         return Ok(NextMove::Unfinished);
                     }
                     *work_left -= 1;
-                    if let Some(found) = try_move(state, index, shard, source, &targets, work_left)?
+                    if !setbacks.may_still_move((shard.0, shard.1))
+                        && let Some(found) =
+                            try_move(state, index, shard, source, &targets, work_left)?
                     {
                         return Ok(found);
                     }

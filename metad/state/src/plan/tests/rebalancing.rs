@@ -2,7 +2,7 @@
 
 use super::World;
 use crate::placement;
-use crate::plan::facts::RunningJob;
+use crate::plan::facts::{JOB_DEADLINE_MS, RunningJob};
 use crate::plan::rebalance::Rebalancer;
 use crate::plan::{Decision, Limits};
 use crate::state::State;
@@ -14,6 +14,7 @@ use qsfs_types::api::{
 };
 use qsfs_types::status::RebalanceStatus;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Stream};
+use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -37,6 +38,8 @@ struct UnevenWorld {
     swapped: Vec<RebuildJob>,
     /// While this is set, agents finish no job.
     stalled: bool,
+    /// Every move to this backend fails.
+    broken: Option<BackendId>,
     jobs: usize,
     datafiles: u64,
 }
@@ -59,6 +62,7 @@ impl UnevenWorld {
             ordered: Vec::new(),
             swapped: Vec::new(),
             stalled: false,
+            broken: None,
             jobs: 0,
             datafiles: 0,
         };
@@ -196,7 +200,7 @@ impl UnevenWorld {
         let facts = &mut self.world.facts;
         if !self
             .rebalancer
-            .end_move(facts, name, error.is_some(), now_ms)
+            .end_move(facts, name, error.as_deref(), now_ms)
         {
             facts.rebuild_done(name, error, now_ms);
         }
@@ -214,6 +218,10 @@ impl UnevenWorld {
             self.end_job(&job, None);
         }
         for (agent, job) in std::mem::take(&mut self.ordered) {
+            if self.broken == Some(job.to) {
+                self.end_job(&job, Some("the disk is read-only".into()));
+                continue;
+            }
             let datafile = job.record.datafile;
             let unevenness = self.unevenness();
             let decision = Decision::Rebuild {
@@ -373,6 +381,91 @@ fn a_failed_move_is_not_a_failed_repair() {
     uneven.stalled = false;
     uneven.settle();
     assert!(uneven.percent(1) <= 25.0);
+}
+
+/// The leader forgot a move when the session of its agent ended, and ordered a move of another shard of the same
+/// record. The agent finished the first move as well, and both shards could end up on one node.
+#[test]
+fn a_record_with_an_unanswered_move_gets_no_other_move_for_an_hour() {
+    let mut uneven = UnevenWorld::new(&[100; 8]);
+    uneven.fill(2, &[1, 3, 5, 7], 10 * MIB);
+    uneven.stalled = true;
+    uneven.run(3 * DELAY_S);
+    let mut unanswered = Vec::new();
+    while let Some((agent, job)) = uneven.ordered.pop() {
+        let datafile = job.record.datafile;
+        assert!(!unanswered.contains(&datafile), "{job:?}");
+        unanswered.push(datafile);
+        uneven.world.facts.session_ended(agent);
+        uneven.run(3 * DELAY_S);
+    }
+    assert_eq!(unanswered.len(), 2);
+    uneven.stalled = false;
+    uneven.world.cluster.now_ms += 60 * 60_000;
+    uneven.settle();
+    assert!(uneven.percent(1) < 15.0);
+}
+
+/// Re-encoding that could not finish held all moves for ever.
+#[test]
+fn moves_wait_for_reencoding_only_while_it_makes_progress() {
+    let mut uneven = UnevenWorld::with_new_disks();
+    let policy = Policy {
+        geometry: Geometry::new(1, 1).unwrap(),
+        ..policy()
+    };
+    uneven.world.mutate(Mutation::SetPolicy {
+        volume: VOLUME,
+        policy,
+    });
+    uneven.run(3 * DELAY_S);
+    uneven.world.cluster.now_ms += JOB_DEADLINE_MS / 2;
+    uneven.world.mutate(Mutation::ReleaseDatafiles {
+        volume: VOLUME,
+        epoch: uneven.world.epoch,
+        datafiles: vec![DatafileId(40)],
+    });
+    for _ in 0..2 {
+        uneven.run(3 * DELAY_S);
+        assert_eq!(uneven.jobs, 0);
+        assert!(uneven.waiting_for().contains("re-encoding"));
+        uneven.world.cluster.now_ms += JOB_DEADLINE_MS / 2;
+    }
+    uneven.settle();
+    assert!(uneven.percent(2) >= 15.0);
+}
+
+/// A backend to which every move failed stayed the emptiest, so it was chosen again and again.
+#[test]
+fn a_failing_target_is_named_and_does_not_hold_up_the_others() {
+    let mut uneven = UnevenWorld::with_new_disks();
+    uneven.broken = Some(BackendId(2));
+    uneven.run(20 * DELAY_S);
+    for id in [4, 6, 8] {
+        assert!(uneven.percent(id) >= 15.0, "backend {id}");
+    }
+    let cause = uneven.waiting_for();
+    assert!(
+        cause.contains("backend 2 failed: the disk is read-only"),
+        "{cause}"
+    );
+    uneven.broken = None;
+    uneven.settle();
+    assert!(uneven.percent(2) >= 15.0);
+}
+
+/// The backends were not measured during an outage, so the status did not say why a new disk stayed empty.
+#[test]
+fn a_hold_that_exists_from_the_start_is_shown() {
+    let mut uneven = UnevenWorld::new(&[1_000; 8]);
+    uneven.world.failed.insert(BackendId(8));
+    uneven.run(3 * DELAY_S);
+    assert_eq!(uneven.status(), None);
+    uneven.fill(40, &[1, 3, 5, 7], 10 * MIB);
+    uneven.run(3 * DELAY_S);
+    assert_eq!(uneven.status().unwrap().spread_points, 40);
+    assert!(uneven.waiting_for().contains("all backends"));
+    assert_eq!(uneven.jobs, 0);
 }
 
 #[test]
