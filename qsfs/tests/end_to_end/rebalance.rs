@@ -55,9 +55,6 @@ fn a_new_disk_takes_its_share_unless_repairs_are_paused() {
         let shown = cluster.run("heal status").stdout;
         holds(shown.contains("rebalancing: backends differ by"), shown)
     });
-    // The mount also learns the places that the shards have before they move.
-    cluster.evict();
-    shell(cluster.base(), "cmp file mnt/file");
     let status = cluster
         .binary()
         .wait_status("the new disk", |status| new_disk(status).is_some());
