@@ -162,8 +162,21 @@ impl MixedSoak {
     /// Gives the agent of a backend a new disk, and begins to empty the backend.
     pub(super) fn begin_drain(&mut self, backend: &BackendStatus) -> anyhow::Result<()> {
         let id = backend.id;
+        self.say(format_args!(
+            "  backend {id} of {} is drained",
+            backend.node
+        ));
+        self.attach_successor(backend)?;
+        self.qsfs("heal resume").ok();
+        // It is refused until the new backend is up.
+        self.qsfs_patiently(format_args!("backend drain {id} --apply"));
+        Ok(())
+    }
+
+    /// Gives the agent of a backend a new disk. The backend must be retired before its agent gets another one.
+    pub(super) fn attach_successor(&self, backend: &BackendStatus) -> anyhow::Result<()> {
+        let id = backend.id;
         let agent = &backend.node;
-        self.say(format_args!("  backend {id} of {agent} is drained"));
         // All disks but the newest are those of retired backends.
         let disks = self.path(&format!("~/dev/{agent}/disks"));
         fs::create_dir_all(&disks)?;
@@ -178,9 +191,6 @@ impl MixedSoak {
             "backend attach ~/dev/{agent}/disks/after-{id:020}=16GiB --data ~/dev/{agent}/data --apply"
         ))
         .ok();
-        self.qsfs("heal resume").ok();
-        // It is refused until the new backend is up.
-        self.qsfs_patiently(format_args!("backend drain {id} --apply"));
         Ok(())
     }
 

@@ -59,6 +59,10 @@ pub enum SoakEvent {
     Library,
     /// Files of the read cache of a running or stopped mount are damaged
     ReadCache,
+    /// A new disk takes shards from a full one while another event happens
+    Rebalance,
+    /// The writer or the follower mounts while no metadata node runs, and joins the cluster later
+    Offline,
 }
 
 impl SoakEvent {
@@ -73,7 +77,10 @@ impl SoakEvent {
 
     /// Whether this kind checks what earlier events have left behind, so that it comes after them.
     fn closes_round(self) -> bool {
-        matches!(self, Self::Library | Self::ReadCache)
+        matches!(
+            self,
+            Self::Library | Self::ReadCache | Self::Rebalance | Self::Offline
+        )
     }
 
     /// What this machine lacks for such an event.
@@ -114,6 +121,8 @@ impl SoakEvent {
             Self::Recover => soak.recover_from_backends(),
             Self::Library => soak.read_through_library(),
             Self::ReadCache => soak.damage_read_cache(),
+            Self::Rebalance => soak.rebalance(),
+            Self::Offline => soak.mount_offline(),
         }
     }
 }

@@ -22,6 +22,8 @@ pub(super) enum MountMode {
     Standby,
     Follower,
     Snapshot,
+    OfflineWriter,
+    OfflineFollower,
 }
 
 /// One client machine of the soak test.
@@ -93,6 +95,8 @@ impl SoakMachine {
             MountMode::Takeover => &["-f", "--takeover"],
             MountMode::Standby => &["-f", "--standby"],
             MountMode::Follower => &["-f", "-o", "ro"],
+            MountMode::OfflineWriter => &["-f", "-o", "allow_offline"],
+            MountMode::OfflineFollower => &["-f", "-o", "ro,allow_offline"],
         });
         if self.excuse.is_some() {
             self.excused_log = self.read_log();

@@ -119,7 +119,7 @@ impl MixedSoak {
 
     /// Compares a mount that is current with the model, and returns the counters of its read cache. No read is
     /// repeated, because damage to the cache must not cause even one error.
-    fn read_all(&mut self, at: usize, what: &str) -> anyhow::Result<ReadCacheStatus> {
+    pub(super) fn read_all(&mut self, at: usize, what: &str) -> anyhow::Result<ReadCacheStatus> {
         let machine = &self.machines[at];
         self.note(format_args!("  {} is read {what}", machine.name));
         self.report.trees += 1;

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use std::fs;
 use std::time::Duration;
 
-const METADS: [&str; 3] = ["metad-1", "metad-2", "metad-3"];
+pub(super) const METADS: [&str; 3] = ["metad-1", "metad-2", "metad-3"];
 /// Time in which the backends delete shards whose grace of a second is over.
 const DELETION_TIME: Duration = Duration::from_secs(8);
 
