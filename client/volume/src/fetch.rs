@@ -381,8 +381,13 @@ impl Fetcher {
             let object = Arc::clone(object);
             let key = key.clone();
             async move {
-                let plain = fetcher.load_chunks(class, object, &key.1).await?;
-                fetcher.chunks.lock().put(key, plain.clone());
+                let plain = fetcher
+                    .load_chunks(class, Arc::clone(&object), &key.1)
+                    .await?;
+                fetcher.chunks.lock().put(key.clone(), plain.clone());
+                if class == Class::Read {
+                    fetcher.end_read_ahead(&object, &key.1);
+                }
                 Ok(plain)
             }
         });

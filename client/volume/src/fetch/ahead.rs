@@ -180,6 +180,17 @@ impl Fetcher {
         }
     }
 
+    /// Ends the read-ahead for a group that a program has just read. It may have been announced for a later offset of
+    /// the file, and its pieces would then be fetched again.
+    pub(super) fn end_read_ahead(&self, object: &Object, chunks: &Chunks) {
+        if let Some(group) = object.as_group(chunks) {
+            let mut schedule = self.pieces.schedule.lock();
+            for piece in pieces_of(object, object.cipher_range(chunks)) {
+                schedule.note_cached(object, piece, group);
+            }
+        }
+    }
+
     /// The pieces that are needed to read these extents, each with the `ends` of [`Need::Reader`].
     fn pieces_ahead(
         &self,

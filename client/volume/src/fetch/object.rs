@@ -129,6 +129,11 @@ impl Object {
         start..self.header().chunks().min(start + self.group_chunks())
     }
 
+    /// Returns the index of the group if these chunks are a whole group.
+    pub(super) fn as_group(&self, chunks: &Chunks) -> Option<u32> {
+        Some(chunks.start / self.group_chunks()).filter(|index| self.group(*index) == *chunks)
+    }
+
     /// Returns the bytes of the datafile that these chunks hold.
     pub(super) fn plain_range(&self, chunks: &Chunks) -> Range<u64> {
         let header = self.header();

@@ -36,9 +36,9 @@ pub(super) enum Transfer {
 impl Transfer {
     /// Returns how chunks are fetched: a group as pieces, and anything less as parts.
     pub(super) fn of(object: &Object, chunks: &Chunks) -> Self {
-        match *chunks == object.group(chunks.start / object.group_chunks()) {
-            true => Self::Pieces,
-            false => Self::Parts,
+        match object.as_group(chunks) {
+            Some(_) => Self::Pieces,
+            None => Self::Parts,
         }
     }
 

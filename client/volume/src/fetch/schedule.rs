@@ -297,6 +297,16 @@ impl Schedule {
         }
     }
 
+    /// Notes that a group of chunks is cached now, so that no sequential reader needs this piece for it.
+    pub(super) fn note_cached(&mut self, object: &Object, piece: PieceRef, group: u32) {
+        let row = self.rows.get_mut(&row_id(object, piece.piece, None));
+        for queued in row.into_iter().flat_map(|row| &mut row.wants) {
+            if let Need::Reader { ends, .. } = &mut queued.want.need {
+                ends.remove(&group);
+            }
+        }
+    }
+
     /// Whether a data piece is in memory or can be reconstructed from there.
     pub(super) fn has(&self, object: &Object, piece: PieceRef) -> bool {
         let row = self.rows.get(&row_id(object, piece.piece, None));
