@@ -1,5 +1,5 @@
 //! Encoding: verifies a sealed local datafile, compresses and encrypts it, and writes the object to a spool. Two
-//! threads share the chunks, a group of [`GROUP_BYTES`] at a time.
+//! threads share the chunks, one group at a time.
 
 use super::spool::Spool;
 use crate::compaction::pause_after;
