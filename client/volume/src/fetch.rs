@@ -379,14 +379,17 @@ impl Fetcher {
         let flight = self.chunk_flights.join(&key, Err(FetchError::Lost), || {
             let fetcher = Arc::clone(self);
             let object = Arc::clone(object);
-            let key = key.clone();
+            let chunks = chunks.clone();
             async move {
                 let plain = fetcher
-                    .load_chunks(class, Arc::clone(&object), &key.1)
+                    .load_chunks(class, Arc::clone(&object), &chunks)
                     .await?;
-                fetcher.chunks.lock().put(key.clone(), plain.clone());
+                fetcher
+                    .chunks
+                    .lock()
+                    .put(object.key_of(&chunks), plain.clone());
                 if class == Class::Read {
-                    fetcher.end_read_ahead(&object, &key.1);
+                    fetcher.end_read_ahead(&object, &chunks);
                 }
                 Ok(plain)
             }

@@ -12,7 +12,9 @@ use std::sync::Arc;
 
 /// Consecutive chunks that are fetched, decrypted and cached together: one chunk, or a whole group.
 pub(super) type Chunks = Range<u32>;
-pub(super) type ChunksKey = (DatafileId, Chunks);
+/// A datafile and a range of its bytes. Chunk numbers would not do: a datafile that is pushed again after a restore of
+/// metad may get another chunk size.
+pub(super) type ChunksKey = (DatafileId, Range<u64>);
 
 struct OpenedHeader {
     header: ObjectHeader,
@@ -152,7 +154,7 @@ impl Object {
 
     /// Returns the key of these chunks in the memory of the fetcher.
     pub(super) fn key_of(&self, chunks: &Chunks) -> ChunksKey {
-        (self.record.datafile, chunks.clone())
+        (self.record.datafile, self.plain_range(chunks))
     }
 
     /// Decrypts and decompresses chunks. `cipher` has the bytes of [`Self::cipher_range`].

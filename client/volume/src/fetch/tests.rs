@@ -29,14 +29,16 @@ fn store(cluster: &FakeCluster, bytes: usize) -> (Vec<u8>, Stripe) {
 }
 
 fn store_in_chunks(cluster: &FakeCluster, bytes: usize, chunk_bytes: u32) -> (Vec<u8>, Stripe) {
-    let (mut plain, mut chunks, key) = (vec![0; bytes], Vec::new(), FakeCluster::key());
-    rand::rng().fill_bytes(&mut plain);
+    let mut plain = vec![0; bytes];
+    StdRng::seed_from_u64(1).fill_bytes(&mut plain);
+    let mut chunks = Vec::new();
+    let key = FakeCluster::key();
     let ids = ObjectIds {
         volume: cluster.volume_now().id,
         stream: Stream::Data,
         datafile: ID,
         epoch: Epoch(1),
-        salt: Salt::from_bytes([2; Salt::LEN]),
+        salt: Salt::random(&mut rand::rng()),
     };
     let sealer = ChunkSealer::new(&key, &ids, chunk_bytes);
     let entries = (0..).zip(plain.chunks(chunk_bytes as usize));
@@ -325,4 +327,20 @@ async fn a_piece_is_wanted_only_until_the_first_use_of_its_groups() {
     // A read makes the schedule take a step.
     fetcher.read(ID, 6_000_000, 1).await.unwrap();
     assert!(!is_wanted());
+}
+
+#[tokio::test]
+async fn chunks_in_memory_stay_right_when_a_datafile_gets_another_chunk_size() {
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let (plain, _) = store_in_chunks(&cluster, 3_000_000, CHUNK_BYTES);
+    let fetcher = fetcher(&cluster, cluster.clone()).await;
+    fetcher.read(ID, CHUNK_BYTES.into(), 100).await.unwrap();
+    store(&cluster, plain.len());
+    let record = cluster.0.lock().records[&ID].clone();
+    fetcher.load_object_of(record).await.unwrap();
+    let read = fetcher
+        .read(ID, DATA_CHUNK_BYTES.into(), 100)
+        .await
+        .unwrap();
+    assert!(read == plain[DATA_CHUNK_BYTES as usize..][..100]);
 }
