@@ -230,8 +230,8 @@ impl PieceStore for Counting<Arc<dyn PieceStore>> {
     }
 }
 
-/// Reads 4 KiB of every chunk of a datafile, out of order and while these backends are down. Returns the median of
-/// the bytes that a read has fetched. The other reads may have been hedged, if the machine has stalled.
+/// Reads 4 KiB of every chunk of a datafile, out of order and while these backends are down. Returns the upper
+/// quartile of the bytes that a read has fetched, because a few reads are hedged if the machine stalls.
 async fn bytes_of_a_small_read(down: &[u64]) -> u64 {
     const CHUNKS: usize = 101;
     let cluster = FakeCluster::new("4+2", 0, 2);
@@ -246,15 +246,15 @@ async fn bytes_of_a_small_read(down: &[u64]) -> u64 {
         fetched.push(sent.swap(0, Ordering::Relaxed));
     }
     fetched.sort_unstable();
-    fetched[CHUNKS / 2]
+    fetched[CHUNKS * 3 / 4]
 }
 
 #[tokio::test]
 async fn a_small_read_fetches_one_chunk_or_reconstructs_it_from_parts() {
     let chunk_bytes = u64::from(DATA_CHUNK_BYTES) + TAG_BYTES as u64;
     assert_eq!(bytes_of_a_small_read(&[]).await, chunk_bytes);
-    let degraded = bytes_of_a_small_read(&[1, 2]).await;
-    assert!(degraded <= 4 * chunk_bytes, "{degraded}");
+    // Half of the chunks are on these backends.
+    assert_eq!(bytes_of_a_small_read(&[1, 2]).await, 4 * chunk_bytes);
 }
 
 #[tokio::test]
