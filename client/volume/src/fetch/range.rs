@@ -21,9 +21,6 @@ const PAUSE_FIRST: Duration = Duration::from_millis(200);
 /// reached again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// A piece of at most this size is always fetched whole, because the next read probably needs the rest.
-const SMALL_PIECE_BYTES: u32 = 32 << 10;
-
 /// What is requested from the backends for a range of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transfer {
@@ -40,10 +37,6 @@ impl Transfer {
             Some(_) => Self::Pieces,
             None => Self::Parts,
         }
-    }
-
-    fn has_parts(self, object: &Object) -> bool {
-        self == Self::Parts && object.record().shard_bytes > u64::from(SMALL_PIECE_BYTES)
     }
 }
 
@@ -76,7 +69,7 @@ fn assemble(
     deliveries: Vec<Delivery>,
 ) -> Vec<u8> {
     let layout = object.stripe().layout();
-    if !transfer.has_parts(object) {
+    if transfer == Transfer::Pieces {
         let mut plan = ReadPlan::new(layout, range);
         for (piece, payload) in deliveries.into_iter().flat_map(|delivery| delivery.pieces) {
             plan.supply(piece, payload);
@@ -223,7 +216,7 @@ impl Fetcher {
                 let want = Want {
                     object: Arc::clone(object),
                     piece: piece_of(&slice),
-                    part: transfer.has_parts(object).then_some(slice.range),
+                    part: (transfer == Transfer::Parts).then_some(slice.range),
                     class,
                     need: Need::Waiter(waiter),
                     failed: without.iter().map(left_out).collect(),
