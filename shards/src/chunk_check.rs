@@ -30,13 +30,6 @@ pub(crate) struct ChunkCheck<'a> {
     authentic: BTreeSet<u32>,
 }
 
-const fn piece_of(slice: &PieceSlice) -> PieceRef {
-    PieceRef {
-        shard: slice.shard,
-        piece: slice.piece,
-    }
-}
-
 fn last_row(slices: &[PieceSlice]) -> u32 {
     slices.iter().map(|slice| slice.piece).max().unwrap_or(0)
 }
@@ -129,7 +122,7 @@ impl<'a> ChunkCheck<'a> {
             let last = last_row(&slices);
             pending.entry(last).or_default().push(chunk);
             for slice in &slices {
-                let until = needed_until.entry(piece_of(slice)).or_insert(last);
+                let until = needed_until.entry(slice.piece_ref()).or_insert(last);
                 *until = last.max(*until);
             }
         }
@@ -144,7 +137,7 @@ impl<'a> ChunkCheck<'a> {
     /// A range of the object; `None` if one of its pieces is lost.
     fn bytes(&self, range: Range<u64>) -> Option<Vec<u8>> {
         let slices = self.stripe.layout().locate(range).into_iter();
-        let parts = slices.map(|slice| self.pieces.get(&piece_of(&slice))?.get(slice.range));
+        let parts = slices.map(|slice| self.pieces.get(&slice.piece_ref())?.get(slice.range));
         Some(parts.collect::<Option<Vec<_>>>()?.concat())
     }
 }

@@ -358,10 +358,20 @@ impl Fetcher {
             && !object.groups_covering(range).all(is_expected)
     }
 
+    /// Whether the plaintext of these chunks is in memory.
+    fn is_loaded(&self, object: &Object, chunks: &Chunks) -> bool {
+        self.chunks.lock().contains(&object.key_of(chunks))
+    }
+
     /// Whether the plaintext of these chunks is in memory or on its way there.
     fn is_loaded_or_loading(&self, object: &Object, chunks: &Chunks) -> bool {
-        let key = object.key_of(chunks);
-        self.chunk_flights.contains(&key) || self.chunks.lock().contains(&key)
+        self.chunk_flights.contains(&object.key_of(chunks)) || self.is_loaded(object, chunks)
+    }
+
+    /// Returns a datafile's object if it is in memory. This does not count as a use.
+    fn known_object(&self, id: DatafileId) -> Option<Arc<Object>> {
+        let objects = self.objects.lock();
+        objects.known.get(&id).map(|(_, object)| Arc::clone(object))
     }
 
     /// Reads the plaintext of chunks from memory, the read cache or the backends.

@@ -9,6 +9,7 @@
 //! Invariants: `k * S >= object bytes`; every piece except the last of a shard has exactly `piece_bytes`; a [`Layout`]
 //! is always consistent.
 
+use crate::codec::read_plan::PieceRef;
 use crate::piece::PIECE_BYTES_MAX;
 use crate::policy::Geometry;
 use crate::record::EncodingRecord;
@@ -65,6 +66,16 @@ pub struct PieceSlice {
     pub range: Range<usize>,
     /// Position of these bytes in the requested object range.
     pub offset: u64,
+}
+
+impl PieceSlice {
+    /// The piece that contains these bytes.
+    pub const fn piece_ref(&self) -> PieceRef {
+        PieceRef {
+            shard: self.shard,
+            piece: self.piece,
+        }
+    }
 }
 
 /// Sizes of object, shards and pieces of a stripe.

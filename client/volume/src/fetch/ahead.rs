@@ -201,9 +201,7 @@ impl Fetcher {
         for extent in extents {
             for group in object.groups_covering(extent.offset..extent.offset + extent.bytes) {
                 let chunks = object.group(group);
-                if self.chunks.lock().contains(&object.key_of(&chunks))
-                    || self.is_on_disk(object, &chunks)
-                {
+                if self.is_cached(object, &chunks) {
                     continue;
                 }
                 let end = extent.start

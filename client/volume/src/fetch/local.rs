@@ -24,20 +24,15 @@ impl Fetcher {
 
     /// Whether the group that contains this offset is in memory.
     pub(crate) fn is_in_memory(&self, id: DatafileId, offset: u64) -> bool {
-        let object = self
-            .objects
-            .lock()
-            .known
-            .get(&id)
-            .map(|(_, object)| Arc::clone(object));
-        object.is_some_and(|object| {
+        self.known_object(id).is_some_and(|object| {
             let mut groups = object.groups_covering(offset..offset + 1);
-            groups.any(|group| {
-                self.chunks
-                    .lock()
-                    .contains(&object.key_of(&object.group(group)))
-            })
+            groups.any(|group| self.is_loaded(&object, &object.group(group)))
         })
+    }
+
+    /// Whether these chunks are in memory, or probably in the read cache.
+    pub(super) fn is_cached(&self, object: &Object, chunks: &Chunks) -> bool {
+        self.is_loaded(object, chunks) || self.is_on_disk(object, chunks)
     }
 
     /// Whether the read cache probably has these chunks.

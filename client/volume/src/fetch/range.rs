@@ -7,7 +7,7 @@ use super::schedule::{Delivery, Need, Want};
 use super::{Chunks, FetchError, Fetcher, Object, TRY_AGAIN_FOR, search};
 use qsfs_link::Class;
 use qsfs_proto::backoff::Backoff;
-use qsfs_zstor::codec::{PieceRef, PieceSlice, ReadPlan, StripeCoder};
+use qsfs_zstor::codec::{PieceRef, ReadPlan, StripeCoder};
 use qsfs_zstor::record::EncodingRecord;
 use std::ops::Range;
 use std::sync::Arc;
@@ -46,19 +46,8 @@ type Awaited = oneshot::Receiver<Result<Delivery, FetchError>>;
 
 /// The data pieces that contain a range of the object.
 pub(super) fn pieces_of(object: &Object, range: Range<u64>) -> impl Iterator<Item = PieceRef> {
-    object
-        .stripe()
-        .layout()
-        .locate(range)
-        .into_iter()
-        .map(|slice| piece_of(&slice))
-}
-
-const fn piece_of(slice: &PieceSlice) -> PieceRef {
-    PieceRef {
-        shard: slice.shard,
-        piece: slice.piece,
-    }
+    let slices = object.stripe().layout().locate(range).into_iter();
+    slices.map(|slice| slice.piece_ref())
 }
 
 /// Puts a range together from one delivery for each of its slices. Blocking.
@@ -215,7 +204,7 @@ impl Fetcher {
                 let (waiter, delivery) = oneshot::channel();
                 let want = Want {
                     object: Arc::clone(object),
-                    piece: piece_of(&slice),
+                    piece: slice.piece_ref(),
                     part: (transfer == Transfer::Parts).then_some(slice.range),
                     class,
                     need: Need::Waiter(waiter),

@@ -118,18 +118,8 @@ impl Fetcher {
 
     /// Whether all groups of a range are in memory or in the read cache.
     fn has_groups(&self, id: DatafileId, range: Range<u64>) -> bool {
-        let known = self
-            .objects
-            .lock()
-            .known
-            .get(&id)
-            .map(|(_, object)| Arc::clone(object));
-        known.is_some_and(|object| {
-            let has_group = |group| {
-                let chunks = object.group(group);
-                self.is_on_disk(&object, &chunks)
-                    || self.chunks.lock().contains(&object.key_of(&chunks))
-            };
+        self.known_object(id).is_some_and(|object| {
+            let has_group = |group| self.is_cached(&object, &object.group(group));
             range.end <= object.header().plain_bytes()
                 && object.groups_covering(range).all(has_group)
         })
