@@ -27,6 +27,7 @@ pub(crate) mod reach;
 mod report;
 mod schedule;
 pub(crate) mod search;
+mod small_reads;
 mod speeds;
 #[cfg(test)]
 mod tests;
@@ -51,7 +52,6 @@ use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use range::Transfer;
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -61,8 +61,6 @@ pub use crate::compat::fetch::*;
 
 /// Plaintext bytes of a group: the consecutive chunks that are handled together, because most reads need them all.
 pub(crate) const GROUP_BYTES: u32 = qsfs_zstor::codec::CHUNK_BYTES;
-/// A read of at most this size may fetch single chunks instead of groups.
-const SMALL_READ_BYTES: u64 = 128 << 10;
 /// Size of the cache of plaintext chunks.
 pub const CHUNK_CACHE_BYTES: usize = 96 << 20;
 /// Limit on the bytes of pieces in memory. This covers pieces that were read ahead, and pieces that are kept to
@@ -314,14 +312,13 @@ impl Fetcher {
         if end > plain_bytes {
             return Err(FetchError::PastEnd(plain_bytes));
         }
-        let wanted: Vec<Chunks> = if self.is_small_read(class, &object, offset..end) {
-            let chunks = object.header().chunks_covering(offset..end);
-            chunks.map(|chunk| chunk..chunk + 1).collect()
-        } else {
-            let groups = object.groups_covering(offset..end);
-            self.read_ahead(class, &object, groups.clone());
-            groups.map(|group| object.group(group)).collect()
-        };
+        let wanted = self
+            .small_read(class, &object, offset..end)
+            .unwrap_or_else(|| {
+                let groups = object.groups_covering(offset..end);
+                self.read_ahead(class, &object, groups.clone());
+                groups.map(|group| object.group(group)).collect()
+            });
         let read = async |chunks: Chunks| {
             let held = object.plain_range(&chunks);
             let index = |at: u64| {
@@ -335,27 +332,6 @@ impl Fetcher {
             [only] => only.clone(),
             parts => parts.concat().into(),
         })
-    }
-
-    /// Whether a read should fetch only its own chunks. That is so if a program waits for a few bytes at a random
-    /// place, and their groups are not on their way already.
-    fn is_small_read(&self, class: Class, object: &Object, range: Range<u64>) -> bool {
-        if class != Class::Read || object.group_chunks() == 1 {
-            return false;
-        }
-        let chunks = object.header().chunks_covering(range.clone());
-        let is_in_order = object.streak().lock().note_chunks(&chunks);
-        let is_expected = |group| {
-            let chunks = object.group(group);
-            self.is_loaded_or_loading(object, &chunks) || {
-                let schedule = self.pieces.schedule.lock();
-                range::pieces_of(object, object.cipher_range(&chunks))
-                    .all(|piece| schedule.expects(object, piece))
-            }
-        };
-        range.end - range.start <= SMALL_READ_BYTES
-            && !is_in_order
-            && !object.groups_covering(range).all(is_expected)
     }
 
     /// Whether the plaintext of these chunks is in memory.

@@ -25,8 +25,6 @@ const DISORDER_GROUPS: u32 = 4;
 /// Reading the beginning of one large file already adds this much to `Streak::signs`. That much evidence is ignored, so
 /// that it does not cause groups of other files to be fetched.
 const SIGNS_OF_ONE_FILE: u32 = 2;
-/// Once small reads have advanced by this many chunks in order, whole groups are fetched for them.
-const CHUNKS_IN_ORDER_MIN: u32 = 3;
 
 /// Recognises reads that go through a datafile in order, beyond what the read-ahead of one file covers.
 #[derive(Debug, Default)]
@@ -37,32 +35,15 @@ pub(super) struct Streak {
     /// file, and each file that had read-ahead.
     signs: u32,
     had_reader: bool,
-    /// The chunks that reads have passed in order, beginning after the first of these reads.
-    run: Option<Chunks>,
 }
 
 impl Streak {
-    /// Records the chunks of a read, and returns whether the latest reads went through enough chunks in order.
-    pub(super) fn note_chunks(&mut self, reading: &Chunks) -> bool {
-        let run = self
-            .run
-            .take()
-            .filter(|run| reading.start.abs_diff(run.end) <= 1);
-        let run = run.map_or(reading.end..reading.end, |run| {
-            run.start..run.end.max(reading.end)
-        });
-        let is_long = run.end - run.start >= CHUNKS_IN_ORDER_MIN;
-        self.run = Some(run);
-        is_long
-    }
-
     /// Records a read of groups. If it reaches a new group in order, returns how many further groups should be fetched.
     fn note(&mut self, reading: &Range<u32>, has_reader: impl FnOnce() -> bool) -> Option<u32> {
         if reading.start > self.next + DISORDER_GROUPS || reading.end + DISORDER_GROUPS < self.next
         {
             *self = Self {
                 next: reading.end,
-                run: self.run.take(),
                 ..Self::default()
             };
         }
@@ -237,17 +218,6 @@ mod tests {
     fn many_files_in_order_get_the_next_groups() {
         assert!(ahead_after((0..10).map(|group| (group, false))) >= READ_AHEAD_CHUNKS);
         assert!(ahead_after((0..16).map(|group| (group, group % 3 > 0))) >= READ_AHEAD_CHUNKS);
-    }
-
-    #[test]
-    fn small_reads_are_in_order_only_after_several_neighbouring_chunks() {
-        let in_order = |chunks: [u32; 6]| {
-            let mut streak = Streak::default();
-            chunks.map(|chunk| u8::from(streak.note_chunks(&(chunk..chunk + 1))))
-        };
-        assert_eq!(in_order([7, 8, 8, 9, 10, 11]), [0, 0, 0, 0, 1, 1]);
-        assert_eq!(in_order([0, 2, 4, 5, 30, 31]), [0, 0, 1, 1, 0, 0]);
-        assert_eq!(in_order([5, 6, 3, 4, 9, 10]), [0; 6]);
     }
 
     #[test]

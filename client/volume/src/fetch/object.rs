@@ -2,6 +2,7 @@
 
 use super::GROUP_BYTES;
 use super::ahead::Streak;
+use super::small_reads::ChunkRun;
 use parking_lot::Mutex;
 use qsfs_zstor::codec::{ChunkError, ChunkOpener, ObjectError, ObjectHeader, Stripe, StripeError};
 use qsfs_zstor::id::DatafileId;
@@ -22,6 +23,7 @@ struct OpenedHeader {
     /// The generation of the volume's key that decrypts this object.
     key: VolumeKey,
     streak: Mutex<Streak>,
+    chunk_run: Mutex<ChunkRun>,
 }
 
 /// The record and the header of a stored datafile. It is cheap to clone, because all parts are shared.
@@ -59,6 +61,7 @@ impl Object {
             opener: ChunkOpener::new(&key, &ids),
             key,
             streak: Mutex::default(),
+            chunk_run: Mutex::default(),
         };
         Ok(Self {
             opened: Some(Arc::new(opened)),
@@ -188,5 +191,10 @@ impl Object {
     /// Returns the state that recognises sequential reads of the object.
     pub(super) fn streak(&self) -> &Mutex<Streak> {
         &self.opened().streak
+    }
+
+    /// Returns the state that recognises small reads which go through the object in order.
+    pub(super) fn chunk_run(&self) -> &Mutex<ChunkRun> {
+        &self.opened().chunk_run
     }
 }

@@ -19,6 +19,7 @@ use qsfs_zstor::piece::encode_piece;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use std::convert::Infallible;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 const ID: DatafileId = DatafileId(1);

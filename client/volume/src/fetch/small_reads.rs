@@ -1,0 +1,79 @@
+//! Decides when a read fetches only its own chunks instead of whole groups.
+
+use super::range::pieces_of;
+use super::{Chunks, Fetcher, Object};
+use qsfs_link::Class;
+use std::ops::Range;
+
+/// Limit on the size of a small read.
+const SMALL_READ_BYTES_MAX: u64 = 128 << 10;
+/// Once reads have advanced by this many chunks in order, whole groups are fetched for them.
+const CHUNKS_IN_ORDER_MIN: u32 = 3;
+
+/// The chunks of a datafile that the latest reads have passed in order. The first of these reads does not count.
+#[derive(Debug, Default)]
+pub(super) struct ChunkRun(Option<Chunks>);
+
+impl ChunkRun {
+    /// Records the chunks of a read, and returns whether the latest reads went through enough chunks in order.
+    fn note(&mut self, reading: &Chunks) -> bool {
+        let run = match &self.0 {
+            Some(run) if reading.start.abs_diff(run.end) <= 1 => {
+                run.start..run.end.max(reading.end)
+            }
+            _ => reading.end..reading.end,
+        };
+        let is_long = run.end - run.start >= CHUNKS_IN_ORDER_MIN;
+        self.0 = Some(run);
+        is_long
+    }
+}
+
+impl Fetcher {
+    /// Records a read, and returns its single chunks if a program waits for a few bytes at a random place. Returns
+    /// `None` for all other reads, and if the groups of the read are in memory or on their way.
+    pub(super) fn small_read(
+        &self,
+        class: Class,
+        object: &Object,
+        range: Range<u64>,
+    ) -> Option<Vec<Chunks>> {
+        if class != Class::Read || object.group_chunks() == 1 {
+            return None;
+        }
+        let chunks = object.header().chunks_covering(range.clone());
+        let is_in_order = object.chunk_run().lock().note(&chunks);
+        let is_small = range.end - range.start <= SMALL_READ_BYTES_MAX
+            && !is_in_order
+            && !object
+                .groups_covering(range)
+                .all(|group| self.expects_group(object, group));
+        is_small.then(|| chunks.map(|chunk| chunk..chunk + 1).collect())
+    }
+
+    /// Whether a group, or else each of its pieces, is in memory or on its way.
+    fn expects_group(&self, object: &Object, group: u32) -> bool {
+        let chunks = object.group(group);
+        if self.is_loaded_or_loading(object, &chunks) {
+            return true;
+        }
+        let schedule = self.pieces.schedule.lock();
+        pieces_of(object, object.cipher_range(&chunks)).all(|piece| schedule.expects(object, piece))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_reads_are_in_order_only_after_several_neighbouring_chunks() {
+        let in_order = |chunks: [u32; 6]| {
+            let mut run = ChunkRun::default();
+            chunks.map(|chunk| u8::from(run.note(&(chunk..chunk + 1))))
+        };
+        assert_eq!(in_order([7, 8, 8, 9, 10, 11]), [0, 0, 0, 0, 1, 1]);
+        assert_eq!(in_order([0, 2, 4, 5, 30, 31]), [0, 0, 1, 1, 0, 0]);
+        assert_eq!(in_order([5, 6, 3, 4, 9, 10]), [0; 6]);
+    }
+}
