@@ -2,6 +2,7 @@
 //!
 //! Each [`BenchRow`] gets a new cluster, so that rows can be chosen freely and a failure costs one row only.
 
+mod read_ahead;
 mod rereads;
 mod rows;
 mod table;
@@ -32,6 +33,10 @@ pub enum BenchRow {
     Read,
     /// Time and bytes of cold reads of 4 KiB
     Small,
+    /// Rate of a cold `tar` of a tree of small files
+    Tar,
+    /// Bytes of cold reads of files that were written out of order
+    Scattered,
     /// First and second read of a large file
     File,
     /// First and second read of a tree of small files

@@ -12,8 +12,8 @@ use std::time::Duration;
 #[command(args_override_self = true)]
 struct Arguments {
     /// Profiles: metro, continental, home, far, or one with parameters, such as home,up=2,rtt=600,buffer=2000,loss=2.
-    /// Rows: bare, push, read, small, file, tree, sqlite, rebuild, fsck, idle, fsync, disaster, admin [default: the
-    /// four profiles; all rows but the last two]
+    /// Rows: bare, push, read, small, tar, scattered, file, tree, sqlite, rebuild, fsck, idle, fsync, disaster, admin
+    /// [default: the four profiles; all rows but the last two]
     #[arg(value_name = "PROFILE|ROW")]
     words: Vec<String>,
     /// The `qsfs` to measure

@@ -25,7 +25,7 @@ const VALUE_BYTES: u64 = 1_000;
 const QUERIES: usize = 50;
 
 /// Writes small files that do not compress, until they have so many bytes. Returns their number.
-fn write_tree(root: &Path, bytes: u64) -> io::Result<u64> {
+pub(super) fn write_tree(root: &Path, bytes: u64) -> io::Result<u64> {
     let mut random = StdRng::seed_from_u64(1);
     let mut written_bytes = 0;
     let mut files = 0;

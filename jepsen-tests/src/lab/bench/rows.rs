@@ -58,6 +58,8 @@ pub(super) fn measure(
         BenchRow::Push => bench.push(),
         BenchRow::Read => bench.read(),
         BenchRow::Small => bench.small_reads(),
+        BenchRow::Tar => bench.tar(),
+        BenchRow::Scattered => bench.scattered(),
         BenchRow::File => bench.reread_file(),
         BenchRow::Tree => bench.reread_tree(),
         BenchRow::Sqlite => bench.reread_database(),
@@ -76,7 +78,7 @@ pub(super) fn timed(work: impl FnOnce()) -> Duration {
     start.elapsed()
 }
 
-fn ratio(bytes: u64, base_bytes: u64) -> String {
+pub(super) fn ratio(bytes: u64, base_bytes: u64) -> String {
     format!("{:.2}", bytes as f64 / base_bytes as f64)
 }
 
@@ -86,7 +88,7 @@ fn transfer(bytes: u64, time: Duration) -> String {
     format!("{rate:.1} ({megabytes} MB in {:.1} s)", time.as_secs_f64())
 }
 
-fn part_of(limit_bytes_per_s: f64, bytes: u64, time: Duration) -> String {
+pub(super) fn part_of(limit_bytes_per_s: f64, bytes: u64, time: Duration) -> String {
     let rate = bytes as f64 / time.as_secs_f64();
     format!("{:.2}", rate / limit_bytes_per_s)
 }
@@ -157,9 +159,14 @@ impl Bench<'_> {
 
     /// Stores a file or a tree from the second client, so that the first one knows nothing of it.
     pub(super) fn store(&self, source: &Path) {
+        self.store_with(|mount| mount.copy(source));
+    }
+
+    /// Like [`Self::store`], for whatever `write` writes.
+    pub(super) fn store_with(&self, write: impl FnOnce(&LabMount)) {
         self.cluster.network.with_wide_links(|| {
             let mount = self.cluster.mount(C2, VOLUME, "--tail-rate off");
-            mount.copy(source);
+            write(&mount);
             mount.sync();
             mount.unmount();
         });
