@@ -11,6 +11,7 @@
 mod agent_session;
 mod connection;
 mod request_ids;
+mod retention;
 mod retry;
 mod watch;
 
@@ -22,7 +23,7 @@ pub use crate::compat::client::*;
 use crate::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
     KnownClient, Member, MetadError, Mutation, PlacementAnswer, ProcessReport, RemovedVolumes,
-    Secret, TokenInfo, Volume, VolumeTail,
+    RetainedState, Secret, TokenInfo, Volume, VolumeTail,
 };
 use crate::channel::endpoint_of;
 use crate::dial::{Dial, TlsDial};
@@ -93,6 +94,8 @@ pub struct MetadClient {
     shared: Arc<SharedClient>,
     consistency: Consistency,
     observed: Option<ObservedFreshness>,
+    /// The retained state that reads show instead of the present ([`Self::at_state`]).
+    state: Option<Arc<RetainedState>>,
 }
 
 /// Collects how fresh the answers to a client of [`MetadClient::observed`] were.
@@ -207,6 +210,7 @@ impl MetadClient {
             shared: Arc::new(shared),
             consistency: Consistency::Linearizable,
             observed: None,
+            state: None,
         })
     }
 
@@ -307,7 +311,7 @@ impl MetadClient {
     /// Reads a volume by name.
     pub async fn volume(&self, name: &VolumeName) -> Result<Volume, MetadError> {
         match self.ask(Query::Volume(name.clone())).await? {
-            Answer::Volume(volume) => Ok(*volume),
+            Answer::Volume(volume) => Ok(self.as_of_state(*volume)),
             _ => Err(wrong_answer()),
         }
     }
@@ -315,7 +319,7 @@ impl MetadClient {
     /// Reads a volume by id.
     pub async fn volume_by_id(&self, id: VolumeId) -> Result<Volume, MetadError> {
         match self.ask(Query::VolumeById(id)).await? {
-            Answer::Volume(volume) => Ok(*volume),
+            Answer::Volume(volume) => Ok(self.as_of_state(*volume)),
             _ => Err(wrong_answer()),
         }
     }
@@ -337,7 +341,15 @@ impl MetadClient {
         let mut found = Vec::new();
         for page in datafiles.chunks(RECORDS_MAX) {
             let datafiles = page.to_vec();
-            match self.ask(Query::Records { volume, datafiles }).await? {
+            let query = match &self.state {
+                None => Query::Records { volume, datafiles },
+                Some(state) => Query::StateRecords {
+                    volume,
+                    state: state.number,
+                    datafiles,
+                },
+            };
+            match self.ask(query).await? {
                 Answer::Records(records) => found.extend(records),
                 _ => return Err(wrong_answer()),
             }
@@ -366,11 +378,21 @@ impl MetadClient {
         after: DatafileId,
         limit: u32,
     ) -> Result<Vec<EncodingRecord>, MetadError> {
-        let query = Query::ListRecords {
-            volume,
-            stream,
-            after,
-            limit: limit.clamp(1, PAGE_MAX),
+        let limit = limit.clamp(1, PAGE_MAX);
+        let query = match &self.state {
+            None => Query::ListRecords {
+                volume,
+                stream,
+                after,
+                limit,
+            },
+            Some(state) => Query::ListStateRecords {
+                volume,
+                state: state.number,
+                stream,
+                after,
+                limit,
+            },
         };
         match self.ask(query).await? {
             Answer::Records(records) => Ok(records),
@@ -512,6 +534,9 @@ impl MetadClient {
 
     /// The tail of a volume; `None` if the metadata nodes are of a version without tails.
     pub async fn tail(&self, volume: VolumeId) -> Result<Option<VolumeTail>, MetadError> {
+        if self.state.is_some() {
+            return Ok(Some(VolumeTail::default()));
+        }
         match self.ask(Query::Tail(volume)).await {
             Ok(Answer::Tail(tail)) => Ok(Some(tail)),
             Ok(_) => Err(wrong_answer()),
@@ -595,7 +620,9 @@ impl MetadClient {
         }
     }
 
-    async fn ask(&self, query: Query) -> Result<Answer, MetadError> {
+    /// Sends any query. This is public only for the test that classifies every call.
+    #[doc(hidden)]
+    pub async fn ask(&self, query: Query) -> Result<Answer, MetadError> {
         let shared = &*self.shared;
         let deadline = Instant::now() + shared.nodes.timing.read;
         let message = pb::AskRequest {

@@ -38,6 +38,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
+/// The subject of the certificate that `qsfs --local-admin` makes ([`PeerIdentity::is_local_admin`]).
+pub const LOCAL_ADMIN: &str = "local-admin";
 /// Maximum length of a subject in bytes.
 pub const SUBJECT_BYTES_MAX: usize = 160;
 /// Maximum length in bytes of a PEM text from a peer or a file.
@@ -185,6 +187,14 @@ impl PeerIdentity {
             Role::Metad | Role::Client | Role::Admin => return None,
         };
         Some((location.parse().ok()?, node.parse().ok()?))
+    }
+
+    /// Whether this is an admin on a metadata node. Such a certificate is made there for one task with the key of the
+    /// certificate authority, and is never stored in a cluster file.
+    pub fn is_local_admin(&self) -> bool {
+        let subject = self.subject.as_str();
+        self.role == Role::Admin
+            && (matches!(subject, LOCAL_ADMIN | "backup") || subject.starts_with("metad-"))
     }
 
     /// Volumes that a client may access; `None` for other roles.

@@ -28,6 +28,8 @@ pub mod dial;
 pub mod identity;
 pub mod join;
 pub mod process;
+#[doc(hidden)]
+pub mod query;
 pub mod raft;
 pub mod renewal;
 pub mod round_trip;
@@ -44,7 +46,6 @@ mod call_stream;
 mod channel;
 mod compat;
 mod connector;
-mod query;
 mod wire;
 
 #[cfg(test)]

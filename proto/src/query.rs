@@ -1,9 +1,10 @@
 //! All reads and idempotent operations as one enum, so that authorization and encoding can each handle them in one
-//! exhaustive `match`.
+//! exhaustive `match`. The module is public only for the test that classifies every call, and is no part of the API.
 
 use crate::api::{
-    Agent, Backend, BackendFacts, ClusterSettings, KnownClient, Member, PlacementAnswer,
-    ProcessReport, RemovedVolumes, Secret, TokenInfo, Volume, VolumeTail,
+    Agent, AuditEvent, Backend, BackendFacts, ClusterSettings, KnownClient, Member,
+    PlacementAnswer, ProcessReport, RemovedVolumes, RetainedState, Retention, Secret, TokenInfo,
+    Volume, VolumeTail,
 };
 use crate::status::Status;
 use qsfs_zstor::id::{BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
@@ -11,7 +12,7 @@ use qsfs_zstor::record::EncodingRecord;
 
 /// A request that is not a `Mutation`. It has no request id, because repeating it is safe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Query {
+pub enum Query {
     Volume(VolumeName),
     VolumeById(VolumeId),
     Volumes,
@@ -63,6 +64,29 @@ pub(crate) enum Query {
     Clients,
     WebTicket,
     Tail(VolumeId),
+    Retention(VolumeId),
+    History {
+        volume: VolumeId,
+        after: u64,
+    },
+    StateRecords {
+        volume: VolumeId,
+        state: u64,
+        datafiles: Vec<DatafileId>,
+    },
+    ListStateRecords {
+        volume: VolumeId,
+        state: u64,
+        stream: Option<Stream>,
+        after: DatafileId,
+        limit: u32,
+    },
+    Audit {
+        after: u64,
+        since_ms: u64,
+    },
+    LeaseHolder(VolumeId),
+    HasRetention,
 }
 
 impl Query {
@@ -96,13 +120,20 @@ impl Query {
             Self::Clients => "clients",
             Self::WebTicket => "web_ticket",
             Self::Tail(_) => "tail",
+            Self::Retention(_) => "retention",
+            Self::History { .. } => "history",
+            Self::StateRecords { .. } => "state_records",
+            Self::ListStateRecords { .. } => "list_state_records",
+            Self::Audit { .. } => "audit",
+            Self::LeaseHolder(_) => "lease_holder",
+            Self::HasRetention => "has_retention",
         }
     }
 }
 
 /// The answer to a [`Query`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub enum Answer {
     Volume(Box<Volume>),
     Volumes(Vec<Volume>),
     Records(Vec<EncodingRecord>),
@@ -124,5 +155,10 @@ pub(crate) enum Answer {
     Clients(Vec<KnownClient>),
     WebTicket(Secret),
     Tail(VolumeTail),
+    Retention(Retention),
+    History(Vec<RetainedState>),
+    Audit(Vec<AuditEvent>),
+    LeaseHolder(Option<String>),
+    HasRetention(bool),
     Done,
 }

@@ -10,12 +10,14 @@ mod authorization;
 mod connection_slots;
 mod grpc;
 mod limits;
+mod retention;
 mod watch;
 
 use accept::{AcceptedConnection, ConnectedPeer, authenticated, incoming};
 pub use authorization::may_access_volume;
 use grpc::{GrpcService, call_span, check_member, check_metad, check_version};
 use limits::MeterRequests;
+pub use retention::RetentionService;
 
 pub use limits::{
     MUTATION_STREAMS_MAX, PENDING_BYTES_MAX, PENDING_BYTES_MAX_ALL, READS_MAX, REPORT_BYTES_MAX,
@@ -148,6 +150,17 @@ pub trait MetadService: Send + Sync + 'static {
         mutation: Mutation,
     ) -> Result<Applied, CallError>;
 
+    /// Works like [`Self::mutate`], for a caller whose certificate has this [name](fn@crate::identity::client_name).
+    async fn mutate_named(
+        &self,
+        caller: &PeerIdentity,
+        _name: &str,
+        id: RequestId,
+        mutation: Mutation,
+    ) -> Result<Applied, CallError> {
+        self.mutate(caller, id, mutation).await
+    }
+
     /// Called before every read. Returns when the local state is fresh enough, and how fresh it is. A linearizable read
     /// on a node that is not the leader fails with `NotLeader`.
     async fn barrier(&self, consistency: Consistency) -> Result<Freshness, CallError>;
@@ -270,6 +283,11 @@ pub trait MetadService: Send + Sync + 'static {
     /// Returns the handler for requests that need the name of a client, or `None` if the service keeps no list of
     /// clients.
     fn directory(&self) -> Option<&dyn Directory> {
+        None
+    }
+
+    /// Returns the handler for retained states and the audit log, or `None` if the service has neither.
+    fn retention(&self) -> Option<&dyn RetentionService> {
         None
     }
 

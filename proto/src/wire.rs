@@ -6,6 +6,7 @@
 //! converted.
 
 mod calls;
+mod retention;
 mod types;
 
 #[cfg(test)]

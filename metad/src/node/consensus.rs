@@ -85,6 +85,11 @@ impl Consensus {
         *self.cluster_level.borrow()
     }
 
+    /// Whether every member can apply the command, as far as this leader knows.
+    pub(super) fn can_propose(&self, command: &Command) -> bool {
+        (self.machine.environment().program.level_of)(command) <= self.cluster_level()
+    }
+
     /// Waits until every member has reported that it can apply the command, or until the reports are overdue. Without
     /// this wait, a new leader would refuse the command until the reports arrive.
     pub(super) async fn wait_for_level(&self, command: &Command) {

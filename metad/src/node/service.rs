@@ -1,11 +1,16 @@
 //! Handlers for all calls of clients, agents and admins. proto does TLS, limits and the role table; the state and the
 //! planner decide.
 
+mod audit;
 mod authorization;
 pub(crate) mod certificates;
 mod directory;
+mod key_proof;
 pub mod leases;
 mod mutations;
+mod protection;
+mod records;
+mod retention;
 pub mod watch;
 
 use super::consensus::Consensus;
@@ -30,7 +35,9 @@ use qsfs_proto::api::{
 };
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::PeerIdentity;
-use qsfs_proto::server::{CallError, Consistency, Directory, MetadService, RequestId, Watch};
+use qsfs_proto::server::{
+    CallError, Consistency, Directory, MetadService, RequestId, RetentionService, Watch,
+};
 use qsfs_proto::status::Status;
 use qsfs_proto::watch::WatchRequest;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
@@ -42,9 +49,6 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 use watch::Watchers;
-
-/// Records read at once when a listing is filtered by stream.
-const SCAN_PAGE: usize = 1_024;
 
 /// Implements the calls of metad.
 pub(crate) struct Service {
@@ -141,15 +145,6 @@ impl Service {
         self.read(|state| state.volume(id))?
             .ok_or_else(|| MetadError::NoSuchVolume(id.to_string()).into())
     }
-
-    /// Refuses to list records of a volume that does not exist. Agents also see the records of removed volumes, whose
-    /// shards they scrub and rebuild.
-    fn check_records_visible(&self, caller: &PeerIdentity, id: VolumeId) -> Result<(), CallError> {
-        if caller.role == Role::Agent && self.read(|state| state.removed_volume(id))?.is_some() {
-            return Ok(());
-        }
-        self.require_volume(id).map(drop)
-    }
 }
 
 /// Backends that may take a new shard, with their free space.
@@ -183,6 +178,18 @@ impl MetadService for Service {
         id: RequestId,
         mutation: Mutation,
     ) -> Result<Applied, CallError> {
+        self.mutate_named(caller, &caller.subject, id, mutation)
+            .await
+    }
+
+    async fn mutate_named(
+        &self,
+        caller: &PeerIdentity,
+        name: &str,
+        id: RequestId,
+        mutation: Mutation,
+    ) -> Result<Applied, CallError> {
+        let mutation = self.check_key_proof((caller, name), mutation).await?;
         let span = mutations::span(&mutation);
         let _timer = qsfs_metrics::requests("metad", mutations::operation(&mutation)).start_timer();
         if leases::lease_taken_by(&mutation).is_some() {
@@ -193,7 +200,7 @@ impl MetadService for Service {
         let arrived = Instant::now();
         let renewed = leases::lease_renewed_by(&mutation);
         let committed = async {
-            let committed = self.commit(caller, id, mutation).await;
+            let committed = self.commit((caller, name), id, mutation).await;
             if let (Ok(_), Some(lease)) = (&committed, renewed) {
                 self.memory
                     .with_term(|term| term.holders.record_renewal(lease, arrived));
@@ -254,11 +261,7 @@ impl MetadService for Service {
         volume: VolumeId,
         datafiles: &[DatafileId],
     ) -> Result<Vec<EncodingRecord>, CallError> {
-        self.check_records_visible(caller, volume)?;
-        self.read(|state| {
-            let found = datafiles.iter().map(|id| state.record(volume, *id));
-            found.filter_map(Result::transpose).collect()
-        })
+        self.find_records(volume, self.view_of(caller, volume)?, datafiles)
     }
 
     async fn released_record(
@@ -267,8 +270,11 @@ impl MetadService for Service {
         volume: VolumeId,
         datafile: DatafileId,
     ) -> Result<Option<EncodingRecord>, CallError> {
-        self.check_records_visible(caller, volume)?;
-        self.read(|state| state.released_record(volume, datafile))
+        self.view_of(caller, volume)?;
+        self.read(|state| match state.record(volume, datafile)? {
+            Some(held) if !state.is_present(&held)? => Ok(Some(held)),
+            _ => state.released_record(volume, datafile),
+        })
     }
 
     async fn list_records(
@@ -279,23 +285,9 @@ impl MetadService for Service {
         after: DatafileId,
         limit: u32,
     ) -> Result<Vec<EncodingRecord>, CallError> {
-        self.check_records_visible(caller, volume)?;
-        let mut after = after;
-        let limit = limit as usize;
-        let mut found = Vec::new();
-        loop {
-            let page = self.read(|state| state.records_after(volume, after, SCAN_PAGE))?;
-            let full = page.len() == SCAN_PAGE;
-            after = page.last().map_or(after, |last| last.datafile);
-            let wanted = page
-                .into_iter()
-                .filter(|record| stream.is_none_or(|stream| stream == record.stream));
-            found.extend(wanted.take(limit - found.len()));
-            if !full || found.len() >= limit {
-                return Ok(found);
-            }
-            tokio::task::yield_now().await;
-        }
+        let view = self.view_of(caller, volume)?;
+        self.scan_records((volume, view), stream, after, limit)
+            .await
     }
 
     async fn backends(&self, _: &PeerIdentity) -> Result<Vec<Backend>, CallError> {
@@ -420,6 +412,10 @@ impl MetadService for Service {
         Some(self)
     }
 
+    fn retention(&self) -> Option<&dyn RetentionService> {
+        Some(self)
+    }
+
     fn began_anew(&self) -> Option<u64> {
         // A node that has just joined has no state yet. A read error stops the node elsewhere.
         let known = self.read(|state| Ok(state.cluster()?.zip(Some(state.restarted_at_s()?))));
@@ -434,7 +430,8 @@ impl MetadService for Service {
         agents::start_scrub(&self.memory, backend)
     }
 
-    async fn remove_member(&self, _: &PeerIdentity, member: MetadId) -> Result<(), CallError> {
+    async fn remove_member(&self, caller: &PeerIdentity, member: MetadId) -> Result<(), CallError> {
+        self.require_local_admin(caller, "remove a metadata node")?;
         members::remove(&self.consensus, &self.network, member).await
     }
 

@@ -8,6 +8,7 @@ mod outages;
 mod pauses;
 mod record_scan;
 mod recovery;
+mod retention;
 mod stranded;
 mod tails;
 pub mod unreachable;
@@ -72,6 +73,7 @@ struct StateView {
     stranded: BTreeMap<qsfs_zstor::id::VolumeId, Vec<StrandedReport>>,
     members: Vec<MemberRow>,
     others_joined: bool,
+    retention: retention::RetentionView,
     rot: RotStatus,
     controls: RepairControls,
 }
@@ -90,10 +92,16 @@ pub(super) async fn gather(
         Some(view) => view,
         None => follower_view(consensus, scans).await,
     };
-    let mut state = consensus.machine().read(state_view)?;
+    let mut state = consensus
+        .machine()
+        .read(|state| state_view(state, now_ms))?;
     if caller.role == Role::Client {
         let may_see = |volume: &Volume| qsfs_proto::server::may_access_volume(caller, volume.id);
         state.volumes.retain(|(volume, ..)| may_see(volume));
+        state
+            .retention
+            .removed
+            .retain(|removed| may_see(&removed.volume));
         for volumes in state.tails.values_mut() {
             volumes.retain(may_see);
         }
@@ -112,7 +120,7 @@ pub(super) async fn gather(
     ))
 }
 
-fn state_view(state: &State<&Rows>) -> Result<StateView, KvError> {
+fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
     let mut volumes = Vec::new();
     let mut stranded = BTreeMap::new();
     for volume in state.volumes()? {
@@ -133,6 +141,7 @@ fn state_view(state: &State<&Rows>) -> Result<StateView, KvError> {
         stranded,
         members: state.members()?,
         others_joined: state.others_joined()?,
+        retention: retention::RetentionView::read(state, now_ms)?,
         rot: state.rot()?,
         controls: state.repair_controls()?,
     })
@@ -241,7 +250,11 @@ fn assemble(
     let volumes: Vec<_> = state
         .volumes
         .iter()
-        .map(|(volume, totals, drills)| volume_inputs(volume, totals, drills, view, now_ms))
+        .map(|(volume, totals, drills)| {
+            let mut inputs = volume_inputs(volume, totals, drills, view, now_ms);
+            state.retention.add_to(volume.id, &mut inputs.status);
+            inputs
+        })
         .collect();
     let resilver = pauses::with_controls(view.resilver.clone(), &state.controls);
     let inputs = StatusInputs {
@@ -263,7 +276,9 @@ fn assemble(
     recovery::find(&inputs, &view.stored_backup, &mut found);
     pauses::find(&state.controls, now_ms, &mut found);
     tails::find_blocked_drains(&inputs, &state.tails, &mut found);
+    state.retention.find_in_cluster(&mut found);
     for (volume, ..) in &state.volumes {
+        state.retention.find_in_volume(volume, &mut found);
         if let Some(overdue) = overdue_snapshot(volume, view) {
             found.push(findings::snapshot_overdue(volume, overdue));
         }
@@ -376,6 +391,7 @@ fn volume_inputs(
                 })
                 .cloned()
                 .collect(),
+            retention: None,
             loss_budget: health.budget().unwrap_or(untouched),
         },
         push_interval_ms: volume.settings.push_interval_ms,

@@ -14,19 +14,24 @@
 //!
 //! One file per kind of object: [`volumes`], [`removed_volumes`], [`records`], [`backends`] (with agents), [`tokens`],
 //! [`clients`], [`members`], [`tombstones`], [`sessions`] (so that retries are applied once), [`settings`] (with the
-//! cluster's identity, id counters and log time).
+//! cluster's identity, id counters and log time), [`retention`] (earlier states of volumes), [`audit`].
 
+pub mod audit;
 pub mod backends;
 pub mod changes;
 pub mod clients;
 pub mod command;
+pub mod graces;
+mod key_proofs;
 pub mod kv;
+mod lease_holders;
 pub mod members;
 pub mod record_set;
 pub mod records;
 pub mod recovery;
 pub mod removed_volumes;
 mod repair_controls;
+pub mod retention;
 pub mod row;
 pub mod sessions;
 pub mod settings;
@@ -339,10 +344,32 @@ fn run<K: Kv>(
             records::discard(state, record, now_ms)?;
             Ok(Reply::Applied(Applied::Done))
         }
+        Command::Audited(event, command) => {
+            let reply = run(state, command, now_ms)?;
+            lease_holders::follow(state, command, &event.actor)?;
+            audit::append(state, event, now_ms)?;
+            Ok(reply)
+        }
+        Command::Audit(event) => {
+            audit::append(state, event, now_ms)?;
+            Ok(Reply::Applied(Applied::Done))
+        }
+        Command::AdvanceRetention(volume) => {
+            retention::advance(state, *volume, now_ms)?;
+            Ok(Reply::Applied(Applied::Done))
+        }
+        Command::ApplyDelayedGraces => {
+            graces::apply_due(state, now_ms)?;
+            Ok(Reply::Applied(Applied::Done))
+        }
+        Command::ReportSpareShards(reports) => {
+            records::report(state, reports, records::Markable::Spare).map(Reply::Applied)
+        }
         Command::Group(_) => Err(MetadError::Invalid("a group within a group".into()).into()),
     }
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm for each kind of mutation")]
 fn mutate<K: Kv>(
     state: &mut State<K>,
     mutation: &Mutation,
@@ -367,7 +394,7 @@ fn mutate<K: Kv>(
             epoch,
             records,
             head,
-        } => records::commit(state, (*volume, *epoch), records, head.as_ref()),
+        } => records::commit(state, (*volume, *epoch), records, head.as_ref(), now_ms),
         Mutation::ReleaseDatafiles {
             volume,
             epoch,
@@ -379,7 +406,9 @@ fn mutate<K: Kv>(
             records,
         } => records::abandon(state, (*volume, *epoch), records, now_ms),
         Mutation::SwapShard { .. } => records::swap(state, mutation, now_ms),
-        Mutation::ReportShards { reports } => records::report(state, reports),
+        Mutation::ReportShards { reports } => {
+            records::report(state, reports, records::Markable::All)
+        }
         Mutation::RegisterAgent { location, node } => {
             backends::register_agent(state, location, node)
         }
@@ -391,7 +420,7 @@ fn mutate<K: Kv>(
         Mutation::SetBackendIntent { backend, intent } => {
             backends::set_intent(state, *backend, *intent)
         }
-        Mutation::SetSettings(settings) => settings::set(state, settings),
+        Mutation::SetSettings(settings) => settings::set(state, settings, now_ms),
         Mutation::CreateToken { hash, role, ttl_ms } => {
             tokens::create(state, hash, *role, *ttl_ms, now_ms)
         }
@@ -401,8 +430,10 @@ fn mutate<K: Kv>(
         Mutation::UndeleteVolume { volume, name } => {
             removed_volumes::undelete(state, *volume, name)
         }
-        Mutation::PurgeVolume { volume } => removed_volumes::purge(state, *volume, u64::MAX),
-        Mutation::SetVolumeGrace { grace_ms } => Ok(removed_volumes::set_grace(state, *grace_ms)),
+        Mutation::PurgeVolume { volume } => removed_volumes::purge_early(state, *volume, now_ms),
+        Mutation::SetVolumeGrace { grace_ms } => {
+            removed_volumes::set_grace(state, *grace_ms, now_ms)
+        }
         Mutation::RenameVolume { volume, name } => volumes::rename(state, *volume, name),
         Mutation::SetPolicy { volume, policy } => volumes::set_policy(state, *volume, *policy),
         Mutation::SetTailLog { volume, log } => tails::set_log(state, *volume, log),
@@ -427,7 +458,7 @@ fn mutate<K: Kv>(
             volume,
             epoch,
             key_id,
-        } => volumes::rotate_key(state, (*volume, *epoch), *key_id),
+        } => volumes::rotate_key(state, (*volume, *epoch), *key_id, now_ms),
         Mutation::GiveUpBackend { backend, drain } => {
             backends::give_up(state, *backend, *drain, now_ms)
         }
@@ -444,5 +475,25 @@ fn mutate<K: Kv>(
             data,
         } => stranded::set(state, (*volume, *client), data.as_ref(), now_ms),
         Mutation::ControlRepairs(change) => repair_controls::change(state, change, now_ms),
+        Mutation::SetRetention { volume, retain_ms } => {
+            retention::set(state, *volume, *retain_ms, now_ms)
+        }
+        Mutation::RollBack {
+            volume,
+            state: number,
+            takeover,
+        } => retention::rollback::begin(state, *volume, *number, *takeover, now_ms),
+        Mutation::ReportRewrite {
+            volume,
+            epoch,
+            rewrite,
+        } => retention::alarms::report(state, (*volume, *epoch), rewrite, now_ms),
+        Mutation::CreateVolumeToken { .. } => tokens::create_for_volume(state, mutation, now_ms),
+        Mutation::SetKeyVerifier { volume, .. } | Mutation::RequireKeyProof { volume, .. } => {
+            key_proofs::change(state, *volume, mutation)
+        }
+        Mutation::AcquireLeaseWithProof { .. } => {
+            Err(MetadError::Invalid("the proof of a key must not be logged".into()).into())
+        }
     }
 }

@@ -2,8 +2,8 @@
 
 use super::authorization::may_access_volume;
 use super::grpc::GrpcService;
-use super::{CallError, Directory};
-use crate::api::MetadError;
+use super::{CallError, Directory, RetentionService};
+use crate::api::{AuditAction, AuditEvent, MetadError};
 use crate::identity::PeerIdentity;
 use crate::query::{Answer, Query};
 
@@ -14,8 +14,15 @@ impl GrpcService {
             .ok_or_else(|| MetadError::Invalid("this service does not know clients".into()))
     }
 
+    fn retention(&self) -> Result<&dyn RetentionService, MetadError> {
+        self.service
+            .retention()
+            .ok_or_else(|| MetadError::Invalid("this service retains no states".into()))
+    }
+
     /// Asks the service and filters its answer. `client` is the name of the caller, if the caller is a client or an
     /// admin.
+    #[expect(clippy::too_many_lines, reason = "one arm for each kind of query")]
     pub(super) async fn answer(
         &self,
         peer: &PeerIdentity,
@@ -71,6 +78,33 @@ impl GrpcService {
                 let records = service.list_records(peer, volume, stream, after, limit);
                 Answer::Records(records.await?)
             }
+            Query::Retention(volume) => Answer::Retention(self.retention()?.retention_of(volume)?),
+            Query::History { volume, after } => {
+                Answer::History(self.retention()?.history(volume, after)?)
+            }
+            Query::StateRecords {
+                volume,
+                state,
+                datafiles,
+            } => Answer::Records(self.retention()?.state_records(volume, state, &datafiles)?),
+            Query::ListStateRecords {
+                volume,
+                state,
+                stream,
+                after,
+                limit,
+            } => {
+                let retention = self.retention()?;
+                let records = retention.list_state_records(volume, state, stream, after, limit);
+                Answer::Records(records.await?)
+            }
+            Query::Audit { after, since_ms } => {
+                Answer::Audit(self.retention()?.audit(after, since_ms)?)
+            }
+            Query::LeaseHolder(volume) => {
+                Answer::LeaseHolder(self.retention()?.lease_holder(volume)?)
+            }
+            Query::HasRetention => Answer::HasRetention(self.retention()?.has_retention()?),
             Query::Backends => Answer::Backends(service.backends(peer).await?),
             Query::BackendFacts => Answer::BackendFacts(service.backend_facts(peer).await?),
             Query::Agents => Answer::Agents(service.agents(peer).await?),
@@ -111,6 +145,11 @@ impl GrpcService {
             }
             Query::RemoveMember(member) => {
                 service.remove_member(peer, member).await?;
+                if let Some(retention) = service.retention() {
+                    let subject = format!("metad {member}");
+                    let event = AuditEvent::new(name, AuditAction::Removal, subject, "removed");
+                    retention.record(event).await;
+                }
                 Answer::Done
             }
             Query::TransferLeader(to) => {

@@ -83,6 +83,7 @@ pub(super) fn permit_mutation(
         | Mutation::DeleteVolume { volume }
         | Mutation::RemoveVolume { volume, .. }
         | Mutation::SetFsync { volume, .. }
+        | Mutation::SetRetention { volume, .. }
         | Mutation::SetKitRecovery { volume, .. } => Allowed::Provisioner(*volume),
         Mutation::SetBackendIntent { .. }
         | Mutation::SetSettings(_)
@@ -96,8 +97,14 @@ pub(super) fn permit_mutation(
         | Mutation::SetMemberAddress { .. }
         | Mutation::FenceClients { .. }
         | Mutation::ControlRepairs(_)
+        | Mutation::RollBack { .. }
+        | Mutation::CreateVolumeToken { .. }
+        | Mutation::RequireKeyProof { .. }
         | Mutation::SetVolumeGrace { .. } => Allowed::Admin,
         Mutation::AcquireLease { volume, .. }
+        | Mutation::AcquireLeaseWithProof { volume, .. }
+        | Mutation::SetKeyVerifier { volume, .. }
+        | Mutation::ReportRewrite { volume, .. }
         | Mutation::RenewLease { volume, .. }
         | Mutation::ReleaseLease { volume, .. }
         | Mutation::CommitDatafiles { volume, .. }
@@ -164,10 +171,15 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::Report(_)
         | Query::Processes
         | Query::WebTicket
+        | Query::HasRetention
         // The certificate is for the caller itself. metad nodes have the CA key and do not need this.
         | Query::RenewCertificate(_) => Allowed::Members,
         Query::VolumeById(volume)
         | Query::Tail(volume)
+        | Query::Retention(volume)
+        | Query::History { volume, .. }
+        | Query::StateRecords { volume, .. }
+        | Query::ListStateRecords { volume, .. }
         | Query::Records { volume, .. }
         | Query::ReleasedRecord { volume, .. }
         | Query::ListRecords { volume, .. } => {
@@ -176,9 +188,10 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         }
         Query::Placement { volume, .. } => Allowed::Volume(*volume),
         Query::IssueClientCertificate { volume: Some(volume), .. } => Allowed::Provisioner(*volume),
-        Query::BackendShards { .. } => Allowed::Agent,
+        Query::BackendShards { .. } | Query::LeaseHolder(_) => Allowed::Agent,
         Query::Tokens
         | Query::Clients
+        | Query::Audit { .. }
         | Query::IssueClientCertificate { .. }
         | Query::Scrub { .. }
         | Query::RemoveMember(_)

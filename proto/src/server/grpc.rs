@@ -472,7 +472,9 @@ async fn mutate(
     check_mutation_size(&mutation).map_err(invalid)?;
     permit_mutation(peer, &mutation)?;
     check_fence(service, name)?;
-    Ok(service.mutate(peer, id, mutation).await?.to_wire())
+    let name = name.unwrap_or(&peer.subject);
+    let applied = service.mutate_named(peer, name, id, mutation).await?;
+    Ok(applied.to_wire())
 }
 
 fn check_count(what: &str, count: usize) -> Result<(), WireError> {
@@ -496,8 +498,12 @@ fn check_mutation_size(mutation: &Mutation) -> Result<(), WireError> {
 
 fn check_query_size(query: &Query) -> Result<(), WireError> {
     match query {
-        Query::Records { datafiles, .. } => check_count("datafiles", datafiles.len()),
-        Query::ListRecords { limit, .. } | Query::BackendShards { limit, .. }
+        Query::Records { datafiles, .. } | Query::StateRecords { datafiles, .. } => {
+            check_count("datafiles", datafiles.len())
+        }
+        Query::ListRecords { limit, .. }
+        | Query::ListStateRecords { limit, .. }
+        | Query::BackendShards { limit, .. }
             if *limit == 0 || *limit > PAGE_MAX =>
         {
             Err(WireError::new(format_args!(

@@ -90,6 +90,13 @@ wire_oneof!(Mutation in mutation;
         ScheduleDrills = ScheduleDrills { volume, every_ms },
         RecordDrill = RecordDrill { volume, result },
         RequestSnapshot = RequestSnapshot { volume, request, done },
+        SetRetention = SetRetention { volume, retain_ms },
+        RollBack = RollBack { volume, state, takeover },
+        ReportRewrite = ReportRewrite { volume, epoch, rewrite },
+        CreateVolumeToken = CreateVolumeToken { hash, ttl_ms, volume, read_only },
+        SetKeyVerifier = SetKeyVerifier { volume, epoch, key_id, verifier },
+        AcquireLeaseWithProof = AcquireLeaseWithProof { volume, client, holder, takeover, proof },
+        RequireKeyProof = RequireKeyProof { volume, required },
     }
     values { SetSettings, ControlRepairs }
     units {}
@@ -110,11 +117,18 @@ wire_oneof!(Query in query;
         Placement = AskPlacement { volume, shard_bytes },
         IssueClientCertificate = AskClientCertificate { csr_pem, volume },
         Scrub = AskScrub { backend },
+        History = AskHistory { volume, after },
+        StateRecords = AskStateRecords { volume, state, datafiles },
+        ListStateRecords = AskListStateRecords { volume, state, stream, after, limit },
+        Audit = AskAudit { after, since_ms },
     }
-    values { Volume, VolumeById, RemoveMember, TransferLeader, RenewCertificate, Report, Tail }
+    values {
+        Volume, VolumeById, RemoveMember, TransferLeader, RenewCertificate, Report, Tail, Retention,
+        LeaseHolder,
+    }
     units {
         Volumes, Backends, BackendFacts, Agents, Status, Members, Settings, Tokens, CertificateLife,
-        RemovedVolumes, Processes, Clients, WebTicket,
+        RemovedVolumes, Processes, Clients, WebTicket, HasRetention,
     }
 );
 
@@ -123,7 +137,7 @@ wire_oneof!(Answer in answer;
     values {
         Volume, Volumes, Records, Backends, BackendFacts, Agents, BackendShards, Placement, Status,
         Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
-        Processes, Clients, WebTicket, Tail,
+        Processes, Clients, WebTicket, Tail, Retention, History, Audit, LeaseHolder, HasRetention,
     }
     units { Done }
 );

@@ -415,6 +415,7 @@ wire_struct!(VolumeStatus {
     upload,
     loss_budget,
     to_reencode,
+    retention,
 });
 wire_struct!(ResilverStatus {
     pending_shards,

@@ -2,6 +2,7 @@
 
 mod access;
 mod agent;
+mod audit;
 mod backend;
 mod error;
 mod member;
@@ -10,6 +11,7 @@ mod process;
 mod recovery;
 mod repair;
 mod request_id;
+mod retention;
 mod settings;
 mod stranded;
 mod tail;
@@ -20,6 +22,7 @@ pub use access::{
     Secret, TokenInfo, UnknownRole,
 };
 pub use agent::{AgentOrder, AgentReport, RebuildJob, ShardReport};
+pub use audit::{AuditAction, AuditEvent};
 pub use backend::{AddressCheck, Agent, Backend, BackendAddress, BackendFacts, Intent, Verdict};
 pub use error::MetadError;
 pub use member::{Member, VotersLeft};
@@ -28,6 +31,7 @@ pub use process::{OperationTotal, ProcessReport};
 pub use recovery::{DrillResult, Drills, LABEL_FILE};
 pub use repair::{REPAIR_FETCH, REPAIR_STORE, RepairChange, RepairControls, RepairLimit};
 pub use request_id::RequestId;
+pub use retention::{DelayedChange, REWRITE_WINDOW_MS, RetainedState, Retention, Rewrite};
 pub use settings::{ClusterSettings, RESTORED_GRACE_MS, VolumeSettings};
 pub use stranded::StrandedData;
 pub use tail::{

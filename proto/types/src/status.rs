@@ -9,7 +9,7 @@ mod finding_kind;
 pub use backend_state::BackendState;
 pub use finding_kind::{FindingKind, UnknownFinding};
 
-use crate::api::{Drills, FollowerReport, RepairControls, TailReport, UploadReport};
+use crate::api::{Drills, FollowerReport, RepairControls, Retention, TailReport, UploadReport};
 use crate::non_empty;
 use serde::{Deserialize, Serialize};
 
@@ -160,6 +160,10 @@ pub struct VolumeStatus {
     /// Progress of the push as reported by the writer; null unless a push is moving bytes.
     #[serde(default)]
     pub upload: Option<UploadReport>,
+    /// The retained states and what they hold; null if the volume has no retention. `datafiles` and `bytes` do not
+    /// include what is held.
+    #[serde(default)]
+    pub retention: Option<Retention>,
 }
 
 /// Progress of re-silvering, which restores the policy of all datafiles.

@@ -78,7 +78,10 @@ pub(crate) async fn run(consensus: Consensus, memory: Arc<LeaderMemory>, stop: C
                 continue;
             }
         }
-        lead(&consensus, &memory, term, &stop).await;
+        tokio::select! {
+            () = lead(&consensus, &memory, term, &stop) => {}
+            () = super::retention::run(&consensus) => {}
+        }
         memory.end_term();
         consensus.machine().stop_tracking_changed_keys();
         if stop.is_cancelled() {

@@ -3,7 +3,7 @@
 use super::{Service, leases};
 use crate::node::planning::leader_memory::{LeaderTerm, WriterReport};
 use crate::placement;
-use crate::state::command::{Command, Reply};
+use crate::state::command::Reply;
 use qsfs_proto::api::{Applied, Intent, MetadError, Mutation, RepairChange};
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{CallError, RequestId};
@@ -77,12 +77,15 @@ fn of_writer(volume: &VolumeId, epoch: &Epoch) -> Ids<'static> {
 }
 
 /// The kind of a mutation and its ids.
+#[expect(clippy::too_many_lines, reason = "one arm for each kind of mutation")]
 fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
     match mutation {
         Mutation::CreateVolume { id, .. } => ("create_volume", of_volume(id)),
         Mutation::AlterVolume { volume, .. } => ("alter_volume", of_volume(volume)),
         Mutation::DeleteVolume { volume } => ("delete_volume", of_volume(volume)),
-        Mutation::AcquireLease { volume, .. } => ("acquire_lease", of_volume(volume)),
+        Mutation::AcquireLease { volume, .. } | Mutation::AcquireLeaseWithProof { volume, .. } => {
+            ("acquire_lease", of_volume(volume))
+        }
         Mutation::RenewLease { volume, epoch, .. } => ("renew_lease", of_writer(volume, epoch)),
         Mutation::ReleaseLease { volume, epoch } => ("release_lease", of_writer(volume, epoch)),
         Mutation::CommitDatafiles {
@@ -165,6 +168,14 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::SetMemberAddress { .. } => ("set_member_address", Ids::default()),
         Mutation::FenceClients { .. } => ("fence_clients", Ids::default()),
         Mutation::ControlRepairs(_) => ("control_repairs", Ids::default()),
+        Mutation::SetRetention { volume, .. } => ("set_retention", of_volume(volume)),
+        Mutation::RollBack { volume, .. } => ("roll_back", of_volume(volume)),
+        Mutation::ReportRewrite { volume, epoch, .. } => {
+            ("report_rewrite", of_writer(volume, epoch))
+        }
+        Mutation::CreateVolumeToken { volume, .. } => ("create_volume_token", of_volume(volume)),
+        Mutation::SetKeyVerifier { volume, .. } => ("set_key_verifier", of_volume(volume)),
+        Mutation::RequireKeyProof { volume, .. } => ("require_key_proof", of_volume(volume)),
         Mutation::ReplaceRecord { epoch, record } => {
             let ids = Ids {
                 datafiles: Some(Datafiles::One(record.datafile)),
@@ -198,7 +209,7 @@ pub(super) fn span(mutation: &Mutation) -> Span {
 impl Service {
     pub(super) async fn commit(
         &self,
-        caller: &PeerIdentity,
+        (caller, name): (&PeerIdentity, &str),
         id: RequestId,
         mut mutation: Mutation,
     ) -> Result<Applied, CallError> {
@@ -220,8 +231,9 @@ impl Service {
         self.check_lease(&mutation, &id).await?;
         let asked = Instant::now();
         let extended = leases::lease_extended_by(&mutation);
-        let command = Command::Mutation(mutation);
+        let command = self.protect(caller, mutation).await?;
         self.consensus.wait_for_level(&command).await;
+        let command = self.audited(name, command)?;
         let proposed = self.consensus.propose(command, Some(id)).await;
         // If the outcome is unknown, the lease may have been extended.
         if let Some(volume) = extended

@@ -31,11 +31,12 @@ const ROW_BYTES: usize = 64;
 /// key order.
 fn cut(key: &[u8]) -> usize {
     const RECORD: u8 = Table::Record as u8;
+    const LIFETIME: u8 = Table::Lifetime as u8;
     const SHARD: u8 = Table::RecordByBackend as u8;
     const ANSWER: u8 = Table::Answer as u8;
     let at = match key.first() {
         // All but the last byte of the datafile.
-        Some(&RECORD) => 24,
+        Some(&RECORD | &LIFETIME) => 24,
         // All but the last byte of the datafile, and the shard.
         Some(&SHARD) => 32,
         // All but the last byte of the sequence.

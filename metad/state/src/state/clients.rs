@@ -56,10 +56,11 @@ impl<K: Kv> State<K> {
     /// Returns the feature level that the stored rows prove to be in use, which every member needs in order to follow
     /// the log. It is derived from the repair controls and from tables that fill without any action of an admin.
     pub fn level_in_use(&self) -> Result<u32, KvError> {
-        if self.has_repair_controls()? {
-            return Ok(7);
-        }
+        let controls = if self.has_repair_controls()? { 7 } else { 1 };
         for (table, level) in [
+            (Table::Audit, 8),
+            (Table::Retention, 8),
+            (Table::KeyProof, 8),
             (Table::Stranded, 7),
             (Table::Tail, 6),
             (Table::Recovery, 6),
@@ -70,10 +71,10 @@ impl<K: Kv> State<K> {
                 .range(&prefix, &super::kv::prefix_end(&prefix), 1)?
                 .is_empty()
             {
-                return Ok(level);
+                return Ok(controls.max(level));
             }
         }
-        Ok(1)
+        Ok(controls)
     }
 
     /// Whether a client is fenced.

@@ -5,7 +5,10 @@
 
 use super::Outcome;
 use super::tombstones::Place;
-use qsfs_types::api::{Applied, ClusterSettings, KnownClient, Mutation, RequestId, Role, Verdict};
+use qsfs_types::api::{
+    Applied, AuditEvent, ClusterSettings, KnownClient, Mutation, RequestId, Role, ShardReport,
+    Verdict,
+};
 use qsfs_zstor::id::{BackendId, ClusterId, LocationName, MetadId, NodeName, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
@@ -20,7 +23,8 @@ pub use crate::compat::command::*;
 /// Level 4: removed volumes can be brought back. Level 5: clients can be fenced; names, policies, keys and addresses
 /// can change. Level 6: volumes have tails, drills and secrets for the label of the cluster. Level 7: repairs can be
 /// paused and limited, writers can replace records and push to the last backend, and clients report stranded data.
-pub const FEATURE_LEVEL: u32 = 7;
+/// Level 8: volumes retain states, changes are audited, tokens can be for one volume, and writers prove their key.
+pub const FEATURE_LEVEL: u32 = 8;
 
 /// A command with its time and its request, as proposed to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +90,16 @@ pub enum Command {
     ReplaceStripe(Box<EncodingRecord>),
     /// Deletes the shards of a re-encoded stripe, unless it has replaced the former one.
     DiscardStripe(Box<EncodingRecord>),
+    /// Applies a command, and adds the event to the audit log unless the command is refused.
+    Audited(Box<AuditEvent>, Box<Command>),
+    /// Adds an event to the audit log.
+    Audit(Box<AuditEvent>),
+    /// Does the next step of what is due for the retention of a volume.
+    AdvanceRetention(VolumeId),
+    /// Applies the shorter graces whose delay is over.
+    ApplyDelayedGraces,
+    /// Like `Mutation::ReportShards`, but never marks a shard without which its datafile could not be read.
+    ReportSpareShards(Vec<ShardReport>),
 }
 
 impl Command {
@@ -132,6 +146,20 @@ impl Command {
                 | Mutation::ReplaceRecord { .. }
                 | Mutation::SetStranded { .. },
             ) => 7,
+            Self::Audited(..)
+            | Self::Audit(_)
+            | Self::AdvanceRetention(_)
+            | Self::ApplyDelayedGraces
+            | Self::ReportSpareShards(_)
+            | Self::Mutation(
+                Mutation::SetRetention { .. }
+                | Mutation::RollBack { .. }
+                | Mutation::ReportRewrite { .. }
+                | Mutation::CreateVolumeToken { .. }
+                | Mutation::SetKeyVerifier { .. }
+                | Mutation::AcquireLeaseWithProof { .. }
+                | Mutation::RequireKeyProof { .. },
+            ) => 8,
             Self::Group(entries) => {
                 let levels = entries.iter().map(|entry| entry.command.feature_level());
                 levels.max().unwrap_or(1)

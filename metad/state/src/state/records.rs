@@ -4,12 +4,17 @@
 //! - records change only here, and every change raises the version;
 //! - a shard has a row in the index by backend exactly as long as a record places it there;
 //! - the sums of backends and volumes agree with the records.
+//!
+//! A released record that a retained state needs stays here, so that it is scrubbed and repaired like all others.
+//! [`retention`] knows which records belong to the present, and which to earlier states.
 
 use super::kv::{Kv, KvError, RowKey, after, prefix_end};
 use super::row::{Key, Table, array_at, number_at};
-use super::{ApplyCommandError, State, tombstones};
+use super::{ApplyCommandError, State, retention, tombstones};
 use crate::placement;
-use qsfs_types::api::{Applied, Head, Intent, MetadError, Mutation, ShardReport, Volume};
+use qsfs_types::api::{
+    Applied, Head, Intent, MetadError, Mutation, RESTORED_GRACE_MS, ShardReport, Volume,
+};
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::HashSet;
@@ -49,6 +54,7 @@ pub(super) fn commit<K: Kv>(
     (id, epoch): (VolumeId, Epoch),
     records: &[EncodingRecord],
     head: Option<&Head>,
+    now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
     let volume = state.volume_for_writer(id, epoch)?;
     if records.len() > COMMIT_RECORDS_MAX {
@@ -62,7 +68,7 @@ pub(super) fn commit<K: Kv>(
         }
         match state.record(id, record.datafile)? {
             // It was committed before, but the client lost the answer and its sequence number.
-            Some(known) if known.salt == record.salt => {}
+            Some(known) if known.salt == record.salt && state.is_present(&known)? => {}
             Some(_) => {
                 return Err(MetadError::Exists(format!("datafile {}", record.datafile)).into());
             }
@@ -78,6 +84,7 @@ pub(super) fn commit<K: Kv>(
     state.forget_tail_before(id, epoch)?;
     if let Some(head) = head {
         check_head(state, &volume, head)?;
+        retention::volume_changed(state, id, now_ms)?;
         state.put_volume(&Volume {
             head: *head,
             ..Volume::clone(&volume)
@@ -152,7 +159,7 @@ fn check_head<K: Kv>(
     }
     for datafile in [head.datafile, head.recover_from] {
         match state.record(volume.id, datafile)? {
-            Some(record) if record.stream == Stream::Meta => {}
+            Some(record) if record.stream == Stream::Meta && state.is_present(&record)? => {}
             _ => {
                 return invalid(format!(
                     "meta datafile {datafile} of the head is not committed"
@@ -179,12 +186,17 @@ pub(super) fn release<K: Kv>(
         let Some(record) = state.record(id, *datafile)? else {
             continue;
         };
+        if !state.is_present(&record)? {
+            continue;
+        }
         if record.stream == Stream::Meta && record.datafile >= volume.head.recover_from {
             return invalid(format!(
                 "meta datafile {datafile} is needed to recover the head"
             ));
         }
-        replace_with_tombstone(state, &record, due_ms)?;
+        if !retention::release(state, &record, now_ms)? {
+            replace_with_tombstone(state, &record, due_ms)?;
+        }
     }
     Ok(Applied::Done)
 }
@@ -268,7 +280,29 @@ pub(super) fn replace_record<K: Kv>(
     now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
     let volume = state.volume_for_writer(new.volume, epoch)?;
+    if let Some(old) = state.record(new.volume, new.datafile)?
+        && state.is_retained(&old)?
+    {
+        // metad cannot tell whether the new stripe has the same contents, so the old one must be worthless. Only a
+        // restore of the metadata brings back records without shards, and only agents can mark that many shards.
+        let restored_ms = state.restarted_at_s()?.saturating_mul(1_000);
+        let is_restored = restored_ms > 0 && now_ms < restored_ms.saturating_add(RESTORED_GRACE_MS);
+        if !is_restored || stored_shards(&old) >= old.geometry.data() {
+            return Err(MetadError::Denied(format!(
+                "datafile {} belongs to a retained state, and no scrub has found it lost; run `qsfs scrub start`",
+                old.datafile
+            ))
+            .into());
+        }
+    }
     exchange(state, &volume, new, |_| true, now_ms)
+}
+
+fn stored_shards(record: &EncodingRecord) -> usize {
+    let shards = record.shards.iter();
+    shards
+        .filter(|shard| shard.state == ShardState::Stored)
+        .count()
 }
 
 /// Gives a datafile another stripe, and schedules the shards of the present one for deletion.
@@ -366,10 +400,19 @@ pub(super) fn swap<K: Kv>(
     Ok(Applied::Version(new.version))
 }
 
+/// The shards that a report can mark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Markable {
+    All,
+    /// Only as many shards as the datafile can spare. The rebuild then finds out whether more are bad.
+    Spare,
+}
+
 /// Marks shards as missing or corrupt. Reports on shards that have moved or are already marked are ignored.
 pub(super) fn report<K: Kv>(
     state: &mut State<K>,
     reports: &[ShardReport],
+    markable: Markable,
 ) -> Result<Applied, ApplyCommandError> {
     if reports.len() > REPORTS_MAX {
         return invalid(format!("{} reports at once", reports.len()));
@@ -379,6 +422,9 @@ pub(super) fn report<K: Kv>(
         let Some(old) = state.record(report.volume, report.datafile)? else {
             continue;
         };
+        if markable == Markable::Spare && stored_shards(&old) <= old.geometry.data() {
+            continue;
+        }
         let mut new = old.clone();
         match new.shards.get_mut(report.shard as usize) {
             Some(shard)
@@ -445,7 +491,7 @@ impl<K: Kv> State<K> {
         self.put_volume_totals(record.volume, totals);
         self.count(record, true)?;
         self.write(record);
-        Ok(())
+        retention::record_added(self, record)
     }
 
     fn remove(&mut self, record: &EncodingRecord) -> Result<(), KvError> {

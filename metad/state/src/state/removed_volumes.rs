@@ -7,8 +7,9 @@
 //! ```
 //!
 //! A removed volume has no name and no writer, and clients do not find it. Its records stay, so its shards are scrubbed
-//! and rebuilt like all others.
+//! and rebuilt like all others. A volume with retention stays removed for at least that time, however it was deleted.
 
+use super::graces::{self, Grace};
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
 use super::settings::single;
@@ -34,13 +35,24 @@ pub(super) fn remove<K: Kv>(
     id: VolumeId,
     now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
+    let grace_ms = state.volume_grace_ms()?;
+    keep_for(state, id, grace_ms, now_ms)
+}
+
+/// Removes a volume, and keeps it for `grace_ms` or for its retention, whichever is longer.
+pub(super) fn keep_for<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    grace_ms: u64,
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
     let mut volume = volumes::take(state, id, now_ms)?;
     volume.lease = None;
     let removed = RemovedVolume {
         bytes: state.volume_totals(id)?.bytes,
         volume,
         removed_ms: now_ms,
-        delete_ms: now_ms.saturating_add(state.volume_grace_ms()?),
+        delete_ms: now_ms.saturating_add(grace_ms.max(state.retain_ms(id)?)),
     };
     state.put_row(key(id), &removed);
     Ok(Applied::Done)
@@ -79,12 +91,47 @@ pub(super) fn purge<K: Kv>(
     Ok(Applied::Done)
 }
 
-pub(super) fn set_grace<K: Kv>(state: &mut State<K>, grace_ms: u64) -> Applied {
-    state.put_row(single("volume-grace"), &grace_ms);
-    Applied::Done
+/// Ends the grace of a removed volume, but not its retention.
+pub(super) fn purge_early<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
+    let mut removed = state.removed_volume(id)?.ok_or_else(|| missing(id))?;
+    let retain_ms = state.retain_ms(id)?;
+    if retain_ms == 0 {
+        return purge(state, id, u64::MAX);
+    }
+    removed.delete_ms = removed.removed_ms.saturating_add(retain_ms);
+    state.put_removed_volume(&removed);
+    state.changed_keys().volumes = true;
+    purge(state, id, now_ms)
+}
+
+pub(super) fn set_grace<K: Kv>(
+    state: &mut State<K>,
+    grace_ms: u64,
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
+    let change = (state.volume_grace_ms()?, grace_ms);
+    let grace_ms = graces::request(state, Grace::Volume, change, now_ms)?;
+    state.put_volume_grace_ms(grace_ms);
+    Ok(Applied::Done)
 }
 
 impl<K: Kv> State<K> {
+    pub(super) fn put_volume_grace_ms(&mut self, grace_ms: u64) {
+        self.put_row(single("volume-grace"), &grace_ms);
+    }
+
+    /// The volume with this id, if it exists or can be brought back.
+    pub fn kept_volume(&self, id: VolumeId) -> Result<Option<Volume>, KvError> {
+        match self.volume(id)? {
+            Some(volume) => Ok(Some(volume)),
+            None => Ok(self.removed_volume(id)?.map(|removed| removed.volume)),
+        }
+    }
+
     /// How long a volume that is removed now can be brought back.
     pub fn volume_grace_ms(&self) -> Result<u64, KvError> {
         let set: Option<u64> = self.row(&single("volume-grace"))?;

@@ -65,6 +65,20 @@ pub enum Table {
     Recovery = b'Y',
     /// `volume id -> list of StrandedReport`.
     Stranded = b'S',
+    /// `volume id -> VolumeRetention`.
+    Retention = b'H',
+    /// `volume, number -> RetainedState`.
+    RetainedState = b'h',
+    /// `volume, datafile -> Lifetime`: the states to which a record belongs.
+    Lifetime = b'l',
+    /// `volume, number of the first state without the datafile, datafile -> ()`: records that only retention holds.
+    Held = b'x',
+    /// `number -> AuditEvent`.
+    Audit = b'L',
+    /// `volume id -> epoch, name`: the certificate that got the newest lease.
+    LeaseHolder = b'W',
+    /// `volume id -> KeyProofs`.
+    KeyProof = b'K',
 }
 
 /// A key under construction.
@@ -158,6 +172,24 @@ pub fn array_at<const N: usize>(key: &[u8], offset: usize) -> Result<[u8; N], Kv
             key: key.iter().map(|byte| format!("{byte:02x}")).collect(),
             reason: "key is too short".into(),
         })
+}
+
+/// Finds the last of `numbers` for which `holds` is true, by bisection. It must be true up to some number, and false
+/// after it. Returns the first number if it is true for none.
+pub(super) fn last_number_where(
+    numbers: std::ops::RangeInclusive<u64>,
+    holds: impl Fn(u64) -> Result<bool, KvError>,
+) -> Result<u64, KvError> {
+    let (mut low, mut high) = numbers.into_inner();
+    while low < high {
+        let middle = low + (high - low).div_ceil(2);
+        if holds(middle)? {
+            low = middle;
+        } else {
+            high = middle - 1;
+        }
+    }
+    Ok(low)
 }
 
 impl<K: Kv> State<K> {

@@ -1,6 +1,7 @@
 //! Rows that exist once: the cluster's identity and settings, id counters, log time, rot counters.
 
 use super::command::{Genesis, Reply};
+use super::graces::{self, Grace};
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
 use super::{ApplyCommandError, State, members, tokens};
@@ -93,10 +94,18 @@ pub(super) fn is_settings(key: &[u8]) -> bool {
 pub(super) fn set<K: Kv>(
     state: &mut State<K>,
     settings: &ClusterSettings,
+    now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
     check(settings)?;
-    state.put_row(single("settings"), settings);
-    state.changed_keys().settings = true;
+    let change = (
+        state.settings()?.tombstone_grace_ms,
+        settings.tombstone_grace_ms,
+    );
+    let tombstone_grace_ms = graces::request(state, Grace::Tombstone, change, now_ms)?;
+    state.put_settings(&ClusterSettings {
+        tombstone_grace_ms,
+        ..settings.clone()
+    });
     Ok(Applied::Done)
 }
 
@@ -184,6 +193,11 @@ impl<K: Kv> State<K> {
     /// The cluster settings.
     pub fn settings(&self) -> Result<ClusterSettings, KvError> {
         Ok(self.row(&single("settings"))?.unwrap_or_default())
+    }
+
+    pub(super) fn put_settings(&mut self, settings: &ClusterSettings) {
+        self.put_row(single("settings"), settings);
+        self.changed_keys().settings = true;
     }
 
     /// The lifetime of new certificates, in ms.

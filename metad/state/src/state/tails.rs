@@ -85,6 +85,17 @@ impl<K: Kv> State<K> {
         Ok(held)
     }
 
+    /// Drops the segments of the tail and the requests to the writer, because they belong to a state that was rolled
+    /// back.
+    pub(super) fn reset_tail(&mut self, id: VolumeId) -> Result<(), KvError> {
+        let mut tail = self.tail(id)?;
+        tail.log.segments.clear();
+        tail.handover = None;
+        tail.snapshot_request = None;
+        self.put_row(key(id), &tail);
+        Ok(())
+    }
+
     /// Forgets the segments of a tail that the writer of `epoch` has not taken over, because the volume continues
     /// without it. That happens with a client of a version without tails, and after a restore from a backup.
     pub(super) fn forget_tail_before(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), KvError> {

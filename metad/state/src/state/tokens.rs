@@ -175,3 +175,11 @@ impl<K: Kv> State<K> {
             .collect())
     }
 }
+
+pub(super) fn create_for_volume<K: Kv>(
+    _state: &mut State<K>,
+    _mutation: &qsfs_types::api::Mutation,
+    _now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
+    Err(MetadError::Invalid("tokens for one volume are not supported".into()).into())
+}

@@ -3,7 +3,7 @@
 use super::command::Reply;
 use super::kv::{Kv, KvError, RowKey, prefix_end};
 use super::row::{Key, PAGE_ROWS, Table, decode};
-use super::{ApplyCommandError, State, records};
+use super::{ApplyCommandError, State, records, removed_volumes, retention};
 use crate::placement;
 use qsfs_types::api::{Applied, Head, Lease, MetadError, Mutation, Volume, VolumeSettings};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, KeyId, VolumeId, VolumeName};
@@ -153,8 +153,10 @@ pub(super) fn rotate_key<K: Kv>(
     state: &mut State<K>,
     (id, epoch): (VolumeId, Epoch),
     key_id: KeyId,
+    now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
     let volume = state.volume_for_writer(id, epoch)?;
+    retention::volume_changed(state, id, now_ms)?;
     state.put_volume(&Volume { key_id, ..volume });
     Ok(Applied::Done)
 }
@@ -165,12 +167,15 @@ pub(super) fn add<K: Kv>(state: &mut State<K>, volume: &Volume) {
     state.put_volume(volume);
 }
 
-/// Deletes a volume at once. Its records become tombstones step by step ([`reap`]).
+/// Deletes a volume at once, unless it has retention. Its records become tombstones step by step ([`reap`]).
 pub(super) fn delete<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,
     now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
+    if state.retain_ms(id)? > 0 {
+        return removed_volumes::keep_for(state, id, 0, now_ms);
+    }
     take(state, id, now_ms)?;
     start_reaping(state, id);
     Ok(Applied::Done)
@@ -183,15 +188,19 @@ pub(super) fn take<K: Kv>(
     now_ms: u64,
 ) -> Result<Volume, ApplyCommandError> {
     let volume = state.existing_volume(id)?;
-    if let Some(lease) = &volume.lease
-        && lease.expires_ms > now_ms
-    {
-        return Err(held(lease, volume.epoch).into());
-    }
+    check_no_writer(&volume, now_ms)?;
     state.delete(key(id));
     state.delete(name_key(&volume.name));
     state.changed_keys().volumes = true;
     Ok(volume)
+}
+
+/// Refuses a volume whose lease has not expired.
+pub(super) fn check_no_writer(volume: &Volume, now_ms: u64) -> Result<(), MetadError> {
+    match &volume.lease {
+        Some(lease) if lease.expires_ms > now_ms => Err(held(lease, volume.epoch)),
+        _ => Ok(()),
+    }
 }
 
 /// Marks a volume as deleted, so that `reap` turns its records into tombstones.
@@ -209,6 +218,9 @@ pub(super) fn reap<K: Kv>(
     if !state.has(&deleting_key(id))? {
         return Ok(Reply::Remaining(false));
     }
+    if retention::forget(state, id)? {
+        return Ok(Reply::Remaining(true));
+    }
     let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);
     let page = state.records_after(id, DatafileId(0), REAP_RECORDS)?;
     for record in &page {
@@ -221,6 +233,8 @@ pub(super) fn reap<K: Kv>(
         state.delete(super::recovery::key(id));
         state.delete(super::tails::key(id));
         state.delete(super::stranded::key(id));
+        state.delete(super::lease_holders::key(id));
+        state.delete(super::key_proofs::key(id));
         state.changed_keys().volumes = true;
     }
     Ok(Reply::Remaining(remaining))
@@ -253,6 +267,7 @@ pub(super) fn acquire<K: Kv>(
     {
         return Err(held(lease, volume.epoch).into());
     }
+    retention::rollback::check_ended(state, &volume)?;
     volume.epoch = volume.epoch.next();
     volume.lease = Some(Lease {
         client,

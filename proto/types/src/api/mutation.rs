@@ -5,7 +5,8 @@ use super::{
     VolumeSettings,
 };
 use super::{
-    DrillResult, FsyncMode, Handover, RepairChange, Secret, SnapshotRequest, StrandedData, TailLog,
+    DrillResult, FsyncMode, Handover, RepairChange, Rewrite, Secret, SnapshotRequest, StrandedData,
+    TailLog,
 };
 use qsfs_zstor::id::{
     AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, LocationName, MetadId, NodeName,
@@ -316,6 +317,75 @@ pub enum Mutation {
         client: ClientId,
         /// Where the changes are, or `None` once they are in the tail, committed, exported or discarded.
         data: Option<StrandedData>,
+    },
+    /// Admin: set how long the states of a volume are retained. A shorter time applies only when the present retention
+    /// has run out.
+    SetRetention {
+        /// The volume whose retention changes.
+        volume: VolumeId,
+        /// The new retention in ms. The value 0 turns retention off.
+        retain_ms: u64,
+    },
+    /// Admin: make a retained state the present one, under a new epoch. The state that it replaces is retained.
+    RollBack {
+        /// The volume to roll back.
+        volume: VolumeId,
+        /// Number of the retained state.
+        state: u64,
+        /// Roll back even if a writer holds the lease.
+        takeover: bool,
+    },
+    /// Writer: report that programs have overwritten or removed an unusual part of the volume.
+    ReportRewrite {
+        /// The volume that has changed.
+        volume: VolumeId,
+        /// Epoch of the writer.
+        epoch: Epoch,
+        /// How much has changed, and since when.
+        rewrite: Rewrite,
+    },
+    /// Admin: create a join token for a client that may access one volume only.
+    CreateVolumeToken {
+        /// BLAKE3 hash of the secret.
+        hash: [u8; 32],
+        /// Lifetime of the token in ms.
+        ttl_ms: u64,
+        /// The volume that the client may access.
+        volume: VolumeId,
+        /// Whether the client may only read.
+        read_only: bool,
+    },
+    /// Writer, or the creator of the volume: store the value with which metad checks the proof of a key.
+    SetKeyVerifier {
+        /// The volume of the key.
+        volume: VolumeId,
+        /// Epoch of the writer. It is 0 for a volume that never had one.
+        epoch: Epoch,
+        /// The key that the verifier belongs to.
+        key_id: KeyId,
+        /// BLAKE3 hash of the proof.
+        verifier: [u8; 32],
+    },
+    /// Client: works like [`Self::AcquireLease`], with a proof that the client has the key of the volume. metad checks
+    /// the proof and logs an `AcquireLease`, so that the proof is never stored.
+    AcquireLeaseWithProof {
+        /// The volume that the client wants to write.
+        volume: VolumeId,
+        /// Id of the client, from its state directory.
+        client: ClientId,
+        /// `host:pid` of the client, for display.
+        holder: String,
+        /// Take the lease even if it has not expired.
+        takeover: bool,
+        /// A secret that is derived from the present key of the volume, and reveals nothing of that key.
+        proof: Secret,
+    },
+    /// Admin: choose whether every client must prove that it has the key before it gets the lease.
+    RequireKeyProof {
+        /// The volume whose rule changes.
+        volume: VolumeId,
+        /// Whether the proof is required. Clients of the releases before the proof cannot write the volume then.
+        required: bool,
     },
 }
 

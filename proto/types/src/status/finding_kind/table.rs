@@ -286,6 +286,23 @@ findings! {
         advice: "Check that machine: is the volume still mounted, and can it reach metad? If the machine is lost, \
             mount the volume elsewhere with the recovery kit and `--takeover`.",
     }
+    UnusualChange {
+        name: "UNUSUAL_CHANGE",
+        section: Data,
+        meaning: "A quarter or more of a volume with retention was overwritten, removed or released within an hour. \
+            Ransomware does that, and so does a large clean-up. The subject is the last retained state before it. The \
+            finding ends after three days, or with a rollback.",
+        advice: "No action is needed if the change was intended. Otherwise follow \"After an attack\" in the manual. \
+            `qsfs mount SUBJECT DIR` shows the state before the change.",
+    }
+    ProtectionEnding {
+        name: "PROTECTION_ENDING",
+        section: Data,
+        meaning: "An admin has asked for a shorter retention or a shorter grace, or has removed a volume with \
+            retention. The request takes effect when the retention has run out. The text says when.",
+        advice: "No action is needed if the request was intended. Otherwise `qsfs audit` shows who made it. To cancel \
+            it, set the former value again, or run `qsfs volume undelete NAME`.",
+    }
     DataStranded {
         name: "DATA_STRANDED",
         section: Data,

@@ -1,0 +1,235 @@
+//! Describes mutations for the audit log. The texts are made here and not in the state, so that nodes of different
+//! versions store the same bytes.
+
+use super::Service;
+use crate::state::State;
+use crate::state::command::Command;
+use crate::state::kv::{Kv, KvError};
+use qsfs_proto::api::{AuditAction, AuditEvent, ClusterSettings, Intent, Mutation, RepairChange};
+use qsfs_proto::server::CallError;
+use qsfs_proto::{clock, units};
+use qsfs_zstor::id::VolumeId;
+
+const CLUSTER: &str = "cluster";
+
+fn duration(ms: u64) -> String {
+    units::seconds(ms / 1_000)
+}
+
+/// Names a token as `qsfs token list` does.
+fn token(hash: &[u8; 32]) -> String {
+    format!("token {}", &blake3::Hash::from_bytes(*hash).to_hex()[..8])
+}
+
+/// Lists the fields in which two settings differ.
+fn differences<T: serde::Serialize>(old: &T, new: &T) -> String {
+    let (old, new) = (serde_json::json!(old), serde_json::json!(new));
+    let fields = new.as_object().into_iter().flatten();
+    let changed = fields.filter(|(name, value)| old[name] != **value);
+    let changed = changed.map(|(name, value)| format!("{name} from {} to {value}", old[name]));
+    changed.collect::<Vec<_>>().join(", ")
+}
+
+fn repair_change(change: &RepairChange) -> Option<String> {
+    let verb = |pause: &bool| if *pause { "paused" } else { "resumed" };
+    Some(match change {
+        RepairChange::PauseHeal(pause) => format!("{} repairs", verb(pause)),
+        RepairChange::PauseScrub(pause) => format!("{} scrubs", verb(pause)),
+        RepairChange::SetLimit(new) => format!("limited repairs to {} {}", new.limit, new.location),
+        RepairChange::RemoveLimit(location) => format!("removed a limit of repairs {location}"),
+        RepairChange::Enable => return None,
+    })
+}
+
+/// The kind, the subject and the text of the event for a mutation. The daily work of writers and agents has none. The
+/// match has no wildcard, so that the author of a new mutation has to decide.
+#[expect(clippy::too_many_lines, reason = "one arm for each kind of mutation")]
+fn describe<K: Kv>(
+    state: &State<K>,
+    mutation: &Mutation,
+) -> Result<Option<(AuditAction, String, String)>, KvError> {
+    use AuditAction::{
+        Creation, Credential, Fence, Lease, Removal, Retention, Rollback, Rotation, Setting,
+        Takeover,
+    };
+    let of_volume = |action, id: &VolumeId, text: String| {
+        let volume = state.kept_volume(*id)?;
+        Ok(volume.map(|volume| (action, volume.name.to_string(), text)))
+    };
+    let of = |action, subject: &str, text: String| Ok(Some((action, subject.to_owned(), text)));
+    match mutation {
+        Mutation::CreateVolume { name, policy, .. } => of(
+            Creation,
+            name.as_str(),
+            format!("created with the policy {policy}"),
+        ),
+        Mutation::UndeleteVolume { volume, name } => {
+            of_volume(Creation, volume, format!("brought back as {name}"))
+        }
+        Mutation::RemoveVolume { volume } => of_volume(Removal, volume, "removed".into()),
+        Mutation::DeleteVolume { volume } | Mutation::PurgeVolume { volume } => {
+            of_volume(Removal, volume, "removed without a grace".into())
+        }
+        Mutation::AcquireLease {
+            volume,
+            client,
+            holder,
+            ..
+        } => match state.volume(*volume)?.and_then(|volume| volume.lease) {
+            Some(former) if former.client != *client => {
+                let text = format!("{holder} took the lease from {}", former.holder);
+                of_volume(Takeover, volume, text)
+            }
+            _ => of_volume(Lease, volume, format!("{holder} got the lease")),
+        },
+        Mutation::RotateKey { volume, key_id, .. } => {
+            of_volume(Rotation, volume, format!("rotated to the key {key_id}"))
+        }
+        Mutation::SetRetention { volume, retain_ms } => {
+            let text = match retain_ms {
+                0 => "asked for no retention".to_owned(),
+                _ => format!("asked for a retention of {}", duration(*retain_ms)),
+            };
+            of_volume(Retention, volume, text)
+        }
+        Mutation::RollBack {
+            volume,
+            state: number,
+            ..
+        } => {
+            let target = state.retained_state(*volume, *number)?;
+            let time = clock::format_utc(target.map_or(0, |target| target.time_ms));
+            of_volume(Rollback, volume, format!("rolled back to {time}"))
+        }
+        Mutation::AlterVolume { volume, settings } => {
+            let old = state.volume(*volume)?.map(|volume| volume.settings);
+            let changes = differences(&old.unwrap_or_default(), settings);
+            of_volume(Setting, volume, format!("changed {changes}"))
+                .map(|event| event.filter(|_| !changes.is_empty()))
+        }
+        Mutation::RenameVolume { volume, name } => {
+            of_volume(Setting, volume, format!("renamed to {name}"))
+        }
+        Mutation::SetPolicy { volume, policy } => {
+            of_volume(Setting, volume, format!("set the policy to {policy}"))
+        }
+        Mutation::SetFsync { volume, mode } => {
+            of_volume(Setting, volume, format!("set fsync to {mode}"))
+        }
+        Mutation::SetKitRecovery { volume, allowed } => {
+            let may = if *allowed { "may" } else { "may not" };
+            of_volume(
+                Setting,
+                volume,
+                format!("set that the kit {may} recover the cluster"),
+            )
+        }
+        Mutation::RequireKeyProof { volume, required } => {
+            let need = if *required { "must" } else { "need not" };
+            of_volume(
+                Setting,
+                volume,
+                format!("set that all writers {need} prove the key"),
+            )
+        }
+        Mutation::ScheduleDrills { volume, every_ms } => of_volume(
+            Setting,
+            volume,
+            format!("set the time between drills to {}", duration(*every_ms)),
+        ),
+        Mutation::SetSettings(settings) => {
+            let changes = differences::<ClusterSettings>(&state.settings()?, settings);
+            of(Setting, CLUSTER, format!("changed {changes}"))
+                .map(|event| event.filter(|_| !changes.is_empty()))
+        }
+        Mutation::SetCertificateLife { life_ms } => of(
+            Setting,
+            CLUSTER,
+            format!("set the lifetime of certificates to {}", duration(*life_ms)),
+        ),
+        Mutation::SetVolumeGrace { grace_ms } => of(
+            Setting,
+            CLUSTER,
+            format!("asked for a volume grace of {}", duration(*grace_ms)),
+        ),
+        Mutation::ControlRepairs(change) => repair_change(change).map_or(Ok(None), |text| {
+            of(Setting, CLUSTER, text.trim_end().into())
+        }),
+        Mutation::SetMemberAddress { member, address } => of(
+            Setting,
+            &format!("metad {member}"),
+            format!("set the address to {address}"),
+        ),
+        Mutation::SetBackendIntent { backend, intent } => {
+            let (action, text) = match intent {
+                Intent::Serve => (Setting, "put back into service"),
+                Intent::Drain => (Removal, "began to drain"),
+                Intent::Retire => (Removal, "removed"),
+            };
+            of(action, &format!("backend {backend}"), text.into())
+        }
+        Mutation::GiveUpBackend { backend, .. } => {
+            of(Removal, &format!("backend {backend}"), "given up".into())
+        }
+        Mutation::CreateToken { hash, role, .. } => of(
+            Credential,
+            &token(hash),
+            format!("created for the role {role}"),
+        ),
+        Mutation::CreateVolumeToken {
+            hash,
+            volume,
+            read_only,
+            ..
+        } => {
+            let client = if *read_only { "reader" } else { "writer" };
+            of_volume(
+                Credential,
+                volume,
+                format!("created {} for a {client}", token(hash)),
+            )
+        }
+        Mutation::RevokeToken { prefix } => {
+            of(Credential, &format!("token {prefix}"), "revoked".into())
+        }
+        Mutation::FenceClients { names } => of(Fence, &names.join(", "), "fenced".into()),
+        Mutation::AcquireLeaseWithProof { .. }
+        | Mutation::RenewLease { .. }
+        | Mutation::ReleaseLease { .. }
+        | Mutation::CommitDatafiles { .. }
+        | Mutation::ReleaseDatafiles { .. }
+        | Mutation::AbandonStripes { .. }
+        | Mutation::ReplaceRecord { .. }
+        | Mutation::SwapShard { .. }
+        | Mutation::ReportShards { .. }
+        | Mutation::ReportRewrite { .. }
+        | Mutation::RegisterAgent { .. }
+        | Mutation::RegisterBackend { .. }
+        | Mutation::SetTailLog { .. }
+        | Mutation::SetHandover { .. }
+        | Mutation::SetLabelSecret { .. }
+        | Mutation::SetKeyVerifier { .. }
+        | Mutation::RecordDrill { .. }
+        | Mutation::RequestSnapshot { .. }
+        | Mutation::SetStranded { .. } => Ok(None),
+    }
+}
+
+impl Service {
+    /// Adds the event for the audit log to the command of a mutation, if there is one and all nodes can store it.
+    pub(super) fn audited(&self, actor: &str, command: Command) -> Result<Command, CallError> {
+        let Command::Mutation(mutation) = &command else {
+            return Ok(command);
+        };
+        let Some((action, subject, text)) = self.read(|state| describe(state, mutation))? else {
+            return Ok(command);
+        };
+        let event = Box::new(AuditEvent::new(actor, action, subject, text));
+        let audited = Command::Audited(event, Box::new(command.clone()));
+        Ok(if self.consensus.can_propose(&audited) {
+            audited
+        } else {
+            command
+        })
+    }
+}

@@ -1,0 +1,87 @@
+//! Answers for retained states and the audit log.
+
+use super::Service;
+use crate::state::command::Command;
+use crate::state::retention::RecordView;
+use async_trait::async_trait;
+use qsfs_proto::api::{AuditEvent, MetadError, RetainedState, Retention};
+use qsfs_proto::client::PAGE_MAX;
+use qsfs_proto::server::{CallError, RetentionService};
+use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
+use qsfs_zstor::record::EncodingRecord;
+
+impl Service {
+    /// Refuses a state that is not retained. Callers check this after their read, because the records of a state that
+    /// expires during the read may be incomplete.
+    fn require_state(&self, volume: VolumeId, number: u64) -> Result<(), CallError> {
+        self.require_volume(volume)?;
+        match self.read(|state| state.retained_state(volume, number))? {
+            Some(_) => Ok(()),
+            None => {
+                let text = format!("retained state {number}; it may have expired");
+                Err(MetadError::NotFound(text).into())
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl RetentionService for Service {
+    fn retention_of(&self, volume: VolumeId) -> Result<Retention, CallError> {
+        self.read(|state| state.retention(volume))
+    }
+
+    fn history(&self, volume: VolumeId, after: u64) -> Result<Vec<RetainedState>, CallError> {
+        self.read(|state| state.retained_states(volume, after, PAGE_MAX as usize))
+    }
+
+    fn state_records(
+        &self,
+        volume: VolumeId,
+        state: u64,
+        datafiles: &[DatafileId],
+    ) -> Result<Vec<EncodingRecord>, CallError> {
+        let records = self.find_records(volume, RecordView::State(state), datafiles)?;
+        self.require_state(volume, state)?;
+        Ok(records)
+    }
+
+    async fn list_state_records(
+        &self,
+        volume: VolumeId,
+        state: u64,
+        stream: Option<Stream>,
+        after: DatafileId,
+        limit: u32,
+    ) -> Result<Vec<EncodingRecord>, CallError> {
+        let view = (volume, RecordView::State(state));
+        let records = self.scan_records(view, stream, after, limit).await?;
+        self.require_state(volume, state)?;
+        Ok(records)
+    }
+
+    fn audit(&self, after: u64, since_ms: u64) -> Result<Vec<AuditEvent>, CallError> {
+        self.read(|state| {
+            let after = after.max(state.last_audit_event_before(since_ms)?);
+            state.audit_events(after, PAGE_MAX as usize)
+        })
+    }
+
+    async fn record(&self, event: AuditEvent) {
+        let command = Command::Audit(Box::new(event));
+        if self.consensus.can_propose(&command)
+            && let Err(error) = self.consensus.propose_internal(command).await
+        {
+            tracing::warn!(?error, "an event was not added to the audit log");
+        }
+    }
+
+    fn lease_holder(&self, volume: VolumeId) -> Result<Option<String>, CallError> {
+        let volume = self.require_volume(volume)?;
+        self.read(|state| state.lease_holder(&volume))
+    }
+
+    fn has_retention(&self) -> Result<bool, CallError> {
+        Ok(self.read(|state| state.longest_retention_ms())? > 0)
+    }
+}

@@ -1,0 +1,119 @@
+//! Retention in the status: what it holds, unusual changes, and requests that will end its protection.
+
+use crate::state::State;
+use crate::state::graces::Grace;
+use crate::state::kv::{Kv, KvError};
+use crate::state::retention::alarms::{Alarm, ChangeSignal};
+use qsfs_proto::api::{DelayedChange, RemovedVolume, Retention, Volume};
+use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus};
+use qsfs_proto::{clock, units};
+use qsfs_zstor::id::VolumeId;
+use std::collections::BTreeMap;
+
+/// What the status needs to know of retention.
+pub(super) struct RetentionView {
+    volumes: BTreeMap<VolumeId, (Retention, Vec<Alarm>)>,
+    /// The removed volumes that have retention.
+    pub(super) removed: Vec<RemovedVolume>,
+    graces: BTreeMap<Grace, DelayedChange>,
+}
+
+fn ending(subject: impl ToString, text: String) -> Finding {
+    Finding::new(
+        FindingKind::ProtectionEnding,
+        subject,
+        StatusVerdict::Warning,
+        text,
+    )
+}
+
+fn shortened(what: &str, change: &DelayedChange) -> String {
+    let when = clock::format_utc(change.effective_ms);
+    match change.value_ms {
+        0 => format!("{what} is turned off at {when}"),
+        ms => format!(
+            "{what} is shortened to {} at {when}",
+            units::seconds(ms / 1_000)
+        ),
+    }
+}
+
+fn unusual_change(volume: &Volume, alarm: &Alarm) -> Finding {
+    let name = &volume.name;
+    let before = format!("{name}@{}", clock::format_rfc3339(alarm.state_ms));
+    let verb = match alarm.signal {
+        ChangeSignal::Rewritten => "overwritten or removed",
+        ChangeSignal::Released => "released",
+    };
+    let text = format!(
+        "{} of the {} of {name} were {verb} within an hour, noticed at {}; the last state before is {before}",
+        units::bytes(alarm.bytes),
+        units::bytes(alarm.of_bytes),
+        clock::format_utc(alarm.raised_ms),
+    );
+    Finding::new(
+        FindingKind::UnusualChange,
+        before,
+        StatusVerdict::Warning,
+        text,
+    )
+}
+
+impl RetentionView {
+    pub(super) fn read<K: Kv>(state: &State<K>, now_ms: u64) -> Result<Self, KvError> {
+        let mut volumes = BTreeMap::new();
+        for volume in state.volumes()? {
+            let retention = state.retention(volume.id)?;
+            if retention.is_on() || retention.held_datafiles > 0 {
+                volumes.insert(volume.id, (retention, state.alarms(volume.id, now_ms)?));
+            }
+        }
+        let mut removed = Vec::new();
+        for volume in state.removed_volumes()? {
+            if state.retain_ms(volume.volume.id)? > 0 {
+                removed.push(volume);
+            }
+        }
+        Ok(Self {
+            volumes,
+            removed,
+            graces: state.delayed_graces()?,
+        })
+    }
+
+    /// Shows what retention holds beside the size of the volume, and not as a part of it.
+    pub(super) fn add_to(&self, id: VolumeId, status: &mut VolumeStatus) {
+        if let Some((retention, _)) = self.volumes.get(&id) {
+            status.datafiles -= retention.held_datafiles;
+            status.bytes -= retention.held_bytes;
+            status.retention = Some(retention.clone());
+        }
+    }
+
+    pub(super) fn find_in_volume(&self, volume: &Volume, found: &mut Vec<Finding>) {
+        let Some((retention, alarms)) = self.volumes.get(&volume.id) else {
+            return;
+        };
+        found.extend(alarms.iter().map(|alarm| unusual_change(volume, alarm)));
+        if let Some(change) = &retention.shortening {
+            let what = format!("the retention of {}", volume.name);
+            found.push(ending(&volume.name, shortened(&what, change)));
+        }
+    }
+
+    pub(super) fn find_in_cluster(&self, found: &mut Vec<Finding>) {
+        for removed in &self.removed {
+            let name = &removed.volume.name;
+            let when = clock::format_utc(removed.delete_ms);
+            let text = format!("{name} was removed, and is deleted with its history at {when}");
+            found.push(ending(format!("{name} (removed)"), text));
+        }
+        for (grace, change) in &self.graces {
+            let what = match grace {
+                Grace::Tombstone => "tombstone grace",
+                Grace::Volume => "volume grace",
+            };
+            found.push(ending(what, shortened(&format!("the {what}"), change)));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The audit log. Events are only appended, and leave the log only by age, so that no flood of requests can push an
+//! event out. A flood cannot fill the disk either: beyond a limit per kind and hour, events are only counted.
+
+use super::State;
+use super::kv::{Kv, KvError, RowKey, prefix_end};
+use super::row::{Key, Table, decode};
+use super::settings::single;
+use qsfs_types::api::{AuditAction, AuditEvent};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// How long an event stays in the log.
+pub const KEPT_MS: u64 = 400 * 24 * HOUR_MS;
+
+/// Maximum number of events of one kind that are stored in one hour.
+pub const EVENTS_PER_HOUR_MAX: u32 = 500;
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// Longer texts of an event are truncated.
+const TEXT_BYTES_MAX: usize = 512;
+
+/// Maximum number of expired events that one new event removes. It is above one, so that the log can shrink.
+const REMOVED_MAX: usize = 4;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct AuditCounters {
+    last_number: u64,
+    hour: u64,
+    /// For each kind: how many events were stored in this hour, and the number of the last.
+    stored: BTreeMap<AuditAction, (u32, u64)>,
+}
+
+fn key(number: u64) -> RowKey {
+    Key::of(Table::Audit).number(number).done()
+}
+
+fn truncated(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
+}
+
+pub(super) fn append<K: Kv>(
+    state: &mut State<K>,
+    event: &AuditEvent,
+    now_ms: u64,
+) -> Result<(), KvError> {
+    let mut counters: AuditCounters = state.row(&single("audit"))?.unwrap_or_default();
+    if counters.hour != now_ms / HOUR_MS {
+        counters.hour = now_ms / HOUR_MS;
+        counters.stored.clear();
+    }
+    let (count, last) = counters.stored.entry(event.action).or_default();
+    if *count >= EVENTS_PER_HOUR_MAX {
+        if let Some(mut stored) = state.row::<AuditEvent>(&key(*last))? {
+            stored.omitted += 1;
+            state.put_row(key(*last), &stored);
+        }
+        return Ok(());
+    }
+    for oldest in state.audit_events(0, REMOVED_MAX)? {
+        if oldest.time_ms.saturating_add(KEPT_MS) < now_ms {
+            state.delete(key(oldest.number));
+        }
+    }
+    counters.last_number += 1;
+    *count += 1;
+    *last = counters.last_number;
+    let stored = AuditEvent {
+        number: counters.last_number,
+        time_ms: now_ms,
+        actor: truncated(&event.actor),
+        action: event.action,
+        subject: truncated(&event.subject),
+        text: truncated(&event.text),
+        omitted: 0,
+    };
+    state.put_row(key(stored.number), &stored);
+    state.put_row(single("audit"), &counters);
+    Ok(())
+}
+
+impl<K: Kv> State<K> {
+    /// At most `max` events with numbers above `after`, oldest first.
+    pub fn audit_events(&self, after: u64, max: usize) -> Result<Vec<AuditEvent>, KvError> {
+        let until = prefix_end(&Key::of(Table::Audit).done());
+        let page = self.range(&key(after.saturating_add(1)), &until, max)?;
+        page.iter().map(|(key, value)| decode(key, value)).collect()
+    }
+
+    /// The number of the last event before `time_ms`. The events after it are those from that time on.
+    pub fn last_audit_event_before(&self, time_ms: u64) -> Result<u64, KvError> {
+        let counters: AuditCounters = self.row(&single("audit"))?.unwrap_or_default();
+        super::row::last_number_where(0..=counters.last_number, |number| {
+            let event: Option<AuditEvent> = self.row(&key(number))?;
+            Ok(event.is_none_or(|event| event.time_ms < time_ms))
+        })
+    }
+}

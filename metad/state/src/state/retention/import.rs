@@ -1,0 +1,1 @@
+//! Retained states that `qsfs recover` has found on the backends.

@@ -1,0 +1,88 @@
+//! Reads of retained states and of the audit log. Metadata nodes of a version without retention refuse these reads as
+//! invalid, which most methods here take for "there is none".
+
+use super::{MetadClient, wrong_answer};
+use crate::api::{AuditEvent, MetadError, RetainedState, Retention, Volume};
+use crate::query::{Answer, Query};
+use qsfs_zstor::id::VolumeId;
+use std::sync::Arc;
+
+impl MetadClient {
+    /// The same client, which shows a volume as it was in a retained state: with the head, key and records of that
+    /// state, and without a lease or a tail. Use the result for that volume only. Reads of records fail with
+    /// `NotFound` once the state has expired.
+    #[must_use]
+    pub fn at_state(&self, state: RetainedState) -> Self {
+        Self {
+            state: Some(Arc::new(state)),
+            ..self.clone()
+        }
+    }
+
+    pub(super) fn as_of_state(&self, volume: Volume) -> Volume {
+        match &self.state {
+            None => volume,
+            Some(state) => Volume {
+                head: state.head,
+                key_id: state.key_id,
+                epoch: state.epoch,
+                lease: None,
+                ..volume
+            },
+        }
+    }
+
+    /// Reads the retention of a volume.
+    pub async fn retention(&self, volume: VolumeId) -> Result<Retention, MetadError> {
+        match self.ask(Query::Retention(volume)).await {
+            Ok(Answer::Retention(retention)) => Ok(retention),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(Retention::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads all retained states of a volume, oldest first.
+    pub async fn history(&self, volume: VolumeId) -> Result<Vec<RetainedState>, MetadError> {
+        let mut states: Vec<RetainedState> = Vec::new();
+        loop {
+            let after = states.last().map_or(0, |last| last.number);
+            match self.ask(Query::History { volume, after }).await {
+                Ok(Answer::History(page)) if !page.is_empty() => states.extend(page),
+                Ok(Answer::History(_)) | Err(MetadError::Invalid(_)) => return Ok(states),
+                Ok(_) => return Err(wrong_answer()),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Reads a page of the audit log: the next events after the number `after` that are not older than `since_ms`. An
+    /// empty page is the end. Admins only.
+    pub async fn audit(&self, after: u64, since_ms: u64) -> Result<Vec<AuditEvent>, MetadError> {
+        match self.ask(Query::Audit { after, since_ms }).await? {
+            Answer::Audit(events) => Ok(events),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Reads the name of the certificate that got the newest lease of a volume. The name is empty if the volume never
+    /// had a writer. It is `None` if the lease was granted while a metadata node was of a version that keeps no names.
+    pub async fn lease_holder(&self, volume: VolumeId) -> Result<Option<String>, MetadError> {
+        match self.ask(Query::LeaseHolder(volume)).await {
+            Ok(Answer::LeaseHolder(name)) => Ok(name),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether any volume of the cluster has retention, including removed volumes.
+    pub async fn has_retention(&self) -> Result<bool, MetadError> {
+        match self.ask(Query::HasRetention).await {
+            Ok(Answer::HasRetention(has)) => Ok(has),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! The part of a metad service that answers for retained states and the audit log.
+
+use super::CallError;
+use crate::api::{AuditEvent, RetainedState, Retention};
+use async_trait::async_trait;
+use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
+use qsfs_zstor::record::EncodingRecord;
+
+/// Answers for retained states and the audit log. The rights of the caller were checked already.
+#[async_trait]
+pub trait RetentionService: Send + Sync {
+    /// Reads the retention of a volume.
+    fn retention_of(&self, volume: VolumeId) -> Result<Retention, CallError>;
+
+    /// Reads a page of the retained states whose numbers are above `after`.
+    fn history(&self, volume: VolumeId, after: u64) -> Result<Vec<RetainedState>, CallError>;
+
+    /// Reads the records that the given datafiles have in a retained state.
+    fn state_records(
+        &self,
+        volume: VolumeId,
+        state: u64,
+        datafiles: &[DatafileId],
+    ) -> Result<Vec<EncodingRecord>, CallError>;
+
+    /// Reads a page of at most `limit` records of a retained state, after `after`.
+    async fn list_state_records(
+        &self,
+        volume: VolumeId,
+        state: u64,
+        stream: Option<Stream>,
+        after: DatafileId,
+        limit: u32,
+    ) -> Result<Vec<EncodingRecord>, CallError>;
+
+    /// Reads a page of the events whose numbers are above `after`, and which are not older than `since_ms`.
+    fn audit(&self, after: u64, since_ms: u64) -> Result<Vec<AuditEvent>, CallError>;
+
+    /// Adds an event that is not a mutation to the audit log. A failure is only logged.
+    async fn record(&self, event: AuditEvent);
+
+    /// Reads the name of the certificate that got the newest lease of a volume.
+    fn lease_holder(&self, volume: VolumeId) -> Result<Option<String>, CallError>;
+
+    /// Whether any volume has retention.
+    fn has_retention(&self) -> Result<bool, CallError>;
+}
