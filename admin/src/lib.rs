@@ -8,6 +8,7 @@ pub mod cluster_file;
 pub mod connection;
 pub mod endpoints;
 mod error;
+pub mod history;
 pub mod last_push;
 pub mod local_volume;
 pub mod policy;

@@ -10,7 +10,7 @@ use crate::{
     key, location, metad, mount, output, quota, scrub, snapshot, status, support_bundle, sync,
     token, top, umount, version, volume, web, zdb,
 };
-use crate::{csi, drill, fsck, kubernetes, limit, recover};
+use crate::{audit, csi, drill, fsck, history, kubernetes, limit, recover};
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use std::ffi::OsString;
@@ -108,6 +108,10 @@ pub(crate) enum QsfsCommand {
     /// Make, list, compare, restore and remove snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// List the retained states of a volume
+    History(history::HistoryArguments),
+    /// List who joined, took over, fenced, removed or changed what, and when
+    Audit(audit::AuditArguments),
     /// Show what the data of a volume is used for, and check the accounting
     Gc(gc::GcArguments),
     /// Verify a whole volume while it is in use, and repair it
@@ -237,6 +241,8 @@ impl QsfsCommand {
             | Self::Client(ClientCommand::List { .. } | ClientCommand::Fence { .. })
             | Self::Volume(_)
             | Self::Snapshot(_)
+            | Self::History(_)
+            | Self::Audit(_)
             | Self::Gc(_)
             | Self::Fsck(_)
             | Self::Drill(_)
@@ -304,6 +310,8 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::Sync(arguments) => sync::run(&arguments).await?,
         QsfsCommand::Limit(arguments) => limit::run(&arguments).await?,
         QsfsCommand::Snapshot(command) => snapshot::run(&command, cluster).await?,
+        QsfsCommand::History(arguments) => history::run(&arguments, cluster).await?,
+        QsfsCommand::Audit(arguments) => audit::run(&arguments, cluster).await?,
         QsfsCommand::Gc(arguments) => gc::run(&arguments, cluster).await?,
         QsfsCommand::Fsck(arguments) => fsck::run(&arguments, cluster).await?,
         QsfsCommand::Csi(arguments) => csi::run(arguments, cluster).await?,

@@ -3,6 +3,7 @@
 
 mod agent;
 mod allocator;
+mod audit;
 mod backend;
 mod cache;
 mod certificate;
@@ -20,6 +21,7 @@ mod fsck;
 mod gc;
 mod heal;
 mod health;
+mod history;
 mod info;
 mod key;
 mod kubernetes;

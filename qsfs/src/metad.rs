@@ -462,17 +462,28 @@ async fn show_settings(
             .apply(Mutation::SetVolumeGrace { grace_ms })
             .await?;
     }
-    if settings != old {
+    // Setting the present grace again cancels a shorter one that waits.
+    if settings != old || arguments.tombstone_grace.is_some() {
         connection
             .apply(Mutation::SetSettings(settings.clone()))
             .await?;
     }
-    let mut shown = serde_json::to_value(&settings)?;
+    // A shorter grace does not apply yet while a volume has retention.
+    let mut shown = serde_json::to_value(connection.client().settings().await?)?;
     shown["certificate_life_ms"] = connection.client().certificate_life_ms().await?.into();
     match connection.client().removed_volumes().await {
         // An older metad has no such setting, because it deletes volumes at once.
         Err(MetadError::Invalid(_)) => {}
         removed => shown["volume_grace_ms"] = removed?.grace_ms.into(),
+    }
+    let waits =
+        |name: &str, wanted: Option<u64>| wanted.is_some_and(|ms| shown[name].as_u64() > Some(ms));
+    if waits("tombstone_grace_ms", Some(settings.tombstone_grace_ms))
+        || waits("volume_grace_ms", arguments.volume_grace.map(units::millis))
+    {
+        crate::output::notice(
+            "the shorter grace applies when the longest retention has run out; `qsfs status` says when",
+        );
     }
     if json {
         return print_json("settings", &shown);

@@ -4,6 +4,7 @@ mod handover;
 
 mod removed;
 pub(crate) mod rename;
+mod retention;
 
 use crate::output::{TextTable, notice, print, print_json, print_plan};
 use crate::parse_error::ParseError;
@@ -56,6 +57,10 @@ pub(crate) enum VolumeCommand {
         name: VolumeName,
         #[command(flatten)]
         settings: VolumeSettingArguments,
+        /// How long the cluster keeps earlier states, whatever clients do, or off. A shorter time applies only when the
+        /// present one has run out
+        #[arg(long, value_name = "DURATION", value_parser = retention::parse_retain)]
+        retain: Option<Duration>,
         #[command(flatten)]
         policy: PolicyChange,
     },
@@ -69,6 +74,8 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
         timeout: Option<Duration>,
     },
+    /// Make a retained state the present; this can be undone
+    Rollback(retention::RollbackArguments),
     /// Give a volume another name; its mounts and recovery kits keep working
     Rename {
         /// Name of the volume
@@ -115,6 +122,9 @@ pub(crate) struct CreateArguments {
     /// File to write the recovery kit to [default: ./NAME.kit]
     #[arg(long, value_name = "FILE")]
     kit: Option<PathBuf>,
+    /// How long the cluster keeps earlier states, whatever clients do, such as 30d [default: off]
+    #[arg(long, value_name = "DURATION", value_parser = retention::parse_retain)]
+    retain: Option<Duration>,
     #[command(flatten)]
     settings: VolumeSettingArguments,
 }
@@ -204,8 +214,10 @@ pub(crate) async fn run(command: &VolumeCommand, cluster: Option<&Path>) -> anyh
         VolumeCommand::Set {
             name,
             settings,
+            retain,
             policy,
-        } => set(&connection, name, settings, policy).await,
+        } => set(&connection, name, (settings, *retain), policy).await,
+        VolumeCommand::Rollback(arguments) => retention::roll_back(&connection, arguments).await,
         VolumeCommand::Handover {
             name,
             client,
@@ -267,10 +279,15 @@ async fn create_and_report(
         policy_summary(&volume.policy),
         kit.canonicalize().unwrap_or(kit).display()
     ))?;
-    arguments
-        .settings
-        .change()
-        .set_others(connection, volume.id)
+    let others = async {
+        let change = arguments.settings.change();
+        change.set_others(connection, volume.id).await?;
+        match arguments.retain {
+            Some(retain) => retention::set(connection, &volume, retain).await,
+            None => Ok(()),
+        }
+    };
+    others
         .await
         .context("not all options were set; repeat them with `qsfs volume set`")
 }
@@ -335,8 +352,10 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
         .await?
         .unwrap_or_default()
         .fsync;
+    let retention = connection.client().retention(volume.id).await?;
     if json {
         let mut shown = to_json(&volume);
+        shown["retention"] = json!(retention);
         shown["settings"]["fsync"] = fsync.to_string().into();
         return print_json("volume", &shown);
     }
@@ -350,7 +369,7 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
     });
     print(&format!(
         "volume {} ({})\n{}\nepoch {}, writer {writer}\nhead: datafile {}, recovery starts at {}\n\
-         push interval {}, datafile size {}, quota {}, fsync {fsync}\n",
+         push interval {}, datafile size {}, quota {}, fsync {fsync}\n{}\n",
         volume.name,
         volume.id,
         policy_summary(&volume.policy),
@@ -363,13 +382,14 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
             0 => "none".to_owned(),
             quota => units::bytes(quota),
         },
+        crate::history::summary(&retention),
     ))
 }
 
 async fn set(
     connection: &ClusterConnection,
     name: &VolumeName,
-    arguments: &VolumeSettingArguments,
+    (arguments, retain): (&VolumeSettingArguments, Option<Duration>),
     change: &PolicyChange,
 ) -> anyhow::Result<()> {
     let volume = connection.volume(name).await?;
@@ -379,9 +399,15 @@ async fn set(
         && arguments.kit_recovers_cluster.is_none();
     if change.policy.is_some() || change.survive.is_some() {
         set_policy(connection, &volume, change).await?;
-        if !change.apply || unchanged {
+        if !change.apply {
             return Ok(());
         }
+    }
+    if let Some(retain) = retain {
+        retention::set(connection, &volume, retain).await?;
+    }
+    if unchanged && (retain.is_some() || change.policy.is_some() || change.survive.is_some()) {
+        return Ok(());
     }
     if arguments.push_interval.is_some() {
         warn_of_push_interval(name, &settings);

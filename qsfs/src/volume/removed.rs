@@ -153,7 +153,8 @@ async fn remove_existing(
         .find(|candidate| candidate.name == name.as_str())
         .map_or(0, |volume| volume.bytes);
     let bytes = units::bytes(bytes);
-    if now {
+    let retain_ms = connection.client().retention(id).await?.retain_ms;
+    if now && retain_ms == 0 {
         if !apply {
             return print(&format!(
                 "would delete volume {name} with {bytes} for good, at once; run this again with --apply to carry it \
@@ -164,15 +165,24 @@ async fn remove_existing(
         connection.apply(delete).await?;
         return print(&deleted(name));
     }
-    let grace_ms = connection.client().removed_volumes().await?.grace_ms;
-    let grace = units::seconds(grace_ms / 1_000);
+    let grace_ms = match now {
+        true => 0,
+        false => connection.client().removed_volumes().await?.grace_ms,
+    };
+    let grace = match retain_ms > grace_ms {
+        true => format!("its retention of {}", units::seconds(retain_ms / 1_000)),
+        false => units::seconds(grace_ms / 1_000),
+    };
     if !apply {
         return print(&format!(
             "would remove volume {name} with {bytes}. Its data is deleted for good after {grace}; until then,\n\
              `qsfs volume undelete {name}` brings it back. Run this again with --apply to carry it out\n"
         ));
     }
-    let remove = Mutation::RemoveVolume { volume: id };
+    let remove = match now {
+        true => Mutation::DeleteVolume { volume: id },
+        false => Mutation::RemoveVolume { volume: id },
+    };
     connection.apply(remove).await?;
     print(&format!(
         "volume {name} removed; its data is deleted for good after {grace}. To bring it back until then:\n\
@@ -193,9 +203,19 @@ async fn purge(
         );
         return Err(MetadError::NoSuchVolume(text).into());
     }
+    let retained_until_ms =
+        removed.removed_ms + connection.client().retention(*id).await?.retain_ms;
+    let waits = retained_until_ms > removed.removed_ms.max(units::now_ms());
+    let later = match waits {
+        true => format!(
+            " when its retention has run out, at {}",
+            units::date(retained_until_ms)
+        ),
+        false => String::new(),
+    };
     if !apply {
         return print(&format!(
-            "would delete volume {name} ({id}), removed on {when}, with {} for good; run this again with --apply to \
+            "would delete volume {name} ({id}), removed on {when}, with {} for good{later}; run this again with --apply to \
              carry it out\n",
             units::bytes(removed.bytes)
         ));
@@ -203,7 +223,10 @@ async fn purge(
     connection
         .apply(Mutation::PurgeVolume { volume: *id })
         .await?;
-    print(&deleted(name))
+    match waits {
+        true => print(&format!("volume {name} is deleted for good{later}\n")),
+        false => print(&deleted(name)),
+    }
 }
 
 fn deleted(name: &VolumeName) -> String {

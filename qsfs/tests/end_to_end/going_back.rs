@@ -1,0 +1,1 @@
+//! Mounts of retained states, and rollbacks.

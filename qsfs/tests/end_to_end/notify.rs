@@ -1,0 +1,1 @@
+//! Findings that are sent to a webhook or a command.

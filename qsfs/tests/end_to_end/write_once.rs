@@ -1,0 +1,1 @@
+//! Pieces that nobody can change over the network.
