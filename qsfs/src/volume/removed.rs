@@ -215,8 +215,8 @@ async fn purge(
     };
     if !apply {
         return print(&format!(
-            "would delete volume {name} ({id}), removed on {when}, with {} for good{later}; run this again with --apply to \
-             carry it out\n",
+            "would delete volume {name} ({id}), removed on {when}, with {} for good{later}; run this again with \
+             --apply to carry it out\n",
             units::bytes(removed.bytes)
         ));
     }

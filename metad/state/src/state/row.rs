@@ -79,6 +79,8 @@ pub enum Table {
     LeaseHolder = b'W',
     /// `volume id -> KeyProofs`.
     KeyProof = b'K',
+    /// `token hash -> TokenScope`: the tokens for one volume.
+    TokenScope = b'k',
 }
 
 /// A key under construction.
