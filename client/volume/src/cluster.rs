@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use qsfs_proto::api::{
     Applied, Backend, BackendFacts, ClusterSettings, FollowerReport, MetadError, Mutation,
-    PlacementAnswer, RESTORED_GRACE_MS, Volume, VolumeTail,
+    PlacementAnswer, RESTORED_GRACE_MS, Retention, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::now_ms;
@@ -71,6 +71,22 @@ pub trait Cluster: Send + Sync + 'static {
     async fn tail_after_earlier_reads(&self, volume: VolumeId) -> Result<VolumeTail, MetadError> {
         self.tail(volume).await
     }
+    /// Reads the retention of a volume.
+    async fn retention(&self, _volume: VolumeId) -> Result<Retention, MetadError> {
+        Ok(Retention::default())
+    }
+    /// Like [`Self::retention`], but cheaper. It only guarantees a state that is at least as new as that of every
+    /// earlier answer.
+    async fn retention_after_earlier_reads(
+        &self,
+        volume: VolumeId,
+    ) -> Result<Retention, MetadError> {
+        self.retention(volume).await
+    }
+    /// Returns the number of the retained state that all reads show instead of the present, if there is one.
+    fn retained_state(&self) -> Option<u64> {
+        None
+    }
     /// Lists all backends.
     async fn backends(&self) -> Result<Vec<Backend>, MetadError>;
     /// Newest measurements of the backends, such as free space.
@@ -117,6 +133,18 @@ impl Cluster for MetadClient {
     async fn tail_after_earlier_reads(&self, volume: VolumeId) -> Result<VolumeTail, MetadError> {
         let tail = self.monotonic(|client| async move { client.tail(volume).await });
         Ok(tail.await?.unwrap_or_default())
+    }
+
+    async fn retention(&self, volume: VolumeId) -> Result<Retention, MetadError> {
+        Self::retention(self, volume).await
+    }
+
+    async fn retention_after_earlier_reads(
+        &self,
+        volume: VolumeId,
+    ) -> Result<Retention, MetadError> {
+        self.monotonic(|client| async move { client.retention(volume).await })
+            .await
     }
 
     async fn volume(&self, name: &VolumeName) -> Result<Volume, MetadError> {
