@@ -1,9 +1,12 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 //! Tests of `apply`: single cases, and random commands compared with a simple model.
 
+mod audit;
 mod cases;
 mod model;
 mod removed_volumes;
+mod retention;
+mod retention_model;
 mod stranded;
 mod tails;
 mod tombstones;

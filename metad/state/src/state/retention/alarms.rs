@@ -3,11 +3,12 @@
 //! There are two signals. The writer reports what programs have overwritten or removed, which metad cannot see. A
 //! modified writer reports nothing, so metad also counts the datafiles that are released.
 
+use super::lifetime::Lifetime;
 use super::{VolumeRetention, key};
 use crate::state::kv::{Kv, KvError};
 use crate::state::row::last_number_where;
 use crate::state::{ApplyCommandError, State};
-use qsfs_types::api::{Applied, REWRITE_WINDOW_MS, Rewrite};
+use qsfs_types::api::{Applied, REWRITE_WINDOW_MS, RetainedState, Rewrite};
 use qsfs_zstor::id::{Epoch, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
@@ -46,13 +47,37 @@ pub struct Alarm {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Alarms {
     raised: Vec<Alarm>,
-    /// What was released in the window that began at its `raised_ms`. It need not be unusual.
-    releases: Option<Alarm>,
+    releases: Option<Releases>,
+}
+
+/// What was released of one state within a window of time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Releases {
+    began_ms: u64,
+    /// Number of the last state before the releases.
+    state: u64,
+    bytes: u64,
 }
 
 impl Alarms {
-    fn raise(&mut self, new: Alarm) {
-        let now_ms = new.raised_ms;
+    /// Raises an alarm if the change is unusual.
+    fn raise(
+        &mut self,
+        signal: ChangeSignal,
+        rewrite: &Rewrite,
+        before: &RetainedState,
+        now_ms: u64,
+    ) {
+        if !rewrite.is_unusual() {
+            return;
+        }
+        let new = Alarm {
+            signal,
+            raised_ms: now_ms,
+            bytes: rewrite.bytes,
+            of_bytes: rewrite.of_bytes,
+            state_ms: before.time_ms,
+        };
         self.raised
             .retain(|alarm| alarm.raised_ms + ALARM_LIFE_MS > now_ms);
         let has_room = self.raised.len() < ALARMS_MAX;
@@ -80,7 +105,7 @@ pub(in crate::state) fn report<K: Kv>(
 ) -> Result<Applied, ApplyCommandError> {
     state.volume_for_writer(id, epoch)?;
     let row = state.retention_row(id)?;
-    let Some(mut row) = row.filter(|row| row.has_states() && rewrite.is_unusual()) else {
+    let Some(mut row) = row.filter(VolumeRetention::has_states) else {
         return Ok(Applied::Done);
     };
     let began_ms = now_ms.saturating_sub(rewrite.age_ms);
@@ -89,20 +114,15 @@ pub(in crate::state) fn report<K: Kv>(
         Ok(found.is_some_and(|found| found.time_ms <= began_ms))
     })?;
     if let Some(before) = state.retained_state(id, number)? {
-        row.alarms.raise(Alarm {
-            signal: ChangeSignal::Rewritten,
-            raised_ms: now_ms,
-            bytes: rewrite.bytes,
-            of_bytes: rewrite.of_bytes,
-            state_ms: before.time_ms,
-        });
+        row.alarms
+            .raise(ChangeSignal::Rewritten, rewrite, &before, now_ms);
         state.put_row(key(id), &row);
     }
     Ok(Applied::Done)
 }
 
 /// Counts a released record that a retained state holds. Journals do not count, because checkpoints replace them all
-/// the time.
+/// the time, and neither does a record that came within the window.
 pub(super) fn count_release<K: Kv>(
     state: &State<K>,
     row: &mut VolumeRetention,
@@ -113,31 +133,31 @@ pub(super) fn count_release<K: Kv>(
     let Some(newest) = newest.filter(|_| record.stream == Stream::Data) else {
         return Ok(());
     };
-    let open = row.alarms.releases.take();
-    let open = open.filter(|open| open.raised_ms + REWRITE_WINDOW_MS > now_ms);
-    let mut window = open.unwrap_or(Alarm {
-        signal: ChangeSignal::Released,
-        raised_ms: now_ms,
-        bytes: 0,
-        of_bytes: newest.bytes,
-        state_ms: newest.time_ms,
-    });
+    let open = row.alarms.releases;
+    let mut window = open
+        .filter(|open| open.began_ms + REWRITE_WINDOW_MS > now_ms)
+        .unwrap_or(Releases {
+            began_ms: now_ms,
+            state: newest.number,
+            bytes: 0,
+        });
     // Less than a percent is the routine of compaction, and not yet the beginning of an unusual change.
     if window.bytes < newest.bytes / 100 {
-        window.of_bytes = newest.bytes;
-        window.state_ms = newest.time_ms;
+        window.state = newest.number;
     }
-    window.bytes += record.plain_bytes;
-    let rewrite = Rewrite {
-        bytes: window.bytes,
-        of_bytes: window.of_bytes,
-        age_ms: now_ms - window.raised_ms,
-    };
-    if rewrite.is_unusual() {
-        row.alarms.raise(Alarm {
-            raised_ms: now_ms,
-            ..window
-        });
+    window.state = window.state.max(row.oldest);
+    let before = state
+        .retained_state(record.volume, window.state)?
+        .unwrap_or(newest);
+    if Lifetime::of(state, record)?.includes(before.number) {
+        window.bytes += record.plain_bytes;
+        let rewrite = Rewrite {
+            bytes: window.bytes,
+            of_bytes: before.bytes,
+            age_ms: now_ms - window.began_ms,
+        };
+        row.alarms
+            .raise(ChangeSignal::Released, &rewrite, &before, now_ms);
     }
     row.alarms.releases = Some(window);
     Ok(())
