@@ -145,13 +145,17 @@ async fn check_cluster(
         "versions",
         processes.iter().filter_map(other_version),
     ));
-    let warnings = processes.iter().flat_map(|process| {
-        process
-            .warnings
+    let warnings = |of_metad: bool| {
+        let chosen = processes
             .iter()
-            .map(|warning| format!("{}: {warning}", process.name))
-    });
-    checks.push(check("disks of the agents", warnings));
+            .filter(move |process| (process.role == "metad") == of_metad);
+        chosen.flat_map(|process| {
+            let warnings = process.warnings.iter();
+            warnings.map(|warning| format!("{}: {warning}", process.name))
+        })
+    };
+    checks.push(check("disks of the agents", warnings(false)));
+    checks.push(check("notifications", warnings(true)));
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use qsfs_zstor::piece::PieceKey;
 use qsfs_zstor::record::EncodingRecord;
 use tokio::runtime::Runtime;
 
-/// Connections with the rights of the admin.
+/// Connections to the local sockets of the agents.
 pub struct Backends {
     /// To the backends.
     pub clients: ShardClients,
@@ -31,10 +31,14 @@ impl Backends {
             let metad = context
                 .client(ClientId::random(&mut rand::rng()))
                 .expect("a client");
-            let clients = ShardClients::new(
-                &metad.backends().await.expect("backends"),
-                context.identity(),
-            );
+            let mut backends = metad.backends().await.expect("backends");
+            // Nobody changes a piece over the network, so use the sockets on the machines of the agents.
+            for backend in &mut backends {
+                let socket = cluster.path(&format!("{}/data/zdb.sock", backend.node));
+                backend.address.endpoint = socket.display().to_string();
+                backend.address.tls = false;
+            }
+            let clients = ShardClients::new(&backends, context.identity());
             (
                 clients.expect("clients"),
                 metad.volumes().await.expect("volumes").remove(0),
@@ -83,7 +87,7 @@ impl Backends {
                 .set(&key.to_bytes(), value.into())
                 .await
         };
-        self.runtime.block_on(set).expect("an admin may write");
+        self.runtime.block_on(set).expect("the socket takes writes");
     }
 
     /// Deletes a piece of this record.
@@ -94,7 +98,9 @@ impl Backends {
                 .delete(&key.to_bytes())
                 .await
         };
-        self.runtime.block_on(delete).expect("an admin may delete");
+        self.runtime
+            .block_on(delete)
+            .expect("the socket takes deletions");
     }
 }
 

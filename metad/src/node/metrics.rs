@@ -50,6 +50,9 @@ fn set_cluster(status: Option<&Status>) {
         &gauges::VOLUME_AT_RISK_AGE_SECONDS,
         &gauges::VOLUME_DATAFILES_BELOW_POLICY,
         &gauges::VOLUME_DATAFILES_TO_REENCODE,
+        &gauges::VOLUME_RETENTION_SECONDS,
+        &gauges::VOLUME_HELD_BYTES,
+        &gauges::VOLUME_HELD_UNTIL_TIMESTAMP_SECONDS,
     ];
     of_volumes.iter().for_each(|gauge| gauge.clear());
     gauges::CLUSTER_VERDICT.clear();
@@ -65,12 +68,16 @@ fn set_cluster(status: Option<&Status>) {
         );
     }
     for volume in &status.volumes {
+        let retention = volume.retention.clone().unwrap_or_default();
         let values = [
             volume.bytes,
             volume.at_risk_bytes,
             volume.at_risk_age_s,
             volume.below_policy,
             volume.to_reencode,
+            retention.retain_ms / 1_000,
+            retention.held_bytes,
+            retention.all_freed_ms.unwrap_or(0) / 1_000,
         ];
         for (gauge, value) in of_volumes.iter().zip(values) {
             gauge.set([&volume.name], value);

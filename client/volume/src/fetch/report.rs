@@ -2,7 +2,7 @@
 
 use super::{FetchError, Fetcher, Object};
 use crate::cluster::Cluster;
-use qsfs_proto::api::{Mutation, ShardReport};
+use qsfs_proto::api::{MetadError, Mutation, ShardReport};
 use qsfs_zstor::id::{BackendId, DatafileId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::HashMap;
@@ -104,9 +104,13 @@ async fn run(cluster: Arc<dyn Cluster>, mut inbox: mpsc::Receiver<ShardReport>) 
             .iter()
             .map(|report| (report.datafile, report.shard, report.backend))
             .collect();
-        if let Err(error) = cluster
+        let sent = cluster
             .mutate(Mutation::ReportShards { reports }, DEADLINE)
-            .await
+            .await;
+        // A read-only certificate may not report. The scrub finds these shards.
+        if let Some(error) = sent
+            .err()
+            .filter(|error| !matches!(error, MetadError::Denied(_)))
         {
             tracing::warn!(%error, "cannot report bad shards to metad; the next read of them tries again");
             for key in keys {

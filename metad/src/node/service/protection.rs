@@ -154,6 +154,10 @@ impl Service {
                 records.iter().try_for_each(check_sizes)?;
             }
             Mutation::ReplaceRecord { record, .. } => check_sizes(record)?,
+            // The pieces of stored backups have the id of the cluster as their volume.
+            Mutation::CreateVolume { id, .. } if id.as_bytes() == caller.cluster.as_bytes() => {
+                return Err(MetadError::Exists(format!("volume id {id}")).into());
+            }
             _ => {}
         }
         if caller.role == Role::Agent || caller.is_local_admin() {
