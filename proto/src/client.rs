@@ -512,6 +512,22 @@ impl MetadClient {
         }
     }
 
+    /// Gets a client certificate (PEM) that may only read one volume. Admins only.
+    pub async fn issue_read_only_certificate(
+        &self,
+        csr_pem: &str,
+        volume: VolumeId,
+    ) -> Result<String, MetadError> {
+        let csr_pem = csr_pem.to_owned();
+        match self
+            .ask(Query::IssueReadOnlyCertificate { csr_pem, volume })
+            .await?
+        {
+            Answer::Certificate(pem) => Ok(pem),
+            _ => Err(wrong_answer()),
+        }
+    }
+
     /// Gets a new certificate (PEM) for this process, with the key of the signing request. The identity is that of the
     /// connection's certificate.
     pub async fn renew_certificate(&self, csr_pem: &str) -> Result<String, MetadError> {
@@ -569,7 +585,7 @@ impl MetadClient {
         }
     }
 
-    /// Lists the certificates of clients, admins and kits. Admins only.
+    /// Lists the certificates of clients, admins, kits and nodes. Admins only.
     pub async fn clients(&self) -> Result<Vec<KnownClient>, MetadError> {
         match self.ask(Query::Clients).await? {
             Answer::Clients(found) => Ok(found),

@@ -6,8 +6,11 @@
 //! | --- | --- |
 //! | metad | Raft id |
 //! | agent | `LOCATION/NODE` |
-//! | client | id of the volume that it may access, `*` for all, or [`provisioner`] |
+//! | client | `*` for all volumes, `VOLUME` in a kit, `VOLUME/rw` from a token, `VOLUME/ro`, or [`provisioner`] |
 //! | admin | name |
+//!
+//! `VOLUME` is the id of a volume. Versions that do not know the two suffixes refuse such a certificate, so they never
+//! grant it more than it should have.
 //!
 //! Invariant: the certificate of an [`Identity`] is valid, was signed by its CA, and belongs to its key. It may have
 //! expired.
@@ -20,7 +23,10 @@ mod files;
 mod live;
 pub mod provisioner;
 
-pub use client_name::{METAD_CLIENT_NAME, client_name, client_name_of_pem, new_client_name};
+pub use client_name::{
+    METAD_CLIENT_NAME, client_name, client_name_of_pem, is_local_admin_name, local_admin_name,
+    new_client_name, node_label,
+};
 pub use files::{CA_FILE, CERT_FILE, KEY_FILE, NEXT_KEY_FILE, write_private};
 pub use live::LiveIdentity;
 
@@ -40,6 +46,10 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 /// The subject of the certificate that `qsfs --local-admin` makes ([`PeerIdentity::is_local_admin`]).
 pub const LOCAL_ADMIN: &str = "local-admin";
+/// End of the subject of a client that may only read its volume.
+const READER_SUFFIX: &str = "/ro";
+/// End of the subject of a client that joined for one volume, and may write it.
+const WRITER_SUFFIX: &str = "/rw";
 /// Maximum length of a subject in bytes.
 pub const SUBJECT_BYTES_MAX: usize = 160;
 /// Maximum length in bytes of a PEM text from a peer or a file.
@@ -122,6 +132,16 @@ pub enum VolumeScope {
     One(VolumeId),
 }
 
+/// Returns the subject of a client that joins for one volume, or of a read-only kit.
+pub fn volume_subject(volume: VolumeId, read_only: bool) -> String {
+    let suffix = if read_only {
+        READER_SUFFIX
+    } else {
+        WRITER_SUFFIX
+    };
+    format!("{volume}{suffix}")
+}
+
 /// The identity in a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PeerIdentity {
@@ -197,11 +217,25 @@ impl PeerIdentity {
             && (matches!(subject, LOCAL_ADMIN | "backup") || subject.starts_with("metad-"))
     }
 
-    /// Volumes that a client may access; `None` for other roles.
+    /// Whether this client may only read its volume.
+    pub fn is_read_only(&self) -> bool {
+        self.role == Role::Client && self.subject.ends_with(READER_SUFFIX)
+    }
+
+    /// Whether this client gets the lease only with a [proof](crate::key_proof) of the key, whatever the volume says.
+    pub fn must_prove_key(&self) -> bool {
+        self.role == Role::Client && self.subject.ends_with(WRITER_SUFFIX)
+    }
+
+    /// Volumes that a client may access; `None` for other roles. See also [`Self::is_read_only`].
     pub fn volume_scope(&self) -> Option<VolumeScope> {
         match self.role {
             Role::Client if self.subject == "*" => Some(VolumeScope::All),
-            Role::Client => self.subject.parse().ok().map(VolumeScope::One),
+            Role::Client => {
+                let mut suffixes = [READER_SUFFIX, WRITER_SUFFIX, ""].into_iter();
+                let volume = suffixes.find_map(|suffix| self.subject.strip_suffix(suffix))?;
+                volume.parse().ok().map(VolumeScope::One)
+            }
             Role::Metad | Role::Agent | Role::Admin => None,
         }
     }

@@ -7,7 +7,7 @@
 //! - [`api`]: requests and answers as domain types; [`watch`]: streams of changes; [`status`]: the output of
 //!   `qsfs status --json`
 //! - [`identity`], [`ca`], [`token`], [`tls`]: certificates, their authority, join tokens, and TLS configurations
-//! - [`renewal`]: automatic renewal of a process's certificate
+//! - [`renewal`]: automatic renewal of a process's certificate; [`key_proof`]: proves the key of a volume
 //! - [`context`]: `cluster.toml`, with the addresses of the cluster and a certificate
 //! - [`text`]: decodes text files that editors or mail programs have changed
 //! - [`process`]: what a daemon reports about itself; [`ticket`]: logins to the web page
@@ -27,6 +27,7 @@ pub mod context;
 pub mod dial;
 pub mod identity;
 pub mod join;
+pub mod key_proof;
 pub mod process;
 #[doc(hidden)]
 pub mod query;

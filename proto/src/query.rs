@@ -87,6 +87,10 @@ pub enum Query {
     },
     LeaseHolder(VolumeId),
     HasRetention,
+    IssueReadOnlyCertificate {
+        csr_pem: String,
+        volume: VolumeId,
+    },
 }
 
 impl Query {
@@ -127,6 +131,7 @@ impl Query {
             Self::Audit { .. } => "audit",
             Self::LeaseHolder(_) => "lease_holder",
             Self::HasRetention => "has_retention",
+            Self::IssueReadOnlyCertificate { .. } => "issue_read_only_certificate",
         }
     }
 }

@@ -10,7 +10,7 @@
 //! the lifetime is left for that. If the store has a newer certificate, it is used instead of a new one: another
 //! process that shares the store, or an operator, has renewed it.
 
-use crate::api::MetadError;
+use crate::api::{MetadError, Role};
 use crate::client::MetadClient;
 use crate::clock;
 use crate::context::{Context, ContextError};
@@ -277,6 +277,7 @@ impl Renewal {
         // The certificate is renewed even if the store cannot be read.
         if let Ok(kept) = blocking(move || store.load()).await
             && kept.supersedes(&current)
+            && may_change_to(&current, &kept, now_ms)
         {
             self.live.replace(kept)?;
             self.unkept = false;
@@ -306,6 +307,14 @@ impl Renewal {
         self.failures = 0;
         Ok(Duration::ZERO)
     }
+}
+
+/// Whether a running process may go on with a certificate from its store. Agents know the holder of a lease by the name
+/// of its certificate, so a client keeps its name for as long as that certificate is valid.
+fn may_change_to(current: &Identity, kept: &Identity, now_ms: u64) -> bool {
+    !matches!(current.role(), Role::Client | Role::Admin)
+        || kept.client_name() == current.client_name()
+        || current.expires_ms().is_ok_and(|ends_ms| ends_ms <= now_ms)
 }
 
 async fn blocking<T: Send + 'static>(

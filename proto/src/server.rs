@@ -332,7 +332,7 @@ pub trait MetadService: Send + Sync + 'static {
 /// caller's certificate.
 #[async_trait]
 pub trait Directory: Send + Sync {
-    /// Refuses a fenced client. Called before each of its requests.
+    /// Refuses a fenced client or agent. Called before each of its requests.
     fn check(&self, name: &str) -> Result<(), CallError>;
 
     /// Records that a client exists. Returns without waiting for the commit.
@@ -341,7 +341,28 @@ pub trait Directory: Send + Sync {
     /// Notes that a client has got this certificate for a recovery kit.
     async fn issued(&self, caller: &PeerIdentity, name: &str, volume: Option<VolumeId>, pem: &str);
 
-    /// Works like [`MetadService::renew_certificate`] for a client. The new certificate has the same name.
+    /// Signs the certificate of a read-only kit, and notes that the caller has got it. Returns PEM.
+    async fn issue_read_only(
+        &self,
+        _caller: &PeerIdentity,
+        _name: &str,
+        _volume: VolumeId,
+        _csr_pem: &str,
+    ) -> Result<String, CallError> {
+        Err(MetadError::Invalid("this service issues no read-only certificates".into()).into())
+    }
+
+    /// Called before these names are fenced. It may refuse that, and does what else the fence of a node needs.
+    async fn prepare_fence(
+        &self,
+        _caller: &PeerIdentity,
+        _names: &[String],
+    ) -> Result<(), CallError> {
+        Ok(())
+    }
+
+    /// Works like [`MetadService::renew_certificate`] for a client or an agent.
+    /// The new certificate has the same name.
     fn renew(&self, caller: &PeerIdentity, name: &str, csr_pem: &str) -> Result<String, CallError>;
 
     /// Stores the report of a process. If the process is an agent, returns the names of the fenced clients.

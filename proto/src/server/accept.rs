@@ -47,7 +47,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct ConnectedPeer {
     /// Identity of the client; `None` without a certificate.
     pub(super) peer: Option<PeerIdentity>,
-    /// Name of the certificate, if it is that of a client or an admin.
+    /// Name of the certificate, unless it is that of a metad node.
     pub(super) name: Option<Arc<str>>,
     /// Expiry of its certificate in ms since the epoch.
     pub(super) expires_ms: Option<u64>,

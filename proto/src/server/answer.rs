@@ -1,6 +1,6 @@
 //! Passes a permitted query to the service, and removes from the answer what the caller may not see.
 
-use super::authorization::may_access_volume;
+use super::authorization::{may_access_volume, may_see_password};
 use super::grpc::GrpcService;
 use super::{CallError, Directory, RetentionService};
 use crate::api::{AuditAction, AuditEvent, MetadError};
@@ -20,8 +20,8 @@ impl GrpcService {
             .ok_or_else(|| MetadError::Invalid("this service retains no states".into()))
     }
 
-    /// Asks the service and filters its answer. `client` is the name of the caller, if the caller is a client or an
-    /// admin.
+    /// Asks the service and filters its answer. `client` is the name of the caller, if its certificate has
+    /// one.
     #[expect(clippy::too_many_lines, reason = "one arm for each kind of query")]
     pub(super) async fn answer(
         &self,
@@ -105,7 +105,15 @@ impl GrpcService {
                 Answer::LeaseHolder(self.retention()?.lease_holder(volume)?)
             }
             Query::HasRetention => Answer::HasRetention(self.retention()?.has_retention()?),
-            Query::Backends => Answer::Backends(service.backends(peer).await?),
+            Query::Backends => {
+                let mut backends = service.backends(peer).await?;
+                for backend in &mut backends {
+                    if !may_see_password(peer, backend) {
+                        backend.address.password = None;
+                    }
+                }
+                Answer::Backends(backends)
+            }
             Query::BackendFacts => Answer::BackendFacts(service.backend_facts(peer).await?),
             Query::Agents => Answer::Agents(service.agents(peer).await?),
             Query::BackendShards {
@@ -131,6 +139,12 @@ impl GrpcService {
                     directory.issued(peer, name, volume, &pem).await;
                 }
                 Answer::Certificate(pem)
+            }
+            Query::IssueReadOnlyCertificate { csr_pem, volume } => {
+                let pem = self
+                    .directory()?
+                    .issue_read_only(peer, name, volume, &csr_pem);
+                Answer::Certificate(pem.await?)
             }
             Query::RenewCertificate(csr_pem) => Answer::Certificate(match named {
                 Some((directory, name)) => directory.renew(peer, name, &csr_pem)?,

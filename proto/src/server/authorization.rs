@@ -1,10 +1,10 @@
 //! Decides which role may make which request. Every match is exhaustive, so that a new kind of request does not compile
 //! without a rule here.
 //!
-//! A client certificate for one volume gives access to that volume only. metad nodes may not make any of these
-//! requests; they use Raft calls.
+//! A client certificate for one volume gives access to that volume only. A read-only certificate permits no mutation.
+//! metad nodes may not make any of these requests; they use Raft calls.
 
-use crate::api::{MetadError, Mutation, Role};
+use crate::api::{Backend, MetadError, Mutation, Role};
 use crate::identity::provisioner;
 use crate::identity::{PeerIdentity, VolumeScope};
 use crate::query::Query;
@@ -17,7 +17,7 @@ enum Allowed<'a> {
     Agent,
     /// Agents, and clients with access to all these volumes.
     Data(&'a [VolumeId]),
-    /// Clients with access to this volume.
+    /// Clients that may write this volume.
     Volume(VolumeId),
     /// The provisioner of this volume.
     Provisioner(VolumeId),
@@ -45,6 +45,12 @@ pub fn may_access_volume(caller: &PeerIdentity, volume: VolumeId) -> bool {
     }
 }
 
+/// Whether the caller may have the password of a backend. An attached 0-db knows no certificates, so its password
+/// permits changing and deleting the pieces of all volumes.
+pub(super) fn may_see_password(caller: &PeerIdentity, backend: &Backend) -> bool {
+    backend.address.tls || !caller.is_read_only()
+}
+
 fn permit(caller: &PeerIdentity, allowed: &Allowed<'_>) -> Result<(), MetadError> {
     let (role_fits, volumes): (bool, &[VolumeId]) = match (allowed, caller.role) {
         (_, Role::Metad) => (false, &[]),
@@ -52,7 +58,9 @@ fn permit(caller: &PeerIdentity, allowed: &Allowed<'_>) -> Result<(), MetadError
         (Allowed::Agent | Allowed::Members, Role::Agent) => (true, &[]),
         (Allowed::Members, Role::Client) => (true, &[]),
         (Allowed::Data(volumes), Role::Agent | Role::Client) => (true, volumes),
-        (Allowed::Volume(volume), Role::Client) => (true, std::slice::from_ref(volume)),
+        (Allowed::Volume(volume), Role::Client) => {
+            (!caller.is_read_only(), std::slice::from_ref(volume))
+        }
         (Allowed::Provisioner(volume), _) => {
             (caller.is_provisioner(), std::slice::from_ref(volume))
         }
@@ -76,6 +84,9 @@ pub(super) fn permit_mutation(
     caller: &PeerIdentity,
     mutation: &Mutation,
 ) -> Result<(), MetadError> {
+    if caller.is_read_only() {
+        return Err(refused(caller, "is read-only"));
+    }
     let reported: Vec<VolumeId>;
     let allowed = match mutation {
         Mutation::CreateVolume { id: volume, .. }
@@ -193,6 +204,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::Clients
         | Query::Audit { .. }
         | Query::IssueClientCertificate { .. }
+        | Query::IssueReadOnlyCertificate { .. }
         | Query::Scrub { .. }
         | Query::RemoveMember(_)
         | Query::TransferLeader(_) => Allowed::Admin,
@@ -228,7 +240,8 @@ pub(super) fn may_see_change(caller: &PeerIdentity, change: &Change) -> bool {
             may_access_volume(caller, *volume)
         }
         Change::Record(record) => may_access_volume(caller, record.volume),
-        Change::Backend(_) | Change::Settings(_) => true,
+        Change::Backend(backend) => may_see_password(caller, backend),
+        Change::Settings(_) => true,
     }
 }
 

@@ -104,10 +104,20 @@ fn client_name(extensions: &tonic::Extensions) -> Option<Arc<str>> {
     extensions.get::<ConnectedPeer>()?.name.clone()
 }
 
-/// Refuses a fenced client. This is checked for every message, because a connection may be older than the fence.
+/// Refuses a fenced client or agent. This is checked for every message: a connection may be older than the fence.
 fn check_fence(service: &dyn MetadService, name: Option<&str>) -> Result<(), CallError> {
     let named = service.directory().zip(name);
     named.map_or(Ok(()), |(directory, name)| directory.check(name))
+}
+
+/// Returns [`check_fence`] for the caller, for the messages of a stream.
+fn fence_check(
+    service: &Arc<dyn MetadService>,
+    extensions: &tonic::Extensions,
+) -> impl Fn() -> Result<(), Status> + Clone + use<> {
+    let service = Arc::clone(service);
+    let name = client_name(extensions);
+    move || check_fence(&*service, name.as_deref()).map_err(|error| status_of(&error))
 }
 
 fn limits_of(extensions: &tonic::Extensions) -> Option<Arc<ConnectionLimits>> {
@@ -358,10 +368,7 @@ impl pb::metad_server::Metad for GrpcService {
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let peer = caller(request.extensions())?;
-        let name = client_name(request.extensions());
-        let service = self.service.clone();
-        let check =
-            move || check_fence(&*service, name.as_deref()).map_err(|error| status_of(&error));
+        let check = fence_check(&self.service, request.extensions());
         check()?;
         let request = Wire::from_wire(request.into_inner()).map_err(invalid)?;
         let request = permit_watch(&peer, request).map_err(refuse)?;
@@ -380,6 +387,8 @@ impl pb::metad_server::Metad for GrpcService {
     ) -> Result<Response<Self::AgentSessionStream>, Status> {
         let peer = caller(request.extensions())?;
         permit_session(&peer).map_err(refuse)?;
+        let check = fence_check(&self.service, request.extensions());
+        check()?;
         let limits = limits_of(request.extensions());
         let slot = limits.map(|limits| limits.session()).transpose()?;
         let account = request.extensions().get::<Arc<CallAccount>>().cloned();
@@ -396,7 +405,7 @@ impl pb::metad_server::Metad for GrpcService {
         // Stops reading reports when the stream of orders ends, or was never opened.
         let ended = CancellationToken::new();
         let guard = ended.clone().drop_guard();
-        let forwarding = forward_reports(frames, reports, account).in_current_span();
+        let forwarding = forward_reports(frames, reports, account, check.clone()).in_current_span();
         tokio::spawn(ended.run_until_cancelled_owned(forwarding));
         let orders = self
             .service
@@ -405,18 +414,19 @@ impl pb::metad_server::Metad for GrpcService {
             .map_err(|error| status_of(&error))?;
         let orders = ReceiverStream::new(orders).map(move |order| {
             let _held = (&guard, &slot);
-            Ok(order.to_wire())
+            check().map(|()| order.to_wire())
         });
         Ok(Response::new(orders.boxed()))
     }
 }
 
-/// Forwards reports to the service. Ends when the agent disconnects or sends an invalid report, or when the service
-/// closes the session.
+/// Forwards reports to the service. Ends when the agent disconnects, sends an invalid report or is fenced, or when the
+/// service closes the session.
 async fn forward_reports(
     mut frames: Streaming<pb::SessionFrame>,
     reports: mpsc::Sender<AgentReport>,
     account: Option<Arc<CallAccount>>,
+    check_fence: impl Fn() -> Result<(), Status>,
 ) {
     loop {
         let frame = tokio::select! {
@@ -431,6 +441,10 @@ async fn forward_reports(
                 return;
             }
         };
+        if check_fence().is_err() {
+            debug!("agent session ended: the agent is fenced");
+            return;
+        }
         let counted = StreamMessage::of(account.clone(), &report);
         if counted.bytes > REPORT_BYTES_MAX {
             warn!(
@@ -472,6 +486,9 @@ async fn mutate(
     check_mutation_size(&mutation).map_err(invalid)?;
     permit_mutation(peer, &mutation)?;
     check_fence(service, name)?;
+    if let (Mutation::FenceClients { names }, Some(directory)) = (&mutation, service.directory()) {
+        directory.prepare_fence(peer, names).await?;
+    }
     let name = name.unwrap_or(&peer.subject);
     let applied = service.mutate_named(peer, name, id, mutation).await?;
     Ok(applied.to_wire())

@@ -325,3 +325,53 @@ proptest! {
         let _ = CertificateAuthority::from_pem(&text, &Secret(tail));
     }
 }
+
+#[test]
+fn the_subject_of_a_client_says_what_it_may_do_with_its_volume() {
+    use crate::identity::volume_subject;
+    let cluster = ClusterId::from_bytes([1; 16]);
+    let volume = VolumeId::from_bytes([2; 16]);
+    let client = |subject: &str| PeerIdentity::new(cluster, Role::Client, subject);
+    for (subject, read_only, proves) in [
+        (volume.to_string(), false, false),
+        (volume_subject(volume, false), false, true),
+        (volume_subject(volume, true), true, false),
+    ] {
+        let peer: PeerIdentity = client(&subject).unwrap().to_string().parse().unwrap();
+        assert_eq!(peer.volume_scope(), Some(VolumeScope::One(volume)));
+        assert_eq!(
+            (peer.is_read_only(), peer.must_prove_key()),
+            (read_only, proves)
+        );
+        // Released versions accept `*` and the id of a volume, and refuse every other subject.
+        assert_eq!(subject.parse::<VolumeId>().is_ok(), !read_only && !proves);
+    }
+    for subject in [
+        "*/ro".to_owned(),
+        format!("{volume}/ro/rw"),
+        format!("{volume}/"),
+    ] {
+        assert!(client(&subject).is_err(), "{subject}");
+    }
+}
+
+#[test]
+fn agents_and_local_admins_have_names() {
+    use crate::identity::{is_local_admin_name, new_client_name};
+    let authority = CertificateAuthority::create(ClusterId::from_bytes([1; 16])).unwrap();
+    let name = |role, subject| {
+        authority
+            .issue(role, subject)
+            .unwrap()
+            .client_name()
+            .unwrap()
+    };
+    assert!(name(Role::Agent, "loc1/n1").starts_with("agent-n1-"));
+    assert_ne!(name(Role::Agent, "loc1/n1"), name(Role::Agent, "loc1/n1"));
+    assert_eq!(name(Role::Admin, "metad-7"), "local-admin@metad-7");
+    assert!(!is_local_admin_name(&name(Role::Admin, "admin")));
+    assert!(!is_local_admin_name(&new_client_name(
+        "local-admin@m1",
+        b""
+    )));
+}

@@ -7,7 +7,7 @@ use crate::api::{
     VolumeSettings,
 };
 use crate::channel::{VersionedChannel, connect, versioned};
-use crate::identity::KeyRequest;
+use crate::identity::{KeyRequest, volume_subject};
 use crate::query::Query;
 use crate::server::{CallError, RequestId};
 use crate::tls::{grpc_client_config, grpc_join_config};
@@ -33,6 +33,10 @@ enum Caller {
     Agent,
     /// A client of the volume in the requests.
     Own,
+    /// A client that joined for that volume.
+    Joined,
+    /// A client that may only read that volume.
+    Reader,
     /// A client of another volume.
     Other,
     /// A client of all volumes.
@@ -41,9 +45,11 @@ enum Caller {
     Metad,
 }
 
-use Caller::{Admin, Agent, All, Anonymous, Metad, Other, Own};
+use Caller::{Admin, Agent, All, Anonymous, Joined, Metad, Other, Own, Reader};
 
-const CALLERS: [Caller; 7] = [Anonymous, Agent, Own, Other, All, Admin, Metad];
+const CALLERS: [Caller; 9] = [
+    Anonymous, Agent, Own, Joined, Reader, Other, All, Admin, Metad,
+];
 
 fn own_record() -> EncodingRecord {
     let shard = Shard {
@@ -71,10 +77,12 @@ fn own_record() -> EncodingRecord {
 /// Callers that may make a request.
 type Row = &'static [Caller];
 const ANYONE: Row = &CALLERS;
-const CERTIFIED: Row = &[Agent, Own, Other, All, Admin, Metad];
-const MEMBERS: Row = &[Agent, Own, Other, All, Admin];
-const DATA: Row = &[Agent, Own, All, Admin];
-const VOLUME: Row = &[Own, All, Admin];
+const CERTIFIED: Row = &[Agent, Own, Joined, Reader, Other, All, Admin, Metad];
+const MEMBERS: Row = &[Agent, Own, Joined, Reader, Other, All, Admin];
+const CHANGERS: Row = &[Agent, Own, Joined, Other, All, Admin];
+const DATA: Row = &[Agent, Own, Joined, Reader, All, Admin];
+const REPORTERS: Row = &[Agent, Own, Joined, All, Admin];
+const VOLUME: Row = &[Own, Joined, All, Admin];
 const AGENTS: Row = &[Agent, Admin];
 const SESSION: Row = &[Agent];
 const ADMIN: Row = &[Admin];
@@ -126,7 +134,7 @@ table!(mutations: Mutation;
     Mutation::SwapShard { .. } => AGENTS, Mutation::SwapShard {
         volume: own(), datafile: DatafileId(1), shard: 0, from: BackendId(1), to: BackendId(2), version: 0,
     };
-    Mutation::ReportShards { .. } => DATA, Mutation::ReportShards {
+    Mutation::ReportShards { .. } => REPORTERS, Mutation::ReportShards {
         reports: vec![ShardReport {
             volume: own(), datafile: DatafileId(1), shard: 0, backend: BackendId(1),
             state: ShardState::Missing, by_scrub: false,
@@ -177,6 +185,21 @@ table!(mutations: Mutation;
         Mutation::SetMemberAddress { member: MetadId(1), address: "h:1".into() };
     Mutation::FenceClients { .. } => ADMIN, Mutation::FenceClients { names: vec![] };
     Mutation::ControlRepairs(_) => ADMIN, Mutation::ControlRepairs(crate::api::RepairChange::PauseHeal(true));
+    Mutation::SetRetention { .. } => ADMIN, Mutation::SetRetention { volume: own(), retain_ms: 1 };
+    Mutation::RollBack { .. } => ADMIN, Mutation::RollBack { volume: own(), state: 1, takeover: false };
+    Mutation::ReportRewrite { .. } => VOLUME, Mutation::ReportRewrite {
+        volume: own(), epoch: Epoch(1), rewrite: crate::api::Rewrite { bytes: 1, of_bytes: 2, age_ms: 3 },
+    };
+    Mutation::CreateVolumeToken { .. } => ADMIN,
+        Mutation::CreateVolumeToken { hash: [1; 32], ttl_ms: 1, volume: own(), read_only: true };
+    Mutation::SetKeyVerifier { .. } => VOLUME, Mutation::SetKeyVerifier {
+        volume: own(), epoch: Epoch(1), key_id: KeyId::from_bytes([1; 16]), verifier: [1; 32],
+    };
+    Mutation::AcquireLeaseWithProof { .. } => VOLUME, Mutation::AcquireLeaseWithProof {
+        volume: own(), client: ClientId::from_bytes([1; 16]), holder: "h:1".into(), takeover: false,
+        proof: crate::api::Secret(String::new()),
+    };
+    Mutation::RequireKeyProof { .. } => ADMIN, Mutation::RequireKeyProof { volume: own(), required: true };
 );
 
 table!(queries: Query;
@@ -202,6 +225,9 @@ table!(queries: Query;
     Query::IssueClientCertificate { .. } => ADMIN, Query::IssueClientCertificate {
         csr_pem: KeyRequest::new().unwrap().csr_pem().to_owned(), volume: Some(own()),
     };
+    Query::IssueReadOnlyCertificate { .. } => ADMIN, Query::IssueReadOnlyCertificate {
+        csr_pem: KeyRequest::new().unwrap().csr_pem().to_owned(), volume: own(),
+    };
     Query::Scrub { .. } => ADMIN, Query::Scrub { backend: None };
     Query::RemoveMember(_) => ADMIN, Query::RemoveMember(MetadId(9));
     Query::TransferLeader(_) => ADMIN, Query::TransferLeader(MetadId(9));
@@ -216,6 +242,16 @@ table!(queries: Query;
     Query::WebTicket => MEMBERS, Query::WebTicket;
     Query::ReleasedRecord { .. } => DATA,
         Query::ReleasedRecord { volume: own(), datafile: DatafileId(1) };
+    Query::Retention(_) => DATA, Query::Retention(own());
+    Query::History { .. } => DATA, Query::History { volume: own(), after: 0 };
+    Query::StateRecords { .. } => DATA,
+        Query::StateRecords { volume: own(), state: 1, datafiles: vec![DatafileId(1)] };
+    Query::ListStateRecords { .. } => DATA, Query::ListStateRecords {
+        volume: own(), state: 1, stream: None, after: DatafileId(0), limit: 1,
+    };
+    Query::Audit { .. } => ADMIN, Query::Audit { after: 0, since_ms: 0 };
+    Query::LeaseHolder(_) => AGENTS, Query::LeaseHolder(own());
+    Query::HasRetention => MEMBERS, Query::HasRetention;
 );
 
 /// All RPCs, with their names in the schema.
@@ -223,7 +259,7 @@ const RPCS: [(&str, Row); 9] = [
     ("Join", ANYONE),
     ("Hello", CERTIFIED),
     // `mutations` and `queries` list the callers of each request.
-    ("Mutate", MEMBERS),
+    ("Mutate", CHANGERS),
     // Authorization is checked for each mutation in the stream.
     ("Mutations", CERTIFIED),
     ("Ask", MEMBERS),
@@ -246,6 +282,8 @@ async fn connect_as(cluster: &TestCluster, node: &TestNode, caller: Caller) -> S
         Anonymous => None,
         Agent => Some(subject(Role::Agent, "loc1/n1")),
         Own => Some(subject(Role::Client, &own().to_string())),
+        Joined => Some(subject(Role::Client, &volume_subject(own(), false))),
+        Reader => Some(subject(Role::Client, &volume_subject(own(), true))),
         Other => Some(subject(Role::Client, &volume(2).id.to_string())),
         All => Some(subject(Role::Client, "*")),
         Admin => Some(subject(Role::Admin, "root")),

@@ -116,6 +116,7 @@ wire_oneof!(Query in query;
         BackendShards = AskBackendShards { backend, after, limit },
         Placement = AskPlacement { volume, shard_bytes },
         IssueClientCertificate = AskClientCertificate { csr_pem, volume },
+        IssueReadOnlyCertificate = AskReadOnlyCertificate { csr_pem, volume },
         Scrub = AskScrub { backend },
         History = AskHistory { volume, after },
         StateRecords = AskStateRecords { volume, state, datafiles },

@@ -3,13 +3,14 @@
 
 use super::{Wire, error_of, pb, status_of};
 use crate::api::{
-    AddressCheck, Agent, AgentOrder, AgentReport, Applied, Backend, BackendAddress, BackendFacts,
-    ClientReport, ClusterSettings, DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head,
-    Intent, JoinGrant, JoinRequest, KnownClient, Lease, Member, MetadError, Mutation,
-    OperationTotal, OverdueSnapshot, PlacementAnswer, ProcessReport, RebuildJob, RemovedVolume,
-    RemovedVolumes, RepairChange, RepairControls, RepairLimit, Role, Secret, SegmentId,
-    ShardReport, SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment, TokenInfo,
-    UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
+    AddressCheck, Agent, AgentOrder, AgentReport, Applied, AuditAction, AuditEvent, Backend,
+    BackendAddress, BackendFacts, ClientReport, ClusterSettings, DelayedChange, DrillResult,
+    Drills, FollowerReport, FsyncMode, Handover, Head, Intent, JoinGrant, JoinRequest, KnownClient,
+    Lease, Member, MetadError, Mutation, OperationTotal, OverdueSnapshot, PlacementAnswer,
+    ProcessReport, RebuildJob, RemovedVolume, RemovedVolumes, RepairChange, RepairControls,
+    RepairLimit, RetainedState, Retention, Rewrite, Role, Secret, SegmentId, ShardReport,
+    SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment, TokenInfo, UploadReport,
+    Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -249,6 +250,8 @@ arb_enum!(RepairChange:
 );
 arb_struct!(ProcessReport {
     follower,
+    notify_id,
+    notify_since_ms,
     role,
     name,
     host,
@@ -405,11 +408,60 @@ arb_struct!(PlacementAnswer {
     full_policy,
     missing
 });
+arb_struct!(RetainedState {
+    number,
+    time_ms,
+    head,
+    key_id,
+    epoch,
+    bytes,
+    added_bytes,
+    removed_bytes,
+    frees_bytes,
+    rolled_back_to_ms
+});
+arb_struct!(DelayedChange {
+    value_ms,
+    effective_ms
+});
+arb_struct!(Retention {
+    retain_ms,
+    shortening,
+    states,
+    oldest_ms,
+    newest_ms,
+    held_datafiles,
+    held_bytes,
+    first_freed_ms,
+    all_freed_ms,
+    rollback_epoch,
+    rolling_back
+});
+arb_struct!(Rewrite {
+    bytes,
+    of_bytes,
+    age_ms
+});
+arb_struct!(AuditEvent {
+    number,
+    time_ms,
+    actor,
+    action,
+    subject,
+    text,
+    omitted
+});
+arb_enum!(AuditAction:
+    |_| Self::Join, |_| Self::Credential, |_| Self::Lease, |_| Self::Takeover, |_| Self::Fence, |_| Self::Creation,
+    |_| Self::Removal, |_| Self::Setting, |_| Self::Retention, |_| Self::Rotation, |_| Self::Rollback,
+);
 arb_struct!(TokenInfo {
     prefix,
     role,
     expires_ms,
-    used
+    used,
+    volume,
+    read_only
 });
 arb_struct!(RequestId {
     client,
@@ -470,6 +522,7 @@ arb_struct!(VolumeStatus {
     drills,
     kit_recovers_cluster,
     upload,
+    retention,
     loss_budget,
 });
 arb_struct!(ResilverStatus {
@@ -603,6 +656,18 @@ arb_enum!(Mutation:
     |r| Self::RotateKey { volume: Arb::arb(r), epoch: Arb::arb(r), key_id: Arb::arb(r) },
     |r| Self::GiveUpBackend { backend: Arb::arb(r), drain: Arb::arb(r) },
     |r| Self::SetMemberAddress { member: Arb::arb(r), address: Arb::arb(r) },
+    |r| Self::SetRetention { volume: Arb::arb(r), retain_ms: Arb::arb(r) },
+    |r| Self::RollBack { volume: Arb::arb(r), state: Arb::arb(r), takeover: Arb::arb(r) },
+    |r| Self::ReportRewrite { volume: Arb::arb(r), epoch: Arb::arb(r), rewrite: Arb::arb(r) },
+    |r| Self::CreateVolumeToken {
+        hash: Arb::arb(r), ttl_ms: Arb::arb(r), volume: Arb::arb(r), read_only: Arb::arb(r),
+    },
+    |r| Self::SetKeyVerifier { volume: Arb::arb(r), epoch: Arb::arb(r), key_id: Arb::arb(r), verifier: Arb::arb(r) },
+    |r| Self::AcquireLeaseWithProof {
+        volume: Arb::arb(r), client: Arb::arb(r), holder: Arb::arb(r), takeover: Arb::arb(r),
+        proof: Arb::arb(r),
+    },
+    |r| Self::RequireKeyProof { volume: Arb::arb(r), required: Arb::arb(r) },
     |r| Self::FenceClients { names: Arb::arb(r) },
     |r| Self::AbandonStripes { volume: Arb::arb(r), epoch: Arb::arb(r), records: Arb::arb(r) },
 );
@@ -632,6 +697,7 @@ arb_enum!(Query:
     |_| Self::Settings,
     |_| Self::Tokens,
     |r| Self::IssueClientCertificate { csr_pem: Arb::arb(r), volume: Arb::arb(r) },
+    |r| Self::IssueReadOnlyCertificate { csr_pem: Arb::arb(r), volume: Arb::arb(r) },
     |r| Self::Scrub { backend: Arb::arb(r) },
     |r| Self::RemoveMember(Arb::arb(r)),
     |r| Self::TransferLeader(Arb::arb(r)),
@@ -643,6 +709,16 @@ arb_enum!(Query:
     |_| Self::Processes,
     |_| Self::Clients,
     |_| Self::WebTicket,
+    |r| Self::Retention(Arb::arb(r)),
+    |r| Self::History { volume: Arb::arb(r), after: Arb::arb(r) },
+    |r| Self::StateRecords { volume: Arb::arb(r), state: Arb::arb(r), datafiles: Arb::arb(r) },
+    |r| Self::ListStateRecords {
+        volume: Arb::arb(r), state: Arb::arb(r), stream: Arb::arb(r), after: Arb::arb(r),
+        limit: Arb::arb(r),
+    },
+    |r| Self::Audit { after: Arb::arb(r), since_ms: Arb::arb(r) },
+    |r| Self::LeaseHolder(Arb::arb(r)),
+    |_| Self::HasRetention,
     |r| Self::ReleasedRecord { volume: Arb::arb(r), datafile: Arb::arb(r) },
 );
 arb_enum!(Answer:
@@ -666,6 +742,11 @@ arb_enum!(Answer:
     |r| Self::Processes(Arb::arb(r)),
     |r| Self::Clients(Arb::arb(r)),
     |r| Self::WebTicket(Arb::arb(r)),
+    |r| Self::Retention(Arb::arb(r)),
+    |r| Self::History(Arb::arb(r)),
+    |r| Self::Audit(Arb::arb(r)),
+    |r| Self::LeaseHolder(Arb::arb(r)),
+    |r| Self::HasRetention(Arb::arb(r)),
     |_| Self::Done,
 );
 arb_enum!(AgentOrder:

@@ -334,6 +334,8 @@ super::wire_oneof!(RepairChange in repair_change;
 );
 wire_struct!(ProcessReport {
     follower,
+    notify_id,
+    notify_since_ms,
     role,
     name,
     host,
@@ -362,7 +364,9 @@ wire_struct!(TokenInfo {
     prefix,
     role,
     expires_ms,
-    used
+    used,
+    volume,
+    read_only
 });
 
 wire_list!(Volume => VolumeList);

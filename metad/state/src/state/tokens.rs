@@ -171,6 +171,8 @@ impl<K: Kv> State<K> {
                 role: token.role,
                 expires_ms: token.expires_ms,
                 used: token.used_by.is_some(),
+                volume: None,
+                read_only: false,
             })
             .collect())
     }

@@ -1,6 +1,6 @@
 //! Roles, tokens, and how a node or client joins.
 
-use qsfs_zstor::id::{ClusterId, MetadId};
+use qsfs_zstor::id::{ClusterId, MetadId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -78,6 +78,12 @@ pub struct TokenInfo {
     pub expires_ms: u64,
     /// Whether a process has joined with it.
     pub used: bool,
+    /// The only volume that the client may access; `None` for all volumes, and for other roles.
+    #[serde(default)]
+    pub volume: Option<VolumeId>,
+    /// Whether the client may only read.
+    #[serde(default)]
+    pub read_only: bool,
 }
 
 /// Request for a certificate. The private key stays with the process that asks.
@@ -116,7 +122,7 @@ pub struct JoinGrant {
     pub ca_key_pem: Option<Secret>,
 }
 
-/// The certificate of a client, an admin or a recovery kit, with all its renewals.
+/// The certificate of a client, an admin, a recovery kit or a node, with all its renewals.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownClient {
     /// Unique name, such as `laptop-3fa9c1d2`.
@@ -125,7 +131,7 @@ pub struct KnownClient {
     pub role: Role,
     /// Subject of the certificate.
     pub subject: String,
-    /// When it was first seen, in ms since the epoch.
+    /// When it was first seen, in ms since the epoch; 0 if that is not known.
     pub since_ms: u64,
     /// Whether it is refused.
     pub fenced: bool,

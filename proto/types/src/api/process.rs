@@ -39,6 +39,10 @@ pub struct ProcessReport {
     pub operations: Vec<OperationTotal>,
     /// Set if the mount follows another writer.
     pub follower: Option<super::FollowerReport>,
+    /// Identifies the webhook or command to which a metadata node delivers notifications, without revealing it.
+    pub notify_id: String,
+    /// Since when the node delivers them, in ms since the epoch.
+    pub notify_since_ms: u64,
 }
 
 impl ProcessReport {
