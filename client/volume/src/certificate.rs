@@ -1,11 +1,12 @@
-//! Renewal of a mount's client certificate.
+//! The client certificate of a mount: which one is used, what it permits, and its renewal.
 //!
 //! The renewed certificate is stored in the cluster file that it came from, or, without one, in the state directory's
 //! copy of the recovery kit. The kit that the user keeps elsewhere is never written.
 
 use crate::error::MountError;
 use crate::kit::RecoveryKit;
-use qsfs_proto::identity::Identity;
+use qsfs_proto::api::MetadError;
+use qsfs_proto::identity::{Identity, VolumeScope};
 use qsfs_proto::renewal::{IdentityStore, RenewalError};
 use std::path::PathBuf;
 
@@ -18,6 +19,28 @@ pub(crate) const ADVICE: &str = "create a token (`qsfs token create --role clien
 pub fn check(identity: &Identity) -> Result<(), MountError> {
     let checked = identity.check_not_ended(qsfs_proto::clock::now_ms(), ADVICE);
     checked.map_err(|error| MountError::Identity(error.to_string()))
+}
+
+/// Whether the certificate of the kit must be used, because `identity` is limited to another volume of its cluster.
+pub fn needs_kit(kit: &RecoveryKit, identity: &Identity) -> bool {
+    identity.cluster() == kit.cluster
+        && matches!(identity.peer().volume_scope(), Some(VolumeScope::One(own)) if own != kit.volume_id)
+}
+
+/// Refuses to write with a read-only kit or a read-only identity. The kit counts even beside a cluster file that may
+/// write, because whoever gives that kit means to read.
+pub fn check_may_write(kit: &RecoveryKit, identity: &Identity) -> Result<(), MountError> {
+    let text = if kit.identity.peer().is_read_only() {
+        "the recovery kit is read-only; mount with `-o ro`, or give a kit that may write with --kit FILE"
+    } else if identity.peer().is_read_only() {
+        "the certificate of the cluster file is read-only; mount with `-o ro`, or join with a token that may write"
+    } else {
+        return Ok(());
+    };
+    Err(MountError::Metad {
+        step: "open the volume for writing",
+        reason: MetadError::Denied(text.into()),
+    })
 }
 
 /// The copy of the recovery kit in a state directory. Only the mount that holds the directory's lock writes it.

@@ -12,12 +12,15 @@ pub(crate) use holder_id::{acquire_at_start, holder_id};
 
 use crate::cluster::Cluster;
 use crate::error::MountError;
-use qsfs_proto::api::{Applied, ClientReport, MetadError, Mutation};
+use qsfs_proto::api::{Applied, ClientReport, MetadError, Mutation, Secret};
+use qsfs_proto::key_proof;
 use qsfs_zstor::id::{ClientId, Epoch, VolumeId};
+use qsfs_zstor::key::VolumeKey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 #[doc(hidden)]
@@ -29,6 +32,10 @@ pub const ACQUIRE_DEADLINE: Duration = Duration::from_secs(30);
 pub const RELEASE_DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline of a report to metad that is sent between the regular renewals.
 const TELL_DEADLINE: Duration = Duration::from_secs(2);
+/// Longest wait for the lease while metad is busy, as it is during a rollback of the volume.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(600);
+/// Time between two requests for the lease while metad is busy.
+const BUSY_PAUSE: Duration = Duration::from_millis(500);
 /// Shortest time between renewals.
 const RENEW_MIN: Duration = Duration::from_millis(200);
 
@@ -101,27 +108,86 @@ pub fn holder() -> String {
     format!("{}:{}", host_name(), std::process::id())
 }
 
-/// Acquires the lease. The error names the current holder if there is one.
+/// Like [`acquire_with_key`], without a proof of the key. metad may refuse that.
 pub async fn acquire(
     cluster: &dyn Cluster,
     volume: VolumeId,
     client: ClientId,
     takeover: bool,
 ) -> Result<HeldLease, MountError> {
+    acquire_with_proof(cluster, volume, client, takeover, &Secret(String::new())).await
+}
+
+/// Acquires the lease, and proves to metad that this client has the key. The error names the current holder if there is
+/// one.
+pub async fn acquire_with_key(
+    cluster: &dyn Cluster,
+    volume: VolumeId,
+    client: ClientId,
+    takeover: bool,
+    key: &VolumeKey,
+) -> Result<HeldLease, MountError> {
+    acquire_with_proof(
+        cluster,
+        volume,
+        client,
+        takeover,
+        &key_proof::prove(volume, key),
+    )
+    .await
+}
+
+/// Sends a request for the lease, and repeats it while metad is busy.
+async fn request(cluster: &dyn Cluster, mutation: &Mutation) -> Result<Applied, MetadError> {
+    let mut busy_since = None;
+    loop {
+        let reason = match cluster.mutate(mutation.clone(), ACQUIRE_DEADLINE).await {
+            Err(MetadError::Busy(reason)) => reason,
+            answer => return answer,
+        };
+        let since = busy_since.get_or_insert_with(|| {
+            tracing::info!(reason, "waiting for the lease, because metad is busy");
+            Instant::now()
+        });
+        if since.elapsed() > BUSY_WAIT_MAX {
+            return Err(MetadError::Busy(reason));
+        }
+        tokio::time::sleep(BUSY_PAUSE).await;
+    }
+}
+
+async fn acquire_with_proof(
+    cluster: &dyn Cluster,
+    volume: VolumeId,
+    client: ClientId,
+    takeover: bool,
+    proof: &Secret,
+) -> Result<HeldLease, MountError> {
     let settings = cluster
         .settings()
         .await
         .map_err(MountError::metad("read the cluster's settings"))?;
-    let mutation = Mutation::AcquireLease {
+    let proven = Mutation::AcquireLeaseWithProof {
         volume,
         client,
         holder: holder(),
         takeover,
+        proof: proof.clone(),
     };
-    let applied = cluster
-        .mutate(mutation, ACQUIRE_DEADLINE)
-        .await
-        .map_err(MountError::metad("acquire the volume's lease"))?;
+    let applied = match request(cluster, &proven).await {
+        // An older metad does not know this request.
+        Err(MetadError::Invalid(_)) => {
+            let plain = Mutation::AcquireLease {
+                volume,
+                client,
+                holder: holder(),
+                takeover,
+            };
+            request(cluster, &plain).await
+        }
+        answer => answer,
+    };
+    let applied = applied.map_err(MountError::metad("acquire the volume's lease"))?;
     let Applied::Epoch(epoch) = applied else {
         let reason = MetadError::Invalid(format!("the answer to a lease request is {applied:?}"));
         return Err(MountError::Metad {

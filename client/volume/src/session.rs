@@ -233,11 +233,11 @@ impl Session {
         let lease = if parts.read_only {
             None
         } else if parts.takeover {
-            Some(lease::acquire(cluster.as_ref(), volume, id, true).await?)
+            Some(lease::acquire_with_key(cluster.as_ref(), volume, id, true, &parts.key).await?)
         } else if options.standby {
-            lease::if_free(lease::acquire_at_start(cluster.as_ref(), volume, id).await)?
+            lease::if_free(lease::acquire_at_start(cluster.as_ref(), volume, id, &parts.key).await)?
         } else {
-            Some(lease::acquire_at_start(cluster.as_ref(), volume, id).await?)
+            Some(lease::acquire_at_start(cluster.as_ref(), volume, id, &parts.key).await?)
         };
         let kept = lease.clone().map(|lease| KeptLease::start(&cluster, lease));
         if let Some(lease) = &lease {

@@ -8,12 +8,13 @@
 //! another id, and for metad they are other clients. Host names and machine ids prove nothing, because clones share
 //! them.
 
-use super::{HeldLease, acquire};
+use super::{HeldLease, acquire_with_key};
 use crate::cluster::Cluster;
 use crate::error::MountError;
 use crate::store::layout::StateDir;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::id::{ClientId, VolumeId};
+use qsfs_zstor::key::VolumeKey;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
@@ -56,11 +57,12 @@ pub(crate) async fn acquire_at_start(
     cluster: &dyn Cluster,
     volume: VolumeId,
     id: ClientId,
+    key: &VolumeKey,
 ) -> Result<HeldLease, MountError> {
     let begun = Instant::now();
     let mut first_seen = None;
     loop {
-        let reason = match acquire(cluster, volume, id, false).await {
+        let reason = match acquire_with_key(cluster, volume, id, false, key).await {
             Err(MountError::Metad {
                 reason: reason @ MetadError::Held { .. },
                 ..

@@ -70,10 +70,11 @@ impl Comparison {
             "the metadata nodes were restored from an older state; comparing what was committed since with their \
              records"
         );
-        let lease = lease::acquire(cluster, context.volume, self.holder_id, true).await?;
+        let key = context.key.lock().clone();
+        let lease =
+            lease::acquire_with_key(cluster, context.volume, self.holder_id, true, &key).await?;
         // The backup may be from before a key rotation, so announce the key again. Any kit that metad accepts must be
         // able to decrypt all committed data.
-        let key = context.key.lock().clone();
         keys::announce(cluster, &lease, context.store.dir(), &key).await?;
         let epoch = lease.epoch.get();
         let volume = cluster.volume_by_id(context.volume).await;

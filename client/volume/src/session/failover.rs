@@ -158,8 +158,15 @@ impl Session {
     async fn take_over(&self, view: &VolumeView) -> Result<(), MountError> {
         self.check_standby(view)?;
         let cluster = &self.context.cluster;
-        let acquired =
-            lease::acquire(cluster.as_ref(), self.volume.id, self.holder_id, false).await;
+        let key = self.context.key.lock().clone();
+        let acquired = lease::acquire_with_key(
+            cluster.as_ref(),
+            self.volume.id,
+            self.holder_id,
+            false,
+            &key,
+        )
+        .await;
         let Some(lease) = lease::if_free(acquired)? else {
             return Ok(());
         };

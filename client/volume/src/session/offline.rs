@@ -112,10 +112,11 @@ impl Session {
         // Compare first, so that a session that cannot continue never takes the lease away from other clients.
         self.compare(view).await?;
         let cluster = self.context.cluster.as_ref();
+        let key = self.context.key.lock().clone();
         let lease = match self.read_only {
             true => None,
             false => lease::if_free(
-                lease::acquire_at_start(cluster, self.volume.id, self.holder_id).await,
+                lease::acquire_at_start(cluster, self.volume.id, self.holder_id, &key).await,
             )?,
         };
         let Some(lease) = lease else {
