@@ -20,6 +20,7 @@ mod edits;
 mod extent_hints;
 pub(crate) mod extents;
 mod history;
+mod losses;
 mod observer;
 pub(crate) mod operation;
 mod plan_context;
@@ -37,6 +38,7 @@ pub use changes::{CHANGES_MAX, Change};
 pub use checkpoint::{BATCH_BYTES_MAX, Loader, RowDump};
 pub use edits::Edits;
 pub use extents::{EXTENT_BYTES_MAX, FileExtent};
+pub use losses::Losses;
 pub(crate) use observer::{ReplayObserver, ReplayStep};
 pub(crate) use operation::ActionGroup;
 pub use operation::{
@@ -230,6 +232,7 @@ pub struct Namespace {
     shown: AtomicU64,
     observer: OnceLock<Arc<dyn ReplayObserver>>,
     edit_log: edits::EditLog,
+    loss_log: losses::LossLog,
 }
 
 impl std::fmt::Debug for Namespace {
@@ -274,6 +277,7 @@ impl Namespace {
             shown: AtomicU64::default(),
             observer: OnceLock::new(),
             edit_log: edits::EditLog::default(),
+            loss_log: losses::LossLog::default(),
         };
         match meta {
             Some(meta) => namespace.set_meta(meta)?,
@@ -428,6 +432,7 @@ impl Namespace {
         let changes = draft.finish();
         journal(&operation.encode_as(next.format))?;
         self.note_edits(&operation, &changes);
+        self.note_losses(&operation, &changes);
         self.table.commit(changes);
         *meta = next;
         self.publish(&meta);

@@ -29,7 +29,8 @@ pub struct DataExtent {
 /// Space of the volume as `statfs` shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Capacity {
-    /// Bytes of the volume's files plus `free_bytes`.
+    /// The used bytes plus `free_bytes`. Used are the bytes of the files, and under retention also those of deleted
+    /// data that is still stored.
     pub total_bytes: u64,
     /// Bytes that can still be written. This is limited by the quota, and by how much data fits into the last known
     /// free space of the backends with the volume's numbers of data and parity shards.

@@ -104,7 +104,7 @@ impl FileSystem {
 
     /// Refuses a change that would exceed the quota of the volume or of a directory. A write stores `bytes` bytes from
     /// `offset` on. A copy from `source` stores only those bytes of the source range that are not in holes. Overwriting
-    /// is always possible. Concurrent changes are checked separately and can together exceed the quota once.
+    /// passes this check. Concurrent changes are checked separately and can together exceed the quota once.
     pub(super) fn check_quota(
         &self,
         (ino, offset): (Ino, u64),

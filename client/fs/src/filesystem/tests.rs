@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod following;
+mod losses;
 mod model;
 mod quotas;
 mod scenarios;
