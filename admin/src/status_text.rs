@@ -3,6 +3,8 @@
 pub mod tail;
 
 use crate::units;
+use qsfs_proto::api::Retention;
+use qsfs_proto::clock::now_ms;
 use qsfs_proto::status::{QuorumStatus, RebalanceStatus, ResilverStatus, Status, VolumeStatus};
 
 /// Describes the metadata nodes and their newest backup in one line.
@@ -56,6 +58,32 @@ pub fn at_risk(volume: &VolumeStatus) -> String {
     };
     let age = units::seconds(volume.at_risk_age_s);
     format!("{amount}, the oldest for {age}{lately}")
+}
+
+/// Describes the setting and the states of a retention, such as `30 d 0 h, 720 states`.
+pub fn retained_states(retention: &Retention) -> String {
+    let states = qsfs_proto::units::counted(retention.states, "state");
+    format!("{}, {states}", units::seconds(retention.retain_ms / 1_000))
+}
+
+/// Describes what only retained states need and when it is freed, such as `4.2 GiB, freed in 3 h 5 min to 29 d 2 h`.
+pub fn held(retention: &Retention) -> String {
+    held_at(retention, now_ms())
+}
+
+fn held_at(retention: &Retention, now_ms: u64) -> String {
+    if retention.held_bytes == 0 {
+        return "nothing".to_owned();
+    }
+    let amount = units::bytes(retention.held_bytes);
+    let [first, all] = [retention.first_freed_ms, retention.all_freed_ms]
+        .map(|at_ms| units::seconds(at_ms.unwrap_or(0).saturating_sub(now_ms).div_ceil(1_000)));
+    match retention.all_freed_ms {
+        None => amount,
+        Some(at_ms) if at_ms <= now_ms => format!("{amount}, being freed"),
+        Some(_) if first == all => format!("{amount}, freed in {all}"),
+        Some(_) => format!("{amount}, freed in {first} to {all}"),
+    }
 }
 
 /// Summarises re-silvering and rebalancing in one line.
@@ -112,4 +140,25 @@ pub fn bad_shards_line(status: &Status) -> String {
         "bad shards: {} found by reads, {} by scrubs, {} repaired",
         status.rot.found_by_read, status.rot.found_by_scrub, status.rot.repaired
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn held_space_is_shown_with_the_time_until_it_is_freed() {
+        let mut retention = Retention::default();
+        assert_eq!(held_at(&retention, 0), "nothing");
+        retention.held_bytes = 3 << 20;
+        retention.first_freed_ms = Some(40_000);
+        retention.all_freed_ms = Some(7_200_000);
+        assert_eq!(
+            held_at(&retention, 0),
+            "3.0 MiB, freed in 40 s to 2 h 0 min"
+        );
+        assert_eq!(held_at(&retention, 7_200_000), "3.0 MiB, being freed");
+        retention.first_freed_ms = retention.all_freed_ms;
+        assert_eq!(held_at(&retention, 0), "3.0 MiB, freed in 2 h 0 min");
+    }
 }

@@ -5,6 +5,7 @@ use crate::output::{TextTable, print, print_json};
 use crate::units;
 use crate::volume_access::VolumeAccess;
 use clap::Args;
+use qsfs_admin::status_text::held;
 use qsfs_proto::ErrorKind;
 use qsfs_volume::control::{BackendSpace, SpaceReport};
 use std::path::Path;
@@ -24,6 +25,12 @@ pub(crate) async fn run(arguments: &GcArguments, cluster: Option<&Path>) -> anyh
         print_json("space", &report)?;
     } else {
         table(&report).print()?;
+        if let Some(retention) = &report.retention {
+            print(&format!(
+                "in addition, retention holds {} (before compression and parity)\n",
+                held(retention)
+            ))?;
+        }
     }
     if report.miscounted.is_empty() {
         if !arguments.json {

@@ -9,7 +9,9 @@ use crate::units;
 use clap::Args;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::status::{StatusAnswer, fetch, unknown_status};
-use qsfs_admin::status_text::{at_risk, bad_shards_line, metadata_line, resilver_line, tail};
+use qsfs_admin::status_text::{
+    at_risk, bad_shards_line, held, metadata_line, resilver_line, retained_states, tail,
+};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Freshness;
 use qsfs_proto::status::{Status, StatusVerdict, VolumeStatus};
@@ -173,6 +175,14 @@ fn volume_lines(volume: &VolumeStatus) -> String {
     );
     if let Some(upload) = volume.upload {
         let _ = write!(text, "\n  upload: {upload}");
+    }
+    if let Some(retention) = &volume.retention {
+        let _ = write!(
+            text,
+            "\n  retention: {}; holds {}",
+            retained_states(retention),
+            held(retention)
+        );
     }
     let followers = volume.followers.iter().map(tail::follower_line);
     for line in volume.tail.iter().map(tail::tail_line).chain(followers) {

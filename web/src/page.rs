@@ -97,6 +97,10 @@ fn volumes(status: &Status) -> Markup {
                 dl {
                     dt { "At risk" } dd { (status_text::at_risk(volume)) }
                     @if let Some(upload) = volume.upload { dt { "Upload" } dd { (upload.to_string()) } }
+                    @if let Some(retention) = &volume.retention {
+                        dt { "Retention" } dd { (status_text::retained_states(retention)) }
+                        dt { "Held" } dd { (status_text::held(retention)) }
+                    }
                     dt { "May still fail" } dd { (status_text::may_still_fail(volume)) }
                     dt { "Writer" } dd { (volume.writer.as_deref().unwrap_or("none")) }
                 }

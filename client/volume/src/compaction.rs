@@ -28,7 +28,7 @@ use crate::space_check::VolumeSpace;
 use crate::store::LocalStore;
 use crate::store::layout::Stage;
 use crate::volume_store::VolumeStore;
-use choose::{DatafileUse, IGNORED_PART, Pressure, choose};
+use choose::{DatafileUse, IGNORED_PART, Pressure, choose, choose_retained};
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{FileSystem, FsError};
 use qsfs_fs::namespace::copies::References;
@@ -283,7 +283,17 @@ impl Compaction {
             .filter(|datafile| datafile.live_bytes > 0)
             .collect();
         let datafile_bytes = self.local.datafile_bytes();
-        let mut chosen = choose(&uses, datafile_bytes, copy_bytes_max, pressure);
+        let store = &self.volume_store;
+        let mut chosen = match store.space().filter(|_| store.is_retained()) {
+            Some(space) => choose_retained(
+                &uses,
+                datafile_bytes,
+                copy_bytes_max,
+                space,
+                store.held_bytes(),
+            ),
+            None => choose(&uses, datafile_bytes, copy_bytes_max, pressure),
+        };
         if chosen.is_empty() {
             let required = self.required.lock();
             let mut room = copy_bytes_max;
@@ -312,9 +322,13 @@ impl Compaction {
             .is_some_and(VolumeSpace::is_nearly_full)
     }
 
-    /// Returns whether the volume would still be nearly full after all reclaimable dead data was freed. Blocking.
+    /// Returns whether the volume would still be nearly full after all reclaimable dead data was freed, so that only
+    /// removing a snapshot helps. Under retention that would free nothing, so the answer is false. Blocking.
     pub fn stays_nearly_full(&self) -> Result<bool, CompactionError> {
-        if !self.is_nearly_full() || self.local.copies_must_wait() {
+        if self.volume_store.is_retained()
+            || !self.is_nearly_full()
+            || self.local.copies_must_wait()
+        {
             return Ok(false);
         }
         // Read the sealed datafiles before the committed ones, so that a datafile that is committed meanwhile is not

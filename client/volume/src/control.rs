@@ -19,7 +19,7 @@ pub use client::{Client, ControlError, MountLocation, find};
 pub use limits::{Limits, LimitsChange};
 pub use pins::{LocalContents, LocalPart, PinList, PinState, PinStatus, Warmed};
 pub use qsfs_fs::namespace::KeepRule;
-use qsfs_proto::api::{FollowerReport, TailReport};
+use qsfs_proto::api::{FollowerReport, Retention, TailReport};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -131,6 +131,9 @@ pub struct SpaceReport {
     pub written_bytes: u64,
     /// Bytes that compaction has copied since the mount began.
     pub copied_bytes: u64,
+    /// What retention holds besides the data in `backends`. Absent if the volume has no retention.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention: Option<Retention>,
 }
 
 /// What the shards of a volume on one backend are used for.

@@ -20,6 +20,7 @@ pub mod lifecycle;
 mod meter;
 pub mod policy;
 mod release;
+pub(crate) mod rewrites;
 pub mod saved_records;
 pub mod spool;
 mod taken_back;

@@ -25,6 +25,7 @@ mod offline;
 mod quotas;
 mod reencoded;
 mod renewal;
+mod retention_watch;
 mod role;
 mod snapshot_requests;
 mod snapshot_schedule;
@@ -256,6 +257,7 @@ impl Session {
     fn start_tasks(&self, events: StoreEvents, is_snapshot: bool) {
         self.start_event_loop(events);
         self.watch_volume(is_snapshot);
+        self.watch_retention();
         let reporting = Arc::clone(&self.stranded).run();
         tokio::spawn(self.tasks.clone().run_until_cancelled_owned(reporting));
     }
@@ -530,6 +532,7 @@ impl Session {
             Err(SyncError::Settle(error)) => Err(MountError::Settle(error)),
             Err(error) => Err(MountError::Task(error.to_string())),
         };
+        self.report_rewrite().await;
         self.stop_pushing(pushed.is_ok()).await;
         self.stop().await;
         if let Err(error) = &pushed {

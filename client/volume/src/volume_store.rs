@@ -15,11 +15,12 @@ use qsfs_fs::namespace::{FileExtent, Namespace};
 use qsfs_fs::read_ahead::ReaderPosition;
 use qsfs_fs::store_api::{Capacity, DataExtent, Quota, Store, StoreError};
 use qsfs_link::Class;
+use qsfs_proto::api::Retention;
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::policy::Geometry;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -42,6 +43,10 @@ pub struct VolumeStore {
     geometry: parking_lot::Mutex<Geometry>,
     /// The volume's quota, or 0 if it has none.
     quota_bytes: AtomicU64,
+    /// Whether the volume has retention, so that releasing a datafile need not free its space.
+    is_retained: AtomicBool,
+    /// The bytes of released datafiles that retained states still need.
+    held_bytes: AtomicU64,
     /// What the volume stores, to tell files from dead data.
     contents: OnceLock<VolumeContents>,
     runtime: Handle,
@@ -86,10 +91,15 @@ const VOLUME_FULL: &str = "the backends have no space left at this volume's poli
 const SPACE_RETURNS: &str = "the backends are full, and the space of deleted files is still being freed; \
      try again in a minute";
 
+const FULL_WITH_HISTORY: &str = "the backends have no space left, and removed data is kept until its retention ends; \
+     `qsfs status` says when that is. Wait, or add backends";
+
 /// Compaction copies at most `1 / COPIED_PART` of the free space at once, or the volume's reserve if that is more.
 const COPIED_PART: u64 = 3;
 /// Compaction leaves `1 / JOURNAL_PART` of the volume's reserve to journals.
 const JOURNAL_PART: u64 = 4;
+/// Replaces [`JOURNAL_PART`] under retention, where the reserve fills up again only when states expire.
+const RETAINED_JOURNAL_PART: u64 = 2;
 
 /// Estimates the space on the backends that dead data takes. Unpushed data counts too, because space is set aside for
 /// it, and that space also returns.
@@ -120,6 +130,8 @@ impl VolumeStore {
             backends,
             geometry: geometry.into(),
             quota_bytes: AtomicU64::new(quota_bytes),
+            is_retained: AtomicBool::default(),
+            held_bytes: AtomicU64::default(),
             contents: OnceLock::new(),
             runtime,
             space_check: SpaceCheck::default(),
@@ -167,10 +179,14 @@ impl VolumeStore {
             return CopyRoom::default();
         };
         let reserve = known.reserve_bytes(self.local.settings().datafile_bytes);
+        let journal_bytes = match self.is_retained() {
+            true => reserve / RETAINED_JOURNAL_PART,
+            false => reserve / JOURNAL_PART,
+        };
         CopyRoom {
             left_bytes: known
                 .left_bytes
-                .saturating_sub(unpushed_bytes + reserve / JOURNAL_PART),
+                .saturating_sub(unpushed_bytes + journal_bytes),
             reserve_bytes: reserve,
         }
     }
@@ -186,9 +202,12 @@ impl VolumeStore {
     }
 
     /// Returns the space that the backends can free when it is needed: shards that wait for deletion, dead data that is
-    /// not released yet, and data that only scheduled snapshots use.
+    /// not released yet, and data that only scheduled snapshots use. Under retention only the first is certain.
     fn returning_bytes(&self) -> u64 {
         let (deleting, answer) = self.backends.returning_room(self.geometry());
+        if self.is_retained() {
+            return deleting;
+        }
         let dead = self.dead_since.lock().most(answer, self.dead_bytes());
         deleting.saturating_add(dead)
     }
@@ -225,6 +244,59 @@ impl VolumeStore {
         self.quota_bytes.store(quota_bytes, Ordering::Release);
     }
 
+    /// Applies what metad has answered about the retention of the volume.
+    pub(crate) fn set_retention(&self, retention: &Retention) {
+        self.is_retained.store(retention.is_on(), Ordering::Release);
+        self.held_bytes
+            .store(retention.held_bytes, Ordering::Release);
+    }
+
+    /// Whether the volume has retention, according to the last answer of metad.
+    pub(crate) fn is_retained(&self) -> bool {
+        self.is_retained.load(Ordering::Acquire)
+    }
+
+    /// The plaintext bytes that only retained states need, according to the last answer of metad.
+    pub(crate) fn held_bytes(&self) -> u64 {
+        self.held_bytes.load(Ordering::Acquire)
+    }
+
+    /// Returns what `statfs` shows as used. Under retention, that includes all deleted data that is still stored.
+    fn used_bytes(&self) -> u64 {
+        let stored_bytes = match self.contents.get() {
+            Some(contents) if self.is_retained() => {
+                contents.committed.total().plain + self.local.at_risk().bytes
+            }
+            _ => 0,
+        };
+        self.file_bytes()
+            .max(stored_bytes)
+            .saturating_add(self.held_bytes())
+    }
+
+    /// Refuses data that exceeds the quota while retention holds something. The filesystem lets overwrites pass, but
+    /// under retention they take new space too.
+    fn check_held_quota(&self, bytes: u64) -> Result<(), StoreError> {
+        match self.quota() {
+            Some(quota) if bytes > quota.left_bytes && self.held_bytes() > 0 => {
+                Err(StoreError::OverQuota(quota.limit_bytes))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the error for a write that the backends have no space for, and asks for space if any can be freed.
+    fn refuse_write(&self) -> StoreError {
+        if self.returning_bytes() > reserve_bytes(self.file_bytes()) {
+            self.local.ask_for_room();
+            return StoreError::SpaceReturns(SPACE_RETURNS);
+        }
+        StoreError::VolumeFull(match self.is_retained() {
+            true => FULL_WITH_HISTORY,
+            false => VOLUME_FULL,
+        })
+    }
+
     fn file_bytes(&self) -> u64 {
         let contents = self.contents.get();
         contents.map_or(0, |contents| contents.namespace.file_bytes())
@@ -257,13 +329,10 @@ impl VolumeStore {
 
 impl Store for VolumeStore {
     fn append_data(&self, data: &[u8]) -> Result<Vec<DataExtent>, StoreError> {
+        self.check_held_quota(data.len() as u64)?;
         let left = || self.space().map(|room| room.left_bytes);
         if !self.space_check.admit(data.len() as u64, left) {
-            if self.returning_bytes() > reserve_bytes(self.file_bytes()) {
-                self.local.ask_for_room();
-                return Err(StoreError::SpaceReturns(SPACE_RETURNS));
-            }
-            return Err(StoreError::VolumeFull(VOLUME_FULL));
+            return Err(self.refuse_write());
         }
         self.local.append_data(data)
     }
@@ -338,7 +407,7 @@ impl Store for VolumeStore {
         let free_bytes = room.left_bytes.saturating_add(self.returning_bytes());
         let free_bytes = free_bytes.min(allowed);
         Capacity {
-            total_bytes: self.file_bytes().saturating_add(free_bytes),
+            total_bytes: self.used_bytes().saturating_add(free_bytes),
             free_bytes,
         }
     }
@@ -347,7 +416,9 @@ impl Store for VolumeStore {
         let limit_bytes = self.quota_bytes.load(Ordering::Acquire);
         (limit_bytes > 0).then(|| Quota {
             limit_bytes,
-            left_bytes: limit_bytes.saturating_sub(self.file_bytes()),
+            left_bytes: limit_bytes
+                .saturating_sub(self.file_bytes())
+                .saturating_sub(self.held_bytes()),
         })
     }
 

@@ -12,10 +12,11 @@ use std::cmp::Reverse;
 const COLUMNS: usize = 80;
 /// Lines that the status may take. The last line of the screen is left for the prompt.
 const LINES: usize = 23;
-/// The tables get at least this many lines, however many findings there are.
+/// The tables get this many lines if that leaves a line for the findings, however many findings there are.
 const TABLE_LINES_MIN: usize = 8;
 const FOLLOWER_LINES_MAX: usize = 3;
 const UPLOAD_LINES_MAX: usize = 2;
+const RETENTION_LINES_MAX: usize = 2;
 /// Maximum number of characters of a name in a table.
 const NAME_COLUMNS: usize = 16;
 
@@ -57,6 +58,7 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
         ));
     }
     summary.extend(limit(uploads(&status.volumes), UPLOAD_LINES_MAX));
+    summary.extend(limit(retentions(&status.volumes), RETENTION_LINES_MAX));
     let mut followers: Vec<_> = status
         .volumes
         .iter()
@@ -81,10 +83,8 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
     let locations = locations(status);
     // The verdict and two empty lines take three lines.
     let mut room = LINES - summary.len() - 3;
-    let findings = findings(
-        &status.findings,
-        room - (volumes.len() + locations.len()).min(TABLE_LINES_MIN),
-    );
+    let table_lines = (volumes.len() + locations.len()).min(TABLE_LINES_MIN);
+    let findings = findings(&status.findings, room.saturating_sub(table_lines).max(1));
     room -= findings.len();
     let volumes = limit(volumes, room.saturating_sub(locations.len()).max(room / 2));
     let locations = limit(locations, room - volumes.len());
@@ -129,6 +129,23 @@ fn uploads(volumes: &[VolumeStatus]) -> Vec<String> {
     let lines = uploads
         .iter()
         .map(|(name, upload)| format!("upload of {}: {upload}", cut(name, NAME_COLUMNS)));
+    lines.collect()
+}
+
+/// One line for each volume with retention, beginning with the volume that holds most.
+fn retentions(volumes: &[VolumeStatus]) -> Vec<String> {
+    let mut retentions: Vec<_> = volumes
+        .iter()
+        .filter_map(|volume| Some((&volume.name, volume.retention.as_ref()?)))
+        .collect();
+    retentions.sort_by_key(|(_, retention)| Reverse(retention.held_bytes));
+    let lines = retentions.iter().map(|(name, retention)| {
+        format!(
+            "retention of {} holds {}",
+            cut(name, NAME_COLUMNS),
+            status_text::held(retention)
+        )
+    });
     lines.collect()
 }
 
@@ -219,6 +236,7 @@ mod tests {
                         writer: Some(long.clone()),
                         to_reencode: 1,
                         upload: Some(Default::default()),
+                        retention: Some(Default::default()),
                         followers: vec![Default::default()],
                         ..VolumeStatus::default()
                     };

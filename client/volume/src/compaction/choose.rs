@@ -5,7 +5,11 @@
 //! bytes than at rest. The datafiles are chosen by benefit and cost, as log-structured filesystems do (Rosenblum and
 //! Ousterhout, 1992): `dead bytes * age / bytes read and written`. An old datafile that is still half alive hardly
 //! changes any more, but a young datafile is worth waiting for.
+//!
+//! Under retention, a copy takes space at once, and its source is freed only when the retention has passed. So less is
+//! rewritten, and nothing for space that only the end of the retention can bring back.
 
+use crate::space_check::VolumeSpace;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeSet;
 
@@ -41,6 +45,9 @@ const LIVE_PERCENT_MAX: u64 = 90;
 /// If at most this percentage of a datafile is live, a rewrite copies less than it frees. Such datafiles do not wait
 /// for [`WHILE_WRITING`].
 const CHEAP_LIVE_PERCENT: u64 = 45;
+/// Under retention, a datafile is not rewritten if more than this percentage of it is live, unless space is low. Each
+/// copied byte then frees at least one byte.
+const RETAINED_LIVE_PERCENT: u64 = 50;
 /// A datafile counts as small below `1 / SMALL_PART` of the normal size.
 const SMALL_PART: u64 = 8;
 /// Small datafiles are merged once there are this many, because each costs a record and a piece on every backend.
@@ -93,6 +100,55 @@ pub fn choose(
     copy_bytes_max: u64,
     pressure: Pressure,
 ) -> Vec<DatafileId> {
+    let limits: &[_] = match pressure {
+        Pressure::AtRest => &[(AT_REST, LIVE_PERCENT_MAX)],
+        Pressure::Writing => &[
+            (WHILE_WRITING, LIVE_PERCENT_MAX),
+            (AT_REST, CHEAP_LIVE_PERCENT),
+        ],
+        Pressure::ShortOfSpace => &[(SHORT_OF_SPACE, LIVE_PERCENT_MAX)],
+    };
+    let may_merge = pressure != Pressure::ShortOfSpace;
+    choose_within(datafiles, datafile_bytes, copy_bytes_max, limits, may_merge)
+}
+
+/// Like [`choose`], for a volume with retention. `held_bytes` become free by themselves when states expire.
+pub(super) fn choose_retained(
+    datafiles: &[DatafileUse],
+    datafile_bytes: u64,
+    copy_bytes_max: u64,
+    space: VolumeSpace,
+    held_bytes: u64,
+) -> Vec<DatafileId> {
+    let later = VolumeSpace {
+        left_bytes: space.left_bytes.saturating_add(held_bytes),
+        ..space
+    };
+    let limits: &[_] = match (space.is_low(), later.is_low()) {
+        (false, _) => &[(WHILE_WRITING, RETAINED_LIVE_PERCENT)],
+        // Waiting brings enough space back, and copies would only take what is left until then.
+        (true, false) => &[],
+        (true, true) if later.is_nearly_full() => &[(SHORT_OF_SPACE, LIVE_PERCENT_MAX)],
+        (true, true) => &[(AT_REST, LIVE_PERCENT_MAX)],
+    };
+    choose_within(
+        datafiles,
+        datafile_bytes,
+        copy_bytes_max,
+        limits,
+        !space.is_low(),
+    )
+}
+
+/// Applies the first of the `limits` that is exceeded. Each comes with the highest percentage of live bytes that a
+/// rewritten datafile may have. If `may_merge` is set, many small datafiles are chosen too.
+fn choose_within(
+    datafiles: &[DatafileUse],
+    datafile_bytes: u64,
+    copy_bytes_max: u64,
+    limits: &[(DeadLimit, u64)],
+    may_merge: bool,
+) -> Vec<DatafileId> {
     let live: u64 = datafiles.iter().map(DatafileUse::live).sum();
     let mut dead: u64 = datafiles.iter().map(DatafileUse::dead).sum();
     let mut chosen = Vec::new();
@@ -101,14 +157,6 @@ pub fn choose(
         let fits = copied + datafile.live() <= copy_bytes_max;
         copied += if fits { datafile.live() } else { 0 };
         fits
-    };
-    let limits: &[_] = match pressure {
-        Pressure::AtRest => &[(AT_REST, LIVE_PERCENT_MAX)],
-        Pressure::Writing => &[
-            (WHILE_WRITING, LIVE_PERCENT_MAX),
-            (AT_REST, CHEAP_LIVE_PERCENT),
-        ],
-        Pressure::ShortOfSpace => &[(SHORT_OF_SPACE, LIVE_PERCENT_MAX)],
     };
     let exceeded = limits
         .iter()
@@ -132,7 +180,7 @@ pub fn choose(
         }
     }
     let small = |datafile: &&DatafileUse| datafile.bytes < datafile_bytes / SMALL_PART;
-    if pressure != Pressure::ShortOfSpace && datafiles.iter().filter(small).count() >= SMALL_MAX {
+    if may_merge && datafiles.iter().filter(small).count() >= SMALL_MAX {
         let known: BTreeSet<DatafileId> = chosen.iter().copied().collect();
         for datafile in datafiles.iter().filter(small) {
             if !known.contains(&datafile.id) && fits(datafile) {
@@ -212,6 +260,31 @@ mod tests {
             choose(&quarter_live, SIZE, SIZE / 5, Pressure::ShortOfSpace),
             []
         );
+    }
+
+    /// Chooses among ten equal datafiles on a volume of 100 datafiles. `left` and `held` count datafiles too.
+    fn count_retained(live_percent: u64, left: u64, held: u64) -> usize {
+        let live_bytes = SIZE / 100 * live_percent;
+        let datafiles: Vec<_> = (1..=10).map(|id| datafile(id, SIZE, live_bytes)).collect();
+        let space = VolumeSpace {
+            total_bytes: 100 * SIZE,
+            left_bytes: left * SIZE,
+        };
+        choose_retained(&datafiles, SIZE, u64::MAX, space, held * SIZE).len()
+    }
+
+    #[test]
+    fn under_retention_a_rewrite_must_free_as_much_as_it_copies() {
+        assert_eq!(count_retained(55, 50, 0), 0);
+        assert!(count_retained(50, 50, 0) > 0);
+    }
+
+    #[test]
+    fn a_full_volume_is_compacted_only_if_the_end_of_the_retention_frees_too_little() {
+        assert_eq!(count_retained(20, 0, 30), 0);
+        assert!(count_retained(70, 0, 10) > 0);
+        assert_eq!(count_retained(85, 0, 10), 0);
+        assert_eq!(count_retained(85, 0, 1), 10);
     }
 
     proptest! {

@@ -4,12 +4,14 @@
 //! counts with every operation, and a scan of all files ([`crate::compaction`]). A datafile that both call dead stays
 //! dead, because new references are only made to bytes that were just written or that a file still uses.
 
-use parking_lot::Mutex;
+use super::rewrites::RewriteWatch;
+use parking_lot::{Mutex, MutexGuard};
 use qsfs_fs::namespace::{Namespace, NamespaceError, RECORD_BYTES_MAX};
 use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 /// Limit on the released datafiles in one journal record. An id takes up to 10 bytes.
 const RELEASED_PER_RECORD: usize = RECORD_BYTES_MAX / 16;
@@ -52,6 +54,8 @@ pub struct CommittedData {
     unused: Mutex<BTreeSet<DatafileId>>,
     /// Datafiles that were released, but whose release is not in the journal yet.
     released: Mutex<Vec<DatafileId>>,
+    /// How much of the committed data programs have overwritten or removed lately.
+    rewrites: Mutex<RewriteWatch>,
 }
 
 impl CommittedData {
@@ -65,7 +69,25 @@ impl CommittedData {
             datafiles: Mutex::new(data_of(records).collect()),
             unused: Mutex::default(),
             released: Mutex::default(),
+            rewrites: Mutex::default(),
         }
+    }
+
+    /// Begins to watch for unusual changes, because the mount becomes the writer. Blocking.
+    pub(crate) fn watch_rewrites(&self) -> Result<(), NamespaceError> {
+        let newest = self.namespace.count_losses()?;
+        let mut watch = RewriteWatch::default();
+        watch.add_head(newest, self.namespace.file_bytes(), Instant::now());
+        *self.rewrites.lock() = watch;
+        Ok(())
+    }
+
+    /// Returns the watch for unusual changes, with all losses so far.
+    pub(crate) fn rewrites(&self) -> MutexGuard<'_, RewriteWatch> {
+        let mut watch = self.rewrites.lock();
+        let losses = self.namespace.take_losses();
+        watch.add_losses(&losses, self.namespace.file_bytes(), Instant::now());
+        watch
     }
 
     /// Replaces the known datafiles by the data datafiles among these records.
@@ -155,6 +177,12 @@ impl CommittedData {
 impl CommitListener for CommittedData {
     fn committed(&self, records: &[EncodingRecord]) {
         self.add(records);
+        if records.iter().any(|record| record.stream == Stream::Meta) {
+            let newest = self.datafiles.lock().keys().next_back().copied();
+            let file_bytes = self.namespace.file_bytes();
+            self.rewrites()
+                .add_head(newest.unwrap_or_default(), file_bytes, Instant::now());
+        }
     }
 
     fn still_dead(&self, datafiles: &[DatafileId]) -> Vec<DatafileId> {

@@ -41,6 +41,7 @@ impl Inventory {
     pub(super) async fn begin(
         self,
     ) -> Result<BoxFuture<'static, BTreeSet<DatafileId>>, MountError> {
+        block_in_place(|| self.mount.committed.watch_rewrites())?;
         // After a restore, files may be unreadable until the inventory has given metad their records.
         if self.is_restored() {
             return Ok(std::future::ready(self.take().await?).boxed());

@@ -46,6 +46,8 @@ impl Session {
             backend.deleting_bytes = facts.deleting_bytes;
             backend.orphaned_bytes = facts.orphaned_bytes;
         }
+        let retention = cluster.retention(self.context.volume).await;
+        let retention = retention.map_err(MountError::metad("read the volume's retention"))?;
         let written_bytes = &self.local().counters().written_bytes;
         Ok(SpaceReport {
             backends: backends
@@ -58,6 +60,7 @@ impl Session {
             miscounted: audited.miscounted.iter().map(|id| id.0).collect(),
             written_bytes: written_bytes.load(Ordering::Relaxed),
             copied_bytes: self.mount.compaction.copied_bytes(),
+            retention: (retention.is_on() || retention.held_datafiles > 0).then_some(retention),
         })
     }
 }

@@ -116,10 +116,18 @@ impl Mount {
     /// Removes the oldest unused snapshot of the schedule, because the volume is nearly full. Blocking.
     pub(in crate::session) fn remove_oldest_scheduled(&self, cancelled: &CancellationToken) {
         if !self.filesystem.is_restoring()
+            && !self.may_have_retention(cancelled)
             && let Err(error) = self.remove_oldest_unused(cancelled)
         {
             tracing::warn!(%error, "no snapshot could be removed to free space");
         }
+    }
+
+    /// Whether the volume has retention, or metad does not answer. The last answer of the mount is not used, because it
+    /// may be from before retention was switched on.
+    fn may_have_retention(&self, cancelled: &CancellationToken) -> bool {
+        let asking = cancelled.run_until_cancelled(self.keeper.cluster.retention(self.volume));
+        !matches!(Handle::current().block_on(asking), Some(Ok(retention)) if !retention.is_on())
     }
 
     fn remove_oldest_unused(&self, cancelled: &CancellationToken) -> Result<(), FsError> {
