@@ -57,6 +57,8 @@ use tokio_util::task::TaskTracker;
 
 pub use agent_commands::{AgentHandler, PEEK_BYTES};
 pub use authorization::{Revocation, Rights};
+#[doc(hidden)]
+pub use command::ZdbCommand;
 
 /// Memory budgets are counted in units of this many bytes.
 const BUDGET_UNIT: usize = 256;

@@ -1,8 +1,9 @@
 //! The commands of the protocol and their names.
 
 /// A command of the protocol.
+#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ZdbCommand {
+pub enum ZdbCommand {
     Get,
     GetPart,
     Set,
@@ -96,6 +97,9 @@ const NAMES: [(&str, ZdbCommand); 43] = [
 ];
 
 impl ZdbCommand {
+    /// All commands with their names, for tests that send each of them.
+    pub const NAMES: [(&'static str, Self); NAMES.len()] = NAMES;
+
     /// Look up a command by its full name, ignoring case. The original accepts any prefix; no known
     /// client needs that, and a typing error should not run another command. As in the original, an
     /// empty name is `*`.
@@ -109,7 +113,8 @@ impl ZdbCommand {
         found.map(|(_, command)| *command)
     }
 
-    pub(super) fn name(self) -> &'static str {
+    /// The name with which a request begins.
+    pub fn name(self) -> &'static str {
         let found = NAMES.iter().find(|(_, command)| *command == self);
         found.map_or("", |(name, _)| name)
     }
