@@ -37,8 +37,11 @@ pub async fn check_space(
         .find(|status| status.name == volume.name.as_str());
     let (plain_bytes, unpushed_bytes) =
         status.map_or((0, 0), |status| (status.bytes, status.at_risk_bytes));
+    // What retention holds is re-encoded too. Its records are not listed, so it counts as if it did not compress.
+    let retention = status.and_then(|status| status.retention.as_ref());
+    let held_bytes = retention.map_or(0, |retention| retention.held_bytes);
     // Usually there is so much space that the records need not be read.
-    if plain_bytes + unpushed_bytes <= room(&backends, policy) / 2 {
+    if plain_bytes + held_bytes + unpushed_bytes <= room(&backends, policy) / 2 {
         return Ok(());
     }
     let stored = stored_data(connection, volume).await?;
@@ -53,7 +56,7 @@ pub async fn check_space(
             backend.free_bytes = backend.free_bytes.min(known.capacity_bytes);
         }
     }
-    let needed = stored.object_bytes + unpushed_bytes;
+    let needed = stored.object_bytes + held_bytes + unpushed_bytes;
     let new_room = room(&backends, policy);
     let usable = new_room.saturating_sub(reserve_bytes(new_room));
     // Even a full volume may change to a policy that leaves it at least as much room as its present policy.
