@@ -56,6 +56,8 @@ pub struct Consensus {
     rounds: Arc<Mutex<Rounds>>,
     proposer: Proposer,
     cluster_level: watch::Sender<u32>,
+    /// How far the clocks of a majority are at least ahead of the wall clock of this node, if that is known.
+    majority_ahead_ms: Arc<Mutex<Option<i64>>>,
 }
 
 impl Consensus {
@@ -72,6 +74,7 @@ impl Consensus {
             readers,
             rounds,
             cluster_level: watch::Sender::new(1),
+            majority_ahead_ms: Arc::default(),
         }
     }
 
@@ -85,9 +88,27 @@ impl Consensus {
         *self.cluster_level.borrow()
     }
 
-    /// Whether every member can apply the command, as far as this leader knows.
-    pub(super) fn can_propose(&self, command: &Command) -> bool {
-        (self.machine.environment().program.level_of)(command) <= self.cluster_level()
+    /// Records how far the clock of each member is ahead of the wall clock of this node, where that is known.
+    pub(super) fn set_clocks_ahead_ms(&self, mut ahead_ms: Vec<Option<i64>>) {
+        ahead_ms.sort_unstable_by(|one, other| other.cmp(one));
+        *self.majority_ahead_ms.lock() = ahead_ms.get(ahead_ms.len() / 2).copied().flatten();
+    }
+
+    /// A time of day that the clocks of a majority of the members have reached; 0 if too few have reported.
+    pub(super) fn agreed_ms(&self) -> u64 {
+        let wall_ms = self.machine.environment().clock.now_ms();
+        let ahead_ms = *self.majority_ahead_ms.lock();
+        ahead_ms.map_or(0, |ahead_ms| wall_ms.saturating_add_signed(ahead_ms))
+    }
+
+    /// Whether every member can apply the command. If the log proves that, a new leader waits until it knows it too.
+    pub(super) async fn can_propose(&self, command: &Command) -> bool {
+        let needed = (self.machine.environment().program.level_of)(command);
+        let in_use = || self.machine.read(|state| state.level_in_use());
+        if needed > self.cluster_level() && in_use().is_ok_and(|level| level >= needed) {
+            self.wait_for_level(command).await;
+        }
+        needed <= self.cluster_level()
     }
 
     /// Waits until every member has reported that it can apply the command, or until the reports are overdue. Without

@@ -354,12 +354,12 @@ fn run<K: Kv>(
             audit::append(state, event, now_ms)?;
             Ok(Reply::Applied(Applied::Done))
         }
-        Command::AdvanceRetention(volume) => {
-            retention::advance(state, *volume, now_ms)?;
+        Command::AdvanceRetention(volume, agreed_ms) => {
+            retention::advance(state, *volume, now_ms, *agreed_ms)?;
             Ok(Reply::Applied(Applied::Done))
         }
-        Command::ApplyDelayedGraces => {
-            graces::apply_due(state, now_ms)?;
+        Command::ApplyDelayedGraces(agreed_ms) => {
+            graces::apply_due(state, now_ms.min(*agreed_ms))?;
             Ok(Reply::Applied(Applied::Done))
         }
         Command::ReportSpareShards(reports) => {
@@ -430,7 +430,7 @@ fn mutate<K: Kv>(
         Mutation::UndeleteVolume { volume, name } => {
             removed_volumes::undelete(state, *volume, name)
         }
-        Mutation::PurgeVolume { volume } => removed_volumes::purge_early(state, *volume, now_ms),
+        Mutation::PurgeVolume { volume } => removed_volumes::purge_early(state, *volume),
         Mutation::SetVolumeGrace { grace_ms } => {
             removed_volumes::set_grace(state, *grace_ms, now_ms)
         }

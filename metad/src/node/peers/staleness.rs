@@ -81,7 +81,7 @@ pub(crate) async fn run(
     let mut reported: Option<Instant> = None;
     loop {
         if consensus.leads() {
-            update_cluster_level(&consensus, &network);
+            update_from_members(&consensus, &network);
         }
         let (term, leader) = {
             let metrics = consensus.raft().metrics();
@@ -114,7 +114,7 @@ pub(crate) async fn run(
     }
 }
 
-fn update_cluster_level(consensus: &Consensus, network: &Network) {
+fn update_from_members(consensus: &Consensus, network: &Network) {
     let rows = consensus.machine().read(|state| state.members());
     let members = rows.unwrap_or_default();
     let levels = members.iter().map(|row| network.info_of(row.id));
@@ -123,6 +123,8 @@ fn update_cluster_level(consensus: &Consensus, network: &Network) {
     let in_use = consensus.machine().read(|state| state.level_in_use()).ok();
     let level = cluster_level(levels.map(|info| info.map(|info| info.feature_level).or(in_use)));
     consensus.set_cluster_level(level);
+    let infos = members.iter().map(|row| network.info_of(row.id));
+    consensus.set_clocks_ahead_ms(infos.map(|info| Some(info?.clock_ahead_ms)).collect());
 }
 
 /// Like [`commit_index`], but gives up when another node leads. A request to a dead leader can take many seconds on a

@@ -243,7 +243,9 @@ async fn plan_once(
         }
     });
     for command in proposals {
-        if let Err(error) = consensus.propose_internal(command).await {
+        if super::retention::is_premature(consensus, &command)? {
+            wake_at_ms = Some(wake_at_ms.unwrap_or(u64::MAX).min(now_ms + RETRY_MS));
+        } else if let Err(error) = consensus.propose_internal(command).await {
             tracing::warn!(
                 ?error,
                 "a decision was not committed; it will be planned again"

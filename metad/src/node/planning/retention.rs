@@ -10,14 +10,34 @@ const IDLE: Duration = Duration::from_secs(1);
 
 fn due_commands(consensus: &Consensus) -> Result<Vec<Command>, KvError> {
     let now_ms = consensus.now_ms();
+    let agreed_ms = consensus.agreed_ms().min(now_ms);
     consensus.machine().read(|state| {
-        let volumes = state.retention_due(now_ms)?.into_iter();
-        let mut commands: Vec<_> = volumes.map(Command::AdvanceRetention).collect();
+        let volumes = state.retention_due(now_ms, agreed_ms)?.into_iter();
+        let mut commands: Vec<_> = volumes
+            .map(|id| Command::AdvanceRetention(id, agreed_ms))
+            .collect();
         let graces = state.delayed_graces()?;
-        if graces.values().any(|change| change.effective_ms <= now_ms) {
-            commands.push(Command::ApplyDelayedGraces);
+        if graces
+            .values()
+            .any(|change| change.effective_ms <= agreed_ms)
+        {
+            commands.push(Command::ApplyDelayedGraces(agreed_ms));
         }
         Ok(commands)
+    })
+}
+
+/// Whether the command would delete a volume with retention before the clocks of a majority agree that it is due.
+pub(super) fn is_premature(consensus: &Consensus, command: &Command) -> Result<bool, KvError> {
+    let Command::ExpireVolume(id) = command else {
+        return Ok(false);
+    };
+    let agreed_ms = consensus.agreed_ms();
+    consensus.machine().read(|state| {
+        let is_early = state
+            .removed_volume(*id)?
+            .is_some_and(|removed| removed.delete_ms > agreed_ms);
+        Ok(is_early && state.retain_ms(*id)? > 0)
     })
 }
 

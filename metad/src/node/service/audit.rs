@@ -217,7 +217,11 @@ fn describe<K: Kv>(
 
 impl Service {
     /// Adds the event for the audit log to the command of a mutation, if there is one and all nodes can store it.
-    pub(super) fn audited(&self, actor: &str, command: Command) -> Result<Command, CallError> {
+    pub(super) async fn audited(
+        &self,
+        actor: &str,
+        command: Command,
+    ) -> Result<Command, CallError> {
         let Command::Mutation(mutation) = &command else {
             return Ok(command);
         };
@@ -226,7 +230,7 @@ impl Service {
         };
         let event = Box::new(AuditEvent::new(actor, action, subject, text));
         let audited = Command::Audited(event, Box::new(command.clone()));
-        Ok(if self.consensus.can_propose(&audited) {
+        Ok(if self.consensus.can_propose(&audited).await {
             audited
         } else {
             command

@@ -233,7 +233,7 @@ impl Service {
         let extended = leases::lease_extended_by(&mutation);
         let command = self.protect(caller, mutation).await?;
         self.consensus.wait_for_level(&command).await;
-        let command = self.audited(name, command)?;
+        let command = self.audited(name, command).await?;
         let proposed = self.consensus.propose(command, Some(id)).await;
         // If the outcome is unknown, the lease may have been extended.
         if let Some(volume) = extended

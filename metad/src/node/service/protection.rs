@@ -16,8 +16,9 @@ use qsfs_zstor::record::EncodingRecord;
 /// A longer retention needs an admin on a metadata node, because nobody can take it back before it has run out.
 const REMOTE_RETAIN_MS_MAX: u64 = 366 * 24 * 3_600_000;
 
-/// Limit on each size in a record. It is far above any datafile, and keeps the sums of the state from overflowing.
-const RECORD_BYTES_MAX: u64 = 1 << 38;
+/// Limit on each size in a record. It is above 64 shards of the largest datafile, and keeps the sums of the state from
+/// overflowing.
+const RECORD_BYTES_MAX: u64 = 1 << 39;
 
 /// Limit on the pieces of a shard, which bounds the work of an agent for one record.
 const SHARD_PIECES_MAX: u64 = 1 << 20;
@@ -117,7 +118,10 @@ fn needs_local_admin(why: &str, what: &str) -> CallError {
 /// Refuses a record that no writer makes, and that would stop metad or an agent. The state does not check this, because
 /// nodes of an older version must apply a commit in the same way.
 fn check_sizes(record: &EncodingRecord) -> Result<(), MetadError> {
-    let sizes = [record.plain_bytes, record.object_bytes, record.shard_bytes];
+    let stripe_bytes = record
+        .shard_bytes
+        .saturating_mul(record.shards.len() as u64);
+    let sizes = [record.plain_bytes, record.object_bytes, stripe_bytes];
     let pieces = record.shard_bytes / u64::from(record.piece_bytes.max(1));
     if sizes.iter().any(|size| *size > RECORD_BYTES_MAX)
         || pieces > SHARD_PIECES_MAX
@@ -163,6 +167,10 @@ impl Service {
         if caller.role == Role::Agent || caller.is_local_admin() {
             return Ok(Command::Mutation(mutation));
         }
+        // A new leader may not have applied the newest retention before its term has begun.
+        if self.memory.with_term(|_| ()).is_none() {
+            self.consensus.barrier().await?;
+        }
         match mutation {
             Mutation::SetRetention { volume, retain_ms }
                 if retain_ms
@@ -172,8 +180,6 @@ impl Service {
                 Err(needs_local_admin(why, "set one of more than 366 days"))
             }
             Mutation::ReportShards { reports } => {
-                // A new leader may not have applied the newest retention yet.
-                self.consensus.barrier().await?;
                 Ok(match self.read(|state| state.longest_retention_ms())? {
                     0 => Command::Mutation(Mutation::ReportShards { reports }),
                     _ => Command::ReportSpareShards(reports),
@@ -181,7 +187,6 @@ impl Service {
             }
             mutation => {
                 if let Some(what) = self.read(|state| danger(state, &mutation))? {
-                    self.consensus.barrier().await?;
                     self.require_local_admin(caller, what)?;
                 }
                 Ok(Command::Mutation(mutation))

@@ -69,7 +69,7 @@ impl RetentionService for Service {
 
     async fn record(&self, event: AuditEvent) {
         let command = Command::Audit(Box::new(event));
-        if self.consensus.can_propose(&command)
+        if self.consensus.can_propose(&command).await
             && let Err(error) = self.consensus.propose_internal(command).await
         {
             tracing::warn!(?error, "an event was not added to the audit log");

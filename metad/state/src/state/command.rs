@@ -94,10 +94,11 @@ pub enum Command {
     Audited(Box<AuditEvent>, Box<Command>),
     /// Adds an event to the audit log.
     Audit(Box<AuditEvent>),
-    /// Does the next step of what is due for the retention of a volume.
-    AdvanceRetention(VolumeId),
-    /// Applies the shorter graces whose delay is over.
-    ApplyDelayedGraces,
+    /// Does the next step of what is due for the retention of a volume. The number is a time that the clocks of a
+    /// majority have reached. Protection ends by that time, because one wrong clock can move log time ahead for good.
+    AdvanceRetention(VolumeId, u64),
+    /// Applies the shorter graces whose delay is over by such a time.
+    ApplyDelayedGraces(u64),
     /// Like `Mutation::ReportShards`, but never marks a shard without which its datafile could not be read.
     ReportSpareShards(Vec<ShardReport>),
 }
@@ -148,8 +149,8 @@ impl Command {
             ) => 7,
             Self::Audited(..)
             | Self::Audit(_)
-            | Self::AdvanceRetention(_)
-            | Self::ApplyDelayedGraces
+            | Self::AdvanceRetention(..)
+            | Self::ApplyDelayedGraces(_)
             | Self::ReportSpareShards(_)
             | Self::Mutation(
                 Mutation::SetRetention { .. }

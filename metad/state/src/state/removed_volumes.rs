@@ -95,7 +95,6 @@ pub(super) fn purge<K: Kv>(
 pub(super) fn purge_early<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,
-    now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
     let mut removed = state.removed_volume(id)?.ok_or_else(|| missing(id))?;
     let retain_ms = state.retain_ms(id)?;
@@ -105,7 +104,7 @@ pub(super) fn purge_early<K: Kv>(
     removed.delete_ms = removed.removed_ms.saturating_add(retain_ms);
     state.put_removed_volume(&removed);
     state.changed_keys().volumes = true;
-    purge(state, id, now_ms)
+    Ok(Applied::Done)
 }
 
 pub(super) fn set_grace<K: Kv>(

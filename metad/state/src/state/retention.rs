@@ -234,15 +234,16 @@ fn next_step<K: Kv>(
     state: &State<K>,
     id: VolumeId,
     row: &VolumeRetention,
-    now_ms: u64,
+    (now_ms, agreed_ms): (u64, u64),
 ) -> Result<Option<Step>, KvError> {
+    let agreed_ms = agreed_ms.min(now_ms);
     // Nothing expires during a rollback, which needs its state to the end.
     if let Some(rollback) = &row.rollback {
         return Ok(Some(Step::ContinueRollback(rollback.clone())));
     }
     if let Some(change) = row
         .shortening
-        .filter(|change| change.effective_ms <= now_ms)
+        .filter(|change| change.effective_ms <= agreed_ms)
     {
         return Ok(Some(Step::Shorten(change.value_ms)));
     }
@@ -256,7 +257,7 @@ fn next_step<K: Kv>(
     }
     let is_old_enough = |number| {
         let found = state.retained_state(id, number)?;
-        Ok(found.is_some_and(|found| found.time_ms.saturating_add(row.retain_ms) <= now_ms))
+        Ok(found.is_some_and(|found| found.time_ms.saturating_add(row.retain_ms) <= agreed_ms))
     };
     let last = row.next.min(row.oldest + STEP_ROWS as u64);
     let first_kept = match row.retain_ms {
@@ -272,11 +273,12 @@ pub(super) fn advance<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,
     now_ms: u64,
+    agreed_ms: u64,
 ) -> Result<(), KvError> {
     let (Some(volume), Some(mut row)) = (state.kept_volume(id)?, state.retention_row(id)?) else {
         return Ok(());
     };
-    match next_step(state, id, &row, now_ms)? {
+    match next_step(state, id, &row, (now_ms, agreed_ms))? {
         None => return Ok(()),
         Some(Step::ContinueRollback(rollback)) => {
             rollback::step(state, &volume, &mut row, rollback, now_ms)?;
@@ -376,10 +378,10 @@ impl<K: Kv> State<K> {
     }
 
     /// The volumes for which `Command::AdvanceRetention` has something to do.
-    pub fn retention_due(&self, now_ms: u64) -> Result<Vec<VolumeId>, KvError> {
+    pub fn retention_due(&self, now_ms: u64, agreed_ms: u64) -> Result<Vec<VolumeId>, KvError> {
         let mut due = Vec::new();
         for (id, row) in self.retention_rows()? {
-            due.extend(next_step(self, id, &row, now_ms)?.map(|_| id));
+            due.extend(next_step(self, id, &row, (now_ms, agreed_ms))?.map(|_| id));
         }
         Ok(due)
     }

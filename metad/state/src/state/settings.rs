@@ -140,7 +140,7 @@ pub fn check(settings: &ClusterSettings) -> Result<(), MetadError> {
             "heartbeat must be at least 50 ms",
         ),
         (
-            settings.suspect_after_ms >= 2 * settings.heartbeat_ms,
+            settings.suspect_after_ms >= settings.heartbeat_ms.saturating_mul(2),
             "suspect-after must be at least two heartbeats",
         ),
         (

@@ -60,6 +60,13 @@ struct Releases {
 }
 
 impl Alarms {
+    /// Ends the alarms about the changes that a rollback to this state undoes. Users name states by their second.
+    pub(super) fn end_undone(&mut self, target: &RetainedState) {
+        self.raised
+            .retain(|alarm| alarm.state_ms / 1_000 < target.time_ms / 1_000);
+        self.releases = None;
+    }
+
     /// Raises an alarm if the change is unusual.
     fn raise(
         &mut self,

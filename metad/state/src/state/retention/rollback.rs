@@ -76,7 +76,7 @@ pub(in crate::state) fn begin<K: Kv>(
     state.put_volume(&volume);
     state.reset_tail(id)?;
     row.rollback_epoch = volume.epoch;
-    row.alarms = super::Alarms::default();
+    row.alarms.end_undone(&target);
     let rollback = Rollback {
         to: number,
         to_ms: target.time_ms,

@@ -21,14 +21,18 @@ pub(super) fn retain(cluster: &mut MemoryCluster, retain_ms: u64) {
 /// Lets time pass, and does what the leader would then propose.
 pub(super) fn wait(cluster: &mut MemoryCluster, ms: u64) {
     cluster.now_ms += ms;
-    cluster.internal(Command::ApplyDelayedGraces).unwrap();
+    cluster
+        .internal(Command::ApplyDelayedGraces(cluster.now_ms))
+        .unwrap();
     while !cluster
         .state()
-        .retention_due(cluster.now_ms)
+        .retention_due(cluster.now_ms, cluster.now_ms)
         .unwrap()
         .is_empty()
     {
-        cluster.internal(Command::AdvanceRetention(VOLUME)).unwrap();
+        cluster
+            .internal(Command::AdvanceRetention(VOLUME, cluster.now_ms))
+            .unwrap();
     }
 }
 
@@ -279,6 +283,38 @@ fn an_unusual_change_names_the_last_state_before_it() {
         alarms(&cluster),
         [released, (ChangeSignal::Rewritten, second_ms)]
     );
+    // A rollback ends only the alarm whose change it undoes.
+    let states = cluster.state().retained_states(VOLUME, 0, 99).unwrap();
+    let state = states
+        .iter()
+        .find(|state| state.time_ms == second_ms)
+        .unwrap()
+        .number;
+    cluster
+        .mutate(Mutation::RollBack {
+            volume: VOLUME,
+            state,
+            takeover: true,
+        })
+        .unwrap();
+    assert_eq!(alarms(&cluster), [released]);
     wait(&mut cluster, 3 * DAY_MS);
     assert_eq!(alarms(&cluster), []);
+}
+
+#[test]
+fn a_leader_whose_clock_is_ahead_ends_no_protection() {
+    let (mut cluster, epoch) = retained(1);
+    cluster.mutate(release(epoch, [1])).unwrap();
+    retain(&mut cluster, 0);
+    let agreed_ms = cluster.now_ms;
+    cluster.now_ms += 400 * DAY_MS;
+    for _ in 0..5 {
+        cluster
+            .internal(Command::AdvanceRetention(VOLUME, agreed_ms))
+            .unwrap();
+    }
+    let retention = cluster.state().retention(VOLUME).unwrap();
+    assert_eq!((retention.retain_ms, retention.states), (30 * DAY_MS, 2));
+    assert!(is_stored(&cluster, 1));
 }

@@ -291,7 +291,7 @@ findings! {
         section: Data,
         meaning: "A quarter or more of a volume with retention was overwritten, removed or released within an hour. \
             Ransomware does that, and so does a large clean-up. The subject is the last retained state before it. The \
-            finding ends after three days, or with a rollback.",
+            finding ends after three days, or with a rollback to that state or an earlier one.",
         advice: "No action is needed if the change was intended. Otherwise follow \"After an attack\" in the manual. \
             `qsfs mount SUBJECT DIR` shows the state before the change.",
     }
