@@ -179,6 +179,7 @@ pub(crate) async fn run(root: &Path, backup: &Path, context: &Context) -> Result
         "a page of 1,000 records over the network: {}",
         look(client.clone(), LOOKS, CancellationToken::new()).await?
     );
+    crate::retention::compare_commits(&client).await?;
     let leader = client.members().await?.into_iter().find(|m| m.leader);
     let leader = leader.context("no leader")?.address;
     let dead = nodes.iter().position(|node| node.address == leader);

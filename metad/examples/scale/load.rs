@@ -7,7 +7,7 @@ use qsfs_metad::state::command::{Command, Entry, Reply};
 use qsfs_metad::state::records::COMMIT_RECORDS_MAX;
 use qsfs_metad::state_machine::StateMachine;
 use qsfs_proto::api::RequestId;
-use qsfs_proto::api::{Applied, BackendAddress, Mutation, VolumeSettings};
+use qsfs_proto::api::{Applied, BackendAddress, Head, Mutation, VolumeSettings};
 use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::{
     AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, Salt, ShardHash, Stream, VolumeId,
@@ -93,8 +93,60 @@ impl Loader {
         self.datafile
     }
 
+    /// Adds retained states, an hour apart by the time of the log. Each replaces some of the oldest datafiles.
+    pub(crate) fn retain_states(&mut self, machine: &StateMachine, states: u64) -> Result<()> {
+        const HOUR_MS: u64 = 3_600_000;
+        let volume = VOLUME;
+        let epoch = self.epoch;
+        let retain_ms = (states + 24) * HOUR_MS;
+        self.run(machine, Mutation::SetRetention { volume, retain_ms })?;
+        let replaced = COMMIT_RECORDS_MAX as u64;
+        for number in 0..states {
+            let journal = EncodingRecord {
+                stream: Stream::Meta,
+                ..self.record()
+            };
+            let head = Some(Head {
+                datafile: journal.datafile,
+                recover_from: journal.datafile,
+            });
+            let records = vec![journal];
+            let datafiles = (1..=replaced)
+                .map(|id| DatafileId(number * replaced + id))
+                .collect();
+            for command in [
+                self.commit(COMMIT_RECORDS_MAX),
+                Command::Mutation(Mutation::CommitDatafiles {
+                    volume,
+                    epoch,
+                    records,
+                    head,
+                }),
+                Command::Mutation(Mutation::ReleaseDatafiles {
+                    volume,
+                    epoch,
+                    datafiles,
+                }),
+                Command::AdvanceRetention(volume, 0),
+            ] {
+                self.run_at(machine, command, now_ms() + number * HOUR_MS)?;
+            }
+            machine.flush_memory()?;
+        }
+        Ok(())
+    }
+
     fn run(&mut self, machine: &StateMachine, mutation: Mutation) -> Result<Applied> {
-        let entry = self.entry(Entry::internal(now_ms(), Command::Mutation(mutation)));
+        self.run_at(machine, Command::Mutation(mutation), now_ms())
+    }
+
+    fn run_at(
+        &mut self,
+        machine: &StateMachine,
+        command: Command,
+        time_ms: u64,
+    ) -> Result<Applied> {
+        let entry = self.entry(Entry::internal(time_ms, command));
         let (mut responses, _) = machine.apply(vec![entry])?;
         match responses.pop().and_then(|response| response.0) {
             Some(Ok(Reply::Applied(applied))) => Ok(applied),

@@ -3,14 +3,17 @@
 //!
 //! ```text
 //! cargo run --release -p qsfs-metad --example scale -- [--records 5000000] [--commits 200000] [--dir D] [--no-cluster]
+//!     [--states 720]
 //! ```
 //!
 //! First it applies single commits to the state machine without network and log, which shows the CPU time of a commit
 //! on one node. Then it loads records the same way, 256 per entry, and creates a cluster of three processes from them
-//! through a backup.
+//! through a backup. With `--states`, the volume gets that many retained states, and the cluster compares its commits
+//! with those of a volume without retention.
 
 mod cluster;
 mod load;
+mod retention;
 
 use anyhow::{Context as _, Result, bail};
 use load::Loader;
@@ -34,6 +37,7 @@ const LOOKS: u64 = 300;
 struct Options {
     records: u64,
     commits: u64,
+    states: u64,
     cluster: bool,
     dir: Option<PathBuf>,
 }
@@ -42,6 +46,7 @@ fn options() -> Result<Options> {
     let mut options = Options {
         records: 5_000_000,
         commits: 200_000,
+        states: 0,
         cluster: true,
         dir: None,
     };
@@ -54,6 +59,7 @@ fn options() -> Result<Options> {
         match name.as_str() {
             "--records" => options.records = value()?.parse()?,
             "--commits" => options.commits = value()?.parse()?,
+            "--states" => options.states = value()?.parse()?,
             "--dir" => options.dir = Some(value()?.into()),
             "--no-cluster" => options.cluster = false,
             other => bail!("{other} is no option; see the head of this example's source"),
@@ -87,7 +93,7 @@ fn main() -> Result<()> {
     }
     let data = root.join("loaded");
     let context = runtime.block_on(cluster::born(&data))?;
-    let backup = loaded(&data, options.records)?;
+    let backup = loaded(&data, options.records, options.states)?;
     child("open", &data)?;
     if options.cluster {
         runtime.block_on(cluster::run(root, &backup, &context))?;
@@ -155,7 +161,7 @@ fn commits(dir: &Path, count: u64, group: u64) -> Result<()> {
     Ok(())
 }
 
-fn loaded(data: &Path, records: u64) -> Result<PathBuf> {
+fn loaded(data: &Path, records: u64, states: u64) -> Result<PathBuf> {
     let machine = StateMachine::open(data)?;
     let mut loader = Loader::new(&machine)?;
     let began = Instant::now();
@@ -164,6 +170,9 @@ fn loaded(data: &Path, records: u64) -> Result<PathBuf> {
         if fill != MemoryPressure::Room {
             machine.flush_memory()?;
         }
+    }
+    if states > 0 {
+        loader.retain_states(&machine, states)?;
     }
     machine.flush()?;
     let seconds = began.elapsed().as_secs_f64();
