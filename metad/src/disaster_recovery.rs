@@ -14,6 +14,8 @@
 //! stay until the new node is complete. Meanwhile the directory belongs to no cluster, and only another recovery opens
 //! it.
 
+pub(crate) mod history;
+
 use crate::backup::{self, BackupFacts};
 use crate::log::storage::LogStore;
 use crate::node::datadir::{DataDir, NodeFile};

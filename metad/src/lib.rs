@@ -32,6 +32,7 @@ pub use qsfs_metad_storage::{durable, environment, log, raft, state_machine};
 
 pub use certificate::{authority, configured_life, renew_certificate, renew_certificate_for};
 pub use create::{bootstrap, join, serve, serve_on};
+pub use disaster_recovery::history::{add_history, read_history};
 pub use disaster_recovery::{look_at_backup, recover, restore};
 pub use node::NodeError;
 pub use options::{

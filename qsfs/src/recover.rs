@@ -5,6 +5,7 @@
 //! ```
 
 pub(crate) mod source;
+mod volume_planner;
 
 use crate::metad::{NodeArguments, backup};
 use crate::output::{print, printable};
@@ -13,18 +14,18 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_admin::CommandError;
 use qsfs_metad::label::ClusterLabel;
+use qsfs_metad::state::kv::MemoryKv;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::clock::format_utc;
 use qsfs_recovery::plan::{
     BackendScan, Consent, Decision, FoundStripes, RecordSource, RecoveryPlan, VolumePlan, WorkDir,
-    choose_kit,
 };
-use qsfs_recovery::salvage::Salvage;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::VolumeName;
 use qsfs_zstor::record::EncodingRecord;
 use source::LabelKeys;
 use std::path::Path;
+use volume_planner::VolumePlanner;
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArguments {
@@ -57,10 +58,16 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
         );
     }
     let work_dir = open_work_dir(&arguments.node.data(), &label)?;
-    let planned = make_plan(&label, &arguments.keys.kits()?, &work_dir).await;
+    let planned = make_plan(
+        &label,
+        &arguments.keys.kits()?,
+        &work_dir,
+        arguments.accept_loss,
+    )
+    .await;
     // Keys and decrypted journals must not stay on the disk, also after an error.
     let scratch = work_dir.clear_scratch()?;
-    let plan = planned?;
+    let (plan, history) = planned?;
     backup::warn_of_new_address(&label, &arguments.node)?;
     let consent = Consent {
         apply: arguments.apply,
@@ -77,7 +84,7 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
         }
         Decision::Apply => {
             let file = scratch.join("backup");
-            write_backup(&label, plan, &file)?;
+            write_backup(&label, plan, history, &file)?;
             backup::apply(file, &arguments.node, cluster).await?;
             Ok(work_dir.remove()?)
         }
@@ -85,9 +92,17 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
 }
 
 /// Takes the plan, so that its records are freed before the restore loads them again.
-fn write_backup(label: &ClusterLabel, plan: RecoveryPlan, file: &Path) -> anyhow::Result<()> {
+fn write_backup(
+    label: &ClusterLabel,
+    mut plan: RecoveryPlan,
+    history: MemoryKv,
+    file: &Path,
+) -> anyhow::Result<()> {
+    let recovered = plan.take_recovered();
     let (records, heads) = plan.into_backup();
-    Ok(label.write_backup(&records, &heads, file)?)
+    label.write_backup(&records, &heads, file)?;
+    drop(records);
+    Ok(qsfs_metad::add_history(file, &history, &recovered)?)
 }
 
 fn open_work_dir(data: &Path, label: &ClusterLabel) -> anyhow::Result<WorkDir> {
@@ -109,17 +124,22 @@ fn open_work_dir(data: &Path, label: &ClusterLabel) -> anyhow::Result<WorkDir> {
     Ok(work_dir)
 }
 
-/// Makes the plan, and prints each volume as soon as it is planned, because a large volume takes long.
+/// Makes the plan, and prints each volume as soon as it is planned, because a large volume takes long. Also returns
+/// what the backup has of the history.
 async fn make_plan(
     label: &ClusterLabel,
     kits: &[RecoveryKit],
     work_dir: &WorkDir,
-) -> anyhow::Result<RecoveryPlan> {
+    accept_loss: bool,
+) -> anyhow::Result<(RecoveryPlan, MemoryKv)> {
     let backends = &label.backends()?;
     let clients = &label.clients(backends)?;
     let file = work_dir.clear_scratch()?.join("backup");
-    let (records, heads) = match source::fetch_backup(label, clients, &file).await {
-        Ok(()) => qsfs_metad::stored_backup::records(&file)?,
+    let ((records, heads), history) = match source::fetch_backup(label, clients, &file).await {
+        Ok(()) => (
+            qsfs_metad::stored_backup::records(&file)?,
+            qsfs_metad::read_history(&file)?,
+        ),
         // Continue without a backup, because the kits suffice for a recovery.
         Err(_) => Default::default(),
     };
@@ -133,40 +153,45 @@ async fn make_plan(
     )
     .await?;
     let state = label.state();
-    let volumes = state.kept_volumes()?;
-    let mut plan = RecoveryPlan::from_backup(&volumes, records, heads);
+    let planner = VolumePlanner {
+        label,
+        history: &history,
+        kits,
+        clients,
+        stripes: &stripes,
+        work_dir,
+    };
+    let mut volumes = state.kept_volumes()?;
+    let deleted = planner.deleted_volumes(&volumes)?;
+    let mut plan = RecoveryPlan::from_backup(&[&volumes[..], &deleted].concat(), records, heads);
     for volume in &volumes {
+        print(&describe(
+            &volume.name,
+            &planner.add(volume, &mut plan).await?,
+        ))?;
+    }
+    for volume in deleted {
         let name = &volume.name;
-        let found = stripes.of(volume.id);
-        let planned = if let Some(kit) = choose_kit(kits, volume) {
-            let spinner = progress::spinner(&format!("reading the journals of {name}"));
-            let salvage = Salvage {
-                volume,
-                key: &kit.key,
-                clients,
-                scratch: &work_dir.clear_scratch()?,
-            };
-            let salvaged = salvage
-                .run(&found)
-                .await
-                .with_context(|| format!("recovering volume {name}"))?;
-            spinner.finish_and_clear();
-            plan.use_salvaged(volume.id, salvaged, &found)
-        } else {
-            plan.keep_backup(volume.id, &found)
+        let Some(planned) = planner.add_deleted(&volume, accept_loss, &mut plan).await? else {
+            print(&format!(
+                "volume {name} was deleted, and a part of it is gone; --accept-loss brings back the rest\n"
+            ))?;
+            continue;
         };
         print(&describe(name, &planned))?;
+        volumes.push(volume);
     }
     let cluster = state.cluster()?.context("the label names no cluster")?.id;
     for (id, count) in stripes.unknown_volumes(&volumes, cluster) {
         print(&format!(
-            "not placed: {count} stripes of volume {id}, which was deleted or is only seconds old\n"
+            "not placed: {count} stripes of volume {id}, which was deleted or is only seconds old; its recovery \
+             kit brings it back\n"
         ))?;
     }
     for (id, error) in clients.failed() {
         print(&format!("backend {id} was not read: {error}\n"))?;
     }
-    Ok(plan)
+    Ok((plan, history))
 }
 
 /// Runs both steps of the scan, each with a progress bar.
@@ -212,7 +237,11 @@ fn describe(name: &VolumeName, plan: &VolumePlan) -> String {
             )
         }
     };
-    text.extend(plan.notes.iter().map(|note| format!("  {note}\n")));
+    text.extend(
+        plan.notes
+            .iter()
+            .map(|note| format!("  {}\n", printable(note))),
+    );
     text.extend(
         plan.missing
             .iter()

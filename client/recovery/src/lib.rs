@@ -5,7 +5,7 @@
 //! | [`drill`] | `qsfs drill` | compares a volume that was mounted from its kit with the live one, on a schedule |
 //! | [`fsck`] | `qsfs fsck` | checks the shards, journals and namespace of a volume |
 //! | [`plan`] | `qsfs recover` | decides with which records the metadata service is rebuilt, and what is missing |
-//! | [`salvage`] | `qsfs recover` | finds the newest complete state of one volume on the backends |
+//! | [`salvage`] | `qsfs recover` | finds the newest complete state and the retained states of one volume |
 //! | [`unpushed`] | `qsfs cache export` | copies the files that a client has not pushed out of its state directory |
 //!
 //! The replay of the journal at the start of a mount is not here, but in `qsfs_volume::recover`.

@@ -5,18 +5,23 @@
 //! RecoveryPlan: from_backup -> for each volume: use_salvaged with a kit, keep_backup without one -> decide
 //! ```
 //!
+//! A volume with retention takes `use_history` or `keep_history` instead.
+//!
 //! This file only decides and does no I/O. The caller opens the label of the cluster, and writes and restores the
 //! resulting backup, because both are formats of the metadata service.
 
+mod history;
 mod scan;
 #[cfg(test)]
 mod tests;
 mod work_dir;
 
+pub use history::{deleted_volume, newest_kit};
 pub use scan::{BackendScan, FoundPieces, FoundStripes};
 pub use work_dir::WorkDir;
 
 use crate::salvage::Salvaged;
+use qsfs_metad_state::state::retention::import::RecoveredVolume;
 use qsfs_proto::api::{Head, Volume};
 use qsfs_shards::stripes::FoundStripe;
 use qsfs_volume::kit::RecoveryKit;
@@ -89,6 +94,8 @@ pub enum Decision {
 pub struct RecoveryPlan {
     records: BTreeMap<VolumeId, Vec<EncodingRecord>>,
     heads: BTreeMap<VolumeId, Head>,
+    /// The volumes with retention and those that the label lacks. Their records are not in `records`.
+    recovered: Vec<RecoveredVolume>,
     is_complete: bool,
 }
 
@@ -112,6 +119,7 @@ impl RecoveryPlan {
         Self {
             records: by_volume,
             heads,
+            recovered: Vec::new(),
             is_complete: true,
         }
     }

@@ -5,11 +5,15 @@
 //! linked by their sequence numbers. If a journal refers to data from a different epoch, that data must match the
 //! checksum in the journal.
 
+mod branches;
 mod chain;
+mod history;
+
+pub use history::{HistorySources, SalvagedHistory};
 
 use chain::{MetaSpan, chain_to, predecessors};
 use qsfs_disk::media::{DiskMedia, Media};
-use qsfs_fs::namespace::Namespace;
+use qsfs_fs::namespace::{Namespace, Operation};
 use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::api::{Head, Volume};
 use qsfs_shards::stripes::FoundStripe;
@@ -65,10 +69,38 @@ type Stripes<'a> = BTreeMap<(DatafileId, Epoch), &'a FoundStripe>;
 /// that meta datafile is a journal, to one extent of the datafile.
 type DataUses = BTreeMap<DatafileId, (Epoch, Option<DataExtent>)>;
 
-impl Salvage<'_> {
-    /// Searches the stripes of the volume for its newest complete state. Blocks while it replays journals.
-    pub async fn run(&self, found: &[&FoundStripe]) -> Result<Salvaged, MountError> {
+/// The newest complete state.
+#[derive(Default)]
+struct NewestState {
+    state: Salvaged,
+    /// The epoch of its head.
+    epoch: Epoch,
+    /// The datafiles that its files and snapshots use.
+    used: BTreeSet<DatafileId>,
+}
+
+/// A namespace, and the meta datafiles that were replayed into it.
+struct Replay {
+    namespace: Namespace,
+    chain: Vec<MetaSpan>,
+    named: DataUses,
+}
+
+/// The stripes of one volume, and what was read from them so far.
+struct Search<'a> {
+    salvage: &'a Salvage<'a>,
+    metas: Stripes<'a>,
+    data: Stripes<'a>,
+    /// The span of each meta datafile in the scratch directory, and the time of its last operation in ms.
+    fetched: BTreeMap<(DatafileId, Epoch), Option<(MetaSpan, u64)>>,
+    replay: Option<Replay>,
+}
+
+impl<'a> Search<'a> {
+    fn new(salvage: &'a Salvage<'a>, found: &[&'a FoundStripe]) -> Self {
         let mut found = found.to_vec();
+        // No writer uses these ids, and metad accepts no record with them.
+        found.retain(|one| !matches!(one.stripe.ids().datafile.0, 0 | u64::MAX));
         found.sort_by_key(|one| {
             (
                 one.readable,
@@ -76,22 +108,52 @@ impl Salvage<'_> {
                 one.complete,
             )
         });
-        let of = |stream| -> Stripes<'_> {
+        let of = |stream| -> Stripes<'a> {
             let wanted = found.iter().filter(|one| one.stripe.ids().stream == stream);
             wanted
                 .map(|one| ((one.stripe.ids().datafile, one.stripe.ids().epoch), *one))
                 .collect()
         };
-        let metas = of(Stream::Meta);
-        let data = of(Stream::Data);
-        let known = self.volume.head;
-        let mut spans = Vec::new();
-        for (_, one) in metas.range((known.recover_from, Epoch(0))..) {
-            spans.extend(self.fetch_meta(one).await?);
+        Self {
+            salvage,
+            metas: of(Stream::Meta),
+            data: of(Stream::Data),
+            fetched: BTreeMap::new(),
+            replay: None,
         }
+    }
+
+    /// Fetches the meta datafiles from this id on, and returns the spans of those that can be read.
+    async fn spans_from(&mut self, first: DatafileId) -> Result<Vec<MetaSpan>, MountError> {
+        let mut spans = Vec::new();
+        for (name, one) in self.metas.range((first, Epoch(0))..) {
+            if !self.fetched.contains_key(name) {
+                self.fetched
+                    .insert(*name, self.salvage.fetch_meta(one).await?);
+            }
+            spans.extend(self.fetched[name].map(|(span, _)| span));
+        }
+        Ok(spans)
+    }
+
+    /// Returns the time of the last operation of a fetched journal, in ms since the Unix epoch.
+    fn time_ms(&self, span: &MetaSpan) -> u64 {
+        self.fetched[&(span.id, span.epoch)].map_or(0, |(_, time_ms)| time_ms)
+    }
+
+    /// Returns the stripes of a datafile with file contents, from the newest to the oldest.
+    fn versions(&self, id: DatafileId) -> Vec<&'a FoundStripe> {
+        let versions = self.data.range((id, Epoch(0))..=(id, Epoch(u64::MAX)));
+        versions.rev().map(|(_, one)| *one).collect()
+    }
+
+    async fn newest(&mut self) -> Result<NewestState, MountError> {
+        let volume = self.salvage.volume;
+        let known = volume.head;
+        let spans = self.spans_from(known.recover_from).await?;
         // A writer commits nothing after the next writer has begun. So a journal after the known head cannot be the
         // head if its epoch is older than the known epoch.
-        let may_be_head = |id, epoch| id <= known.datafile || epoch >= self.volume.epoch;
+        let may_be_head = |id, epoch| id <= known.datafile || epoch >= volume.epoch;
         let links = predecessors(&spans);
         let mut heads: Vec<_> = links
             .keys()
@@ -100,24 +162,35 @@ impl Salvage<'_> {
             .collect();
         heads.sort_by_key(|at| Reverse((spans[*at].epoch, spans[*at].id)));
         let mut best = None;
-        for at in heads.into_iter().take(LEFT_OUT_MAX + 1) {
-            let state = self
-                .state_at(&chain_to(at, &spans, &links), &metas, &data)
-                .await?;
-            let is_complete = state.problems.is_empty();
+        let mut incomplete = 0;
+        let mut unusable = Vec::new();
+        for at in heads {
+            let id = spans[at].id;
+            let found = match self.state_at(&chain_to(at, &spans, &links)).await {
+                Ok(found) => found,
+                Err(error) => {
+                    unusable.push(format!("journal {id} cannot be replayed: {error}"));
+                    continue;
+                }
+            };
+            let is_complete = found.state.problems.is_empty();
             if is_complete || best.is_none() {
-                best = Some((state, spans[at].epoch));
+                best = Some(found);
             }
-            if is_complete || spans[at].id <= known.datafile {
+            incomplete += 1;
+            if is_complete || id <= known.datafile || incomplete > LEFT_OUT_MAX {
                 break;
             }
         }
 
-        let (mut state, epoch) = best.unwrap_or_default();
+        let mut best = best.unwrap_or_default();
+        let state = &mut best.state;
+        state.notes.append(&mut unusable);
         let head = state.head.datafile;
-        for (id, _) in metas
+        for (id, _) in self
+            .metas
             .keys()
-            .filter(|(id, other)| (*other, *id) > (epoch, head) && may_be_head(*id, *other))
+            .filter(|(id, other)| (*other, *id) > (best.epoch, head) && may_be_head(*id, *other))
         {
             state.problems.push(format!(
                 "the newer journal {id} is left out, because it, its data or an earlier journal is incomplete"
@@ -129,7 +202,141 @@ impl Salvage<'_> {
                 known.datafile
             ));
         }
-        Ok(state)
+        Ok(best)
+    }
+
+    /// Returns the datafiles that the end of a chain uses, and its time in seconds. Continues the last replay if this
+    /// chain continues its chain.
+    fn replay(&mut self, chain: &[MetaSpan]) -> Result<(DataUses, i64), MountError> {
+        let media: Arc<dyn Media> = Arc::new(DiskMedia);
+        let salvage = self.salvage;
+        // The former namespace must be closed before its directory is reset.
+        let former = self
+            .replay
+            .take()
+            .filter(|former| chain.starts_with(&former.chain));
+        let mut replay = match former {
+            Some(former) => former,
+            None => {
+                let dir = salvage.scratch.join("names");
+                Namespace::reset(&dir)?;
+                let namespace = Namespace::open(&dir)?;
+                load_checkpoint(
+                    &media,
+                    &namespace,
+                    &[salvage.meta_file(chain[0].id, chain[0].epoch)],
+                )?;
+                Replay {
+                    namespace,
+                    chain: Vec::new(),
+                    named: DataUses::new(),
+                }
+            }
+        };
+        for span in chain[replay.chain.len()..]
+            .iter()
+            .filter(|span| span.first.is_some())
+        {
+            visit(&media, &salvage.meta_file(span.id, span.epoch), |frame| {
+                replay.named.extend(
+                    Namespace::record_extents(frame.payload)?
+                        .into_iter()
+                        .map(|extent| (extent.datafile, (span.epoch, Some(extent)))),
+                );
+                replay.namespace.replay(frame.payload).map(drop)
+            })?;
+        }
+        replay.chain = chain.to_vec();
+        let live = replay
+            .namespace
+            .live_datafiles()?
+            .into_iter()
+            .filter(|(_, bytes)| *bytes > 0);
+        let uses = live.map(|(id, _)| {
+            (
+                id,
+                replay
+                    .named
+                    .get(&id)
+                    .copied()
+                    .unwrap_or((chain[0].epoch, None)),
+            )
+        });
+        let found = (uses.collect(), replay.namespace.clock().seconds);
+        self.replay = Some(replay);
+        Ok(found)
+    }
+
+    async fn state_at(&mut self, chain: &[MetaSpan]) -> Result<NewestState, MountError> {
+        let (uses, time_s) = self.replay(chain)?;
+        let head = Head {
+            datafile: chain[chain.len() - 1].id,
+            recover_from: chain[0].id,
+        };
+        let mut state = Salvaged {
+            head,
+            time_s,
+            ..Salvaged::default()
+        };
+        state.records.extend(
+            chain
+                .iter()
+                .filter_map(|span| self.metas[&(span.id, span.epoch)].record.clone()),
+        );
+        let mut ids: BTreeSet<_> = self
+            .data
+            .keys()
+            .map(|(id, _)| id)
+            .chain(uses.keys())
+            .copied()
+            .collect();
+        for span in chain {
+            ids.remove(&span.id);
+        }
+        for id in ids {
+            let versions = self.versions(id);
+            let Some(&(epoch, extent)) = uses.get(&id) else {
+                // An unused datafile gets a record, so that the next writer frees its space. But no record may take
+                // the id of a datafile that the last writer has yet to push.
+                let unused = versions.first().filter(|one| {
+                    one.readable
+                        && (id < head.datafile
+                            || one.stripe.ids().epoch >= self.salvage.volume.epoch)
+                });
+                state
+                    .records
+                    .extend(unused.and_then(|one| one.record.clone()));
+                continue;
+            };
+            let chosen = self.salvage.choose(&versions, epoch, extent).await;
+            if let (Some(one), 2..) = (chosen, versions.len()) {
+                state.notes.push(format!(
+                    "datafile {id} was stored in {} epochs; the version of epoch {} fits the journal and is used",
+                    versions.len(),
+                    one.stripe.ids().epoch
+                ));
+            }
+            if !chosen.is_some_and(|one| one.readable) {
+                state.problems.push(format!(
+                    "datafile {id} has too few shards; `qsfs fsck` will list the affected files"
+                ));
+            }
+            state
+                .records
+                .extend(chosen.and_then(|one| one.record.clone()));
+        }
+        Ok(NewestState {
+            state,
+            epoch: chain[chain.len() - 1].epoch,
+            used: uses.into_keys().collect(),
+        })
+    }
+}
+
+impl Salvage<'_> {
+    /// Searches the stripes of the volume for its newest complete state. Blocks while it replays journals.
+    pub async fn run(&self, found: &[&FoundStripe]) -> Result<Salvaged, MountError> {
+        Ok(Search::new(self, found).newest().await?.state)
     }
 
     fn meta_file(&self, id: DatafileId, epoch: Epoch) -> MetaDatafile {
@@ -139,9 +346,9 @@ impl Salvage<'_> {
         }
     }
 
-    /// Fetches a meta datafile into the scratch directory, and returns its range of operations. Returns `None` if it
-    /// cannot be read.
-    async fn fetch_meta(&self, found: &FoundStripe) -> Result<Option<MetaSpan>, MountError> {
+    /// Fetches a meta datafile into the scratch directory, and returns its range of operations and the time of the
+    /// last one. Returns `None` if it cannot be read.
+    async fn fetch_meta(&self, found: &FoundStripe) -> Result<Option<(MetaSpan, u64)>, MountError> {
         let Some(record) = &found.record else {
             return Ok(None);
         };
@@ -159,127 +366,12 @@ impl Salvage<'_> {
             };
             out.write_all(&plain).map_err(failed)?;
         }
-        let media: Arc<dyn Media> = Arc::new(DiskMedia);
-        let mut span = checkpoint_in(&media, &file)?.map(|last| MetaSpan {
-            id,
-            epoch,
-            first: None,
-            last,
+        // Whoever has the key can store any bytes as a journal.
+        let read = read_span(&file, epoch).unwrap_or_else(|error| {
+            tracing::warn!(%error, "a journal is not used");
+            None
         });
-        visit(&media, &file, |frame| {
-            if frame.kind == KIND_RECORD {
-                let last = Namespace::record_sequence(frame.payload)?;
-                span.get_or_insert(MetaSpan {
-                    id,
-                    epoch,
-                    first: Some(last),
-                    last,
-                })
-                .last = last;
-            }
-            Ok(())
-        })?;
-        Ok(span)
-    }
-
-    fn replay(&self, chain: &[MetaSpan]) -> Result<(DataUses, i64), MountError> {
-        let media: Arc<dyn Media> = Arc::new(DiskMedia);
-        let dir = self.scratch.join("names");
-        Namespace::reset(&dir)?;
-        let namespace = Namespace::open(&dir)?;
-        let mut named = DataUses::new();
-        load_checkpoint(
-            &media,
-            &namespace,
-            &[self.meta_file(chain[0].id, chain[0].epoch)],
-        )?;
-        for span in chain.iter().filter(|span| span.first.is_some()) {
-            visit(&media, &self.meta_file(span.id, span.epoch), |frame| {
-                named.extend(
-                    Namespace::record_extents(frame.payload)?
-                        .into_iter()
-                        .map(|extent| (extent.datafile, (span.epoch, Some(extent)))),
-                );
-                namespace.replay(frame.payload).map(drop)
-            })?;
-        }
-        let live = namespace
-            .live_datafiles()?
-            .into_iter()
-            .filter(|(_, bytes)| *bytes > 0);
-        Ok((
-            live.map(|(id, _)| (id, named.remove(&id).unwrap_or((chain[0].epoch, None))))
-                .collect(),
-            namespace.clock().seconds,
-        ))
-    }
-
-    async fn state_at(
-        &self,
-        chain: &[MetaSpan],
-        metas: &Stripes<'_>,
-        data: &Stripes<'_>,
-    ) -> Result<Salvaged, MountError> {
-        let (uses, time_s) = self.replay(chain)?;
-        let head = Head {
-            datafile: chain[chain.len() - 1].id,
-            recover_from: chain[0].id,
-        };
-        let mut state = Salvaged {
-            head,
-            time_s,
-            ..Salvaged::default()
-        };
-        state.records.extend(
-            chain
-                .iter()
-                .filter_map(|span| metas[&(span.id, span.epoch)].record.clone()),
-        );
-        let mut ids: BTreeSet<_> = data
-            .keys()
-            .map(|(id, _)| id)
-            .chain(uses.keys())
-            .copied()
-            .collect();
-        for span in chain {
-            ids.remove(&span.id);
-        }
-        for id in ids {
-            let versions: Vec<_> = data
-                .range((id, Epoch(0))..(id.next(), Epoch(0)))
-                .rev()
-                .map(|(_, one)| *one)
-                .collect();
-            let Some(&(epoch, extent)) = uses.get(&id) else {
-                // An unused datafile gets a record, so that the next writer frees its space. But no record may take
-                // the id of a datafile that the last writer has yet to push.
-                let unused = versions.first().filter(|one| {
-                    one.readable
-                        && (id < head.datafile || one.stripe.ids().epoch >= self.volume.epoch)
-                });
-                state
-                    .records
-                    .extend(unused.and_then(|one| one.record.clone()));
-                continue;
-            };
-            let chosen = self.choose(&versions, epoch, extent).await;
-            if let (Some(one), 2..) = (chosen, versions.len()) {
-                state.notes.push(format!(
-                    "datafile {id} was stored in {} epochs; the version of epoch {} fits the journal and is used",
-                    versions.len(),
-                    one.stripe.ids().epoch
-                ));
-            }
-            if !chosen.is_some_and(|one| one.readable) {
-                state.problems.push(format!(
-                    "datafile {id} has too few shards; `qsfs fsck` will list the affected files"
-                ));
-            }
-            state
-                .records
-                .extend(chosen.and_then(|one| one.record.clone()));
-        }
-        Ok(state)
+        Ok(read.filter(|(span, _)| span.first != Some(0) && span.last < u64::MAX))
     }
 
     /// Chooses the version of a datafile that a meta datafile of this epoch refers to. `versions` is sorted from the
@@ -310,6 +402,30 @@ impl Salvage<'_> {
         }
         None
     }
+}
+
+fn read_span(file: &MetaDatafile, epoch: Epoch) -> Result<Option<(MetaSpan, u64)>, MountError> {
+    let media: Arc<dyn Media> = Arc::new(DiskMedia);
+    let span_of = |first, last| MetaSpan {
+        id: file.id,
+        epoch,
+        first,
+        last,
+    };
+    let mut span = checkpoint_in(&media, file)?.map(|last| span_of(None, last));
+    let mut time_ms = 0;
+    visit(&media, file, |frame| {
+        if frame.kind == KIND_RECORD {
+            let Operation { sequence, time, .. } = Operation::decode(frame.payload)?;
+            span.get_or_insert(span_of(Some(sequence), sequence)).last = sequence;
+            let whole_ms = u64::try_from(time.seconds)
+                .unwrap_or(0)
+                .saturating_mul(1_000);
+            time_ms = whole_ms.saturating_add(u64::from(time.nanos / 1_000_000));
+        }
+        Ok(())
+    })?;
+    Ok(span.map(|span| (span, time_ms)))
 }
 
 /// Reads an extent from its shards and returns its CRC-32. Bad shards are not reported to metad.

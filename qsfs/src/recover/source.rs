@@ -28,7 +28,18 @@ impl LabelKeys {
     pub(super) fn kits(&self) -> anyhow::Result<Vec<RecoveryKit>> {
         self.kits
             .iter()
-            .map(|path| Ok(RecoveryKit::load(path)?))
+            .map(|path| {
+                let kit = RecoveryKit::load(path)?;
+                if kit.identity.peer().is_read_only() {
+                    let text = format!(
+                        "{} is a read-only kit, which does not recover a cluster; use the kit that `qsfs volume \
+                         create` or `qsfs key rotate` wrote",
+                        path.display()
+                    );
+                    return Err(CommandError::new(ErrorKind::WrongKey, text).into());
+                }
+                Ok(kit)
+            })
             .collect()
     }
 

@@ -1,5 +1,7 @@
 //! All metadata nodes are lost: `recover --from-backends` and `metad restore --from-backends`.
 
+mod history;
+
 use crate::filled_cluster::assert_has;
 use crate::harness::three_locations;
 use nix::sys::signal::Signal;
