@@ -41,11 +41,13 @@ use consensus::Consensus;
 use datadir::{DataDir, NodeFile};
 use membership::removal;
 use peers::inbound::Inbound;
+use peers::network::Network;
 use peers::node_info::NodeInfo;
 use peers::staleness::{self, Staleness};
 use planning::agent_probe;
 use planning::leader_memory::LeaderMemory;
 use planning::reencode::Reencoder;
+use qsfs_proto::api::ProcessReport;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::{Identity, LiveIdentity};
 use service::watch::{WatchLimits, Watchers};
@@ -59,6 +61,9 @@ use tokio_util::sync::CancellationToken;
 
 /// How often the node checks whether Raft has stopped.
 const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often the report of the node takes over what the rest of the process says about itself.
+const PROCESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the node of a data directory until `shutdown`.
 pub(crate) async fn run(
@@ -105,10 +110,14 @@ async fn run_node(
     let program = core.machine.environment().program;
     core.network.update_own_info(|info| {
         *info = NodeInfo {
-            process: qsfs_proto::process::report(),
+            process: own_process(),
             ..NodeInfo::of(program, started_ms)
         }
     });
+    tokio::spawn(
+        stop.clone()
+            .run_until_cancelled_owned(report_process(core.network.clone())),
+    );
     let renewal_task =
         start_certificate_renewal(&dir, &identity, &authority, (&core, &node), &stop).await?;
     let network = core.network.clone();
@@ -167,6 +176,22 @@ async fn run_node(
         disk_space::wait_to_restart(dir.path(), &core, &shutdown).await?;
     }
     ended
+}
+
+/// The report of this process without its clock, which would make every report look new. [`NodeInfo`] has the clock.
+fn own_process() -> ProcessReport {
+    ProcessReport {
+        clock_ms: 0,
+        ..qsfs_proto::process::report()
+    }
+}
+
+/// Passes on changes of the report of this process, such as a failing webhook. Runs until it is dropped.
+async fn report_process(network: Network) {
+    loop {
+        tokio::time::sleep(PROCESS_REPORT_INTERVAL).await;
+        network.update_own_info(|info| info.process = own_process());
+    }
 }
 
 /// Renews the node's certificate at once if it is due, which it may be after a long downtime, then starts the task that

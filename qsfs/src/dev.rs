@@ -18,6 +18,7 @@ mod running;
 mod start;
 mod stop;
 
+use crate::metad::notify::NotifyArguments;
 use crate::output::{TextTable, print, print_json};
 use crate::units::parse_duration;
 use crate::units::parse_size;
@@ -47,7 +48,7 @@ pub(crate) struct DevArguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum DevCommand {
     /// Start a cluster and mount its volume, in the foreground (same as `qsfs dev DIR`)
-    Up(UpArguments),
+    Up(Box<UpArguments>),
     /// List the processes of a cluster
     Ps {
         #[command(flatten)]
@@ -114,6 +115,8 @@ pub(crate) struct UpArguments {
     no_push: bool,
     #[command(flatten)]
     options: DevClusterOptions,
+    #[command(flatten)]
+    notify: NotifyArguments,
 }
 
 /// Options of a new cluster; saved in its data directory.
@@ -174,9 +177,11 @@ impl DevClusterOptions {
 }
 
 pub(crate) async fn run(arguments: DevArguments) -> anyhow::Result<()> {
-    let command = arguments.command.unwrap_or(DevCommand::Up(arguments.up));
+    let command = arguments
+        .command
+        .unwrap_or(DevCommand::Up(Box::new(arguments.up)));
     match command {
-        DevCommand::Up(arguments) => start::run(arguments).await,
+        DevCommand::Up(arguments) => start::run(*arguments).await,
         DevCommand::Ps { data, json } => ps(&data.open()?, json),
         DevCommand::Kill { names, data } => kill(&data.open()?, &names).await,
         DevCommand::Start { names, data } => start(&data.open()?, &names).await,

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod members;
+pub(crate) mod notify;
 mod set_address;
 mod watch;
 
@@ -11,6 +12,7 @@ use crate::token::TokenArgument;
 use crate::{shutdown_signals, units};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use notify::NotifyArguments;
 use qsfs_admin::address::{self, DaemonAddresses};
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_metad::node::datadir::DataDir;
@@ -71,7 +73,11 @@ pub(crate) enum MetadCommand {
         listen: Option<SocketAddr>,
         #[command(flatten)]
         http: HttpArguments,
+        #[command(flatten)]
+        notify: NotifyArguments,
     },
+    /// Send a test message to the webhook or command of the node on this machine, or to the one that is given
+    NotifyTest(notify::NotifyTestArguments),
     #[command(flatten)]
     Backup(backup::BackupCommand),
     #[command(flatten)]
@@ -143,6 +149,8 @@ pub(crate) struct AfterSetup {
     foreground: bool,
     #[command(flatten)]
     http: HttpArguments,
+    #[command(flatten)]
+    notify: NotifyArguments,
 }
 
 impl AfterSetup {
@@ -231,10 +239,13 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
             settings,
             then,
         } => {
-            then.run(&node, bootstrap(&node, &settings, cluster).await?)
-                .await
+            let notify = then.notify.check()?;
+            let listener = bootstrap(&node, &settings, cluster).await?;
+            notify.save(&node.data())?;
+            then.run(&node, listener).await
         }
         MetadCommand::Join { token, node, then } => {
+            let notify = then.notify.check()?;
             let token = token.read()?;
             let addresses = node.addresses(Some(&token));
             // Listen first, so that the token is not used up for a node that cannot serve.
@@ -248,24 +259,28 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
                 data: node.data(),
             })
             .await?;
+            notify.save(&node.data())?;
             then.run(&node, listener).await
         }
         MetadCommand::Serve {
             data,
-            listen: None,
+            listen: address,
             http,
-        } => serve(data, None, http).await,
-        MetadCommand::Serve {
-            data,
-            listen: Some(address),
-            http,
+            notify,
         } => {
-            let locked = DataDir::lock_node(&data)?;
-            let listener = listen(address).await?;
-            DataDir::set_addresses(&data, Some(address.to_string()), None)?;
-            drop(locked);
-            serve(data, Some(listener), http).await
+            let notify = notify.check()?;
+            let mut listener = None;
+            if address.is_some() || !notify.is_empty() {
+                let _locked = DataDir::lock_node(&data)?;
+                if let Some(address) = address {
+                    listener = Some(listen(address).await?);
+                    DataDir::set_addresses(&data, Some(address.to_string()), None)?;
+                }
+                notify.save(&data)?;
+            }
+            serve(data, listener, http).await
         }
+        MetadCommand::NotifyTest(arguments) => notify::test(&arguments).await,
         MetadCommand::Backup(command) => backup::run(command, cluster).await,
         MetadCommand::Members(command) => members::run(&command, cluster).await,
         MetadCommand::Watch(arguments) => {
@@ -292,6 +307,7 @@ async fn serve(
     let shutdown = shutdown_signals::token()?;
     http.metrics.serve(DaemonRole::Metad).await?;
     qsfs_web::serve_page(&data, http.web).await?;
+    notify::start(&data);
     let options = ServeOptions { data: data.clone() };
     let ended = match listener {
         Some(listener) => qsfs_metad::serve_on(options, listener, shutdown.clone()).await,
@@ -332,6 +348,10 @@ fn restart_process(data: &Path, http: HttpArguments) -> anyhow::Error {
         format!("--metrics={}", http.metrics.metrics),
         format!("--web={}", http.web),
     ]);
+    // The node has saved these settings, and its options may have overridden the variables.
+    for name in NotifyArguments::VARIABLES {
+        command.env_remove(name);
+    }
     anyhow::Error::new(command.exec()).context("starting this metad again")
 }
 

@@ -2,6 +2,7 @@
 //! and the same at every start.
 
 use super::DevClusterOptions;
+use crate::metad::notify::NotifyChange;
 use anyhow::{Context as _, bail};
 use qsfs_proto::identity::write_private;
 use qsfs_wan::AddressPlan;
@@ -56,6 +57,8 @@ struct SavedLayout {
 pub(super) struct DevLayout {
     dir: PathBuf,
     plan: SavedLayout,
+    /// The options of this start for the metadata nodes, which save them.
+    pub(super) notify: NotifyChange,
 }
 
 impl DevLayout {
@@ -92,6 +95,7 @@ impl DevLayout {
                 options,
                 members,
             },
+            notify: NotifyChange::default(),
         };
         layout.save()?;
         Ok(layout)
@@ -114,7 +118,11 @@ impl DevLayout {
             )
         })?;
         let plan = toml::from_str(&text).with_context(|| format!("{}", file.display()))?;
-        Ok(Self { dir, plan })
+        Ok(Self {
+            dir,
+            plan,
+            notify: NotifyChange::default(),
+        })
     }
 
     /// Whether `dir` contains a saved layout.

@@ -3,6 +3,7 @@
 use super::layout::{DevLayout, DevMember, MemberKind, VOLUME};
 use super::process::{DevProcess, is_running_for, read_pid};
 use super::{UpArguments, links, requirements, stop, table};
+use crate::metad::notify::NotifyArguments;
 use crate::output::print;
 use crate::shutdown_signals::ShutdownSignals;
 use crate::volume::{self, NewVolume};
@@ -33,6 +34,7 @@ type Children = Vec<(String, Child)>;
 /// `qsfs dev up`: starts the cluster, prints how to use it, waits for a signal, and stops the cluster.
 pub(super) async fn run(arguments: UpArguments) -> anyhow::Result<()> {
     requirements::check()?;
+    let notify = arguments.notify.check()?;
     if arguments.options.link.is_some() {
         requirements::check_links()?;
     }
@@ -45,6 +47,7 @@ pub(super) async fn run(arguments: UpArguments) -> anyhow::Result<()> {
     let mut signals = ShutdownSignals::listen()?;
     let (dir, temporary) = data_directory(&arguments)?;
     let mut layout = open_layout(&dir, &mount, &arguments)?;
+    layout.notify = notify;
     let _foreground = Foreground::take(layout.dir())?;
     let mut children = Children::new();
     let started = tokio::select! {
@@ -282,6 +285,12 @@ fn qsfs_command(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Comman
         .arg(layout.cluster_file())
         .stdin(Stdio::null())
         .stdout(Stdio::null());
+    for name in NotifyArguments::VARIABLES {
+        command.env_remove(name);
+    }
+    if member.kind == MemberKind::Metad {
+        command.envs(layout.notify.environment());
+    }
     Ok(command)
 }
 

@@ -1,1 +1,233 @@
 //! Findings that are sent to a webhook or a command.
+
+use crate::harness::{daemons, patient_cluster};
+use parking_lot::Mutex;
+use qsfs_jepsen_tests::binary::{COMMAND_DEADLINE, run_within};
+use qsfs_jepsen_tests::dev_cluster::shell;
+use qsfs_jepsen_tests::wait::{holds, wait_for};
+use rustls::pki_types::PrivateKeyDer;
+use serde_json::Value;
+use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+const SECRET: &str = "/hooks/s3cret?key=s3cret";
+
+/// A webhook on the loopback interface. It keeps the messages that it has answered with success.
+struct Hook {
+    url: String,
+    status: Arc<AtomicU16>,
+    messages: Arc<Mutex<Vec<Value>>>,
+}
+
+fn answer(stream: impl Read + Write, status: u16, messages: &Mutex<Vec<Value>>) -> io::Result<()> {
+    let mut reader = BufReader::new(stream);
+    let lines = (&mut reader).lines().map_while(Result::ok);
+    let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+    let length = head
+        .iter()
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let mut body = vec![0; length.ok_or(io::ErrorKind::InvalidData)?];
+    reader.read_exact(&mut body)?;
+    let status = if head[0] == format!("POST {SECRET} HTTP/1.1") {
+        status
+    } else {
+        404
+    };
+    if status == 200 {
+        messages.lock().push(serde_json::from_slice(&body)?);
+    }
+    write!(
+        reader.get_mut(),
+        "HTTP/1.1 {status} X\r\nlocation: {SECRET}\r\ncontent-length: 0\r\n\r\n"
+    )?;
+    reader.get_mut().flush()
+}
+
+impl Hook {
+    fn open(tls: Option<Arc<rustls::ServerConfig>>) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let hook = Self {
+            url: format!(
+                "{scheme}://{}{SECRET}",
+                listener.local_addr().expect("an address")
+            ),
+            status: Arc::new(200.into()),
+            messages: Arc::default(),
+        };
+        let status = Arc::clone(&hook.status);
+        let messages = Arc::clone(&hook.messages);
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let status = status.load(Ordering::Relaxed);
+                let _ = match &tls {
+                    None => answer(stream, status, &messages),
+                    Some(tls) => {
+                        let session =
+                            rustls::ServerConnection::new(Arc::clone(tls)).expect("a session");
+                        answer(rustls::StreamOwned::new(session, stream), status, &messages)
+                    }
+                };
+            }
+        });
+        hook
+    }
+
+    fn received(&self, event: &str, name: &str) -> Vec<Value> {
+        let mut messages = self.messages.lock().clone();
+        messages.retain(|message| message["event"] == event && message["name"] == name);
+        messages
+    }
+
+    fn wait(&self, event: &str, name: &str) -> Value {
+        wait_for(&format!("{event} {name}"), || {
+            self.received(event, name)
+                .pop()
+                .ok_or_else(|| format!("{:?}", self.messages.lock()))
+        })
+    }
+}
+
+#[test]
+fn one_node_sends_and_no_failure_loses_a_message() {
+    let hook = Hook::open(None);
+    let Some(cluster) = patient_cluster(&format!("--notify {} --notify-after 1s", hook.url)) else {
+        return;
+    };
+    wait_for("all nodes to know each other", || {
+        let processes = cluster.run("version --all --json").stdout;
+        holds(processes.matches("metad-").count() >= 3, processes)
+    });
+    cluster.run("volume set dev --retain 10m").ok();
+    let sender = hook.wait("audit", "retention")["node"]
+        .as_str()
+        .expect("a name")
+        .to_owned();
+    cluster.run("volume set dev --retain 1m").ok();
+    assert_eq!(hook.wait("began", "PROTECTION_ENDING")["subject"], "dev");
+
+    // Each node reports that its delivery fails, and then the next node tries.
+    hook.status.store(500, Ordering::Relaxed);
+    assert_eq!(hook.received("began", "PROTECTION_ENDING").len(), 1);
+    cluster.run("volume set dev --retain 10m").ok();
+    wait_for("the doctor to see the failure", || {
+        let output = cluster.run("doctor").stdout;
+        assert!(!output.contains("s3cret"), "{output}");
+        holds(
+            output.contains("notifications are not delivered") && output.contains("500"),
+            output,
+        )
+    });
+    hook.status.store(200, Ordering::Relaxed);
+    hook.wait("ended", "PROTECTION_ENDING");
+
+    cluster.kill(&[&sender]);
+    assert_eq!(hook.wait("began", "METAD_DOWN")["subject"], *sender);
+    let mut others = ["metad-1", "metad-2", "metad-3"]
+        .into_iter()
+        .filter(|name| *name != sender);
+    let second = others.next().expect("three nodes");
+    cluster.kill(&[second]);
+    assert_eq!(
+        hook.wait("began", "NO_QUORUM")["node"].as_str(),
+        others.next()
+    );
+    cluster.start_again(&[&sender, second]);
+    hook.wait("ended", "NO_QUORUM");
+    hook.wait("ended", "METAD_DOWN");
+    assert!(!cluster.logs().contains("s3cret"));
+}
+
+#[test]
+fn a_follower_runs_its_command_and_a_restart_repeats_nothing() {
+    let mut daemons = daemons();
+    shell(
+        daemons.base(),
+        r#"printf '#!/bin/sh\ncat >> "$0.log"\n' > 'tell me'; chmod +x 'tell me'"#,
+    );
+    let (_, _, admin) = daemons.bootstrap("m1", &[]);
+    daemons.join_metad("m2", "par", &admin.create_token("metad"));
+    admin.wait_status("two voters", |status| status.quorum.voters == 2);
+    let program = daemons.path("tell me");
+    daemons.stop("m2");
+    daemons.serve(
+        "metad",
+        "m2",
+        &["--notify-command", &program, "--notify-after", "500ms"],
+    );
+    let count = |event: &str, name: &str| {
+        let log = std::fs::read_to_string(format!("{program}.log")).unwrap_or_default();
+        let messages = log
+            .lines()
+            .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        messages
+            .filter(|message| message["event"] == event && message["name"] == name)
+            .count()
+    };
+    wait_for("the finding", || {
+        holds(count("began", "METAD_FEW") == 1, daemons.log("m2"))
+    });
+
+    daemons.stop("m2");
+    daemons.serve("metad", "m2", &[]);
+    admin
+        .run(["metad", "notify-test", "--data", &daemons.path("m2")])
+        .ok();
+    assert_eq!(count("test", "test"), 1);
+    daemons.join_metad("m3", "fra", &admin.create_token("metad"));
+    wait_for("its end", || {
+        holds(count("ended", "METAD_FEW") == 1, daemons.log("m2"))
+    });
+    assert_eq!(count("began", "METAD_FEW"), 1);
+}
+
+#[test]
+fn a_test_message_needs_a_trusted_certificate_and_follows_no_redirection() {
+    let daemons = daemons();
+    let certificate = |file: &str| {
+        let made =
+            rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
+        std::fs::write(daemons.path(file), made.cert.pem()).expect("a file");
+        made
+    };
+    certificate("other.pem");
+    let own = certificate("own.pem");
+    let classical = rustls::crypto::CryptoProvider {
+        kx_groups: vec![rustls::crypto::aws_lc_rs::kx_group::SECP256R1],
+        ..rustls::crypto::aws_lc_rs::default_provider()
+    };
+    let config = rustls::ServerConfig::builder_with_provider(classical.into())
+        .with_protocol_versions(&[&rustls::version::TLS12])
+        .expect("a version")
+        .with_no_client_auth()
+        .with_single_cert(
+            vec![own.cert.der().clone()],
+            PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into()),
+        );
+    let hook = Hook::open(Some(config.expect("a server").into()));
+    std::fs::write(daemons.path("url"), format!("{}\r\n", hook.url)).expect("a file");
+    let test = |roots: &str| {
+        let mut command = daemons.binary().command();
+        command.args([
+            "metad",
+            "notify-test",
+            "--data",
+            &daemons.path("none"),
+            "--notify-file",
+            &daemons.path("url"),
+        ]);
+        let output = run_within(
+            command.env("SSL_CERT_FILE", daemons.path(roots)),
+            COMMAND_DEADLINE,
+        );
+        assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
+        output
+    };
+    test("other.pem").fails_naming(&["certificate"]);
+    test("own.pem").ok();
+    hook.status.store(307, Ordering::Relaxed);
+    test("own.pem").fails_naming(&["307", "redirects"]);
+    assert_eq!(hook.received("test", "test").len(), 1);
+}
