@@ -36,7 +36,9 @@ fn push(cluster: &mut MemoryCluster, data: u64, released: &[u64]) {
         })
         .unwrap();
     cluster.now_ms += 2_000;
-    cluster.internal(Command::AdvanceRetention(VOLUME)).unwrap();
+    cluster
+        .internal(Command::AdvanceRetention(VOLUME, cluster.now_ms))
+        .unwrap();
 }
 
 fn records(kv: &MemoryKv) -> Vec<EncodingRecord> {
