@@ -4,10 +4,11 @@
 //! and bound to the whole request (key, name, location, address): the same process may repeat the request if the answer
 //! was lost, and nobody else can use the token.
 
+use super::names;
 use crate::node::service::Service;
 use crate::state::command::{Admission, Command, Reply};
-use qsfs_proto::api::{JoinGrant, JoinRequest, MetadError, Role, Secret};
-use qsfs_proto::identity::new_client_name;
+use qsfs_proto::api::{AuditAction, AuditEvent, JoinGrant, JoinRequest, MetadError, Role, Secret};
+use qsfs_proto::identity::{client_name_of_pem, node_label, volume_subject};
 use qsfs_proto::server::CallError;
 use qsfs_proto::token::secret_hash;
 use qsfs_zstor::id::{IdError, LocationName, MetadId, NodeName};
@@ -53,7 +54,7 @@ pub(crate) async fn join(service: &Service, request: JoinRequest) -> Result<Join
                 let text = "it was used already, by a metad that was removed; a token is valid for one process";
                 return Err(MetadError::Token(text.into()).into());
             }
-            let id = admit(service, admission).await?;
+            let id = admit(service, &request, admission).await?;
             (sign(&id.to_string())?, Some(id))
         }
         Role::Agent => {
@@ -61,18 +62,36 @@ pub(crate) async fn join(service: &Service, request: JoinRequest) -> Result<Join
             if !request.address.is_empty() {
                 check_vacant(service, &location, &name)?;
             }
-            let certificate = sign(&format!("{location}/{name}"))?;
-            consume(service, hash, request.role, csr).await?;
+            let subject = format!("{location}/{name}");
+            let certificate = sign(&subject)?;
+            let name = client_name_of_pem(&certificate).unwrap_or_default();
+            consume(service, &request, &name, &format!("as agent {subject}")).await?;
+            service
+                .record_new_client((Role::Agent, &subject), &name)
+                .await;
             (certificate, None)
         }
         Role::Client => {
-            let who = (Role::Client, "*");
-            let name = new_client_name(&request.name, &csr);
+            let scope = service.read(|state| state.token_scope(&hash))?;
+            let subject = scope.map_or("*".to_owned(), |scope| {
+                volume_subject(scope.volume, scope.read_only)
+            });
+            let who = (Role::Client, subject.as_str());
+            let name = names::of_client(&request.name, &csr);
             let certificate = service
                 .authority()
                 .sign_named(&request.csr_pem, who, Some(&name), life)
                 .map_err(invalid)?;
-            consume(service, hash, request.role, csr).await?;
+            let volume = scope.map(|scope| scope.volume);
+            let rights =
+                service.describe_rights(volume, scope.is_some_and(|scope| scope.read_only));
+            consume(
+                service,
+                &request,
+                &name,
+                &format!("as a client that {rights}"),
+            )
+            .await?;
             service.record_new_client(who, &name).await;
             (certificate, None)
         }
@@ -140,9 +159,25 @@ fn check_vacant(
     Ok(())
 }
 
-async fn admit(service: &Service, admission: Admission) -> Result<MetadId, CallError> {
-    let command = Command::AdmitMetad(admission);
-    match service.consensus().propose_internal(command).await? {
+async fn admit(
+    service: &Service,
+    request: &JoinRequest,
+    admission: Admission,
+) -> Result<MetadId, CallError> {
+    // The name under which the node is listed contains its id, which is not known yet.
+    let actor = node_label(Role::Metad, &admission.name);
+    let how = format!(
+        "as metadata node {} at {}",
+        admission.name, admission.address
+    );
+    match propose(
+        service,
+        request,
+        (&actor, &how),
+        Command::AdmitMetad(admission),
+    )
+    .await?
+    {
         Reply::Admitted(id) => Ok(id),
         other => Err(MetadError::Unknown(format!("admission was answered {other:?}")).into()),
     }
@@ -150,13 +185,39 @@ async fn admit(service: &Service, admission: Admission) -> Result<MetadId, CallE
 
 async fn consume(
     service: &Service,
-    hash: [u8; 32],
-    role: Role,
-    csr: [u8; 32],
+    request: &JoinRequest,
+    name: &str,
+    how: &str,
 ) -> Result<(), CallError> {
-    let command = Command::ConsumeToken { hash, role, csr };
-    service.consensus().propose_internal(command).await?;
+    let command = Command::ConsumeToken {
+        hash: secret_hash(&request.secret),
+        role: request.role,
+        csr: binding(request),
+    };
+    propose(service, request, (name, how), command).await?;
     Ok(())
+}
+
+/// Proposes the command that uses up the token, together with the event for the audit log. A repeated request adds no
+/// second event.
+async fn propose(
+    service: &Service,
+    request: &JoinRequest,
+    (name, how): (&str, &str),
+    mut command: Command,
+) -> Result<Reply, CallError> {
+    let consensus = service.consensus();
+    let hash = secret_hash(&request.secret);
+    if !service.read(|state| state.is_token_used_by(&hash, &binding(request)))? {
+        let token = format!("token {}", &blake3::Hash::from(hash).to_hex()[..8]);
+        let event = AuditEvent::new(name, AuditAction::Join, token, format!("joined {how}"));
+        let audited = Command::Audited(Box::new(event), Box::new(command.clone()));
+        consensus.wait_for_level(&audited).await;
+        if consensus.can_propose(&audited) {
+            command = audited;
+        }
+    }
+    consensus.propose_internal(command).await
 }
 
 #[cfg(test)]

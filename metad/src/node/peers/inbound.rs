@@ -11,7 +11,7 @@ use crate::environment::{NewerEntry, unknown_entry};
 use crate::log::storage::LogStore;
 use crate::node::consensus::Consensus;
 use crate::node::elections::election::Elections;
-use crate::node::membership::removal;
+use crate::node::membership::{names, removal};
 use crate::raft::proposed::decode_append;
 use crate::raft::{Raft, TypeConfig};
 use crate::state::kv::KvError;
@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use qsfs_proto::raft::RaftRpc;
 use qsfs_proto::server::{CallError, RaftTransport};
 use qsfs_zstor::id::MetadId;
+use std::cmp::Ordering;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -199,10 +200,22 @@ impl Inbound {
     /// forge a newer vote and would then lead.
     fn check_leader(&self, from: MetadId, vote: &crate::raft::Vote) -> Result<(), MessageRefusal> {
         check_sender(from, vote)?;
-        if *vote <= self.raft.metrics().borrow().vote {
-            return Ok(());
+        let own = self.raft.metrics().borrow().vote;
+        match vote.partial_cmp(&own) {
+            Some(Ordering::Equal) => Ok(()),
+            // The answer to an old vote makes a former leader step down, which a fenced node is not trusted to do.
+            Some(Ordering::Less) if !self.is_fenced(from)? => Ok(()),
+            _ => self.check_member(from),
         }
-        self.check_member(from)
+    }
+
+    fn is_fenced(&self, id: MetadId) -> Result<bool, KvError> {
+        self.consensus
+            .machine()
+            .read(|state| match state.member(id)? {
+                Some(member) => state.is_fenced(&names::of_member(&member)),
+                None => Ok(false),
+            })
     }
 }
 

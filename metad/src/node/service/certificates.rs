@@ -55,7 +55,7 @@ fn sign(
     signed.map_err(|error| MetadError::Invalid(error.to_string()))
 }
 
-/// Signs a new certificate for the caller. Refuses an agent or volume that no longer exists.
+/// Signs a new certificate for the caller. Refuses a local admin, and an agent or volume that no longer exists.
 pub(super) fn renew(
     service: &Service,
     caller: &PeerIdentity,
@@ -81,6 +81,11 @@ pub(super) fn renew(
             {
                 return Err(gone(format!("volume {volume}")));
             }
+        }
+        Role::Admin if caller.is_local_admin() => {
+            let text =
+                "the certificate of a local admin is made for one command, and is not renewed";
+            return Err(MetadError::Denied(text.into()).into());
         }
         Role::Admin => {}
         Role::Metad => return Err(MetadError::Denied("a metad renews itself".into()).into()),

@@ -1,14 +1,22 @@
 //! The clients and running processes of the cluster. Clients are replicated; reports of processes are only in the
 //! leader's memory.
 
+mod node_fences;
+
 use super::{Service, certificates};
 use crate::node::consensus::Consensus;
+use crate::node::membership::names::is_kit_name;
 use crate::state::clients::KITS_MAX;
 use crate::state::command::Command;
 use async_trait::async_trait;
-use qsfs_proto::api::{KnownClient, MetadError, ProcessReport, Role, Secret};
-use qsfs_proto::identity::{METAD_CLIENT_NAME, PeerIdentity, VolumeScope, client_name_of_pem};
-use qsfs_proto::server::{CallError, Directory};
+use qsfs_proto::api::{
+    AuditAction, AuditEvent, FollowerReport, KnownClient, MetadError, ProcessReport, Role, Secret,
+};
+use qsfs_proto::identity::{
+    METAD_CLIENT_NAME, PeerIdentity, VolumeScope, client_name_of_pem, is_local_admin_name,
+    volume_subject,
+};
+use qsfs_proto::server::{CallError, Directory, RetentionService as _, may_access_volume};
 use qsfs_proto::ticket::{Ticket, TicketUse};
 use qsfs_zstor::id::VolumeId;
 use std::sync::Arc;
@@ -38,7 +46,7 @@ impl Service {
                 known.kits.len() >= KITS_MAX || known.kits.iter().any(|known| known == kit)
             })
         };
-        if name == METAD_CLIENT_NAME
+        if is_unlisted(name)
             || !self.consensus.leads()
             || self
                 .read(|state| state.client(name))
@@ -71,6 +79,74 @@ impl Service {
             propose(&self.consensus, command).await;
         }
     }
+
+    /// Records a certificate that the caller has got for a kit, in the list of clients and in the audit log.
+    async fn record_issued(
+        &self,
+        (caller, name): (&PeerIdentity, &str),
+        volume: Option<VolumeId>,
+        read_only: bool,
+        pem: &str,
+    ) {
+        let Some(kit) = client_name_of_pem(pem) else {
+            return;
+        };
+        let subject = match volume {
+            Some(id) if read_only => volume_subject(id, true),
+            Some(id) => id.to_string(),
+            None => "*".to_owned(),
+        };
+        self.record_new_client((Role::Client, &subject), &kit).await;
+        self.record_client((caller.role, &caller.subject), name, Some(&kit))
+            .await;
+        let text = format!(
+            "issued a certificate that {}",
+            self.describe_rights(volume, read_only)
+        );
+        self.record(AuditEvent::new(name, AuditAction::Credential, kit, text))
+            .await;
+    }
+
+    /// Says what a client may do, such as `may read photos`. `None` stands for all volumes.
+    pub(crate) fn describe_rights(&self, volume: Option<VolumeId>, read_only: bool) -> String {
+        let name = |id: VolumeId| {
+            let volume = self.require_volume(id);
+            volume.map_or(id.to_string(), |volume| volume.name.to_string())
+        };
+        let verb = if read_only { "read" } else { "write" };
+        format!(
+            "may {verb} {}",
+            volume.map_or("all volumes".to_owned(), name)
+        )
+    }
+
+    /// Records that a mount uses the kit in its report. Kits are fenced together with their client, so a client may
+    /// only name a kit of a volume that it may write.
+    async fn record_reported_kit(
+        &self,
+        caller: &PeerIdentity,
+        name: &str,
+        report: &ProcessReport,
+    ) -> Result<(), CallError> {
+        let kit = report.kit.as_str();
+        if !caller.is_read_only()
+            && is_kit_name(kit)
+            && kit != name
+            && let Ok(volume) = report.volume.parse()
+            && let Some(volume) = self.read(|state| state.volume_id(&volume))?
+            && may_access_volume(caller, volume)
+        {
+            let subject = volume.to_string();
+            let known = self.read(|state| state.client(kit))?;
+            if known.is_none_or(|known| known.subject.starts_with(&subject)) {
+                self.record_client((Role::Client, &subject), kit, None)
+                    .await;
+                self.record_client((caller.role, &caller.subject), name, Some(kit))
+                    .await;
+            }
+        }
+        Ok(())
+    }
 }
 
 async fn propose(consensus: &Consensus, command: Command) {
@@ -79,23 +155,46 @@ async fn propose(consensus: &Consensus, command: Command) {
     }
 }
 
-/// Whether a name has the form of the name of a recovery kit. Kits are fenced together with their client, so a client
-/// must not be able to pass off another client as its kit.
-fn is_kit_name(name: &str) -> bool {
-    name.strip_prefix("kit-")
-        .is_some_and(|id| id.len() == 8 && id.chars().all(|digit| digit.is_ascii_hexdigit()))
+/// Whether a name is one that a metadata node gives to its own certificates, which are neither listed nor fenced. A
+/// leader of an older version may have recorded it.
+fn is_unlisted(name: &str) -> bool {
+    name == METAD_CLIENT_NAME || is_local_admin_name(name)
+}
+
+/// Limits what a mount says about itself to what its certificate permits.
+fn permitted_follower(
+    caller: &PeerIdentity,
+    mut follower: FollowerReport,
+) -> Option<FollowerReport> {
+    if caller.is_read_only() {
+        follower.standby = false;
+        follower.accepts_handover = Some(false);
+    }
+    match caller.volume_scope() {
+        Some(VolumeScope::One(own)) if !follower.follows(own) => None,
+        _ => Some(follower),
+    }
 }
 
 #[async_trait]
 impl Directory for Service {
     fn check(&self, name: &str) -> Result<(), CallError> {
-        if self.read(|state| state.is_fenced(name))? {
-            let text = format!(
-                "the certificate {name} was fenced; ask an admin for a token, and run `qsfs client join`"
-            );
-            return Err(MetadError::Denied(text).into());
+        if is_unlisted(name) || !self.read(|state| state.is_fenced(name))? {
+            return Ok(());
         }
-        Ok(())
+        let advice = match self
+            .read(|state| state.client(name))?
+            .map(|known| known.role)
+        {
+            Some(Role::Agent) => {
+                "ask an admin for a token, and run `qsfs certificate renew --data DIR --token-file FILE`"
+            }
+            Some(Role::Admin) => {
+                "run `qsfs certificate renew --authority DATA` on the machine of a metadata node"
+            }
+            _ => "ask an admin for a token, and run `qsfs client join`",
+        };
+        Err(MetadError::Denied(format!("the certificate {name} was fenced; {advice}")).into())
     }
 
     fn seen(&self, caller: &PeerIdentity, name: &str) {
@@ -111,12 +210,38 @@ impl Directory for Service {
     }
 
     async fn issued(&self, caller: &PeerIdentity, name: &str, volume: Option<VolumeId>, pem: &str) {
-        if let Some(kit) = client_name_of_pem(pem) {
-            let subject = volume.map_or("*".to_owned(), |id| id.to_string());
-            self.record_new_client((Role::Client, &subject), &kit).await;
-            self.record_client((caller.role, &caller.subject), name, Some(&kit))
-                .await;
+        self.record_issued((caller, name), volume, false, pem).await;
+    }
+
+    async fn issue_read_only(
+        &self,
+        caller: &PeerIdentity,
+        name: &str,
+        volume: VolumeId,
+        csr_pem: &str,
+    ) -> Result<String, CallError> {
+        let subject = volume_subject(self.require_volume(volume)?.id, true);
+        let signed = self
+            .authority
+            .sign(csr_pem, Role::Client, &subject, self.certificate_life()?);
+        let pem = signed.map_err(|error| MetadError::Invalid(error.to_string()))?;
+        self.record_issued((caller, name), Some(volume), true, &pem)
+            .await;
+        Ok(pem)
+    }
+
+    async fn prepare_fence(
+        &self,
+        caller: &PeerIdentity,
+        names: &[String],
+    ) -> Result<(), CallError> {
+        if let Some(name) = names.iter().find(|name| is_unlisted(name)) {
+            let text = format!(
+                "{name} cannot be fenced, because every metadata node can make such a certificate"
+            );
+            return Err(MetadError::Invalid(text).into());
         }
+        self.prepare_node_fences(caller, names).await
     }
 
     fn renew(&self, caller: &PeerIdentity, name: &str, csr_pem: &str) -> Result<String, CallError> {
@@ -137,21 +262,19 @@ impl Directory for Service {
         }
         let is_agent = caller.role == Role::Agent;
         let now_ms = self.wall_ms();
-        if !is_agent
-            && is_kit_name(&report.kit)
-            && report.kit != name
-            && let Ok(volume) = report.volume.parse()
-            && let Some(volume) = self.read(|state| state.volume_id(&volume))?
-        {
-            self.record_client((Role::Client, &volume.to_string()), &report.kit, None)
-                .await;
-            self.record_client((caller.role, &caller.subject), name, Some(&report.kit))
-                .await;
-        }
+        let name = if is_agent {
+            &caller.subject
+        } else {
+            self.record_reported_kit(caller, name, &report).await?;
+            name
+        };
         let report = ProcessReport {
             role: if is_agent { "agent" } else { "mount" }.to_owned(),
             name: name.to_owned(),
             received_ms: now_ms,
+            follower: report
+                .follower
+                .and_then(|follower| permitted_follower(caller, follower)),
             ..report
         };
         // One agent has one process. Several mounts may share a certificate.
@@ -172,7 +295,9 @@ impl Directory for Service {
             }
         });
         if is_agent {
-            self.read(|state| state.fenced_clients())
+            let mut names = self.read(|state| state.fenced_clients())?;
+            names.retain(|name| !is_unlisted(name));
+            Ok(names)
         } else {
             Ok(Vec::new())
         }
@@ -210,7 +335,17 @@ impl Directory for Service {
     }
 
     fn clients(&self) -> Result<Vec<KnownClient>, CallError> {
-        self.read(|state| state.clients())
+        let mut clients = self.read(|state| state.clients())?;
+        // The row of a metadata node matters only as its fence. The members say which other nodes exist.
+        clients.retain(|known| {
+            !is_unlisted(&known.name) && (known.role != Role::Metad || known.fenced)
+        });
+        clients.extend(
+            self.members_as_clients()?
+                .into_iter()
+                .map(|(_, known)| known),
+        );
+        Ok(clients)
     }
 
     fn web_ticket(&self, caller: &PeerIdentity, name: &str) -> Secret {

@@ -1,4 +1,4 @@
-//! The certificates of clients, admins and recovery kits, and which of them are fenced. A fence is never lifted.
+//! The certificates of clients, admins, recovery kits and nodes, and which of them are fenced. A fence is never lifted.
 
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
@@ -61,6 +61,7 @@ impl<K: Kv> State<K> {
             (Table::Audit, 8),
             (Table::Retention, 8),
             (Table::KeyProof, 8),
+            (Table::TokenScope, 8),
             (Table::Stranded, 7),
             (Table::Tail, 6),
             (Table::Recovery, 6),

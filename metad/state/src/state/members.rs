@@ -141,10 +141,14 @@ impl<K: Kv> State<K> {
         Ok(())
     }
 
+    /// The row of a node, also of a removed one.
+    pub fn member(&self, id: MetadId) -> Result<Option<MemberRow>, KvError> {
+        self.row(&key(id))
+    }
+
     /// Whether this node was removed. Its id is never used again.
     pub fn was_removed(&self, id: MetadId) -> Result<bool, KvError> {
-        let row: Option<MemberRow> = self.row(&key(id))?;
-        Ok(row.is_some_and(|member| member.removed))
+        Ok(self.member(id)?.is_some_and(|member| member.removed))
     }
 
     /// Whether any metad joined after the first one.

@@ -1,12 +1,14 @@
 //! Join tokens, of which only the hash of the secret is stored.
 //!
 //! A token expires, is bound to a role and can be used once. It is then bound to the certificate signing request that
-//! used it: a node that did not get the answer may ask again, but no other node can use the token.
+//! used it: a node that did not get the answer may ask again, but no other node can use the token. A client's
+//! token may be limited to one volume, by a [`TokenScope`] in a row of its own.
 
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, PAGE_ROWS, Table, decode};
 use super::{ApplyCommandError, State};
-use qsfs_types::api::{Applied, MetadError, Role, TokenInfo};
+use qsfs_types::api::{Applied, MetadError, Mutation, Role, TokenInfo};
+use qsfs_zstor::id::VolumeId;
 use serde::{Deserialize, Serialize};
 
 /// How long an expired token is still listed.
@@ -25,6 +27,19 @@ struct Token {
 
 fn key(hash: &[u8; 32]) -> RowKey {
     Key::of(Table::Token).bytes(hash).done()
+}
+
+/// What a client may do that joins with a token for one volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenScope {
+    /// The only volume that the client may access.
+    pub volume: VolumeId,
+    /// Whether the client may only read.
+    pub read_only: bool,
+}
+
+fn scope_key(hash: &[u8]) -> RowKey {
+    Key::of(Table::TokenScope).bytes(hash).done()
 }
 
 fn prefix_of(hash: &[u8]) -> String {
@@ -58,6 +73,25 @@ pub(super) fn create<K: Kv>(
     };
     state.put_row(key(hash), &token);
     Ok(Applied::Done)
+}
+
+pub(super) fn create_for_volume<K: Kv>(
+    state: &mut State<K>,
+    mutation: &Mutation,
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
+    let &Mutation::CreateVolumeToken {
+        hash,
+        ttl_ms,
+        volume,
+        read_only,
+    } = mutation
+    else {
+        return Err(MetadError::Invalid("not a token for a volume".into()).into());
+    };
+    state.existing_volume(volume)?;
+    state.put_row(scope_key(&hash), &TokenScope { volume, read_only });
+    create(state, &hash, Role::Client, ttl_ms, now_ms)
 }
 
 pub(super) fn revoke<K: Kv>(
@@ -145,6 +179,10 @@ fn all<K: Kv>(state: &State<K>) -> Result<Vec<(RowKey, Token)>, KvError> {
 pub(super) fn sweep<K: Kv>(state: &mut State<K>, now_ms: u64) -> Result<(), KvError> {
     for (key, token) in all(state)? {
         if token.expires_ms.saturating_add(EXPIRED_KEPT_MS) < now_ms {
+            let scope = scope_key(&key[1..]);
+            if state.has(&scope)? {
+                state.delete(scope);
+            }
             state.delete(key);
         }
     }
@@ -153,35 +191,83 @@ pub(super) fn sweep<K: Kv>(state: &mut State<K>, now_ms: u64) -> Result<(), KvEr
 
 impl<K: Kv> State<K> {
     /// Whether this request used up the token.
-    pub(super) fn is_token_used_by(
-        &self,
-        hash: &[u8; 32],
-        request: &[u8; 32],
-    ) -> Result<bool, KvError> {
+    pub fn is_token_used_by(&self, hash: &[u8; 32], request: &[u8; 32]) -> Result<bool, KvError> {
         let token: Option<Token> = self.row(&key(hash))?;
         Ok(token.is_some_and(|token| token.used_by.as_ref() == Some(request)))
+    }
+
+    /// The scope of a token for one volume; `None` for any other token.
+    pub fn token_scope(&self, hash: &[u8]) -> Result<Option<TokenScope>, KvError> {
+        self.row(&scope_key(hash))
     }
 
     /// All tokens except revoked ones, by hash.
     pub fn tokens(&self) -> Result<Vec<TokenInfo>, KvError> {
         let listed = all(self)?.into_iter().filter(|(_, token)| !token.revoked);
-        Ok(listed
-            .map(|(key, token)| TokenInfo {
-                prefix: prefix_of(&key[1..]),
-                role: token.role,
-                expires_ms: token.expires_ms,
-                used: token.used_by.is_some(),
-                volume: None,
-                read_only: false,
+        listed
+            .map(|(key, token)| {
+                let scope = self.token_scope(&key[1..])?;
+                Ok(TokenInfo {
+                    prefix: prefix_of(&key[1..]),
+                    role: token.role,
+                    expires_ms: token.expires_ms,
+                    used: token.used_by.is_some(),
+                    volume: scope.map(|scope| scope.volume),
+                    read_only: scope.is_some_and(|scope| scope.read_only),
+                })
             })
-            .collect())
+            .collect()
     }
 }
 
-pub(super) fn create_for_volume<K: Kv>(
-    _state: &mut State<K>,
-    _mutation: &qsfs_types::api::Mutation,
-    _now_ms: u64,
-) -> Result<Applied, ApplyCommandError> {
-    Err(MetadError::Invalid("tokens for one volume are not supported".into()).into())
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+
+    use super::*;
+    use crate::testing::{MemoryCluster, VOLUME};
+
+    fn for_volume(volume: VolumeId) -> Mutation {
+        Mutation::CreateVolumeToken {
+            hash: [1; 32],
+            ttl_ms: 1_000,
+            volume,
+            read_only: true,
+        }
+    }
+
+    #[test]
+    fn a_token_for_a_volume_keeps_its_scope_until_it_is_swept() {
+        let mut cluster = MemoryCluster::new();
+        let unknown = cluster.mutate(for_volume(VolumeId::from_bytes([9; 16])));
+        assert!(matches!(unknown, Err(MetadError::NoSuchVolume(_))));
+        cluster.mutate(for_volume(VOLUME)).unwrap();
+        let listed = &cluster.state().tokens().unwrap()[0];
+        assert_eq!(
+            (listed.role, listed.volume, listed.read_only),
+            (Role::Client, Some(VOLUME), true)
+        );
+        assert_eq!(cluster.state().level_in_use().unwrap(), 8);
+
+        let mut state = cluster.state();
+        sweep(&mut state, cluster.now_ms + 2 * EXPIRED_KEPT_MS).unwrap();
+        assert_eq!(state.tokens().unwrap(), []);
+        assert_eq!(state.token_scope(&[1; 32]).unwrap(), None);
+    }
+
+    #[test]
+    fn an_existing_token_gets_no_other_scope() {
+        let mut cluster = MemoryCluster::new();
+        let for_all = Mutation::CreateToken {
+            hash: [1; 32],
+            role: Role::Client,
+            ttl_ms: 1_000,
+        };
+        cluster.mutate(for_all).unwrap();
+        assert!(matches!(
+            cluster.mutate(for_volume(VOLUME)),
+            Err(MetadError::Exists(_))
+        ));
+        assert_eq!(cluster.state().token_scope(&[1; 32]).unwrap(), None);
+    }
 }
