@@ -4,6 +4,8 @@
 //! [`crate::session::Session::use_kit`].
 
 use super::{KitError, RecoveryKit};
+use qsfs_proto::api::{Mutation, Volume};
+use qsfs_proto::key_proof;
 use qsfs_zstor::key::VolumeKey;
 use std::path::Path;
 
@@ -22,6 +24,23 @@ impl RecoveryKit {
     /// Whether this kit has the key of `other`, or a later rotation of that key.
     pub fn has_key_of(&self, other: &Self) -> bool {
         self.volume_id == other.volume_id && self.key.includes(self.key_id, other.key_id)
+    }
+
+    /// Returns the request that lets metad check proofs of the key that `volume` has. Returns `None` if this kit lacks
+    /// that key.
+    pub fn set_verifier(&self, volume: &Volume) -> Option<Mutation> {
+        let keys: Vec<_> = self.key.generations().collect();
+        let leads_to_newest = |at: &usize| {
+            let later = keys[at + 1..].iter();
+            later.fold(volume.key_id, |id, key| key.id_after(id)) == self.key_id
+        };
+        let at = (0..keys.len()).rev().find(leads_to_newest)?;
+        Some(Mutation::SetKeyVerifier {
+            volume: self.volume_id,
+            epoch: volume.epoch,
+            key_id: volume.key_id,
+            verifier: key_proof::verifier(self.volume_id, &keys[at]),
+        })
     }
 
     /// Returns the default file name of a rotated kit, such as `photos-2.kit` for the second key.
@@ -69,6 +88,7 @@ mod tests {
 
     use super::*;
     use crate::kit::tests::kit;
+    use qsfs_zstor::policy::Policy;
 
     #[test]
     fn a_copy_is_never_replaced_by_a_kit_without_its_key() {
@@ -81,6 +101,30 @@ mod tests {
             kit.update_copy(&copy).unwrap();
             assert_eq!(RecoveryKit::load(&copy).unwrap().key_id, second.key_id);
         }
+    }
+
+    #[test]
+    fn a_later_kit_gives_the_verifier_of_the_key_that_the_volume_has() {
+        let first = kit();
+        let second = first.rotated();
+        let with_key_of = |kit: &RecoveryKit| Volume {
+            id: kit.volume_id,
+            name: kit.volume.clone(),
+            key_id: kit.key_id,
+            policy: Policy {
+                geometry: "1+1".parse().unwrap(),
+                survive_locations: 0,
+                survive_nodes: 0,
+            },
+            epoch: Default::default(),
+            lease: None,
+            head: Default::default(),
+            settings: Default::default(),
+            created_ms: 0,
+        };
+        let of_first = first.set_verifier(&with_key_of(&first)).unwrap();
+        assert_eq!(second.set_verifier(&with_key_of(&first)), Some(of_first));
+        assert_eq!(first.set_verifier(&with_key_of(&second)), None);
     }
 
     #[test]

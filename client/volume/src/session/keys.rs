@@ -1,7 +1,8 @@
 //! Rotation of the volume key.
 //!
 //! A new key is saved in the state directory, then announced to metad, and only then used. So whatever is committed can
-//! be read with a kit that metad accepts.
+//! be read with a kit that metad accepts. metad gets the verifier of a key before the key itself is announced, so that
+//! the present key can always be proven.
 
 use super::{Session, SyncError};
 use crate::backlog::WaitLimit;
@@ -15,7 +16,7 @@ use crate::lease::{ACQUIRE_DEADLINE, HeldLease};
 use crate::push::transfer::TransferContext;
 use crate::store::layout::StateDir;
 use qsfs_proto::api::{MetadError, Mutation, Secret, Volume};
-use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
@@ -58,6 +59,13 @@ pub(super) async fn announce(
     kit.verify(&volume)
         .map_err(|error| wrong_key(&volume, error))?;
     if kit.key_id != volume.key_id {
+        let rotated = Volume {
+            key_id: kit.key_id,
+            epoch: lease.epoch.get(),
+            ..volume.clone()
+        };
+        let sent = send_verifier(cluster, &kit, &rotated).await;
+        sent.map_err(MountError::metad("announce the new key"))?;
         let rotate = Mutation::RotateKey {
             volume: volume.id,
             epoch: lease.epoch.get(),
@@ -71,8 +79,45 @@ pub(super) async fn announce(
     Ok(())
 }
 
+/// Sends metad the verifier of the key that `volume` has.
+async fn send_verifier(
+    cluster: &dyn Cluster,
+    kit: &RecoveryKit,
+    volume: &Volume,
+) -> Result<(), MetadError> {
+    let Some(set) = kit.set_verifier(volume) else {
+        return Ok(());
+    };
+    match cluster.mutate(set, ACQUIRE_DEADLINE).await {
+        // An older metad checks no proofs.
+        Ok(_) | Err(MetadError::Invalid(_)) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Gives the verifier to a volume whose key was made by an older version. After a failure the next writer tries again.
+async fn add_verifier(context: &TransferContext, epoch: Epoch) {
+    let path = context.store.dir().kit();
+    let Ok(Ok(kit)) = tokio::task::spawn_blocking(move || RecoveryKit::load(&path)).await else {
+        return;
+    };
+    let cluster = context.cluster.as_ref();
+    let sending = async {
+        let volume = cluster.volume_after_earlier_reads(context.volume).await?;
+        send_verifier(cluster, &kit, &Volume { epoch, ..volume }).await
+    };
+    match sending.await {
+        Err(error @ MetadError::Exists(_)) => {
+            tracing::warn!(%error, "metad would refuse the proof of this key")
+        }
+        Err(error) => tracing::debug!(%error, "cannot store the verifier of the key"),
+        Ok(()) => {}
+    }
+}
+
 /// Sends metad the secret with which the recovery kit opens the label of the cluster. The call is repeated until metad
 /// accepts it or `cancelled` is cancelled. Older versions of metad never accept it.
+/// The verifier of the key follows.
 pub(super) fn send_label_secret(context: &TransferContext, cancelled: &CancellationToken) {
     let (context, epoch) = (context.clone(), context.epoch.get());
     let sending = async move {
@@ -84,7 +129,8 @@ pub(super) fn send_label_secret(context: &TransferContext, cancelled: &Cancellat
                 secret,
             };
             match context.cluster.mutate(set, ACQUIRE_DEADLINE).await {
-                Ok(_) | Err(MetadError::Fenced { .. }) => return,
+                Ok(_) => return add_verifier(&context, epoch).await,
+                Err(MetadError::Fenced { .. }) => return,
                 Err(_) => tokio::time::sleep(SEND_AGAIN_AFTER).await,
             }
         }
