@@ -5,9 +5,11 @@ use anyhow::Context as _;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_proto::api::Role;
 use qsfs_proto::context::{CONTEXT_VARIABLE, Context, ContextError};
-use qsfs_proto::identity::Identity;
+use qsfs_proto::identity::{Identity, KeyRequest, LOCAL_ADMIN, local_admin_name};
+use qsfs_volume::certificate;
 use qsfs_volume::kit::RecoveryKit;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// Role and subject of the admin certificate that `qsfs metad bootstrap` creates.
@@ -17,6 +19,45 @@ pub const ADMIN: (Role, &str) = (Role::Admin, "admin");
 pub const EXPIRED_ADVICE: &str = "for a client, create a token (`qsfs token create --role client`) and run `qsfs \
                                   certificate renew --token-file FILE`; for the admin, run `qsfs certificate renew \
                                   --authority DATA` on the machine of a metadata node";
+
+/// Lifetime of the certificate of a local admin. It suffices for a command that waits for a drain.
+const LOCAL_ADMIN_LIFE: Duration = Duration::from_secs(12 * 3_600);
+
+/// What this process uses instead of any cluster file.
+static REPLACEMENT: OnceLock<Context> = OnceLock::new();
+
+/// Makes this process use `context` instead of any cluster file. Only the first call has an effect.
+pub fn replace_with(context: Context) {
+    REPLACEMENT.get_or_init(|| context);
+}
+
+/// Loads the cluster file and returns it with its path, or returns what [`replace_with`] has set.
+pub fn load(cluster: Option<&Path>) -> Result<(Context, Option<PathBuf>), ContextError> {
+    if let Some(context) = REPLACEMENT.get() {
+        return Ok((context.clone(), None));
+    }
+    let path = Context::locate(cluster)?;
+    Ok((Context::load(&path)?, Some(path)))
+}
+
+/// Returns the path of the cluster file if the user has named one, with `--cluster` or `$QSFS_CLUSTER`.
+pub fn named(cluster: Option<&Path>) -> Option<PathBuf> {
+    let variable = std::env::var_os(CONTEXT_VARIABLE).filter(|path| !path.is_empty());
+    cluster.map(Path::to_owned).or(variable.map(PathBuf::from))
+}
+
+/// Issues the short-lived certificate of a local admin, with the authority in the data directory of a metad.
+pub fn local_admin(data: &Path) -> anyhow::Result<Context> {
+    let (node, _, authority) = DataDir::read(data)?;
+    let request = KeyRequest::new()?;
+    let name = local_admin_name(node.name.as_str());
+    let who = (Role::Admin, LOCAL_ADMIN);
+    let certificate =
+        authority.sign_named(request.csr_pem(), who, Some(&name), LOCAL_ADMIN_LIFE)?;
+    let identity = request.finish(certificate, authority.ca_pem().to_owned())?;
+    let endpoints = [vec![node.advertise], DataDir::peers_of(data)?].concat();
+    Ok(Context::new(endpoints, identity, None))
+}
 
 /// Returns the path of the user's own cluster file, usually `~/.config/qsfs/cluster.toml`.
 pub fn user_path() -> anyhow::Result<PathBuf> {
@@ -29,22 +70,27 @@ pub fn user_path() -> anyhow::Result<PathBuf> {
 }
 
 /// Determines the identity to use, and the cluster file it comes from. The identity of the kit is used if there is no
-/// cluster file, or if the cluster file at the default path belongs to another cluster.
+/// cluster file, if the cluster file is limited to another volume, or if the cluster file at the default path belongs
+/// to another cluster.
 pub fn resolve_identity(
     cluster: Option<&Path>,
     kit: Option<&RecoveryKit>,
 ) -> anyhow::Result<(Context, Option<PathBuf>)> {
-    let path = match (Context::locate(cluster), kit) {
-        (Ok(path), _) => path,
+    let (context, path) = match (load(cluster), kit) {
+        (Ok(found), _) => found,
         (Err(ContextError::NotFound(_)), Some(kit)) => return Ok((kit.context(), None)),
         (Err(error), _) => return Err(error.into()),
     };
-    let context = Context::load(&path)?;
-    let named = cluster.is_some()
-        || std::env::var_os(CONTEXT_VARIABLE).is_some_and(|path| !path.is_empty());
     match kit {
-        Some(kit) if !named && kit.cluster != context.cluster() => Ok((kit.context(), None)),
-        _ => Ok((context, Some(std::path::absolute(path)?))),
+        Some(kit)
+            if path.is_some() && named(cluster).is_none() && kit.cluster != context.cluster() =>
+        {
+            Ok((kit.context(), None))
+        }
+        Some(kit) if certificate::needs_kit(kit, context.identity()) => {
+            Ok((context.with_identity(kit.identity.clone()), None))
+        }
+        _ => Ok((context, path.map(std::path::absolute).transpose()?)),
     }
 }
 

@@ -66,13 +66,14 @@ impl ClusterConnection {
     }
 
     fn with_timing(cluster: Option<&Path>, timing: Timing) -> anyhow::Result<Self> {
-        let path = Context::locate(cluster)?;
-        let context = Context::load(&path)?;
-        context
-            .identity()
-            .check_not_ended(now_ms(), crate::cluster_file::EXPIRED_ADVICE)
-            .with_context(|| format!("cluster file {}", path.display()))?;
-        Self::of(Some(path), context, timing)
+        let (context, path) = crate::cluster_file::load(cluster)?;
+        if let Some(path) = &path {
+            context
+                .identity()
+                .check_not_ended(now_ms(), crate::cluster_file::EXPIRED_ADVICE)
+                .with_context(|| format!("cluster file {}", path.display()))?;
+        }
+        Self::of(path, context, timing)
     }
 
     fn of(path: Option<PathBuf>, context: Context, timing: Timing) -> anyhow::Result<Self> {
@@ -101,6 +102,16 @@ impl ClusterConnection {
         let certificate = self
             .client
             .issue_client_certificate(request.csr_pem(), Some(volume))
+            .await?;
+        Ok(request.finish(certificate, self.context.identity().ca_pem().to_owned())?)
+    }
+
+    /// Like [`Self::kit_identity`], for a kit whose holder may only read.
+    pub async fn read_only_kit_identity(&self, volume: VolumeId) -> anyhow::Result<Identity> {
+        let request = KeyRequest::new()?;
+        let certificate = self
+            .client
+            .issue_read_only_certificate(request.csr_pem(), volume)
             .await?;
         Ok(request.finish(certificate, self.context.identity().ca_pem().to_owned())?)
     }
@@ -179,10 +190,7 @@ impl ClusterConnection {
 /// Renews the certificate of the cluster file if renewal is due, as daemons do with their certificates. On failure the
 /// command continues: the current certificate is still valid, or the command itself reports the problem.
 pub async fn renew_if_due(cluster: Option<&Path>) {
-    let Ok(path) = Context::locate(cluster) else {
-        return;
-    };
-    let Ok(context) = Context::load(&path) else {
+    let Ok((context, Some(path))) = crate::cluster_file::load(cluster) else {
         return;
     };
     let identity = context.identity();

@@ -3,9 +3,9 @@
 use crate::connection::{self, ClusterConnection};
 use crate::{endpoints, policy, saved_kit};
 use anyhow::{Context as _, bail};
-use qsfs_proto::api::{Applied, FsyncMode, Mutation, Volume, VolumeSettings};
+use qsfs_proto::api::{Applied, FsyncMode, MetadError, Mutation, Volume, VolumeSettings};
 use qsfs_proto::clock::millis;
-use qsfs_volume::kit::create_kit;
+use qsfs_volume::kit::{RecoveryKit, create_kit};
 use qsfs_zstor::id::{KeyId, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::RequiredSurvival;
@@ -126,7 +126,7 @@ pub async fn write_kit(
     warn: impl Fn(&str),
 ) -> anyhow::Result<()> {
     let identity = connection.kit_identity(volume.id).await?;
-    let endpoints = endpoints::for_kit(connection, None, warn).await;
+    let endpoints = endpoints::for_kit(connection, None, &warn).await;
     let key = VolumeKey::generate(&mut rand::rng());
     let kit = create_kit(volume, key, endpoints, identity);
     kit.save(path)?;
@@ -137,5 +137,25 @@ pub async fn write_kit(
         saved_kit::set_aside(&copy)?;
         kit.save(&copy)?;
     }
+    // The volume works without the verifier, and its first writer stores it too.
+    if let Err(error) = store_verifier(connection, &kit, volume).await {
+        warn(&format!("{error:#}"));
+    }
     Ok(())
+}
+
+/// Lets metad check proofs of the key of a volume. It does nothing if the kit lacks that key, or if metad is of an
+/// older version.
+pub async fn store_verifier(
+    connection: &ClusterConnection,
+    kit: &RecoveryKit,
+    volume: &Volume,
+) -> anyhow::Result<()> {
+    let Some(set) = kit.set_verifier(volume) else {
+        return Ok(());
+    };
+    match connection.client().mutate(set).await {
+        Ok(_) | Err(MetadError::Invalid(_)) => Ok(()),
+        Err(error) => Err(error).context("storing the verifier of the key"),
+    }
 }

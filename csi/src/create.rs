@@ -14,7 +14,7 @@ use crate::requests::{
     ClassParameters, class_options, class_parameters, name, quota_within, snapshot_id, unsupported,
 };
 use crate::v1 as csi;
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use qsfs_admin::ClusterConnection;
 use qsfs_admin::policy::{self, ChosenPolicy};
 use qsfs_admin::volume;
@@ -24,6 +24,7 @@ use qsfs_volume::control::SnapshotAction;
 use qsfs_fs::namespace::Ino;
 use qsfs_fs::tree_copy::copy_tree;
 use qsfs_proto::api::{MetadError, Mutation, Volume, VolumeSettings};
+use qsfs_proto::clock::millis;
 use qsfs_proto::identity::provisioner;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::session::Session;
@@ -240,6 +241,17 @@ impl Provisioner {
             Ok(())
         };
         open(volume.name.as_str(), &kit, &dir, fill).await?;
+        // Retention comes last, because it would keep the data of an attempt that has failed.
+        if let Some(retain) = parameters.retain {
+            let set = Mutation::SetRetention {
+                volume: volume.id,
+                retain_ms: millis(retain),
+            };
+            connection
+                .apply(set)
+                .await
+                .context("setting the retention")?;
+        }
         Ok(kit)
     }
 }

@@ -8,6 +8,7 @@ use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
+use std::time::Duration;
 use tonic::Status;
 
 const ONE_WRITER: &str =
@@ -104,6 +105,8 @@ pub struct ClassParameters {
     pub snapshot_schedule: Option<KeepRule>,
     /// The settings that differ from those of a new volume.
     pub settings: SettingsChange,
+    /// How long the cluster retains earlier states.
+    pub retain: Option<Duration>,
 }
 
 /// Interprets the parameters of a storage class, each given as `--NAME=VALUE`. The program supplies this function, so

@@ -10,7 +10,7 @@ use crate::{
     key, location, metad, mount, output, quota, scrub, snapshot, status, support_bundle, sync,
     token, top, umount, version, volume, web, zdb,
 };
-use crate::{audit, csi, drill, fsck, history, kubernetes, limit, recover};
+use crate::{audit, csi, drill, fsck, history, kubernetes, limit, local_admin, recover};
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use std::ffi::OsString;
@@ -28,6 +28,10 @@ pub(crate) struct Cli {
     /// Cluster file [default: $QSFS_CLUSTER, ~/.config/qsfs/cluster.toml, /etc/qsfs/cluster.toml]
     #[arg(long, global = true, value_name = "FILE")]
     cluster: Option<PathBuf>,
+    /// On a metadata node: act as an admin with the key of the certificate authority, without a cluster file. DATA is
+    /// the data directory of the node or of a dev cluster [default: /var/lib/qsfs/metad]
+    #[arg(long, global = true, value_name = "DATA", require_equals = true)]
+    local_admin: Option<Option<PathBuf>>,
     /// Log level for standard error: error, warn, info, debug, trace, or a filter with the syntax of RUST_LOG
     /// [default: info for daemons, warn for other commands]
     #[arg(long, global = true, value_name = "LEVEL")]
@@ -45,6 +49,7 @@ impl Cli {
         if program.ends_with("umount.fuse.qsfs") || program.ends_with("umount.qsfs") {
             return Self {
                 cluster: None,
+                local_admin: None,
                 log_level: None,
                 command: QsfsCommand::UmountHelper(UmountHelperArguments::parse()),
             };
@@ -88,7 +93,7 @@ pub(crate) enum QsfsCommand {
     /// Show or renew the certificate of this machine
     #[command(subcommand)]
     Certificate(certificate::CertificateCommand),
-    /// Join as a client; list and fence clients
+    /// Join as a client; list and fence clients and nodes
     #[command(subcommand)]
     Client(ClientCommand),
     /// Create, list, change and delete volumes
@@ -293,7 +298,15 @@ impl QsfsCommand {
 pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
     let cluster = arguments.cluster.as_deref();
     let log_level = arguments.log_level.as_deref();
-    if arguments.command.needs().renews_certificate {
+    let uses_cluster_file = arguments.command.needs().renews_certificate;
+    if let Some(data) = &arguments.local_admin {
+        anyhow::ensure!(
+            uses_cluster_file,
+            "--local-admin is only for commands that manage the cluster; for a new cluster file, run `qsfs certificate \
+             renew --authority DATA`"
+        );
+        local_admin::begin(data.as_deref(), cluster)?;
+    } else if uses_cluster_file {
         qsfs_admin::connection::renew_if_due(cluster).await;
     }
     match arguments.command {
@@ -394,6 +407,21 @@ mod tests {
         ] {
             assert!(!needs(line).renews_certificate, "{line}");
         }
+    }
+
+    #[test]
+    fn the_command_after_local_admin_is_not_taken_for_its_directory() {
+        let parsed = |line: &str| {
+            Cli::try_parse_from(line.split(' '))
+                .ok()
+                .map(|cli| cli.local_admin)
+        };
+        assert_eq!(parsed("qsfs --local-admin status"), Some(Some(None)));
+        assert_eq!(parsed("qsfs client list --local-admin"), Some(Some(None)));
+        assert_eq!(
+            parsed("qsfs --local-admin=/d status"),
+            Some(Some(Some("/d".into())))
+        );
     }
 
     #[test]

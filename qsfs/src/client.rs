@@ -1,6 +1,8 @@
-//! `qsfs client`: make this machine a client of a cluster; list and fence clients.
+//! `qsfs client`: make this machine a client of a cluster; list and fence clients and nodes.
 
 mod fence;
+mod nodes;
+pub(crate) mod rights;
 
 use crate::output::print;
 use crate::token::TokenArgument;
@@ -24,13 +26,13 @@ pub(crate) enum ClientCommand {
         #[arg(long)]
         name: Option<String>,
     },
-    /// List the certificates of clients, admins and recovery kits
+    /// List the certificates of clients, admins, recovery kits and nodes, with their rights
     List {
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Permanently refuse the certificate of a client, such as a stolen laptop
+    /// Permanently refuse the certificate of a client or a node, such as a stolen laptop
     Fence {
         /// Name as in `qsfs client list`; the digits at its end may be left out
         name: String,

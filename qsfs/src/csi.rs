@@ -10,6 +10,7 @@ use qsfs_web::HttpAddress;
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 #[derive(Debug, Args)]
 pub(crate) struct CsiArguments {
@@ -59,6 +60,8 @@ struct ClassArguments {
     survive: Option<RequiredSurvival>,
     #[arg(long, value_parser = crate::snapshot::parse_keep)]
     snapshot_schedule: Option<KeepRule>,
+    #[arg(long, value_parser = volume::parse_retain)]
+    retain: Option<Duration>,
     #[command(flatten)]
     settings: VolumeSettingArguments,
 }
@@ -74,6 +77,7 @@ fn parse_parameters(options: &[String]) -> anyhow::Result<ClassParameters> {
         survive: arguments.survive,
         snapshot_schedule: arguments.snapshot_schedule,
         settings: arguments.settings.change(),
+        retain: arguments.retain,
     })
 }
 

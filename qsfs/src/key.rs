@@ -1,14 +1,16 @@
 //! `qsfs key`: rotate keys; export, verify and split recovery kits.
 
+mod read_only;
 mod rotate;
 mod split;
 
 use crate::output::{notice, print};
 use anyhow::{Context as _, bail};
-use clap::Subcommand;
+use clap::builder::BoolishValueParser;
+use clap::{ArgAction, Subcommand};
 use qsfs_admin::{ClusterConnection, CommandError, connection, endpoints};
 use qsfs_proto::ErrorKind;
-use qsfs_proto::api::MetadError;
+use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_proto::context::Context;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::store::layout::StateDir;
@@ -39,6 +41,18 @@ pub(crate) enum KeyCommand {
         /// File to write
         #[arg(long, value_name = "FILE")]
         kit: PathBuf,
+        /// Give the kit a certificate of its own that may only read the volume; needs an admin
+        #[arg(long)]
+        read_only: bool,
+    },
+    /// Choose whether every writer of a volume must prove that it has the key; older clients cannot
+    RequireProof {
+        /// Name of the volume
+        volume: VolumeName,
+        /// Whether the proof is required; clients that joined for one volume always need it
+        #[arg(value_name = "yes|no", action = ArgAction::Set, hide_possible_values = true)]
+        #[arg(value_parser = BoolishValueParser::new())]
+        required: bool,
     },
 }
 
@@ -49,7 +63,14 @@ pub(crate) async fn run(command: &KeyCommand, cluster: Option<&Path>) -> anyhow:
         KeyCommand::Split(arguments) => split::split(arguments),
         KeyCommand::Combine(arguments) => split::combine(arguments),
         KeyCommand::VerifyKit { kit } => verify(kit, cluster).await,
-        KeyCommand::ExportKit { volume, kit } => export(volume, kit, cluster).await,
+        KeyCommand::ExportKit {
+            volume,
+            kit,
+            read_only,
+        } => export(volume, kit, *read_only, cluster).await,
+        KeyCommand::RequireProof { volume, required } => {
+            require_proof(volume, *required, cluster).await
+        }
     }
 }
 
@@ -64,26 +85,70 @@ fn check_new(path: &Path, option: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn export(volume: &VolumeName, path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
+async fn export(
+    volume: &VolumeName,
+    path: &Path,
+    read_only: bool,
+    cluster: Option<&Path>,
+) -> anyhow::Result<()> {
     check_new(path, "--kit")?;
     let connection = ClusterConnection::open(cluster)?;
-    let base = connection.state_dir()?;
-    // Ignore a failed lookup, so that the kit of a volume that metad does not know can be exported too.
-    let state_dir = crate::volume::rename::follow(connection.context(), volume).await;
-    let state_dir = state_dir.unwrap_or_else(|_| connection::mount_state_dir(&base, volume));
-    let kept = saved_kit(&base, &StateDir::new(state_dir), volume)?;
-    let endpoints = endpoints::for_kit(&connection, Some(&kept), notice).await;
-    RecoveryKit { endpoints, ..kept }.save(path)?;
-    print(&format!("recovery kit: {}\n", path.display()))
+    let mut kit = saved_kit(&connection, volume).await?;
+    if read_only {
+        kit = read_only::narrow(&connection, kit).await?;
+    }
+    kit.endpoints = endpoints::for_kit(&connection, Some(&kit), notice).await;
+    kit.save(path)?;
+    print(&format!("{}: {}\n", kind_of(&kit), path.display()))
+}
+
+fn kind_of(kit: &RecoveryKit) -> &'static str {
+    match kit.identity.peer().is_read_only() {
+        true => "read-only kit",
+        false => "recovery kit",
+    }
+}
+
+async fn require_proof(
+    name: &VolumeName,
+    required: bool,
+    cluster: Option<&Path>,
+) -> anyhow::Result<()> {
+    let connection = ClusterConnection::open(cluster)?;
+    let volume = connection.volume(name).await?;
+    // The key may be from an older version, which stored no verifier. This also finds a verifier that is wrong.
+    if let Ok(kit) = saved_kit(&connection, name).await
+        && let Err(error) = qsfs_admin::volume::store_verifier(&connection, &kit, &volume).await
+    {
+        match required {
+            true => return Err(error),
+            false => notice(&qsfs_admin::message(&error)),
+        }
+    }
+    let volume = volume.id;
+    connection
+        .apply(Mutation::RequireKeyProof { volume, required })
+        .await?;
+    let who = match required {
+        true => {
+            "every writer must prove the key; clients of older versions can no longer get its lease"
+        }
+        false => "only writers that joined with --volume must prove the key",
+    };
+    print(&format!("volume {name}: {who}\n"))
 }
 
 /// Loads the copy of the kit that `volume create` saved on this machine, or the kit of a mount if that kit has a newer
 /// key.
-fn saved_kit(
-    base: &Path,
-    state_dir: &StateDir,
+async fn saved_kit(
+    connection: &ClusterConnection,
     volume: &VolumeName,
 ) -> anyhow::Result<RecoveryKit> {
+    let base = &connection.state_dir()?;
+    // Ignore a failed lookup, so that the kit of a volume that metad does not know can be exported too.
+    let state_dir = crate::volume::rename::follow(connection.context(), volume).await;
+    let state_dir =
+        StateDir::new(state_dir.unwrap_or_else(|_| connection::mount_state_dir(base, volume)));
     let created = connection::kit_path(base, volume);
     let mounted = state_dir.kit();
     RecoveryKit::load_newest(&[&created, &mounted])?.with_context(|| {
@@ -140,8 +205,9 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
         ""
     };
     print(&format!(
-        "{} is a valid recovery kit of volume {}{note}{outdated}\n",
+        "{} is a valid {} of volume {}{note}{outdated}\n",
         path.display(),
+        kind_of(&kit),
         volume.name
     ))
 }

@@ -26,6 +26,7 @@ mod info;
 mod key;
 mod kubernetes;
 mod limit;
+mod local_admin;
 mod location;
 mod metad;
 mod metrics;

@@ -1,5 +1,6 @@
 //! `qsfs token`: create, list and revoke join tokens.
 
+use crate::client::rights::Rights;
 use crate::output::{TextTable, print, print_json};
 use crate::units;
 use anyhow::{Context as _, bail};
@@ -8,6 +9,8 @@ use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::{Mutation, Role};
 use qsfs_proto::text;
 use qsfs_proto::token::JoinToken;
+use qsfs_zstor::id::VolumeName;
+use serde_json::json;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -59,6 +62,12 @@ pub(crate) enum TokenCommand {
         /// Role of the process that may join
         #[arg(long)]
         role: TokenRole,
+        /// The only volume that the client may use [default: all volumes]
+        #[arg(long, value_name = "NAME")]
+        volume: Option<VolumeName>,
+        /// Let the client only read that volume
+        #[arg(long, requires = "volume")]
+        read_only: bool,
         /// Time until the token expires
         #[arg(long, default_value = "1h", value_parser = units::parse_duration)]
         ttl: Duration,
@@ -100,8 +109,21 @@ impl From<TokenRole> for Role {
 pub(crate) async fn run(command: &TokenCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     let connection = ClusterConnection::open(cluster)?;
     match command {
-        TokenCommand::Create { role, ttl } => {
-            let token = create(&connection, (*role).into(), *ttl).await?;
+        TokenCommand::Create {
+            role,
+            volume,
+            read_only,
+            ttl,
+        } => {
+            let token = match (volume, role) {
+                (None, _) => create(&connection, (*role).into(), *ttl).await?,
+                (Some(volume), TokenRole::Client) => {
+                    create_for_volume(&connection, volume, *read_only, *ttl).await?
+                }
+                (Some(_), _) => bail!(
+                    "only a client can be limited to a volume; give --role client, or no --volume"
+                ),
+            };
             print(&format!("{token}\n"))
         }
         TokenCommand::List { json } => list(&connection, *json).await,
@@ -112,18 +134,29 @@ pub(crate) async fn run(command: &TokenCommand, cluster: Option<&Path>) -> anyho
     }
 }
 
+/// Makes a token that metad does not know yet.
+async fn new_token(connection: &ClusterConnection, role: Role) -> anyhow::Result<JoinToken> {
+    let members = connection.members().await?;
+    let endpoints = members.into_iter().map(|member| member.address).collect();
+    let identity = connection.context().identity();
+    let cluster = identity.cluster();
+    let ca = identity.ca_fingerprint()?;
+    Ok(JoinToken::new(
+        role,
+        cluster,
+        ca,
+        endpoints,
+        &mut rand::rng(),
+    )?)
+}
+
 /// Creates a token. metad receives only the hash of its secret.
 pub(crate) async fn create(
     connection: &ClusterConnection,
     role: Role,
     ttl: Duration,
 ) -> anyhow::Result<String> {
-    let members = connection.members().await?;
-    let endpoints = members.into_iter().map(|member| member.address).collect();
-    let identity = connection.context().identity();
-    let cluster = identity.cluster();
-    let ca = identity.ca_fingerprint()?;
-    let token = JoinToken::new(role, cluster, ca, endpoints, &mut rand::rng())?;
+    let token = new_token(connection, role).await?;
     connection
         .apply(Mutation::CreateToken {
             hash: token.secret_hash(),
@@ -134,18 +167,45 @@ pub(crate) async fn create(
     Ok(token.to_string())
 }
 
+async fn create_for_volume(
+    connection: &ClusterConnection,
+    name: &VolumeName,
+    read_only: bool,
+    ttl: Duration,
+) -> anyhow::Result<String> {
+    let volume = connection.volume(name).await?.id;
+    let token = new_token(connection, Role::Client).await?;
+    connection
+        .apply(Mutation::CreateVolumeToken {
+            hash: token.secret_hash(),
+            ttl_ms: units::millis(ttl),
+            volume,
+            read_only,
+        })
+        .await?;
+    Ok(token.to_string())
+}
+
 async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> {
     let tokens = connection.client().tokens().await?;
+    let volumes = connection.client().volumes().await?;
+    let tokens = tokens.into_iter().map(|token| {
+        let rights = Rights::new(token.role, token.volume, token.read_only, &volumes);
+        (token, rights)
+    });
     if json {
-        return print_json("tokens", &tokens);
+        let rows = tokens.map(|(token, rights)| rights.add_to(json!(token)));
+        return print_json("tokens", &rows.collect::<Vec<_>>());
     }
-    let mut table = TextTable::new(&["TOKEN", "ROLE", "EXPIRES", "USED"]);
-    for token in tokens {
+    let mut table = TextTable::new(&["TOKEN", "ROLE", "EXPIRES", "USED", "ACCESS", "RIGHTS"]);
+    for (token, rights) in tokens {
         table.row(vec![
             token.prefix,
             token.role.to_string(),
             units::until(token.expires_ms),
             if token.used { "yes" } else { "no" }.to_owned(),
+            rights.access(),
+            rights.name().to_owned(),
         ]);
     }
     table.print()

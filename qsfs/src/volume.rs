@@ -6,6 +6,8 @@ mod removed;
 pub(crate) mod rename;
 mod retention;
 
+pub(crate) use retention::parse_retain;
+
 use crate::output::{TextTable, notice, print, print_json, print_plan};
 use crate::parse_error::ParseError;
 use crate::units;
@@ -59,7 +61,7 @@ pub(crate) enum VolumeCommand {
         settings: VolumeSettingArguments,
         /// How long the cluster keeps earlier states, whatever clients do, or off. A shorter time applies only when the
         /// present one has run out
-        #[arg(long, value_name = "DURATION", value_parser = retention::parse_retain)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_retain)]
         retain: Option<Duration>,
         #[command(flatten)]
         policy: PolicyChange,
@@ -123,7 +125,7 @@ pub(crate) struct CreateArguments {
     #[arg(long, value_name = "FILE")]
     kit: Option<PathBuf>,
     /// How long the cluster keeps earlier states, whatever clients do, such as 30d [default: off]
-    #[arg(long, value_name = "DURATION", value_parser = retention::parse_retain)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_retain)]
     retain: Option<Duration>,
     #[command(flatten)]
     settings: VolumeSettingArguments,

@@ -13,6 +13,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const PROVISIONER: (Role, &str) = (Role::Client, provisioner::SUBJECT);
+/// The field of the admin's secret that holds the cluster file of a local admin, which only joining pods use. While a
+/// volume has retention, nobody else may create tokens for nodes. Its certificate is valid for hours, and is replaced
+/// when half of that time is over.
+const JOIN_FILE: &str = "join.toml";
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 
 /// A pod of a metadata node or an agent that is about to start.
@@ -77,6 +81,18 @@ pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> an
     let mut command = program::with_cluster(&data.join("cluster.toml"), &[role])?;
     let token = tempfile::NamedTempFile::new()?;
     if admin.exists() {
+        // The secret of an older version has no such file.
+        let local = admin.with_file_name(JOIN_FILE);
+        let is_valid = |file: Context| {
+            file.identity()
+                .expires_ms()
+                .is_ok_and(|ends_ms| ends_ms > now_ms())
+        };
+        let admin = if Context::load(&local).is_ok_and(is_valid) {
+            &local
+        } else {
+            admin
+        };
         fs::write(
             &token,
             program::run(&mut program::with_cluster(
@@ -110,7 +126,7 @@ pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> an
     program::run(&mut command).await.map(drop)
 }
 
-/// Creates the secret with the cluster file of `owner`, or renews that file if it is due.
+/// Creates the secret with the cluster files of `owner`, or renews those that are due.
 async fn keep_secret(
     api: &KubernetesApi,
     authority: &Path,
@@ -125,21 +141,34 @@ async fn keep_secret(
         .await?
         .unwrap_or_else(|| Secret::new(&name, "cluster-file"));
     cluster_file::create(&file, authority, owner).await?;
-    if !secret.get(FIELD).is_empty() {
-        let new = Context::load(&file)?;
-        fs::write(&file, secret.get(FIELD))?;
-        let old = Context::load(&file)?;
+    let mut has_changed = update_field(&mut secret, FIELD, &file)?;
+    if owner == ADMIN {
+        cluster_file::local_admin(authority)?.save(&file)?;
+        has_changed |= update_field(&mut secret, JOIN_FILE, &file)?;
+    }
+    if has_changed {
+        api.save(&mut secret).await?;
+    }
+    Ok(())
+}
+
+/// Puts the new cluster file `file` into a field that is empty or due. Returns whether it has. `file` is overwritten.
+fn update_field(secret: &mut Secret, field: &str, file: &Path) -> anyhow::Result<bool> {
+    if !secret.get(field).is_empty() {
+        let new = Context::load(file)?;
+        fs::write(file, secret.get(field))?;
+        let old = Context::load(file)?;
         ensure!(
             old.cluster() == new.cluster(),
             "it belongs to another cluster"
         );
         if !is_due(&old, new.endpoints())? {
-            return Ok(());
+            return Ok(false);
         }
-        new.save(&file)?;
+        new.save(file)?;
     }
-    secret.set(FIELD, &fs::read_to_string(&file)?);
-    api.save(&mut secret).await
+    secret.set(field, &fs::read_to_string(file)?);
+    Ok(true)
 }
 
 /// Whether a cluster file needs renewal: half of its certificate's life is over, or the file lacks one of `addresses`.

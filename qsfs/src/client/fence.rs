@@ -1,13 +1,16 @@
 //! `qsfs client list` and `qsfs client fence`.
 
+use super::nodes;
+use super::rights::Rights;
 use crate::exit::CommandError;
-use crate::output::{TextTable, print_json, print_plan, printable};
+use crate::output::{TextTable, print_plan, print_value, printable};
 use crate::units;
 use anyhow::bail;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{KnownClient, Mutation, ProcessReport, Role};
-use serde_json::json;
+use qsfs_proto::status::SCHEMA_VERSION;
+use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -29,26 +32,30 @@ pub(super) async fn list(json: bool, cluster: Option<&Path>) -> anyhow::Result<(
     let metad = connection.client();
     let volumes = metad.volumes().await?;
     let processes = metad.processes().await?;
-    let clients = metad.clients().await?;
+    let (nodes, clients): (Vec<_>, Vec<_>) =
+        metad.clients().await?.into_iter().partition(nodes::is_node);
+    let rights =
+        |client: &KnownClient| Rights::of(client, connection.context().cluster(), &volumes);
     if json {
-        let rows = clients.iter().map(|client| {
-            let mut row = json!(client);
+        let row = |client: &KnownClient| {
+            let mut row = rights(client).add_to(json!(client));
             row["mounts"] = mounts(&processes, &client.name).into();
             row
-        });
-        return print_json("clients", &rows.collect::<Vec<_>>());
+        };
+        // The nodes have a list of their own, so that a script that fences all clients does not fence the cluster.
+        return print_value(&json!({
+            "schema_version": SCHEMA_VERSION,
+            "clients": clients.iter().map(row).collect::<Value>(),
+            "nodes": nodes.iter().map(row).collect::<Value>(),
+        }));
     }
     let own = connection.context().identity().client_name();
-    let mut table = TextTable::new(&["NAME", "ACCESS", "SINCE", "STATE", "MOUNTS"]);
-    for client in clients {
-        let access = match volumes
-            .iter()
-            .find(|volume| volume.id.to_string() == client.subject)
-        {
-            _ if client.role == Role::Admin => "everything",
-            _ if client.subject == "*" => "all volumes",
-            Some(volume) => volume.name.as_str(),
-            None => "a removed volume",
+    let mut table = TextTable::new(&["NAME", "ACCESS", "SINCE", "STATE", "RIGHTS", "MOUNTS"]);
+    for client in clients.into_iter().chain(nodes) {
+        let rights = rights(&client);
+        let access = match client.role {
+            Role::Agent => format!("backends of {}", client.subject),
+            _ => rights.access(),
         };
         let state = if client.fenced {
             "fenced"
@@ -57,13 +64,17 @@ pub(super) async fn list(json: bool, cluster: Option<&Path>) -> anyhow::Result<(
         } else {
             "valid"
         };
-        let day = units::date(client.since_ms)[..10].to_owned();
+        let day = match client.since_ms {
+            0 => "-".to_owned(),
+            since_ms => units::date(since_ms)[..10].to_owned(),
+        };
         let mounts = mounts(&processes, &client.name).join(", ");
         table.row(vec![
             client.name,
-            access.to_owned(),
+            access,
             day,
             state.to_owned(),
+            rights.name().to_owned(),
             mounts,
         ]);
     }
@@ -72,14 +83,23 @@ pub(super) async fn list(json: bool, cluster: Option<&Path>) -> anyhow::Result<(
 
 fn find<'a>(clients: &'a [KnownClient], wanted: &str) -> anyhow::Result<&'a KnownClient> {
     let is_wanted = |name: &str| name.eq_ignore_ascii_case(wanted.trim());
-    let labelled = clients.iter().filter(|client| {
-        client
-            .name
-            .rsplit_once('-')
-            .is_some_and(|(label, _)| is_wanted(label))
-    });
+    let label =
+        |client: &'a KnownClient| client.name.rsplit_once('-').map_or("", |(label, _)| label);
+    let mut labelled: Vec<_> = clients
+        .iter()
+        .filter(|client| is_wanted(label(client)))
+        .collect();
+    if labelled.is_empty() {
+        // A node also goes by the name that `qsfs status` shows.
+        labelled.extend(clients.iter().filter(|client| {
+            let node = label(client).strip_prefix(&format!("{}-", client.role));
+            nodes::is_node(client)
+                && (node.is_some_and(is_wanted)
+                    || (client.role == Role::Agent && is_wanted(&client.subject)))
+        }));
+    }
     let exact = clients.iter().find(|client| is_wanted(&client.name));
-    match (exact, &labelled.collect::<Vec<_>>()[..]) {
+    match (exact, &labelled[..]) {
         (Some(client), _) | (None, &[client]) => Ok(client),
         (None, []) => bail!("no client {wanted}; `qsfs client list` lists them"),
         (None, several) => bail!(
@@ -129,10 +149,25 @@ pub(super) async fn run(
             "\nthe mount of {mount} can no longer push or fetch"
         ));
     }
-    plan.push_str(
-        "\nthe client still knows the keys of its volumes; `qsfs key rotate` replaces them",
-    );
+    let members = match client.role {
+        Role::Metad => connection.members().await?,
+        _ => Vec::new(),
+    };
+    let member = nodes::member_of(client, &members);
+    match (client.role, member) {
+        (_, Some(member)) => plan.push_str(&nodes::metad_plan(member, &members)?),
+        (Role::Metad, None) => {}
+        (Role::Agent, None) => plan.push_str(&nodes::agent_plan(client)),
+        (Role::Client | Role::Admin, None) => {
+            plan.push_str(
+                "\nthe client still knows the keys of its volumes; `qsfs key rotate` replaces them",
+            );
+        }
+    }
     if apply {
+        if let Some(member) = member {
+            nodes::step_down(&connection, member, &members).await?;
+        }
         connection.apply(Mutation::FenceClients { names }).await?;
         wait_for_agents(&connection).await?;
     }
@@ -140,19 +175,15 @@ pub(super) async fn run(
 }
 
 async fn wait_for_agents(connection: &ClusterConnection) -> anyhow::Result<()> {
-    let fenced = connection
-        .client()
-        .clients()
-        .await?
-        .iter()
-        .filter(|client| client.fenced)
-        .count() as u64;
+    let clients = connection.client().clients().await?;
+    let fenced = clients.iter().filter(|client| client.fenced).count() as u64;
     let begun = Instant::now();
     loop {
         let processes = crate::version::processes(connection).await?.into_iter();
         let behind: Vec<_> = processes
             .filter(|process| process.role == "agent" && process.fenced_clients < fenced)
             .map(|agent| agent.name)
+            .filter(|place| !nodes::is_agent_fenced(&clients, place))
             .collect();
         if behind.is_empty() {
             return Ok(());

@@ -29,7 +29,7 @@ pub(crate) struct RollbackArguments {
 }
 
 /// Parses a retention. A number needs its unit, because `30` would be 30 seconds and protect nothing.
-pub(super) fn parse_retain(text: &str) -> Result<Duration, ParseError> {
+pub(crate) fn parse_retain(text: &str) -> Result<Duration, ParseError> {
     match text.trim().to_lowercase().as_str() {
         "0" | "off" | "no" | "none" => Ok(Duration::ZERO),
         number if number.parse::<f64>().is_ok() => Err(ParseError::new(format!(
