@@ -13,7 +13,7 @@ use qsfs_zstor::id::ClientId;
 use qsfs_zstor::key::VolumeKey;
 use std::path::Path;
 
-fn connect(backend: &Backend, context: &Context) -> ZdbClient {
+pub(crate) fn connect(backend: &Backend, context: &Context) -> ZdbClient {
     let address = backend.address.clone();
     let mut config = ClientConfig::new(address.endpoint, address.namespace);
     config.password = address.password.map(|secret| Password::new(secret.0));

@@ -15,7 +15,7 @@ use tonic::{Code, Response, Status};
 pub(super) struct Orchestrator {
     pub(super) cluster: ThreeLocations,
     pub(super) api: Arc<Mutex<MockApi>>,
-    port: u16,
+    pub(super) port: u16,
     runtime: Runtime,
 }
 

@@ -84,3 +84,46 @@ fn an_expired_kit_is_renewed_without_logging_its_keys() {
     k8s.stage("n1", "a", WRITER).unwrap();
     assert_no_key_is_logged(&k8s, "a");
 }
+
+#[test]
+fn pods_can_join_a_cluster_whose_storage_class_retains() {
+    let test = "secrets::pods_can_join_a_cluster_whose_storage_class_retains";
+    let Some(mut k8s) = Orchestrator::start(test) else {
+        return;
+    };
+    let mut request = claim("a", "");
+    request.parameters.insert("retain".into(), "30d".into());
+    k8s.create(request).unwrap();
+    assert!(
+        k8s.cluster
+            .run("volume info a")
+            .ok()
+            .stdout
+            .contains("retention is 30 d")
+    );
+
+    let api = format!(
+        "--api-host 127.0.0.1 --api-port {} --service-account ~",
+        k8s.port
+    );
+    k8s.cluster.spawn(
+        "secrets",
+        &format!("kubernetes secrets --authority ~/m0 {api}"),
+    );
+    let secret = wait_for("the secret", || {
+        let secret = k8s.api.lock().secrets.get("qsfs-admin").cloned();
+        secret.ok_or("it is missing")
+    });
+    for (field, may_add_nodes) in [("cluster.toml", false), ("join.toml", true)] {
+        let encoded = secret["data"][field].as_str().unwrap();
+        let text = data_encoding::BASE64.decode(encoded.as_bytes()).unwrap();
+        fs::write(k8s.cluster.path("from-secret.toml"), text).unwrap();
+        let created = k8s
+            .cluster
+            .run("--cluster ~/from-secret.toml token create --role agent");
+        match may_add_nodes {
+            true => created.ok(),
+            false => created.fails_naming(&["--local-admin"]),
+        };
+    }
+}
