@@ -26,10 +26,11 @@ pub(crate) async fn run(arguments: &GcArguments, cluster: Option<&Path>) -> anyh
     } else {
         table(&report).print()?;
         if let Some(retention) = &report.retention {
-            print(&format!(
-                "in addition, retention holds {} (before compression and parity)\n",
-                held(retention)
-            ))?;
+            let note = match retention.held_bytes {
+                0 => "",
+                _ => " (before compression and parity, and not in the table)",
+            };
+            print(&format!("retention holds {}{note}\n", held(retention)))?;
         }
     }
     if report.miscounted.is_empty() {
