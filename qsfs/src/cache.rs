@@ -151,7 +151,8 @@ fn describe(report: &Report) -> String {
     }
     if report.fenced_by.is_some() {
         text.push_str(&format!(
-"another client took this volume over, and this mount is read-only. To get back what the tail did not have:\n  \
+"another client took this volume over or rolled it back, and this mount is read-only. To get back what the volume \
+ lacks:\n  \
  umount {}\n  qsfs cache export --state-dir {}\n", report.mountpoint.display(), report.state_dir.display()));
     }
     if cache.damaged_dropped > 0 {

@@ -204,8 +204,9 @@ fn keep_superseded(
     for path in &moved {
         tracing::error!(
             path = %path.display(),
-            "the volume went on without this datafile: another writer took over, or this state directory was put back \
-             to an earlier copy. It is kept aside, and `qsfs cache export` gets its files back"
+            "the volume went on without this datafile: another writer took over, the volume was rolled back, or this \
+             state directory was put back to an earlier copy. It is kept aside, and `qsfs cache export` gets its files \
+             back"
         );
     }
     Ok(moved)

@@ -8,7 +8,7 @@
 //! Calls go one way: the session calls the parts in `mount`, and the parts never call the session. The store sends its
 //! events to the `event_loop`, which decides about sealing, pushing, eviction and checkpoints. A separate task renews
 //! the lease (`renewal`). The `role` says whether the session follows or writes. A session can also begin without
-//! the cluster (`offline`).
+//! the cluster (`offline`). It never continues across a `rollback` of its volume.
 
 mod comparison;
 mod event_loop;
@@ -27,6 +27,7 @@ mod reencoded;
 mod renewal;
 mod retention_watch;
 mod role;
+mod rollback;
 mod snapshot_requests;
 mod snapshot_schedule;
 mod snapshots;
@@ -76,6 +77,7 @@ use qsfs_zstor::key::VolumeKey;
 use renewal::KeptLease;
 use role::owner::RoleOwner;
 use role::{RoleEvent, RoleSettings};
+use rollback::RollbackWatch;
 pub(crate) use snapshots::reported_reads;
 pub use snapshots::snapshot_error;
 use std::path::PathBuf;
@@ -153,6 +155,7 @@ pub struct Session {
     /// The user who becomes the owner of the root directory, if this session creates that directory.
     founder: Caller,
     follower: Arc<tokio::sync::Mutex<Follower>>,
+    rollbacks: Arc<RollbackWatch>,
     age: watch::Sender<FollowerAge>,
     /// Why the last takeover failed. This is cleared when the volume has a writer again.
     takeover_failure: Mutex<Option<String>>,
@@ -241,13 +244,13 @@ impl Session {
             Some(lease::acquire_at_start(cluster.as_ref(), volume, id, &parts.key).await?)
         };
         let kept = lease.clone().map(|lease| KeptLease::start(&cluster, lease));
-        if let Some(lease) = &lease {
-            keys::announce(cluster.as_ref(), lease, &parts.dir, &parts.key).await?;
-        }
         let inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
         let view = inputs.view.clone();
         let (session, events) = Self::assemble(&parts, options, inputs, id, lease.as_ref())?;
         prepare_cache(session.cache());
+        if let Some(lease) = &lease {
+            session.agree_on_key(lease, &view.volume).await?;
+        }
         session.take_first_role(kept, &view).await?;
         session.start_tasks(events, parts.snapshot.is_some());
         Ok(session)
@@ -354,7 +357,9 @@ impl Session {
             .gap
             .filter(|gap| !gap.known_here)
             .map(|gap| report_gap(gap, &namespace));
-        let follower = Follower::new(&context, &fetcher, &namespace, volume.head.datafile);
+        let rollbacks = RollbackWatch::new(&context.cluster, &volume, inputs.rollback_epoch);
+        let head = volume.head.datafile;
+        let follower = Follower::new(&context, &fetcher, &namespace, &rollbacks, head);
         let filesystem = read_only_filesystem(parts, options, namespace, store.clone())?;
         let compaction = Compaction::new(filesystem.clone(), store.clone(), committed.clone());
         let mount = Arc::new(Mount {
@@ -391,6 +396,7 @@ impl Session {
             read_only: parts.read_only,
             founder: parts.founder,
             follower: Arc::new(follower.into()),
+            rollbacks,
             age: watch::Sender::new(FollowerAge {
                 current_at: view.asked,
                 problem: String::new(),

@@ -15,7 +15,7 @@ use qsfs_proto::api::{
     Applied, Backend, BackendAddress, BackendFacts, ClusterSettings, Head, Intent, Lease,
     MetadError, Mutation, PlacementAnswer, ShardReport, Verdict, Volume, VolumeSettings,
 };
-use qsfs_proto::api::{FollowerReport, VolumeTail};
+use qsfs_proto::api::{FollowerReport, Retention, VolumeTail};
 use qsfs_tail::protocol;
 use qsfs_tail::replica::{ReplicaLimits, ReplicaStore};
 use qsfs_zdb::client::ClientError;
@@ -65,6 +65,7 @@ pub struct World {
     pub metas_listed_after: DatafileId,
     pub commits: usize,
     pub began_anew: u64,
+    pub rollback_epoch: Epoch,
     pub tail: VolumeTail,
     pub followers: Vec<FollowerReport>,
     pub replicas: BTreeMap<BackendId, ReplicaStore>,
@@ -183,6 +184,21 @@ impl FakeCluster {
             .volume
             .clone()
             .map(|volume| Volume { epoch, ..volume });
+    }
+
+    /// Makes the state of a backup the present, as a rollback with a takeover does.
+    pub fn roll_back(&self, backup: &Backup) {
+        let world = &mut *self.0.lock();
+        let epoch = world.volume.as_ref().unwrap().epoch.next();
+        world.rollback_epoch = epoch;
+        let abandoned = std::mem::replace(&mut world.records, backup.records.clone());
+        world.tombstones.extend(abandoned);
+        world.tail.log.segments.clear();
+        world.volume = backup.volume.clone().map(|volume| Volume {
+            epoch,
+            lease: None,
+            ..volume
+        });
     }
 
     pub fn set_trouble(&self, backends: &[u64], trouble: Option<Trouble>) {
@@ -419,6 +435,13 @@ impl FakeCluster {
 impl Cluster for FakeCluster {
     async fn tail(&self, _: VolumeId) -> Result<VolumeTail, MetadError> {
         Ok(self.reachable()?.tail.clone())
+    }
+
+    async fn retention(&self, _: VolumeId) -> Result<Retention, MetadError> {
+        Ok(Retention {
+            rollback_epoch: self.reachable()?.rollback_epoch,
+            ..Retention::default()
+        })
     }
 
     async fn followers(&self, _: VolumeId) -> Result<Vec<FollowerReport>, MetadError> {

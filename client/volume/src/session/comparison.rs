@@ -15,6 +15,7 @@
 use super::keys;
 use super::lost::LostContents;
 use super::mount::Mount;
+use super::rollback::RollbackWatch;
 use crate::cluster::all_records;
 use crate::error::MountError;
 use crate::fetch::search::find_shard;
@@ -45,6 +46,7 @@ const AGENTS_LOOK_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Comparison {
     pub(super) context: TransferContext,
     pub(super) holder_id: ClientId,
+    pub(super) rollbacks: Arc<RollbackWatch>,
     /// This token is cancelled when the session ends.
     pub(super) tasks: CancellationToken,
     pub(super) client_file: Arc<Mutex<ClientFile>>,
@@ -62,6 +64,7 @@ impl Comparison {
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
         let began_anew = cluster.began_anew();
         if !is_free(&volume, began_anew, context.epoch.get(), self.holder_id)
+            || self.rollbacks.is_abandoned_at(volume.epoch).await?
             || self.has_forked(&volume, began_anew).await?
         {
             return Ok(Refused::TakenOver);
@@ -73,6 +76,11 @@ impl Comparison {
         let key = context.key.lock().clone();
         let lease =
             lease::acquire_with_key(cluster, context.volume, self.holder_id, true, &key).await?;
+        // Pushing again would undo a rollback that came just before the lease.
+        if self.rollbacks.is_abandoned_at(lease.epoch.get()).await? {
+            lease::release(cluster, &lease).await;
+            return Ok(Refused::TakenOver);
+        }
         // The backup may be from before a key rotation, so announce the key again. Any kit that metad accepts must be
         // able to decrypt all committed data.
         keys::announce(cluster, &lease, context.store.dir(), &key).await?;

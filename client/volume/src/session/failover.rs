@@ -156,6 +156,8 @@ impl Session {
 
     /// Becomes the writer, unless the lease is still held.
     async fn take_over(&self, view: &VolumeView) -> Result<(), MountError> {
+        // A rollback leaves the volume without a lease, and the follower may not have noticed the rollback yet.
+        self.rollbacks.is_abandoned_at(view.volume.epoch).await?;
         self.check_standby(view)?;
         let cluster = &self.context.cluster;
         let key = self.context.key.lock().clone();
@@ -172,7 +174,10 @@ impl Session {
         };
         let lease = self.hold(lease, view).await?;
         let prepared = async {
-            let view = VolumeView::read(cluster.as_ref(), self.volume.id).await?;
+            let (view, _) = tokio::try_join!(
+                VolumeView::read(cluster.as_ref(), self.volume.id),
+                self.rollbacks.is_abandoned_at(lease.epoch.get())
+            )?;
             self.check_standby(&view)?;
             self.prepare_to_write(&lease, &view).await
         };
@@ -220,7 +225,6 @@ impl Session {
         lease: &HeldLease,
         view: &VolumeView,
     ) -> Result<(), MountError> {
-        let cluster = self.context.cluster.as_ref();
         let backends = &self.context.backends;
         let measured = async {
             backends.refresh(Duration::ZERO).await?;
@@ -231,10 +235,7 @@ impl Session {
         measured
             .await
             .map_err(MountError::metad("list the backends"))?;
-        super::keys::announce(cluster, lease, self.local().dir(), &{
-            self.context.key.lock().clone()
-        })
-        .await?;
+        self.agree_on_key(lease, &view.volume).await?;
         block_in_place(|| {
             let mut file = self.client_file.lock();
             file.set_epoch(self.epoch());
@@ -252,7 +253,9 @@ impl Session {
 
     /// Checks that this standby can become the writer. Fails if the volume must be mounted again to write correctly.
     pub(super) fn check_standby(&self, view: &VolumeView) -> Result<(), MountError> {
-        let why = if !self.has_key_of(&view.volume) {
+        let why = if self.rollbacks.is_abandoned() {
+            "the volume was rolled back"
+        } else if !self.has_key_of(&view.volume) {
             "the key of the volume was rotated, and the new recovery kit is needed"
         } else if !self.mount.cache.may_evict() {
             "the metadata nodes were restored from a backup"

@@ -3,8 +3,9 @@
 //! After a restore of metad, the volume may lack changes that the follower shows, and may continue with a different
 //! history. The same inode numbers then refer to other files, so the follower cannot switch to that history while
 //! programs use it. The follower keeps its state until the volume again has the newest journal that the follower
-//! applied.
+//! applied. After a rollback, the follower keeps its state for good.
 
+use super::rollback::RollbackWatch;
 use super::view::VolumeView;
 use crate::cluster::{records_after, records_from};
 use crate::error::MountError;
@@ -44,6 +45,7 @@ pub(super) struct Follower {
     context: TransferContext,
     fetcher: Arc<Fetcher>,
     namespace: Arc<Namespace>,
+    rollbacks: Arc<RollbackWatch>,
     /// The newest meta datafile that was applied.
     head: DatafileId,
     /// The epoch of the volume for which the caches are valid. `None` if that is not known.
@@ -62,9 +64,11 @@ pub(super) async fn run(
     mut views: watch::Receiver<VolumeView>,
     age: watch::Sender<FollowerAge>,
 ) {
+    let rollbacks = Arc::clone(&follower.lock().await.rollbacks);
     loop {
         let view = views.borrow_and_update().clone();
         let outcome = follower.lock().await.look(&view).await;
+        let is_abandoned = rollbacks.is_abandoned();
         age.send_modify(|age| match outcome {
             Ok(()) => {
                 *age = FollowerAge {
@@ -76,10 +80,12 @@ pub(super) async fn run(
             // tail.
             Err(MountError::Tail(TailError::Gap(_))) => {}
             Err(error) => {
-                if age.problem.is_empty() {
+                let problem = error.to_string();
+                // A rollback is logged even after another problem, because only a new mount ends it.
+                if age.problem.is_empty() || (is_abandoned && age.problem != problem) {
                     tracing::warn!(%error, "this follower cannot read newer changes now");
                 }
-                age.problem = error.to_string();
+                age.problem = problem;
             }
         });
         if views.changed().await.is_err() {
@@ -93,12 +99,14 @@ impl Follower {
         context: &TransferContext,
         fetcher: &Arc<Fetcher>,
         namespace: &Arc<Namespace>,
+        rollbacks: &Arc<RollbackWatch>,
         head: DatafileId,
     ) -> Self {
         Self {
             context: context.clone(),
             fetcher: Arc::clone(fetcher),
             namespace: Arc::clone(namespace),
+            rollbacks: Arc::clone(rollbacks),
             head,
             epoch: Some(context.epoch.get()),
             began_anew: context.cluster.began_anew(),
@@ -244,7 +252,20 @@ impl Follower {
         }
     }
 
+    fn rolled_back(&self) -> MountError {
+        MountError::StateFile {
+            step: "follow the volume with the state in",
+            path: self.context.store.dir().root().to_owned(),
+            reason: "the volume was rolled back, and this mount keeps showing the state before the rollback. To see \
+                the volume as it is now, unmount it and mount it again"
+                .to_owned(),
+        }
+    }
+
     async fn follow_head(&mut self, volume: &Volume) -> Result<(), MountError> {
+        if self.rollbacks.is_abandoned_at(volume.epoch).await? {
+            return Err(self.rolled_back());
+        }
         self.check()?;
         self.check_restore(volume).await?;
         if self.epoch.replace(volume.epoch) != Some(volume.epoch) {
@@ -276,6 +297,11 @@ impl Follower {
         let records = records.map_err(MountError::metad("list the meta stream"))?;
         if self.context.cluster.began_anew() != self.began_anew {
             return Err(self.ahead_of_restore());
+        }
+        // If the head has moved since the volume was read, the journals may be from after a rollback.
+        let listed_head = records.last().map(|record| record.datafile);
+        if listed_head != Some(volume.head.datafile) && self.rollbacks.is_abandoned_now().await? {
+            return Err(self.rolled_back());
         }
         block_in_place(|| set_followed(store.media(), store.dir(), true))?;
         for record in records {

@@ -1,6 +1,7 @@
 //! The first steps of a session: reads the volume and the records that recovery needs, and recovers the state
 //! directory.
 
+use super::rollback::rollback_epoch;
 use super::view::VolumeView;
 use super::{SessionParts, fitted_settings};
 use crate::backends::Backends;
@@ -31,6 +32,8 @@ pub(super) struct MountInputs {
     /// The epoch at which the cluster started after its last restore from a backup, as of the time when the records
     /// were read. 0 if the cluster was never restored.
     pub(super) began_anew: u64,
+    /// The epoch that the last rollback of the volume began; 0 if there was none, or if the session is offline.
+    pub(super) rollback_epoch: Epoch,
     pub(super) generation: IdGeneration,
     pub(super) backends: Arc<Backends>,
     pub(super) fetcher: Arc<Fetcher>,
@@ -54,13 +57,19 @@ impl MountInputs {
         let records = Arc::new(
             records_for_recovery(cluster.as_ref(), &parts.media, &parts.dir, &volume).await?,
         );
+        let connector = Arc::clone(&parts.connector);
+        let backends = Arc::new(Backends::new(Arc::clone(&cluster), connector));
+        // Ask after the records were listed, so that no rollback can lie unnoticed between the volume and its records.
+        let (listed, rollback_epoch) = tokio::join!(
+            backends.refresh(Duration::ZERO),
+            rollback_epoch(cluster.as_ref(), id)
+        );
+        listed.map_err(MountError::metad("list the backends"))?;
+        let rollback_epoch = rollback_epoch?;
+        let is_abandoned = note_rollback(parts, lease, &mut view, rollback_epoch)?;
         let generation = IdGeneration::new(&volume, began_anew);
         block_in_place(|| generation.save(parts.media.as_ref(), &parts.dir));
         take_back_unknown(parts, &volume, &records, began_anew, standby)?;
-        let connector = Arc::clone(&parts.connector);
-        let backends = Arc::new(Backends::new(Arc::clone(&cluster), connector));
-        let listed = backends.refresh(Duration::ZERO).await;
-        listed.map_err(MountError::metad("list the backends"))?;
         let fetcher = Fetcher::new(cluster, Arc::clone(&backends), id, parts.key.clone());
         let from = RecoverFrom {
             dir: parts.dir.clone(),
@@ -80,7 +89,7 @@ impl MountInputs {
             && ((standby && lease.is_none())
                 || has_other_writer(parts.client, parts.client_file.epoch(), &view, &records)
                 || block_in_place(|| has_forked(&local, volume.head, &records, began_anew)));
-        let mut recovered = recover_as(from.clone(), superseded).await?;
+        let mut recovered = recover_as(from.clone(), superseded || is_abandoned).await?;
         if recovered.opened.store.unpushed_bytes() > 0 {
             let link = TailLink {
                 cluster: Arc::clone(&parts.cluster),
@@ -103,12 +112,13 @@ impl MountInputs {
         }
         if let Some(name) = &parts.snapshot {
             view.tail.log.segments.clear();
-            show_snapshot(&recovered.namespace, &volume, name)?;
+            show_snapshot(&recovered.namespace, &volume, name)
+                .inspect_err(|_| recovered.opened.store.stop())?;
         }
         // Save the epoch only now: if it were saved earlier, an interrupted recovery would look complete. A follower
         // has the state at the head, and perhaps changes that its own client never pushed. So it saves the epoch of the
-        // head, not the epoch of the current writer.
-        let known = parts.client_file.epoch();
+        // head or of the last rollback, not the epoch of the current writer.
+        let known = parts.client_file.epoch().max(rollback_epoch);
         let followed = head.map_or(known, |head| head.epoch.max(known));
         let epoch = lease.map_or(followed, |lease| lease.epoch.get());
         parts.client_file.set_epoch(epoch);
@@ -132,6 +142,7 @@ impl MountInputs {
         Ok(Self {
             view,
             began_anew,
+            rollback_epoch,
             generation,
             backends,
             fetcher,
@@ -165,6 +176,7 @@ impl MountInputs {
         Ok(Self {
             view,
             began_anew,
+            rollback_epoch: Epoch(0),
             generation: block_in_place(|| {
                 IdGeneration::saved(parts.media.as_ref(), &parts.dir, epoch, began_anew)
             }),
@@ -178,6 +190,36 @@ impl MountInputs {
             recovered,
         })
     }
+}
+
+/// Returns whether a rollback has abandoned what the state directory has. Fails if the lease, the view or the check of
+/// the kit is from before the rollback.
+fn note_rollback(
+    parts: &SessionParts,
+    lease: Option<&HeldLease>,
+    view: &mut VolumeView,
+    rollback: Epoch,
+) -> Result<bool, MountError> {
+    let epoch = lease.map_or(view.volume.epoch, |lease| lease.epoch.get());
+    let has_other_key = view.volume.key_id != parts.volume.key_id;
+    if rollback > epoch || (rollback > parts.volume.epoch && has_other_key) {
+        return Err(MountError::Metad {
+            step: "recover the volume",
+            reason: MetadError::Busy("it was rolled back meanwhile; mount again".to_owned()),
+        });
+    }
+    // The tail is read before the volume, so it may still be the tail that the rollback has dropped.
+    if view.tail.log.epoch < rollback {
+        view.tail.log.segments.clear();
+    }
+    let known = parts.client_file.epoch();
+    if known < rollback && known != Epoch(0) {
+        tracing::warn!(
+            "the volume was rolled back since this state directory was last used; the mount shows the volume as it is \
+             now"
+        );
+    }
+    Ok(known < rollback)
 }
 
 /// Lists the records that recovery needs; see [`RecoverFrom::records`].

@@ -41,6 +41,8 @@ enum ReconnectError {
     TakenOver,
     #[error("the metadata nodes were restored from a backup")]
     Restored,
+    #[error("the volume was rolled back")]
+    RolledBack,
     #[error("the key of the volume was rotated, and the new recovery kit is needed")]
     KeyRotated,
     #[error("the volume was renamed")]
@@ -154,6 +156,9 @@ impl Session {
         let cluster = self.context.cluster.as_ref();
         let store = self.local();
         let volume = &view.volume;
+        if self.rollbacks.is_abandoned_at(volume.epoch).await? {
+            return Err(ReconnectError::RolledBack);
+        }
         if volume.name != self.volume.name {
             return Err(ReconnectError::Renamed);
         }

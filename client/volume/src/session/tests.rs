@@ -10,6 +10,7 @@ mod inventory;
 mod offline;
 mod read_cache;
 mod restored;
+mod rollback;
 mod snapshots;
 mod tail;
 mod unfinished;

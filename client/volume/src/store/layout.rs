@@ -4,6 +4,7 @@
 //! STATE/lock                         held by the running mount
 //! STATE/client.toml                  the client, cluster and volume it belongs to
 //! STATE/volume.kit                   the volume's key, 0600
+//! STATE/volume-{key id}.kit          a former kit with a key that a rollback has taken out of use
 //! STATE/control.sock                 control socket of the running mount
 //! STATE/synced                       how far the journal is durable ([`super::synced_point`])
 //! STATE/followed                     exists if the newest journals were fetched from another writer

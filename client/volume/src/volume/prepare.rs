@@ -203,7 +203,7 @@ impl<'a> LocalSetup<'a> {
         certificate::check(self.context.identity())?;
         let volume = self.metad.volume(&self.options.volume).await;
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
-        check_kit(&self.kit, &volume)?;
+        let kit = self.kit_for(&volume)?;
         let mut client_file = match self.known.clone() {
             Some(file) if !belongs_to_deleted_volume(&file, &self.metad, &volume, dir).await? => {
                 file
@@ -214,9 +214,26 @@ impl<'a> LocalSetup<'a> {
         client_file.set_name(&volume.name);
         client_file.save(dir)?;
         if self.options.kit.is_some() {
-            self.kit.save(&dir.kit())?;
+            save_kit(&kit, dir)?;
         }
-        self.parts(volume, self.kit.key.clone(), client_file)
+        self.parts(volume, kit.key, client_file)
+    }
+
+    /// Returns the kit that has the key of the volume. After a rollback and a new rotation, neither of two kits need
+    /// have all keys of the other, so the kit in the state directory may fit although the given kit does not.
+    fn kit_for(&self, volume: &Volume) -> Result<RecoveryKit, MountError> {
+        let Err(error) = self.kit.verify(volume) else {
+            return Ok(self.kit.clone());
+        };
+        match RecoveryKit::load(&self.dir.kit()) {
+            Ok(kept) if matches!(error, KitError::FormerKey) && kept.verify(volume).is_ok() => {
+                Ok(kept)
+            }
+            _ => Err(MountError::WrongKey {
+                volume: volume.name.to_string(),
+                reason: error.to_string(),
+            }),
+        }
     }
 
     fn parts(
@@ -316,9 +333,14 @@ fn load_kit(options: &VolumeOptions, dir: &StateDir) -> Result<RecoveryKit, Moun
     }
 }
 
-fn check_kit(kit: &RecoveryKit, volume: &Volume) -> Result<(), MountError> {
-    kit.verify(volume).map_err(|error| MountError::WrongKey {
-        volume: volume.name.to_string(),
-        reason: error.to_string(),
-    })
+/// Saves the kit in the state directory. If the former kit has a key that this kit lacks, the former kit stays under
+/// another name, because retained states may need that key.
+fn save_kit(kit: &RecoveryKit, dir: &StateDir) -> Result<(), KitError> {
+    if let Ok(former) = RecoveryKit::load(&dir.kit())
+        && former.volume_id == kit.volume_id
+        && !kit.has_key_of(&former)
+    {
+        former.save(&dir.root().join(format!("volume-{}.kit", former.key_id)))?;
+    }
+    kit.save(&dir.kit())
 }

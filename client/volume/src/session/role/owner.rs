@@ -134,8 +134,8 @@ impl Mount {
         self.notify_pusher();
         tracing::error!(
             volume = %self.volume, taken_over_at = %epoch, at_risk_bytes = self.store.at_risk().bytes,
-            "another writer took this volume over; writing stops. Unmount it: what was not pushed is then kept aside, \
-             and `qsfs cache export` gets it back"
+            "another writer took this volume over, or it was rolled back; writing stops. Unmount it: what was not \
+             pushed is then kept aside, and `qsfs cache export` gets it back"
         );
     }
 }
@@ -301,6 +301,7 @@ impl Session {
         let comparison = Comparison {
             context: context.clone(),
             holder_id: self.holder_id,
+            rollbacks: Arc::clone(&self.rollbacks),
             tasks: self.tasks.clone(),
             client_file: Arc::clone(&self.client_file),
             mount: Arc::clone(mount),
@@ -355,6 +356,7 @@ impl Session {
             &self.context,
             &self.fetcher,
             self.filesystem.namespace(),
+            &self.rollbacks,
             head,
         );
         *self.follower.lock().await = follower;

@@ -5,7 +5,11 @@ use crate::control::SnapshotAction;
 use crate::store::open::local_names;
 
 /// A follower that looks at the head only when the test says so.
-async fn paused_follower(cluster: &FakeCluster, dir: &Path, snapshot: Option<&str>) -> Session {
+pub(super) async fn paused_follower(
+    cluster: &FakeCluster,
+    dir: &Path,
+    snapshot: Option<&str>,
+) -> Session {
     let parts = SessionParts {
         read_only: true,
         snapshot: snapshot.map(str::to_owned),

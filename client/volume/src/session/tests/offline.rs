@@ -21,13 +21,16 @@ fn client(cluster: &FakeCluster, base: &TempDir, number: u8) -> SessionParts {
 }
 
 /// Begins a session while metad is unreachable.
-async fn begin_offline(cluster: &FakeCluster, parts: SessionParts) -> Result<Session, MountError> {
+pub(super) async fn begin_offline(
+    cluster: &FakeCluster,
+    parts: SessionParts,
+) -> Result<Session, MountError> {
     cluster.0.lock().unreachable = true;
     Session::begin_offline(parts, TailOptions::default(), "a test").await
 }
 
 /// Makes metad reachable, and returns the role that the session then takes.
-async fn reconnect(cluster: &FakeCluster, session: &Session) -> Role {
+pub(super) async fn reconnect(cluster: &FakeCluster, session: &Session) -> Role {
     cluster.0.lock().unreachable = false;
     let role = || session.mount.role.get();
     let is_settled = async || {

@@ -1,0 +1,129 @@
+//! What a session does about a rollback of its volume.
+//!
+//! A rollback begins a new epoch, and whatever a client has from an earlier epoch does not continue the volume. Unlike
+//! after a restore of metad, nothing is pushed again and no later key is announced again. A session that starts drops
+//! its local state. A running session keeps what it shows and stops, because the same inode numbers mean other files
+//! after the rollback.
+//!
+//! metad is asked only when the epoch of the volume has changed, so an idle session causes no traffic.
+
+use super::{Session, keys};
+use crate::cluster::Cluster;
+use crate::error::MountError;
+use crate::kit::{KitError, RecoveryKit};
+use crate::lease::HeldLease;
+use parking_lot::Mutex;
+use qsfs_proto::api::Volume;
+use qsfs_zstor::id::{Epoch, KeyId, VolumeId};
+use qsfs_zstor::key::VolumeKey;
+use std::sync::Arc;
+
+#[derive(Debug, Clone, Copy)]
+struct SeenEpochs {
+    /// No rollback up to this epoch has abandoned the state of the session.
+    checked: Epoch,
+    /// The epoch that the last known rollback began; 0 if there was none.
+    rollback: Epoch,
+}
+
+/// Finds out whether the volume was rolled back since the session recovered its state.
+pub(super) struct RollbackWatch {
+    cluster: Arc<dyn Cluster>,
+    volume: VolumeId,
+    seen: Mutex<SeenEpochs>,
+}
+
+impl RollbackWatch {
+    /// Watches for a session whose state belongs to `volume` at its epoch.
+    pub(super) fn new(cluster: &Arc<dyn Cluster>, volume: &Volume, rollback: Epoch) -> Arc<Self> {
+        Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            volume: volume.id,
+            seen: Mutex::new(SeenEpochs {
+                checked: volume.epoch,
+                rollback,
+            }),
+        })
+    }
+
+    /// Whether a rollback is known to have abandoned the state of the session. This is final.
+    pub(super) fn is_abandoned(&self) -> bool {
+        let seen = self.seen.lock();
+        seen.rollback > seen.checked
+    }
+
+    /// Like [`Self::is_abandoned`], but knows of all rollbacks up to this epoch of the volume.
+    pub(super) async fn is_abandoned_at(&self, epoch: Epoch) -> Result<bool, MountError> {
+        let checked = self.seen.lock().checked;
+        if epoch > checked && !self.is_abandoned_now().await? {
+            let mut seen = self.seen.lock();
+            if seen.rollback <= seen.checked {
+                seen.checked = seen.checked.max(epoch);
+            }
+        }
+        Ok(self.is_abandoned())
+    }
+
+    /// Like [`Self::is_abandoned`], but knows of all rollbacks before this call.
+    pub(super) async fn is_abandoned_now(&self) -> Result<bool, MountError> {
+        if !self.is_abandoned() {
+            let rollback = rollback_epoch(self.cluster.as_ref(), self.volume).await?;
+            let mut seen = self.seen.lock();
+            seen.rollback = seen.rollback.max(rollback);
+        }
+        Ok(self.is_abandoned())
+    }
+
+    /// Whether the volume was rolled back since the last restore of metad.
+    fn is_after_restore(&self) -> bool {
+        self.seen.lock().rollback.0 > self.cluster.began_anew()
+    }
+}
+
+/// Returns the epoch that the last rollback of a volume began, or 0.
+pub(super) async fn rollback_epoch(
+    cluster: &dyn Cluster,
+    volume: VolumeId,
+) -> Result<Epoch, MountError> {
+    let retention = cluster.retention(volume).await;
+    let retention = retention.map_err(MountError::metad("look for a rollback of the volume"))?;
+    Ok(retention.rollback_epoch)
+}
+
+/// Returns the key of the kit without the rotations after the key with this id. `None` if the kit lacks that key.
+fn key_up_to(kit: &RecoveryKit, id: KeyId) -> Option<VolumeKey> {
+    let leads_to_kit = |count: &usize| {
+        let later = kit.key.generations().skip(*count);
+        later.fold(id, |id, key| key.id_after(id)) == kit.key_id
+    };
+    let count = (1..=kit.key.generations().count()).find(leads_to_kit)?;
+    let kept = kit.key.generations().take(count);
+    kept.reduce(|key, next| key.rotated(&next))
+}
+
+impl Session {
+    /// Makes a new writer and metad agree on the key. `volume` must have been read under the lease.
+    ///
+    /// A kit with a later key than the volume usually comes from an interrupted rotation, which is then completed.
+    /// After a rollback, the later key may be that of an intruder, and using it would lock the owner's kit out again.
+    /// So the session writes with the key of the volume. The kit keeps all its keys, because other states need them.
+    pub(super) async fn agree_on_key(
+        &self,
+        lease: &HeldLease,
+        volume: &Volume,
+    ) -> Result<(), MountError> {
+        let dir = self.local().dir();
+        let key = self.context.key.lock().clone();
+        if !self.rollbacks.is_after_restore() {
+            return keys::announce(self.context.cluster.as_ref(), lease, dir, &key).await;
+        }
+        if key.generations().count() > 1 {
+            let key = key_up_to(&RecoveryKit::load(&dir.kit())?, volume.key_id);
+            *self.context.key.lock() = key.ok_or_else(|| MountError::WrongKey {
+                volume: volume.name.to_string(),
+                reason: KitError::FormerKey.to_string(),
+            })?;
+        }
+        Ok(())
+    }
+}
