@@ -6,6 +6,7 @@ use qsfs_proto::clock::now_ms;
 use qsfs_proto::context::Context;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::session::Session;
+use qsfs_volume::store::layout::StateDir;
 use qsfs_volume::{Volume, VolumeOptions};
 use qsfs_zstor::id::{ClientId, VolumeName};
 use std::path::{Path, PathBuf};
@@ -33,7 +34,8 @@ pub fn options(source: &MountSource, files: VolumeFiles<'_>) -> anyhow::Result<V
     let kit = files
         .kit
         .map(Path::to_owned)
-        .or_else(|| saved_kit(&context, &source.volume));
+        .or_else(|| saved_kit(&context, &source.volume))
+        .or_else(|| kit_of_present(&context, source, &state_dir));
     let mut options = VolumeOptions::new(source.volume.clone(), state_dir);
     options.context = Some(context);
     options.cluster_file = cluster_file;
@@ -58,6 +60,17 @@ pub async fn with_session<T>(
 fn saved_kit(context: &Context, volume: &VolumeName) -> Option<PathBuf> {
     let path = connection::kit_path(&connection::state_dir(context).ok()?, volume);
     path.exists().then_some(path)
+}
+
+/// Returns the path of the kit with which this machine has mounted the volume, if `source` is an earlier state whose
+/// own state directory has no kit yet.
+fn kit_of_present(context: &Context, source: &MountSource, state_dir: &Path) -> Option<PathBuf> {
+    if source.snapshot.is_none() || StateDir::new(state_dir).kit().exists() {
+        return None;
+    }
+    let present =
+        connection::mount_state_dir(&connection::state_dir(context).ok()?, &source.volume);
+    Some(StateDir::new(present).kit()).filter(|path| path.exists())
 }
 
 /// Checks that the volume exists, so that a mistyped name is not reported as a missing key. Also saves the

@@ -1,5 +1,6 @@
-//! What is mounted: a volume, or one of its snapshots.
+//! What is mounted: a volume, one of its snapshots, or one of its retained states.
 
+use crate::history::StateName;
 use qsfs_zstor::id::{IdError, VolumeName};
 use std::fmt;
 use std::str::FromStr;
@@ -9,8 +10,15 @@ use std::str::FromStr;
 pub struct MountSource {
     /// The name of the volume, which has no `@`.
     pub volume: VolumeName,
-    /// `None` for the present state of the volume.
+    /// The text after the `@`, or `None` for the present state of the volume.
     pub snapshot: Option<String>,
+}
+
+impl MountSource {
+    /// Returns the retained state that the text after the `@` means, unless the volume has a snapshot of that name.
+    pub fn state_name(&self) -> Option<StateName> {
+        self.snapshot.as_ref()?.parse().ok()
+    }
 }
 
 /// Why a text is neither `VOLUME` nor `VOLUME@SNAPSHOT`.
@@ -51,6 +59,19 @@ impl fmt::Display for MountSource {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_numbers_and_times_can_mean_retained_states() {
+        let state = |text: &str| text.parse::<MountSource>().ok()?.state_name();
+        assert_eq!(state("photos@12"), Some(StateName::Number(12)));
+        assert_eq!(
+            state("photos@1970-01-01T00:01"),
+            Some(StateName::Time(60_000))
+        );
+        for other in ["12", "photos@daily", "photos@2026-12-24T18-00-00Z"] {
+            assert_eq!(state(other), None, "{other}");
+        }
+    }
 
     #[test]
     fn a_snapshot_follows_the_first_at_sign() {

@@ -136,6 +136,9 @@ pub struct RunOptions {
     pub cache_max_age: Option<Duration>,
     /// Mount from the state directory if the cluster does not answer; see [`VolumeOptions::allow_offline`].
     pub allow_offline: bool,
+    /// Mount this retained state; see [`VolumeOptions::retained_state`]. [`MountOptions::snapshot`] is then only the
+    /// name by which the mount table shows the state.
+    pub retained_state: Option<u64>,
 }
 
 /// Description of a mount that is ready.
@@ -178,7 +181,7 @@ pub async fn run(
 
 /// Mounts and serves a volume like [`run`], with the additional options in `more`.
 pub async fn run_with(
-    options: MountOptions,
+    mut options: MountOptions,
     more: RunOptions,
     ready: oneshot::Sender<Mounted>,
     shutdown: CancellationToken,
@@ -189,6 +192,11 @@ pub async fn run_with(
     volume_options.cache_max_age = more.cache_max_age;
     volume_options.allow_offline = more.allow_offline;
     volume_options.stop_serving = shutdown.clone();
+    if let Some(number) = more.retained_state {
+        volume_options.retained_state = Some(number);
+        volume_options.snapshot = None;
+        options.snapshot.get_or_insert_with(|| number.to_string());
+    }
     let is_recovered = AtomicBool::new(false);
     let opening = Volume::open_with(volume_options, async |filesystem| {
         is_recovered.store(true, Ordering::Relaxed);
@@ -250,7 +258,7 @@ async fn mount(
             Some(snapshot) => format!("{}@{snapshot}", options.volume),
             None => options.volume.to_string(),
         },
-        // Disable set-id programs and devices in a snapshot, because nobody can remove or repair them there.
+        // Disable set-id programs and devices in earlier states, because nobody can remove or repair them there.
         flags: MountFlags {
             suid: options.flags.suid && options.snapshot.is_none(),
             dev: options.flags.dev && options.snapshot.is_none(),

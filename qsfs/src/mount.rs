@@ -4,6 +4,7 @@
 pub(crate) mod helper;
 mod options;
 mod remount;
+mod retained;
 
 pub(crate) mod tail;
 
@@ -22,20 +23,20 @@ use options::ParsedOptions;
 use qsfs_admin::local_volume::{self, VolumeFiles};
 use qsfs_admin::{MountSource, endpoints};
 use qsfs_fuse_client::fuse::check_mount_point;
-use qsfs_fuse_client::run::{MountOptions, RunOptions, SHUTDOWN_TIMEOUT, run_with as serve};
+use qsfs_fuse_client::run::{MountOptions, RunOptions, SHUTDOWN_TIMEOUT};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::context::Context;
 use qsfs_volume::VolumeOptions;
 use qsfs_volume::control::{Client, LimitsChange, requests};
 use qsfs_volume::error::MountError;
 use qsfs_volume::store::layout::StateDir;
+use retained::SourceMount;
 use std::fs::File;
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 /// How long a mount with `allow_offline` that has found no key waits to hear whether the volume exists.
@@ -43,7 +44,8 @@ const NAME_CHECK_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MountArguments {
-    /// Name of the volume, or VOLUME@SNAPSHOT for a snapshot
+    /// Name of the volume; VOLUME@SNAPSHOT for a snapshot; VOLUME@2026-12-20T14:00 (UTC) or VOLUME@NUMBER for a
+    /// retained state
     #[arg(value_name = "VOLUME")]
     source: MountSource,
     /// Empty directory to mount it at
@@ -64,7 +66,7 @@ pub(crate) struct MountArguments {
     limits: LimitOptions,
     /// Mount options as for mount(8): ro (follow the writer), relatime, allow_other, allow_root, nodev, nosuid,
     /// noexec, nosymfollow, sync, nosnapdir (hide .snapshots), allow_offline (mount without the cluster if need be),
-    /// upload_limit=RATE, remount, …
+    /// retained (VOLUME@NAME never means a snapshot), upload_limit=RATE, remount, …
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',', value_parser = options::check)]
     options: Vec<String>,
     /// Limit on the written and fetched data that is kept on the local disk
@@ -162,9 +164,21 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
     if read_only && arguments.tail.standby {
         return Err(CommandError::new(
             ErrorKind::Usage,
-            "a standby becomes writable, so it cannot be combined with -o ro or a snapshot",
+            "a standby becomes writable, so it cannot be combined with -o ro, a snapshot or a retained state",
         )
         .into());
+    }
+    if parsed.retained && arguments.source.state_name().is_none() {
+        let text = format!(
+            "-o retained needs a time or the number of a state, as in {0}@2026-12-20T14:00 or {0}@12",
+            arguments.source.volume
+        );
+        return Err(CommandError::new(ErrorKind::Usage, text).into());
+    }
+    if parsed.retained && parsed.allow_offline {
+        let text =
+            "a retained state needs the cluster, so it cannot be combined with -o allow_offline";
+        return Err(CommandError::new(ErrorKind::Usage, text).into());
     }
     if parsed.allow_offline && arguments.takeover {
         let text = "a takeover needs the cluster, so it cannot be combined with -o allow_offline";
@@ -216,20 +230,16 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
     );
     let state_dir = options.state_dir.clone();
     let advice = advice(&options);
-    let (ready, is_ready) = oneshot::channel();
-    let report = arguments.report_start;
-    let reporter = tokio::spawn(async move {
-        if is_ready.await.is_ok() {
-            if report {
-                // Signals for the command that has started this mount must no longer reach it.
-                let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
-                StartReport::Ready.send();
-            } else {
-                tracing::info!("{message}");
-                report_fenced_data(&state_dir);
-            }
+    let on_ready = || {
+        if arguments.report_start {
+            // Signals for the command that has started this mount must no longer reach it.
+            let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
+            StartReport::Ready.send();
+        } else {
+            tracing::info!("{message}");
+            report_fenced_data(&state_dir);
         }
-    });
+    };
     tokio::spawn(crate::drill::schedule::run(options.clone()));
     let shutdown = stop_on_signals(options.end_at_once.clone())?;
     let more = RunOptions {
@@ -238,16 +248,25 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
         limits: limits(&arguments)?,
         allow_offline,
         finish_slow_push: arguments.shutdown_timeout.is_none(),
+        retained_state: None,
     };
-    let ended = serve(options, more, ready, shutdown).await;
-    let _ = reporter.await;
+    let mount = SourceMount {
+        source: &arguments.source,
+        options,
+        more,
+        shutdown,
+    };
+    let only_retained = parsed_options(&arguments).retained;
+    let Err(error) = mount.serve(only_retained, on_ready).await else {
+        return Ok(());
+    };
     // A mistyped name of a volume has no key either.
-    if let (Err(MountError::NoKey { .. }), Some(check)) = (&ended, running_check)
+    if let (Some(MountError::NoKey { .. }), Some(check)) = (error.downcast_ref(), running_check)
         && let Ok(Ok(checked)) = tokio::time::timeout(NAME_CHECK_MAX, check).await
     {
         checked?;
     }
-    ended.map_err(|error| failure(error, &advice))
+    Err(failure(&error, &advice))
 }
 
 /// Cancels the returned token at the first signal, and `end_at_once`, which stops the last push, at the second.
@@ -305,9 +324,8 @@ fn advice(options: &MountOptions) -> String {
 }
 
 /// Adds advice to the error if the cluster did not answer.
-fn failure(error: MountError, advice: &str) -> anyhow::Error {
-    let error = anyhow::Error::new(error);
-    let kind = exit::kind_of(&error);
+fn failure(error: &anyhow::Error, advice: &str) -> anyhow::Error {
+    let kind = exit::kind_of(error);
     let mut text = format!("{error:#}");
     if kind == ErrorKind::NoQuorum {
         text.push_str(advice);
@@ -353,6 +371,7 @@ async fn background(
     let output = child.stdout.take().context("its output is piped")?;
     match tokio::task::spawn_blocking(move || StartReport::receive(output)).await? {
         StartReport::Ready => {
+            repeat_notices(&log_path, log_start);
             report_fenced_data(&options.state_dir);
             report_missing_data(&options.state_dir).await;
             Ok(())
@@ -370,6 +389,20 @@ async fn background(
                 );
             }
             Err(CommandError::new(kind, error).into())
+        }
+    }
+}
+
+/// Shows the notices that the process of a mount has written to its log after the offset `start`.
+fn repeat_notices(log_path: &Path, start: u64) {
+    let Ok(mut log) = File::open(log_path) else {
+        return;
+    };
+    if log.seek(SeekFrom::Start(start)).is_ok() {
+        let lines = BufReader::new(log).lines().map_while(Result::ok);
+        for line in lines.filter(|line| line.starts_with("qsfs: ")) {
+            // Standard error may be closed; the volume is mounted anyway.
+            let _ = writeln!(std::io::stderr(), "{line}");
         }
     }
 }

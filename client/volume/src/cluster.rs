@@ -1,5 +1,9 @@
 //! Requests of a mount to metad: the trait [`Cluster`], implemented by [`MetadClient`] and by a fake for tests.
 
+mod retained;
+
+pub(crate) use retained::RetainedCluster;
+
 use async_trait::async_trait;
 use qsfs_proto::api::{
     Applied, Backend, BackendFacts, ClusterSettings, FollowerReport, MetadError, Mutation,

@@ -12,6 +12,7 @@ mod frontend;
 mod options;
 mod prepare;
 mod report;
+mod retained;
 mod write_retry;
 
 pub use frontend::{DetachError, Frontend};

@@ -38,7 +38,7 @@ const LONG_OPTIONS: [&str; 12] = [
 #[derive(Debug, Parser)]
 #[command(name = "mount.qsfs", version)]
 pub(crate) struct HelperArguments {
-    /// Name of the volume, or VOLUME@SNAPSHOT
+    /// Name of the volume, VOLUME@SNAPSHOT, or VOLUME@TIME for a retained state
     volume: String,
     /// Directory to mount it at
     dir: OsString,

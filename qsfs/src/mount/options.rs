@@ -7,7 +7,8 @@ use qsfs_fuse_client::fuse::{Access, MoreMountFlags, MountFlags};
 /// The options that have an effect, as the error for an unknown option lists them.
 const KNOWN: &str = "ro, rw, noatime, relatime, strictatime, nodiratime, lazytime, allow_other, allow_root, dev, \
                      nodev, suid, nosuid, exec, noexec, sync, async, dirsync, nosymfollow, nosnapdir, remount, \
-                     allow_offline, max_read=BYTES, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT";
+                     allow_offline, retained, max_read=BYTES, upload_limit=RATE, download_limit=RATE, \
+                     max_at_risk=LIMIT";
 
 /// Options that need no action here: mount(8) or systemd carries them out, or they describe what every mount does.
 const HANDLED_ELSEWHERE: [&str; 11] = [
@@ -72,6 +73,8 @@ pub(crate) struct ParsedOptions {
     pub(crate) hide_snapshots: bool,
     /// Mount from the state directory if the cluster does not answer.
     pub(crate) allow_offline: bool,
+    /// The text after the `@` of the source means a retained state, even if a snapshot has that name.
+    pub(crate) retained: bool,
     pub(crate) flags: MountFlags,
     pub(crate) more_flags: MoreMountFlags,
 }
@@ -94,6 +97,7 @@ impl ParsedOptions {
             ("remount", "") => self.remount = true,
             ("nosnapdir", "") => self.hide_snapshots = true,
             ("allow_offline", "") => self.allow_offline = true,
+            ("retained", "") => self.retained = true,
             ("allow_other", "") => flags.access = Access::Everybody,
             ("allow_root", "") => flags.access = Access::OwnerAndRoot,
             ("noatime", "") => (flags.relatime, more.strictatime) = (false, false),
@@ -138,6 +142,7 @@ mod tests {
             remount: false,
             hide_snapshots: false,
             allow_offline: false,
+            retained: false,
             flags: MountFlags {
                 access: Access::Everybody,
                 relatime: true,
@@ -170,6 +175,7 @@ mod tests {
             "nosymfollow",
             "max_read=4096",
             "allow_offline",
+            "retained",
             "users",
             "owner",
         ] {

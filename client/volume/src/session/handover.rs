@@ -119,9 +119,10 @@ impl Session {
         }
     }
 
-    /// Returns what this session reports to metad as a follower, or `None` if it is the writer.
+    /// Returns what this session reports to metad as a follower, or `None` if it is the writer or shows a
+    /// retained state.
     pub(super) fn follower_report(&self) -> Option<FollowerReport> {
-        if self.lease().is_some() {
+        if self.lease().is_some() || self.context.cluster.retained_state().is_some() {
             return None;
         }
         let (age, view) = (self.age.borrow().clone(), self.views.borrow().clone());

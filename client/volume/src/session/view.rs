@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// The time between polls by a writer or by the mount of a snapshot. A new quota therefore applies after at most this
-/// time.
+/// The time between polls by a writer or by the mount of a snapshot or a retained state. A new quota therefore applies
+/// after at most this time.
 const SETTINGS_EVERY: Duration = Duration::from_secs(3);
 /// Time between reads by a follower.
 const FOLLOW_EVERY: Duration = Duration::from_millis(500);
@@ -126,12 +126,13 @@ impl Session {
         let fsync = self.options.fsync;
         let fetcher = Arc::clone(&self.fetcher);
         let age = self.age.clone();
+        let is_retained = context.cluster.retained_state().is_some();
         let watching = async move {
             let mut failed_polls = FailedPolls::default();
             loop {
                 let pause = match views.borrow().successor() {
                     _ if fetcher.reach() != Reach::Cluster => AWAY_EVERY,
-                    _ if is_snapshot => SETTINGS_EVERY,
+                    _ if is_snapshot || is_retained => SETTINGS_EVERY,
                     Some(_) => HANDOVER_EVERY,
                     None if mount.pusher().is_some() => SETTINGS_EVERY,
                     None => FOLLOW_EVERY,

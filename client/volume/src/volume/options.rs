@@ -38,6 +38,9 @@ pub struct VolumeOptions {
     pub allow_offline: bool,
     /// A snapshot to show instead of the present state. It needs `read_only`.
     pub snapshot: Option<String>,
+    /// The number of a retained state to show instead of the present state. It is always read-only, and needs the
+    /// cluster and a state directory that no writer has used. `takeover`, `allow_offline` and `tail` have no effect.
+    pub retained_state: Option<u64>,
     /// Whether to leave out the hidden entry `.snapshots` of directories.
     pub hide_snapshots: bool,
     /// The options for the tail and for failover.
@@ -77,6 +80,7 @@ impl VolumeOptions {
             read_only: false,
             allow_offline: false,
             snapshot: None,
+            retained_state: None,
             hide_snapshots: false,
             tail: TailOptions::default(),
             cache_limit_bytes: None,

@@ -2,7 +2,7 @@
 //! the volume.
 
 use super::report::MountReporter;
-use super::{Services, VolumeOptions};
+use super::{Services, VolumeOptions, retained};
 use crate::backends::ZdbConnector;
 use crate::certificate::{self, KitIdentityStore};
 use crate::cluster::Cluster;
@@ -12,6 +12,7 @@ use crate::recover::offline::unusable;
 use crate::session::{Session, SessionParts};
 use crate::state::{ClientFile, StateLock, lock, set_aside_deleted};
 use crate::store::layout::StateDir;
+use crate::tail::TailOptions;
 use qsfs_disk::media::DiskMedia;
 use qsfs_fs::filesystem::Caller;
 use qsfs_proto::ErrorKind;
@@ -20,7 +21,7 @@ use qsfs_proto::client::MetadClient;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_proto::renewal::{ClusterFile, IdentityStore, Renewal};
-use qsfs_zstor::id::ClientId;
+use qsfs_zstor::id::{ClientId, Epoch};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::policy::Policy;
 use std::sync::Arc;
@@ -53,6 +54,9 @@ pub(super) async fn begin_session(
     options: &VolumeOptions,
     dir: &StateDir,
 ) -> Result<(Session, Services), MountError> {
+    if let Some(number) = options.retained_state {
+        return begin_retained(options, dir, number).await;
+    }
     // A takeover must happen when the user asks for it, not at some later time.
     let allow_offline = options.allow_offline && !options.takeover;
     let setup = LocalSetup::load(options, dir, allow_offline)?;
@@ -68,13 +72,30 @@ pub(super) async fn begin_session(
         }
     }
     let parts = setup
-        .look_up()
+        .look_up(Arc::new(setup.metad.clone()))
         .await
         .map_err(|error| with_obstacle(error, obstacle))?;
     Ok((
         Session::begin_before_pins(parts, options.tail).await?,
         setup.services(),
     ))
+}
+
+/// Begins the session of a retained state. It is a follower of a volume that never changes.
+async fn begin_retained(
+    options: &VolumeOptions,
+    dir: &StateDir,
+    number: u64,
+) -> Result<(Session, Services), MountError> {
+    retained::check_state_dir(dir)?;
+    let setup = LocalSetup::load(options, dir, false)?;
+    let cluster = retained::cluster_at(&setup.metad, &options.volume, number).await?;
+    let mut parts = setup.look_up(cluster).await?;
+    parts.read_only = true;
+    // The directory may have shown another state. With this epoch, recovery trusts none of its journals.
+    parts.client_file.set_epoch(Epoch(0));
+    let session = Session::begin_before_pins(parts, TailOptions::default()).await?;
+    Ok((session, setup.services()))
 }
 
 /// Adds to the error of a cluster that does not answer why the volume was not opened offline instead.
@@ -197,11 +218,11 @@ impl<'a> LocalSetup<'a> {
     }
 
     /// Looks the volume up, and checks that the kit and the state directory belong to it.
-    async fn look_up(&self) -> Result<SessionParts, MountError> {
+    async fn look_up(&self, metad: Arc<dyn Cluster>) -> Result<SessionParts, MountError> {
         let dir = self.dir;
         let cluster = self.context.cluster();
         certificate::check(self.context.identity())?;
-        let volume = self.metad.volume(&self.options.volume).await;
+        let volume = metad.volume(&self.options.volume).await;
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
         let kit = self.kit_for(&volume)?;
         let mut client_file = match self.known.clone() {
@@ -216,7 +237,10 @@ impl<'a> LocalSetup<'a> {
         if self.options.kit.is_some() {
             save_kit(&kit, dir)?;
         }
-        self.parts(volume, kit.key, client_file)
+        Ok(SessionParts {
+            cluster: metad,
+            ..self.parts(volume, kit.key, client_file)?
+        })
     }
 
     /// Returns the kit that has the key of the volume. After a rollback and a new rotation, neither of two kits need

@@ -25,7 +25,12 @@ impl MountReporter {
         let mut delivered: Option<(ProcessReport, Instant)> = None;
         loop {
             let session = Arc::clone(&session);
-            let snapshots = reported_reads::encode(session.filesystem.snapshots_being_read());
+            let mut being_read = session.filesystem.snapshots_being_read();
+            // The writer need not spare the snapshots of a retained state.
+            if session.context.cluster.retained_state().is_some() {
+                being_read.clear();
+            }
+            let snapshots = reported_reads::encode(being_read);
             // Use a blocking thread, because the report takes locks that are held during disk I/O.
             let Ok(state) = tokio::task::spawn_blocking(move || session.report()).await else {
                 return;
