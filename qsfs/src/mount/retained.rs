@@ -13,7 +13,10 @@ use qsfs_fuse_client::run::{MountOptions, Mounted, RunOptions, run_with};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::RetainedState;
 use qsfs_proto::clock::format_utc;
+use qsfs_volume::certificate;
 use qsfs_volume::error::MountError;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::ClientId;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -83,8 +86,15 @@ impl SourceMount<'_> {
     }
 
     async fn find(&self, name: StateName) -> anyhow::Result<RetainedState> {
-        let context = self.options.context.as_ref();
-        let context = context.context("no cluster is known")?;
+        let context = self.options.context.clone();
+        let mut context = context.context("no cluster is known")?;
+        let kept = StateDir::new(&self.options.state_dir).kit();
+        // The mount itself reports a kit that is missing or damaged.
+        if let Ok(kit) = RecoveryKit::load(self.options.kit.as_ref().unwrap_or(&kept))
+            && certificate::needs_kit(&kit, context.identity())
+        {
+            context = context.with_identity(kit.identity);
+        }
         let client = context.client(ClientId::random(&mut rand::rng()))?;
         let volume = client.volume(&self.source.volume).await?;
         find_state(&client, &volume, name).await

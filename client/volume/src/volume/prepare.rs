@@ -118,6 +118,8 @@ struct LocalSetup<'a> {
     kit: RecoveryKit,
     context: Context,
     identity: LiveIdentity,
+    /// Whether the identity is that of the kit, because the cluster file is for another volume.
+    uses_kit: bool,
     /// `client.toml`, unless the state directory is new.
     known: Option<ClientFile>,
     id: ClientId,
@@ -133,11 +135,18 @@ impl<'a> LocalSetup<'a> {
     ) -> Result<Self, MountError> {
         let kit = newest_kit(load_kit(options, dir)?, dir);
         let context = options.context.clone().unwrap_or_else(|| kit.context());
-        let context = if kit.identity.supersedes(context.identity()) {
+        let uses_kit = certificate::needs_kit(&kit, context.identity());
+        // A read-only cluster file and a read-only kit have the same subject, but they are fenced separately.
+        let keeps_file = options.cluster_file.is_some() && context.identity().peer().is_read_only();
+        let is_newer = kit.identity.supersedes(context.identity()) && !keeps_file;
+        let context = if uses_kit || is_newer {
             context.with_identity(kit.identity.clone())
         } else {
             context
         };
+        if !options.read_only && options.retained_state.is_none() {
+            certificate::check_may_write(&kit, context.identity())?;
+        }
         if !allow_expired {
             certificate::check(context.identity())?;
         }
@@ -163,6 +172,7 @@ impl<'a> LocalSetup<'a> {
             kit,
             context,
             identity,
+            uses_kit,
             known,
             id,
             metad,
@@ -289,8 +299,8 @@ impl<'a> LocalSetup<'a> {
 
     fn services(self) -> Services {
         let identity_store: Arc<dyn IdentityStore> = match &self.options.cluster_file {
-            Some(file) => Arc::new(ClusterFile(file.clone())),
-            None => Arc::new(KitIdentityStore(self.dir.kit())),
+            Some(file) if !self.uses_kit => Arc::new(ClusterFile(file.clone())),
+            _ => Arc::new(KitIdentityStore(self.dir.kit())),
         };
         let signer = Arc::new(self.metad.clone());
         Services {
