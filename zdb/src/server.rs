@@ -25,6 +25,7 @@ mod connection;
 mod counters;
 mod cursor;
 mod datafile_commands;
+mod guard;
 mod memory_budget;
 mod namespace_commands;
 mod parser;
@@ -55,10 +56,11 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use agent_commands::{AgentHandler, PEEK_BYTES};
+pub use agent_commands::{AgentHandler, FORMER_LABEL_PREFIX, PEEK_BYTES};
 pub use authorization::{Revocation, Rights};
 #[doc(hidden)]
 pub use command::ZdbCommand;
+pub use guard::{Access, Gatekeeper, Guard, Ruling};
 
 /// Memory budgets are counted in units of this many bytes.
 const BUDGET_UNIT: usize = 256;
@@ -106,6 +108,8 @@ pub struct ServerConfig {
     /// Maps a client certificate to its rights. Connections for which it returns `None` are closed.
     /// If this field is `None`, rights depend on passwords only.
     pub rights: Option<fn(&CertificateDer<'_>) -> Option<Rights>>,
+    /// Decides each request of a TLS connection, in addition to its rights, and makes its SETs write-once.
+    pub gatekeeper: Option<Arc<dyn Gatekeeper>>,
     /// Certificates that are no longer accepted.
     pub revocation: Option<Revocation>,
     /// Enables the commands that only agents know.
@@ -142,6 +146,7 @@ impl Default for ServerConfig {
         Self {
             tls: None,
             rights: None,
+            gatekeeper: None,
             revocation: None,
             agent: None,
             admin: Admin::Everyone,
@@ -264,7 +269,8 @@ impl Server {
     /// True if slow transfers must give their memory to connections that wait for it. Clients with a certificate are
     /// known, and may be on slow links: only `stall_timeout` applies to them.
     fn evicts_slow_transfers(&self) -> bool {
-        self.config.rights.is_none() && self.waiting.load(Ordering::Relaxed) > 0
+        let knows_clients = self.config.rights.is_some() || self.config.gatekeeper.is_some();
+        !knows_clients && self.waiting.load(Ordering::Relaxed) > 0
     }
 }
 

@@ -27,6 +27,8 @@ pub(super) enum WriteAction {
         timestamp: Option<u32>,
         /// The value is imported from another 0-db, see [`super::Namespace::restore`].
         restores: bool,
+        /// An intact value under the key must not be replaced, see [`super::Namespace::submit_set_once`].
+        once: bool,
     },
     Delete {
         timestamp: Option<u32>,

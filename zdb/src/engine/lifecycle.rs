@@ -125,6 +125,7 @@ impl Namespace {
             value,
             timestamp: Some(timestamp),
             restores: true,
+            once: false,
         };
         let key = Bytes::copy_from_slice(key);
         let mut answer = self.shared.queue.submit(WriteOperation { key, action })?;

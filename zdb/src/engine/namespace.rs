@@ -250,6 +250,26 @@ impl Namespace {
         value: Bytes,
         timestamp: Option<u32>,
     ) -> Result<WriteAnswer, EngineError> {
+        self.submit_value(key, value, timestamp, false)
+    }
+
+    /// Queue a SET that fails with [`EngineError::Worm`] if the key has another value. A value that fails its checksum
+    /// is replaced.
+    pub(crate) fn submit_set_once(
+        &self,
+        key: Bytes,
+        value: Bytes,
+    ) -> Result<WriteAnswer, EngineError> {
+        self.submit_value(key, value, None, true)
+    }
+
+    fn submit_value(
+        &self,
+        key: Bytes,
+        value: Bytes,
+        timestamp: Option<u32>,
+        once: bool,
+    ) -> Result<WriteAnswer, EngineError> {
         let sequential = self.shared.settings.read().mode == Mode::Sequential;
         if key.len() > KEY_BYTES_MAX || (key.is_empty() && !sequential) {
             return Err(EngineError::KeySize { bytes: key.len() });
@@ -263,6 +283,7 @@ impl Namespace {
             crc,
             timestamp,
             restores: false,
+            once,
         };
         self.shared.queue.submit(WriteOperation { key, action })
     }

@@ -13,6 +13,7 @@ mod pipeline;
 mod rot;
 mod sectors;
 mod snapshots;
+mod write_once;
 
 use super::{
     Engine, EngineError, EngineOptions, Mode, Namespace, NamespaceOptions, NamespaceSettings,

@@ -1,10 +1,10 @@
 //! Commands that only the servers of agents know, so that an agent needs no second port.
 //!
-//! | command | needs the right to | meaning |
-//! | --- | --- | --- |
-//! | `TAIL key request` | set the key | a request about the tail of a volume |
-//! | `PEEK key…` | get the keys | the first bytes of the values, not verified |
-//! | `LABEL [value]` | do everything | gets or sets the label of the cluster; needs no namespace |
+//! | command | meaning |
+//! | --- | --- |
+//! | `TAIL key request` | a request about the tail of a volume |
+//! | `PEEK key…` | the first bytes of the values, not verified |
+//! | `LABEL [value]` | gets or sets the label of the cluster; needs no namespace |
 
 use super::resp::{RespValue, engine_error};
 use super::session::ClientSession;
@@ -14,6 +14,8 @@ use std::sync::Arc;
 
 /// Bytes of each value that `PEEK` returns: the header of a piece.
 pub const PEEK_BYTES: usize = 160;
+/// What an agent puts before a replaced label that it keeps, so that a recovery does not look for a newer label.
+pub const FORMER_LABEL_PREFIX: &[u8] = b"QSFSOLD1";
 
 /// What the agent does for its server.
 pub trait AgentHandler: Send + Sync + std::fmt::Debug {

@@ -5,6 +5,7 @@
 //! owners, only the certificate tells which keys belong to whom.
 
 use super::command::ZdbCommand;
+use super::guard::Access;
 use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
 use std::collections::BTreeSet;
@@ -43,57 +44,20 @@ pub enum Rights {
 }
 
 impl Rights {
-    /// True if the request is permitted. The match is exhaustive, so that a new command must be
-    /// classified here.
+    /// True if the request is permitted.
     pub(super) fn permit(&self, command: ZdbCommand, request: &[Bytes]) -> bool {
         let Self::Keys { prefix, set } = self else {
             return true;
         };
-        let arguments = request.get(1..).unwrap_or_default();
-        let own = |key: &Bytes| key.starts_with(prefix);
-        match command {
-            ZdbCommand::Get
-            | ZdbCommand::MGet
-            | ZdbCommand::Peek
-            | ZdbCommand::Exists
-            | ZdbCommand::Check
-            | ZdbCommand::Length
-            | ZdbCommand::KeyTime => arguments.iter().all(own),
-            ZdbCommand::GetPart => arguments.first().is_none_or(own),
-            ZdbCommand::Set | ZdbCommand::Tail => *set && arguments.first().is_none_or(own),
-            ZdbCommand::Ping
-            | ZdbCommand::Hello
-            | ZdbCommand::Time
-            | ZdbCommand::Info
-            | ZdbCommand::Auth
-            | ZdbCommand::Select
-            | ZdbCommand::NsInfo
-            | ZdbCommand::Class
-            | ZdbCommand::Asterisk => true,
-            ZdbCommand::SetX
-            | ZdbCommand::Del
-            | ZdbCommand::Scan
-            | ZdbCommand::ScanX
-            | ZdbCommand::RScan
-            | ZdbCommand::KScan
-            | ZdbCommand::KeyCur
-            | ZdbCommand::History
-            | ZdbCommand::NsNew
-            | ZdbCommand::NsDel
-            | ZdbCommand::NsList
-            | ZdbCommand::NsSet
-            | ZdbCommand::NsJump
-            | ZdbCommand::Reload
-            | ZdbCommand::Flush
-            | ZdbCommand::DbSize
-            | ZdbCommand::Wait
-            | ZdbCommand::Hooks
-            | ZdbCommand::Index
-            | ZdbCommand::Data
-            | ZdbCommand::Mirror
-            | ZdbCommand::Master
-            | ZdbCommand::Label
-            | ZdbCommand::Stop => false,
+        match Access::of(command, request) {
+            Access::Harmless => true,
+            Access::Read(keys) => keys.iter().all(|key| key.starts_with(prefix)),
+            Access::Set(key) | Access::Tail { key, .. } => *set && key.starts_with(prefix),
+            Access::List
+            | Access::Delete(_)
+            | Access::ReadLabel
+            | Access::WriteLabel
+            | Access::Manage => false,
         }
     }
 }

@@ -71,7 +71,10 @@ async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
     match with_tls {
         // Boxed, because the TLS futures are large and many connections do not use TLS.
         Some(tls) => Box::pin(serve_tls(server, tls, stream, (client, class))).await,
-        None => serve(server, stream, (client, Rights::Passwords, class)).await,
+        None => {
+            let session = ClientSession::new(server, client, Rights::Passwords, None, class);
+            serve(stream, session).await
+        }
     }
 }
 
@@ -97,19 +100,24 @@ async fn serve_tls<S: AsyncRead + AsyncWrite + Unpin>(
             .ok_or(io::ErrorKind::PermissionDenied)?,
         None => Rights::Passwords,
     };
+    let guard = server.config.gatekeeper.clone().map(|gatekeeper| {
+        let guard = shown.as_ref().and_then(|shown| gatekeeper.admit(shown));
+        guard.ok_or(io::ErrorKind::PermissionDenied)
+    });
+    let guard = guard.transpose()?;
     let revocation = server.config.revocation.clone();
     let revoked = async { revocation?.until_revoked(&shown?).await };
+    let session = ClientSession::new(server, client, rights, guard, class);
     tokio::select! {
         biased;
         Some(()) = revoked => Err(io::ErrorKind::PermissionDenied.into()),
-        ended = serve(server, stream, (client, rights, class)) => ended,
+        ended = serve(stream, session) => ended,
     }
 }
 
 async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
-    server: Arc<Server>,
     stream: S,
-    (client, rights, class): (u64, Rights, SharedClass),
+    session: ClientSession,
 ) -> io::Result<()> {
     let (read, write) = tokio::io::split(stream);
     let answers = Arc::new(AnswerQueue::default());
@@ -118,14 +126,9 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         write,
         Arc::clone(&answers),
         Arc::clone(&unfinished_writes),
-        Arc::clone(&server),
+        Arc::clone(&session.server),
     );
-    let mut reader = RequestReader::new(
-        read,
-        ClientSession::new(server, client, rights, class),
-        Arc::clone(&answers),
-        unfinished_writes,
-    );
+    let mut reader = RequestReader::new(read, session, Arc::clone(&answers), unfinished_writes);
     let mut writing = pin!(writer.run());
     let ended = {
         let mut reading = pin!(reader.run());

@@ -4,6 +4,7 @@ use super::agent_commands;
 use super::authorization::Rights;
 use super::command::ZdbCommand;
 use super::command_watchers::{ExecutedCommand, WatchFilter};
+use super::guard::{Access, Guard, Ruling};
 use super::resp::{INTERNAL, NAMESPACE_REMOVED, RespValue, engine_error};
 use super::value_commands::{PendingWrite, READ_ONLY, Values};
 use super::{
@@ -44,6 +45,7 @@ pub(super) struct ClientSession {
     pub(super) client: u64,
     pub(super) namespace: Option<Arc<Namespace>>,
     rights: Rights,
+    guard: Option<Box<dyn Guard>>,
     /// The class in which answers are sent.
     class: SharedClass,
     writable: bool,
@@ -58,6 +60,7 @@ impl ClientSession {
         server: Arc<Server>,
         client: u64,
         rights: Rights,
+        guard: Option<Box<dyn Guard>>,
         class: SharedClass,
     ) -> Self {
         let namespace = server.engine.namespace(DEFAULT_NAMESPACE);
@@ -68,6 +71,7 @@ impl ClientSession {
             client,
             namespace,
             rights,
+            guard,
             class,
             admin,
             nonce: None,
@@ -135,6 +139,9 @@ impl ClientSession {
         if !self.rights.permit(command, &request) {
             return CommandResponse::Now(self.unauthorized());
         }
+        if let Some(answer) = self.ask_guard(command, &request).await {
+            return CommandResponse::Now(answer);
+        }
         let response = match command {
             ZdbCommand::Set | ZdbCommand::SetX => value_commands::set(self, &request),
             ZdbCommand::Del => value_commands::delete(self, &request),
@@ -151,6 +158,24 @@ impl ClientSession {
             Err(reply) if reply.is_namespace_removed() => CommandResponse::Last(reply),
             Err(reply) => CommandResponse::Now(reply),
         }
+    }
+
+    /// The answer to a request that the guard does not let the server carry out.
+    async fn ask_guard(&self, command: ZdbCommand, request: &[Bytes]) -> Option<RespValue> {
+        let guard = self.guard.as_ref()?;
+        let namespace = self.namespace.as_deref().map(Namespace::name);
+        match guard.decide(namespace, Access::of(command, request)).await {
+            Ruling::Allow => None,
+            Ruling::Deny => Some(self.unauthorized()),
+            Ruling::Refuse(text) => Some(RespValue::Error(text.into())),
+            Ruling::Done => Some(RespValue::ok()),
+            Ruling::Answer(value) => Some(RespValue::Bulk(value)),
+        }
+    }
+
+    /// True if this connection may not replace values.
+    pub(super) fn writes_once(&self) -> bool {
+        self.guard.is_some()
     }
 
     async fn execute_now(

@@ -12,6 +12,8 @@ use std::sync::Arc;
 pub(super) struct PendingWrite {
     answer: WriteAnswer,
     delete: bool,
+    /// The write may not replace a value.
+    once: bool,
     /// Length of its value.
     pub(super) value_bytes: usize,
     /// The write failed because of the disk. Set together with the reply.
@@ -41,11 +43,14 @@ impl PendingWrite {
             // The value was already the same.
             Ok(None) => RespValue::Nil,
             Err(EngineError::Worm) if self.delete => RespValue::error(WORM_DELETE),
+            Err(EngineError::Worm) if self.once => RespValue::error(WRITTEN_ONCE),
             Err(error) => engine_error(&error),
         }
     }
 }
 
+const WRITTEN_ONCE: &str =
+    "Permission denied: the key already has other bytes, and a piece is written only once";
 pub(super) const READ_ONLY: &str = "Namespace is in read-only mode";
 pub(super) const WORM_DELETE: &str = "Cannot delete a key when namespace is in worm mode";
 
@@ -94,10 +99,15 @@ pub(super) fn set(
     // Copy the key: it is kept longer than the request and must not keep the value's buffer
     // allocated.
     let key = Bytes::copy_from_slice(key);
-    let answer = namespace.submit_set(key, value.clone(), timestamp);
+    let once = session.writes_once();
+    let answer = match once {
+        true => namespace.submit_set_once(key, value.clone()),
+        false => namespace.submit_set(key, value.clone(), timestamp),
+    };
     Ok(CommandResponse::Write(PendingWrite {
         answer: answer.map_err(|error| engine_error(&error))?,
         delete: false,
+        once,
         value_bytes: value.len(),
         is_fault: false,
         timer: None,
@@ -121,6 +131,7 @@ pub(super) fn delete(
     Ok(CommandResponse::Write(PendingWrite {
         answer: answer.map_err(|error| engine_error(&error))?,
         delete: true,
+        once: false,
         value_bytes: 0,
         is_fault: false,
         timer: None,

@@ -26,6 +26,7 @@ struct Set<'a> {
     crc: u32,
     timestamp: Option<u32>,
     restores: bool,
+    once: bool,
 }
 
 /// The parameters of an entry to append.
@@ -115,6 +116,7 @@ impl BatchPlanner<'_> {
                 crc,
                 timestamp,
                 restores,
+                once,
             } => {
                 let set = Set {
                     key: &operation.key,
@@ -122,6 +124,7 @@ impl BatchPlanner<'_> {
                     crc: *crc,
                     timestamp: *timestamp,
                     restores: *restores,
+                    once: *once,
                 };
                 self.decide_set(writer, number, set)
             }
@@ -146,10 +149,12 @@ impl BatchPlanner<'_> {
         if self.settings.worm && old.is_some() {
             return Err(EngineError::Worm);
         }
-        if let Some(old) = old
-            && !set.restores
-            && self.is_unchanged(&set, old)
-        {
+        let is_unchanged = match old {
+            Some(_) if set.once => self.repeats_intact_value(&set)?,
+            Some(old) => !set.restores && self.is_unchanged(&set, old),
+            None => false,
+        };
+        if is_unchanged {
             // If the same value is pending in an earlier batch, that batch is published first anyway.
             let of = self.overlay.get(key).map(|pending| pending.operation);
             self.repeated.extend(of.map(|of| Repeated {
@@ -277,17 +282,37 @@ impl BatchPlanner<'_> {
         }))
     }
 
+    /// Whether the value that waits for its sync equals that of the SET. `None` if nothing waits under the key.
+    fn equals_pending(&self, set: &Set<'_>) -> Option<bool> {
+        if let Some(pending) = self.overlay.get(set.key) {
+            return Some(pending.value.as_ref() == Some(set.value));
+        }
+        let state = self.store.state.read();
+        Some(state.pending.get(set.key)?.value.as_ref() == Some(set.value))
+    }
+
+    /// Decide a SET that may not replace the value of an existing key: true if the value is the same, and false if the
+    /// stored value is damaged. Any other failure to read it is no proof of damage, and refuses the SET.
+    fn repeats_intact_value(&self, set: &Set<'_>) -> Result<bool, EngineError> {
+        let is_same = match self.equals_pending(set) {
+            Some(is_same) => is_same,
+            None => match self.store.get(set.key) {
+                Ok(Some(stored)) => stored.value == *set.value,
+                Ok(None) | Err(EngineError::Corrupt(_)) => return Ok(false),
+                Err(error) => return Err(error),
+            },
+        };
+        is_same.then_some(true).ok_or(EngineError::Worm)
+    }
+
     /// Compare the stored bytes only if size and checksum agree. A value that cannot be read counts
     /// as changed.
     fn is_unchanged(&self, set: &Set<'_>, old: LiveValue) -> bool {
         let Set {
             key, value, crc, ..
         } = *set;
-        if let Some(pending) = self.overlay.get(key) {
-            return pending.value.as_ref() == Some(value);
-        }
-        if let Some(pending) = self.store.state.read().pending.get(key) {
-            return pending.value.as_ref() == Some(value);
+        if let Some(is_same) = self.equals_pending(set) {
+            return is_same;
         }
         old.bytes == value.len() as u64
             && old.crc == Some(crc)

@@ -16,6 +16,7 @@ fn set_of(key: &[u8], value: &[u8]) -> WriteOperation {
         key: Bytes::copy_from_slice(key),
         action: WriteAction::Set {
             restores: false,
+            once: false,
             value: Bytes::copy_from_slice(value),
             crc: crc32fast::hash(value),
             timestamp: None,
