@@ -16,6 +16,7 @@ use qsfs_disk::media::DiskMedia;
 use qsfs_proto::api::{Backend, Head, Intent, Role, Secret, Volume};
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_shards::{ShardClients, ShardsError};
+use qsfs_zdb::server::FORMER_LABEL_PREFIX;
 use qsfs_zstor::codec::MessagePlace;
 use qsfs_zstor::id::{BackendId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
@@ -38,7 +39,7 @@ const PLACE: MessagePlace = MessagePlace {
 const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The tables that a label contains. They are still needed after a recovery, and cannot be derived from the encoding
 /// records.
-const TABLES: [Table; 12] = [
+const TABLES: [Table; 13] = [
     Table::Agent,
     Table::AgentName,
     Table::Backend,
@@ -51,6 +52,7 @@ const TABLES: [Table; 12] = [
     Table::Volume,
     Table::Tail,
     Table::Recovery,
+    Table::KeyProof,
 ];
 
 /// Why a label or a stored backup cannot be written or read.
@@ -94,6 +96,9 @@ pub struct ClusterLabel {
     pub backups: Vec<StoredBackup>,
     /// Parts of old and of unfinished backups, whose pieces are to be deleted.
     pub(crate) garbage: Vec<EncodingRecord>,
+    /// This is a replaced label that an agent has kept. Whoever opens it distrusts the newer labels.
+    #[serde(skip)]
+    is_former: bool,
 }
 
 /// Derives an encryption key from the secret of a recovery kit, or from the PEM text of the certificate authority's
@@ -128,12 +133,14 @@ impl ClusterLabel {
                     .map(|(key, value)| (key.to_vec(), value)),
             );
         }
+        rows.extend(state.history_outline_row()?);
         Ok(Self {
             time_ms: 0,
             authority_key,
             rows,
             backups: Vec::new(),
             garbage: Vec::new(),
+            is_former: false,
         })
     }
 
@@ -192,13 +199,18 @@ impl ClusterLabel {
 
     /// Decrypts a label with a key from [`key_of`]. Returns `None` if the key is wrong or the label is damaged.
     pub fn open(sealed: &[u8], key: &VolumeKey) -> Option<Self> {
+        let former = sealed.strip_prefix(FORMER_LABEL_PREFIX);
+        let sealed = former.unwrap_or(sealed);
         let messages: Vec<&[u8]> = postcard::from_bytes(sealed.strip_prefix(MAGIC)?).ok()?;
         let (body, keys) = messages.split_first()?;
         let own = keys
             .iter()
             .find_map(|message| PLACE.open(key, message)?.try_into().ok())
             .map(VolumeKey::from_bytes);
-        postcard::from_bytes(&PLACE.open(own.as_ref().unwrap_or(key), body)?).ok()
+        Some(Self {
+            is_former: former.is_some(),
+            ..postcard::from_bytes(&PLACE.open(own.as_ref().unwrap_or(key), body)?).ok()?
+        })
     }
 
     fn authority(&self) -> Result<CertificateAuthority, LabelError> {
@@ -216,7 +228,7 @@ impl ClusterLabel {
         Ok(backends)
     }
 
-    /// Creates clients for the given backends, with the rights of an admin.
+    /// Creates clients for the given backends, with the rights of a local admin.
     pub fn clients(&self, backends: &[Backend]) -> Result<ShardClients, LabelError> {
         let admin = self
             .authority()?
@@ -225,8 +237,12 @@ impl ClusterLabel {
         ShardClients::new(backends, &admin).map_err(other)
     }
 
-    /// Reads the labels on the given backends and returns the newest, or a copy of this label if none is newer.
+    /// Reads the labels on the given backends and returns the newest, or a copy of this label if none is newer. A
+    /// replaced label that an agent has kept is returned as it is.
     pub async fn newest(&self, backends: &[Backend]) -> Result<Self, LabelError> {
+        if self.is_former {
+            return Ok(self.clone());
+        }
         let clients = self.clients(backends)?;
         let key = self.key();
         let hosted: Vec<_> = backends

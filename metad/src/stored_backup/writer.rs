@@ -58,7 +58,12 @@ fn setup<K: Kv>(state: &State<K>) -> Result<blake3::Hash, KvError> {
     for mut volume in state.kept_volumes()? {
         (volume.lease, volume.head) = Default::default();
         let recovery = state.volume_recovery(volume.id)?;
+        // Agents learn from a new label that they must ask whether the cluster has retention.
+        let retention = state.retention(volume.id)?;
         volumes.push((
+            (retention.retain_ms, retention.shortening),
+            state.requires_key_proof(volume.id)?,
+            state.key_verifier(&volume)?,
             recovery.drills.every_ms,
             recovery.label_secret(),
             state.tail(volume.id)?.fsync,
