@@ -2,6 +2,7 @@
 
 use crate::backends::problem::BackendProblem;
 use crate::backends::store::BackendStore;
+use crate::delete_delay::DeleteDelay;
 use crate::scrub::scrubber::ScrubProgress;
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -14,6 +15,7 @@ use std::time::Duration;
 pub(crate) mod attached;
 pub(crate) mod authorization;
 pub(crate) mod disks;
+pub(crate) mod former_labels;
 pub(crate) mod hosted;
 pub(crate) mod local_socket;
 mod problem;
@@ -51,6 +53,7 @@ pub(crate) struct OwnBackend {
     pub(crate) store: Arc<dyn BackendStore>,
     /// Checks the health of the backend for each heartbeat.
     pub(crate) probe: Arc<dyn HealthProbe>,
+    delay: Arc<DeleteDelay>,
     /// Written by the scrubber, and read for each heartbeat.
     pub(crate) progress: Arc<Mutex<ScrubProgress>>,
     /// Last logged problem, so that each change is logged once; empty when healthy.
@@ -63,10 +66,12 @@ impl OwnBackend {
         id: BackendId,
         store: Arc<dyn BackendStore>,
         probe: Box<dyn HealthProbe>,
+        delay: &Arc<DeleteDelay>,
     ) -> Self {
         Self {
             id,
-            store,
+            store: delay.wrap(id, store),
+            delay: Arc::clone(delay),
             probe: probe.into(),
             progress: Arc::default(),
             last_problem: Arc::default(),
@@ -83,15 +88,18 @@ impl OwnBackend {
         };
         self.log_change(&problem);
         let progress = *self.progress.lock();
+        // metad takes these bytes for deleted. If they counted as used, it would move ever more shards away.
+        let waiting_bytes = self.delay.waiting_bytes(self.id).min(usage.used_bytes);
+        let used_bytes = usage.used_bytes - waiting_bytes;
         let percent = |pass_bytes: u64| {
-            let share = pass_bytes.saturating_mul(100) / usage.used_bytes.max(1);
+            let share = pass_bytes.saturating_mul(100) / used_bytes.max(1);
             u8::try_from(share.min(99)).expect("at most 99")
         };
         let facts = BackendFacts {
             backend: self.id,
             healthy: problem.is_empty(),
             problem,
-            used_bytes: usage.used_bytes,
+            used_bytes,
             free_bytes: usage.free_bytes,
             pieces: usage.pieces,
             last_scrub_ms: progress.last_scrub_ms,
@@ -99,9 +107,10 @@ impl OwnBackend {
             scrub_found: progress.found,
             age_ms: Some(0),
             unsynced: usage.unsynced,
-            orphaned_bytes: progress.orphaned_bytes,
+            orphaned_bytes: progress.orphaned_bytes + waiting_bytes,
             // Only metad knows how many bytes wait for deletion.
             deleting_bytes: 0,
+            delete_delay_ms: self.delay.delay_ms(),
         };
         set_gauges(&facts);
         facts

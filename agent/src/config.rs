@@ -156,6 +156,10 @@ pub(crate) struct AgentConfig {
     pub(crate) metad: Vec<String>,
     /// Id assigned by metad; missing until the agent is registered.
     pub(crate) agent: Option<AgentId>,
+    /// Seconds for which the agent keeps what it is told to delete. Omitted when 0, so that older versions can read the
+    /// file.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) delete_delay_s: u32,
     /// Hosted backends.
     #[serde(default)]
     pub(crate) backend: Vec<HostedConfig>,
@@ -164,7 +168,40 @@ pub(crate) struct AgentConfig {
     pub(crate) attached: Vec<AttachedConfig>,
 }
 
+const fn is_zero(number: &u32) -> bool {
+    *number == 0
+}
+
+/// Sets the time for which an agent keeps what it is told to delete. The agent must have joined, and must not be
+/// running; for a running agent, use [`AgentChange::SetDeleteDelay`](crate::control::AgentChange::SetDeleteDelay).
+pub fn set_delete_delay(data: &Path, delay_s: u32) -> Result<(), AgentError> {
+    let dir = AgentDir::open(data)?;
+    let config = dir
+        .load()?
+        .ok_or_else(|| AgentError::NotJoined(data.to_owned()))?;
+    // An agent that is always started with the same delay must also start on a full disk.
+    if config.delete_delay_s == delay_s {
+        return Ok(());
+    }
+    dir.save(&AgentConfig {
+        delete_delay_s: delay_s,
+        ..config
+    })
+}
+
 impl AgentConfig {
+    pub(crate) fn delete_delay_ms(&self) -> u64 {
+        u64::from(self.delete_delay_s) * 1_000
+    }
+
+    /// The delay of deletions, as text for the operator.
+    pub(crate) fn delete_delay_text(&self) -> String {
+        match self.delete_delay_s {
+            0 => "off".to_owned(),
+            seconds => qsfs_proto::units::seconds(seconds.into()),
+        }
+    }
+
     /// Whether the join was completed.
     pub(crate) fn is_complete(&self) -> bool {
         self.agent.is_some()
@@ -249,6 +286,7 @@ mod tests {
             endpoint: "127.0.0.1:7500".into(),
             metad: vec!["127.0.0.1:7400".into()],
             agent: Some(AgentId(1)),
+            delete_delay_s: 0,
             backend: vec![HostedConfig {
                 id: Some(BackendId(2)),
                 dir: "/disks/a".into(),
@@ -274,6 +312,24 @@ mod tests {
             .permissions()
             .mode();
         assert_eq!(mode & 0o777, 0o600);
+    }
+
+    #[test]
+    fn the_delay_is_written_only_if_there_is_one() {
+        let dir = tempfile::tempdir().unwrap();
+        AgentDir::create(dir.path())
+            .unwrap()
+            .save(&config())
+            .unwrap();
+        for delay_s in [7, 0] {
+            set_delete_delay(dir.path(), delay_s).unwrap();
+            assert_eq!(
+                AgentDir::read(dir.path()).unwrap().unwrap().delete_delay_s,
+                delay_s
+            );
+            let text = fs::read_to_string(dir.path().join(CONFIG_FILE)).unwrap();
+            assert_eq!(text.contains("delete_delay_s"), delay_s > 0);
+        }
     }
 
     #[test]

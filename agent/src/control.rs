@@ -51,6 +51,11 @@ pub enum AgentChange {
         /// Address to listen on, if that changes too.
         listen: Option<SocketAddr>,
     },
+    /// Change the time for which the agent keeps what it is told to delete.
+    SetDeleteDelay {
+        /// The new time in seconds. It also applies to what waits already.
+        delay_s: u32,
+    },
 }
 
 /// The agent's answer to an [`AgentChange`]. Released programs expect the JSON of a `Result`.

@@ -1,16 +1,16 @@
 //! Serves what hosted backends keep besides pieces: the tails of volumes and the label of the cluster.
 
+use crate::backends::former_labels::replace_label;
 use crate::backends::hosted::HostedBackend;
+use crate::delete_delay::DeleteDelay;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::client::MetadClient;
-use qsfs_tail::protocol::{
-    self, ENTRY_BYTES_MAX, READ_BYTES, ReplicaAction, ReplicaError, ReplicaRequest,
-};
+use qsfs_proto::clock::now_ms;
+use qsfs_tail::protocol::{self, ENTRY_BYTES_MAX, READ_BYTES, ReplicaAction, ReplicaError};
 use qsfs_zdb::server::AgentHandler;
-use qsfs_zstor::id::VolumeId;
+use qsfs_zstor::id::{BackendId, VolumeId};
 use qsfs_zstor::piece::PieceKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -21,22 +21,42 @@ use tokio::task::spawn_blocking;
 /// Time between two searches for tail segments that metad does not list. A writer registers a new segment much sooner,
 /// or gives the segment up.
 const SWEEP_EVERY: Duration = Duration::from_secs(60);
-/// Requests without an entry are shorter than this.
-const SHORT_REQUEST_BYTES: usize = 64;
 
-/// The hosted backends by their namespaces.
-#[derive(Debug, Default)]
-pub(crate) struct HostedHandler(Mutex<BTreeMap<String, Weak<HostedBackend>>>);
+/// Answers for the tails and the label of all hosted backends.
+#[derive(Debug)]
+pub(crate) struct HostedHandler {
+    /// The hosted backends by their namespaces.
+    backends: Mutex<BTreeMap<String, (BackendId, Weak<HostedBackend>)>>,
+    delay: Arc<DeleteDelay>,
+    /// Held while the label is replaced.
+    labelling: Mutex<()>,
+}
 
 impl HostedHandler {
-    pub(crate) fn add(&self, namespace: &str, backend: &Arc<HostedBackend>) {
-        self.0
+    pub(crate) fn new(delay: Arc<DeleteDelay>) -> Self {
+        Self {
+            backends: Mutex::default(),
+            delay,
+            labelling: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn add(&self, namespace: &str, id: BackendId, backend: &Arc<HostedBackend>) {
+        self.backends
             .lock()
-            .insert(namespace.to_owned(), Arc::downgrade(backend));
+            .insert(namespace.to_owned(), (id, Arc::downgrade(backend)));
+    }
+
+    pub(crate) fn backend_id(&self, namespace: &str) -> Option<BackendId> {
+        self.backends.lock().get(namespace).map(|(id, _)| *id)
     }
 
     fn backends(&self) -> Vec<Arc<HostedBackend>> {
-        self.0.lock().values().filter_map(Weak::upgrade).collect()
+        self.backends
+            .lock()
+            .values()
+            .filter_map(|(_, backend)| backend.upgrade())
+            .collect()
     }
 
     fn label_paths(&self) -> impl Iterator<Item = PathBuf> {
@@ -77,7 +97,7 @@ impl HostedHandler {
 }
 
 /// The volume whose pieces have exactly this prefix.
-fn volume_of(key: &[u8]) -> Option<VolumeId> {
+pub(crate) fn volume_of(key: &[u8]) -> Option<VolumeId> {
     let volume = VolumeId::from_bytes(*key.last_chunk()?);
     (key == PieceKey::prefix_of(volume)).then_some(volume)
 }
@@ -94,28 +114,26 @@ impl AgentHandler for HostedHandler {
     }
 
     fn set_label(&self, label: &[u8]) -> bool {
+        let _labelling = self.labelling.lock();
         self.label_paths()
-            .filter(|path| atomic_file::replace(path, label, FileMode::Private).is_ok())
+            .filter(|path| replace_label(path, label, self.delay.delay_ms(), now_ms()).is_ok())
             .count()
             > 0
     }
 
     fn tail_answer_bytes_max(&self, request: &[u8]) -> usize {
-        match protocol::decode(&request[..request.len().min(SHORT_REQUEST_BYTES)]) {
-            Ok(ReplicaRequest {
-                action: ReplicaAction::Read(_),
-                ..
-            }) => READ_BYTES + ENTRY_BYTES_MAX,
+        match protocol::short_action(request) {
+            Some(ReplicaAction::Read(_)) => READ_BYTES + ENTRY_BYTES_MAX,
             _ => 0,
         }
     }
 
     fn tail(&self, namespace: &str, key: &[u8], request: Bytes) -> BoxFuture<'static, Bytes> {
         let target = self
-            .0
+            .backends
             .lock()
             .get(namespace)
-            .and_then(Weak::upgrade)
+            .and_then(|(_, backend)| backend.upgrade())
             .zip(volume_of(key));
         let handled = spawn_blocking(move || {
             let (backend, volume) = target.ok_or(ReplicaError::Unknown)?;
@@ -129,7 +147,7 @@ impl AgentHandler for HostedHandler {
 mod tests {
     use super::*;
 
-    /// The server checks only that a key begins with the prefix of the caller's volume.
+    /// The right to read is checked only by the beginning of a key.
     #[test]
     fn a_longer_key_names_no_volume() {
         let (own, other) = (VolumeId::from_bytes([1; 16]), VolumeId::from_bytes([2; 16]));

@@ -131,6 +131,7 @@ async fn new_config(
         endpoint,
         metad: token.endpoints().to_vec(),
         agent: None,
+        delete_delay_s: 0,
         backend,
         attached,
     })

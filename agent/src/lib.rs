@@ -22,6 +22,7 @@ mod certificate;
 mod compat;
 mod config;
 pub mod control;
+mod delete_delay;
 mod error;
 mod gate;
 mod handler;
@@ -35,6 +36,7 @@ mod serve;
 mod testing;
 
 pub use certificate::renew_certificate;
+pub use config::set_delete_delay;
 pub use error::AgentError;
 pub use join::{JoinedAgent, join};
 pub use options::{AgentJoinOptions, AgentServeOptions, AttachSpec, BackendSpec};

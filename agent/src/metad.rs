@@ -12,7 +12,9 @@ use tokio::sync::mpsc;
 pub(crate) mod client;
 pub(crate) mod endpoints;
 pub(crate) mod fence;
+pub(crate) mod lease_holders;
 pub(crate) mod registration;
+pub(crate) mod retention;
 pub(crate) mod session;
 
 #[doc(hidden)]

@@ -7,6 +7,7 @@ mod supervisor;
 
 use crate::backends::OwnBackend;
 use crate::backends::attached::AttachedProbe;
+use crate::backends::authorization::BackendGatekeeper;
 use crate::backends::hosted::{HostedBackend, HostedProbe};
 use crate::backends::reachability::{CheckResults, ReachabilityChecker};
 use crate::backends::remote::{self, RemoteBackend, connect_plain};
@@ -20,7 +21,9 @@ use crate::jobs::rebuild::Rebuilder;
 use crate::jobs::runner::JobRunner;
 use crate::metad::MetadApi;
 use crate::metad::fence::FencedClients;
+use crate::metad::lease_holders::LeaseHolders;
 use crate::metad::registration;
+use crate::metad::retention::RetentionMemory;
 use crate::metad::session::SessionTask;
 use crate::scrub::damage_reporter::DamageReporter;
 use crate::scrub::scrubber::Scrubber;
@@ -112,30 +115,26 @@ async fn serve_with(
         Arc::new(RemoteBackend(remote::connect(address, &tls))) as Arc<dyn BackendStore>
     }));
     let stores = Arc::new(stores.with_address_probe(check));
+    let delay = Arc::clone(&stores.delay);
+    delay.configure(data.path(), config.delete_delay_ms());
     let mut backends = Vec::new();
     open_backends(&engine, &config, &stores, &mut backends);
     let fenced = FencedClients::load(data.path())?;
-    let server = ServerConfig {
-        tls: Some(server_config(
-            &identity,
-            ClientAuth::RequiredRoles(authorization::ROLES),
-        )?),
-        rights: Some(authorization::rights_of),
-        revocation: Some(fenced.revocation()),
-        agent: Some(Arc::clone(&stores.handler) as _),
-        // Only the agent itself creates namespaces.
-        admin: Admin::Nobody,
-        inflight_bytes: INFLIGHT_BYTES,
-        arriving_bytes: ARRIVING_BYTES,
-        connections_max: CONNECTIONS_MAX,
-        ..ServerConfig::default()
-    };
+    let retention = Arc::new(RetentionMemory::load(data.path(), client.clone()));
+    let server = backend_server(&identity, &stores, &client, &fenced, &retention)?;
     // When one part ends, all others are stopped too.
     let stop = shutdown.child_token();
     let mut tasks = JoinSet::new();
     let renewed = Arc::new(Notify::new());
     let sweeping = Arc::clone(&stores.handler).sweep(client.clone());
-    let following = futures::future::join(fenced.follow(client.clone()), sweeping);
+    let reporter = client.clone();
+    let following = async move {
+        tokio::join!(
+            fenced.follow(reporter, &retention),
+            retention.follow(),
+            sweeping
+        )
+    };
     tasks.spawn(stop.clone().run_until_cancelled_owned(following).map(drop));
     let renewal = Renewal::new(
         identity,
@@ -151,6 +150,7 @@ async fn serve_with(
         node = %config.node,
         listen = %config.listen,
         backends = backends.len(),
+        delete_delay = config.delete_delay_text(),
         "serving backends"
     );
     let local_socket = local_socket::serve(data.path(), Arc::clone(&engine), stop.clone());
@@ -174,11 +174,46 @@ async fn serve_with(
     let (served, (), changed) = tokio::join!(serving, local_socket, supervisor.run(&stop));
     while tasks.join_next().await.is_some() {}
     engine.close();
+    delay.close();
     served.map_err(|error| AgentError::Server {
         address,
         reason: error.to_string(),
     })?;
     Ok(changed)
+}
+
+/// The configuration of the server of the hosted backends.
+fn backend_server(
+    identity: &LiveIdentity,
+    stores: &Arc<BackendStores>,
+    client: &MetadClient,
+    fenced: &FencedClients,
+    retention: &Arc<RetentionMemory>,
+) -> Result<ServerConfig, AgentError> {
+    let client = client.clone();
+    let holders = LeaseHolders::new(Box::new(move |volume| {
+        let client = client.clone();
+        async move { client.lease_holder(volume).await }.boxed()
+    }));
+    Ok(ServerConfig {
+        tls: Some(server_config(
+            identity,
+            ClientAuth::RequiredRoles(authorization::ROLES),
+        )?),
+        gatekeeper: Some(Arc::new(BackendGatekeeper {
+            stores: Arc::clone(stores),
+            holders,
+            retention: Arc::clone(retention),
+        })),
+        revocation: Some(fenced.revocation()),
+        agent: Some(Arc::clone(&stores.handler) as _),
+        // Only the agent itself creates namespaces.
+        admin: Admin::Nobody,
+        inflight_bytes: INFLIGHT_BYTES,
+        arriving_bytes: ARRIVING_BYTES,
+        connections_max: CONNECTIONS_MAX,
+        ..ServerConfig::default()
+    })
 }
 
 /// Checks the identity behind an address: the certificate of an agent, or the marker of an attached 0-db. An address
@@ -218,9 +253,9 @@ fn open_backends(
         let hosted = Arc::new(HostedBackend::new(engine, config, backend));
         // Heartbeats check the backend again: they report a problem, and open the backend when it is solved.
         drop(hosted.check());
-        stores.handler.add(&backend.namespace, &hosted);
+        stores.handler.add(&backend.namespace, id, &hosted);
         let probe = HostedProbe(Arc::clone(&hosted));
-        backends.push(OwnBackend::new(id, hosted, Box::new(probe)));
+        backends.push(OwnBackend::new(id, hosted, Box::new(probe), &stores.delay));
     }
     for attached in &config.attached {
         let Some(id) = attached.id else { continue };
@@ -237,7 +272,7 @@ fn open_backends(
             capacity_bytes: attached.capacity_bytes,
             synced: attached.synced,
         };
-        backends.push(OwnBackend::new(id, store, Box::new(probe)));
+        backends.push(OwnBackend::new(id, store, Box::new(probe), &stores.delay));
     }
     for backend in backends {
         stores.host(backend.id, Arc::clone(&backend.store));
@@ -263,6 +298,13 @@ pub(crate) fn spawn_tasks(
         shutdown
             .clone()
             .run_until_cancelled_owned(following)
+            .map(drop),
+    );
+    let deleting = Arc::clone(&stores.delay).run(Arc::clone(&cluster), data.to_owned());
+    tasks.spawn(
+        shutdown
+            .clone()
+            .run_until_cancelled_owned(deleting)
             .map(drop),
     );
     let mut scrub_orders: BTreeMap<BackendId, mpsc::Sender<()>> = BTreeMap::new();

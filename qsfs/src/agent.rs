@@ -2,6 +2,7 @@
 
 use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::output::print_plan;
+use crate::parse_error::ParseError;
 use crate::service_user::ServiceUser;
 use crate::shutdown_signals;
 use crate::token::TokenArgument;
@@ -50,6 +51,9 @@ pub(crate) enum AgentCommand {
         /// repeated
         #[arg(long, value_name = "zdb://HOST:PORT/NS?password-file=FILE")]
         attach: Vec<AttachSpec>,
+        /// How long the agent keeps what it is told to delete, such as 7d, or off [default: off]
+        #[arg(long, value_name = "DURATION", value_parser = parse_delete_delay)]
+        delete_delay: Option<u32>,
         /// End after joining, so that a service can run the agent
         #[arg(long)]
         no_serve: bool,
@@ -67,6 +71,9 @@ pub(crate) enum AgentCommand {
         /// New address at which others reach the backends, from now on
         #[arg(long, value_name = "HOST:PORT")]
         advertise: Option<String>,
+        /// How long the agent keeps what it is told to delete, such as 7d, or off, from now on
+        #[arg(long, value_name = "DURATION", value_parser = parse_delete_delay)]
+        delete_delay: Option<u32>,
         #[command(flatten)]
         metrics: MetricsArgument,
     },
@@ -81,6 +88,29 @@ pub(crate) enum AgentCommand {
         #[command(flatten)]
         agent: RunningAgent,
     },
+    /// Change how long the running agent of this machine keeps what it is told to delete
+    SetDeleteDelay {
+        /// A time such as 7d, or off
+        #[arg(value_name = "DURATION", value_parser = parse_delete_delay)]
+        delay_s: u32,
+        #[command(flatten)]
+        agent: RunningAgent,
+    },
+}
+
+/// Parses a delay into seconds. A number needs its unit, because `7` would be 7 seconds and protect nothing.
+fn parse_delete_delay(text: &str) -> Result<u32, ParseError> {
+    let seconds = match text.trim().to_lowercase().as_str() {
+        "0" | "off" | "no" | "none" => 0,
+        number if number.parse::<f64>().is_ok() => {
+            return Err(ParseError::new(format!(
+                "{text:?} has no unit: write {number}d for days, or off"
+            )));
+        }
+        _ => crate::units::parse_seconds(text)?,
+    };
+    u32::try_from(seconds)
+        .map_err(|_| ParseError::new(format!("{text:?} is too long: write a time such as 7d")))
 }
 
 /// Options of the commands that change the running agent of this machine.
@@ -109,7 +139,10 @@ impl RunningAgent {
 }
 
 pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
-    let (options, metrics) = match command {
+    let (options, delete_delay, metrics) = match command {
+        AgentCommand::SetDeleteDelay { delay_s, agent } => {
+            return agent.change(AgentChange::SetDeleteDelay { delay_s }).await;
+        }
         AgentCommand::SetAddress {
             advertise,
             listen,
@@ -123,6 +156,7 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
             data,
             listen,
             advertise,
+            delete_delay,
             metrics,
         } => (
             AgentServeOptions {
@@ -130,6 +164,7 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
                 listen,
                 advertise,
             },
+            delete_delay,
             metrics,
         ),
         AgentCommand::Join {
@@ -141,6 +176,7 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
             data,
             backends,
             attach,
+            delete_delay,
             no_serve,
             metrics,
         } => {
@@ -163,6 +199,9 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
                 attach,
             })
             .await?;
+            if let Some(delay_s) = delete_delay {
+                qsfs_agent::set_delete_delay(&data, delay_s)?;
+            }
             tracing::info!(agent = %joined.agent, endpoint = joined.endpoint, "joined");
             if let Some(user) = ServiceUser::for_new_agent(&data) {
                 dirs.iter()
@@ -177,6 +216,7 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
                     data,
                     ..AgentServeOptions::default()
                 },
+                None,
                 metrics,
             )
         }
@@ -186,6 +226,22 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
     if let Some(user) = ServiceUser::owning(&options.data) {
         user.become_user()?;
     }
+    if let Some(delay_s) = delete_delay {
+        qsfs_agent::set_delete_delay(&options.data, delay_s)?;
+    }
     qsfs_agent::serve(options, shutdown_signals::token()?).await?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delay_needs_its_unit() {
+        assert_eq!(parse_delete_delay(" 7 Days"), Ok(7 * 86_400));
+        assert_eq!(parse_delete_delay("OFF"), Ok(0));
+        assert!(parse_delete_delay("7").is_err());
+        assert!(parse_delete_delay("500y").is_err());
+    }
 }

@@ -189,8 +189,8 @@ impl ShardClients {
         }
     }
 
-    /// Deletes as many pieces of a stripe as possible, and returns whether all are gone. The caller needs the rights of
-    /// an admin.
+    /// Deletes as many pieces of a stripe as possible, and returns whether all are gone. Agents allow this only for a
+    /// stored backup, and only to a local admin.
     pub async fn delete(&self, record: &EncodingRecord) -> Result<bool, ShardsError> {
         let stripe = Stripe::of(record)?;
         let mut all_gone = true;

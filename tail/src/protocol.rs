@@ -10,6 +10,8 @@ use std::time::Duration;
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// No further entries are added to an answer once it has this many bytes.
 pub const READ_BYTES: usize = 1 << 20;
+/// Requests without an entry are shorter than this.
+const SHORT_REQUEST_BYTES: usize = 64;
 
 /// A request about a segment of the caller's volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,4 +98,11 @@ pub fn encode(message: &impl Serialize) -> Bytes {
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ReplicaError> {
     postcard::from_bytes(bytes)
         .map_err(|error| ReplicaError::Failed(format!("invalid message: {error}")))
+}
+
+/// Returns the action of an encoded request without copying an entry. Returns `None` if the request appends more than a
+/// few bytes, or is invalid.
+pub fn short_action(request: &[u8]) -> Option<ReplicaAction> {
+    let start = &request[..request.len().min(SHORT_REQUEST_BYTES)];
+    Some(postcard::from_bytes::<ReplicaRequest>(start).ok()?.action)
 }

@@ -6,6 +6,7 @@
 //! DIR/pieces/               files of the storage engine
 //! DIR/tails/                copies of the tails of volumes
 //! DIR/qsfs-label            the label of the cluster, encrypted
+//! DIR/qsfs-label.until-*    labels that were replaced within the delay of deletions
 //! DIR/qsfs-probe            written periodically to test whether the disk accepts writes
 //! ```
 //!
@@ -405,6 +406,14 @@ impl BackendStore for HostedBackend {
             namespace.is_alive().map_err(|error| store_error(&error))?;
         }
         Ok(got)
+    }
+
+    async fn value_bytes(&self, key: &[u8]) -> Result<Option<u64>, BackendStoreError> {
+        let stat = self
+            .namespace()?
+            .stat(key)
+            .map_err(|error| store_error(&error))?;
+        Ok(stat.map(|stat| stat.bytes.into()))
     }
 
     async fn set(&self, key: &[u8], value: Bytes) -> Result<(), BackendStoreError> {

@@ -1,6 +1,8 @@
 //! The interface to backends, which store pieces. It is implemented by hosted backends, whose storage engine runs in
 //! this process, and by a 0-db client.
 
+use crate::delete_delay::DeleteDelay;
+use crate::handler::HostedHandler;
 use crate::jobs::traffic::{RepairTraffic, Route};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -64,6 +66,13 @@ pub struct StoredKeyPage {
 pub trait BackendStore: Send + Sync + 'static {
     /// Reads a value. The backend verifies it as far as it can.
     async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, BackendStoreError>;
+    /// The length of a value; `None` if the key does not exist. A damaged value may count as empty.
+    async fn value_bytes(&self, key: &[u8]) -> Result<Option<u64>, BackendStoreError> {
+        match self.get(key).await {
+            Err(BackendStoreError::Corrupt(_)) => Ok(Some(0)),
+            got => Ok(got?.map(|value| value.len() as u64)),
+        }
+    }
     /// Writes a value. It is durable when this returns.
     async fn set(&self, key: &[u8], value: Bytes) -> Result<(), BackendStoreError>;
     /// Deletes a key. Returns whether it existed.
@@ -103,7 +112,8 @@ pub struct BackendStores {
     own: Mutex<BTreeMap<BackendId, Arc<dyn BackendStore>>>,
     known: Mutex<BTreeMap<BackendId, KnownBackend>>,
     listed: Mutex<Arc<Vec<Backend>>>,
-    pub(crate) handler: Arc<crate::handler::HostedHandler>,
+    pub(crate) handler: Arc<HostedHandler>,
+    pub(crate) delay: Arc<DeleteDelay>,
     pub(crate) traffic: Arc<RepairTraffic>,
 }
 
@@ -116,13 +126,15 @@ struct KnownBackend {
 impl BackendStores {
     /// Has no backends until [`Self::host`] and [`Self::update`] add them.
     pub fn new(connect: ConnectStore) -> Self {
+        let delay = Arc::<DeleteDelay>::default();
         Self {
             connect,
             address_probe: Box::new(|_| ready(Ok(())).boxed()),
             own: Mutex::new(BTreeMap::new()),
             known: Mutex::new(BTreeMap::new()),
             listed: Mutex::default(),
-            handler: Arc::default(),
+            handler: Arc::new(HostedHandler::new(Arc::clone(&delay))),
+            delay,
             traffic: Arc::default(),
         }
     }

@@ -46,8 +46,13 @@ pub(crate) async fn prepare(
     engine: &Arc<Engine>,
     client: &MetadClient,
 ) -> Result<PlannedChange, AgentError> {
-    // This also shows that metad answers, before anything is changed.
-    let known = client.backends().await?;
+    // The delay protects against metad, so it is changed without metad.
+    let needs_metad = !matches!(change, AgentChange::SetDeleteDelay { .. });
+    let known = match needs_metad {
+        // This also shows that metad answers, before anything is changed.
+        true => client.backends().await?,
+        false => Vec::new(),
+    };
     let mut config = config.clone();
     config.backend.retain(|own| {
         !known
@@ -63,7 +68,7 @@ pub(crate) async fn prepare(
     let wanted = change.clone();
     let planned = tokio::task::spawn_blocking(move || planned.on_this_machine(&wanted)).await;
     let mut planned = planned.map_err(|error| AgentError::Change(error.to_string()))??;
-    if apply {
+    if apply && needs_metad {
         register_backends(&mut planned.config, client, agent).await?;
         if let AgentChange::Attach {
             replaces: Some(backend),
@@ -103,6 +108,7 @@ impl PlannedChange {
             AgentChange::SetAddress { advertise, listen } => {
                 self.set_address(advertise, *listen)?
             }
+            AgentChange::SetDeleteDelay { delay_s } => self.set_delete_delay(*delay_s),
         };
         for warning in disks::warnings(&self.config.backend) {
             let _ = write!(self.text, "\nwarning: {warning}");
@@ -196,6 +202,17 @@ impl PlannedChange {
             units::bytes(old.capacity_bytes),
             units::bytes(capacity_bytes)
         ))
+    }
+
+    fn set_delete_delay(&mut self, delay_s: u32) -> String {
+        let former = self.config.delete_delay_text();
+        let effect = match delay_s < self.config.delete_delay_s {
+            true => "; what has waited longer than that is deleted now",
+            false => "",
+        };
+        self.config.delete_delay_s = delay_s;
+        let new = self.config.delete_delay_text();
+        format!("change the delay of deletions on this agent from {former} to {new}{effect}")
     }
 
     fn set_address(

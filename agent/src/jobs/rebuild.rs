@@ -170,6 +170,11 @@ impl Rebuilder {
             RebuildState::Done => return Ok(0),
         };
         let stripe = Stripe::of(&record).map_err(RebuildError::from)?;
+        let kept = self.stores.delay.keep(job.to, stripe.shard_keys(job.shard));
+        kept.await.map_err(|error| JobError::Store {
+            backend: job.to,
+            reason: error.to_string(),
+        })?;
         let own = self
             .leftovers
             .backends_with(ShardKey::of(&record, job.shard));

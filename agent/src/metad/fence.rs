@@ -2,6 +2,7 @@
 //! refuses them when it starts while metad cannot be reached.
 
 use crate::AgentError;
+use crate::metad::retention::RetentionMemory;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::api::ProcessReport;
 use qsfs_proto::client::MetadClient;
@@ -43,7 +44,7 @@ impl FencedClients {
     }
 
     /// Reports to metad periodically, and saves the fenced clients that the answer lists. Runs until it is dropped.
-    pub(crate) async fn follow(self, client: MetadClient) {
+    pub(crate) async fn follow(self, client: MetadClient, retention: &RetentionMemory) {
         loop {
             let fenced_clients = self.names.borrow().len() as u64;
             // An older metad refuses the report.
@@ -54,6 +55,7 @@ impl FencedClients {
                 })
                 .await
             {
+                retention.note_reached();
                 let names: BTreeSet<String> = listed.iter().cloned().collect();
                 if *self.names.borrow() != names {
                     self.names.send_replace(names);

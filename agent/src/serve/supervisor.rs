@@ -129,12 +129,18 @@ impl Supervisor {
     async fn next_retired(&self) -> BackendId {
         loop {
             let listed = self.stores.listed();
-            let mut retired = listed
+            for backend in listed
                 .iter()
-                .filter(|backend| backend.intent == Intent::Retire)
-                .map(|backend| backend.id);
-            if let Some(id) = retired.find(|id| self.stores.own(*id).is_some()) {
-                return id;
+                .filter(|backend| self.stores.own(backend.id).is_some())
+            {
+                let is_retired = backend.intent == Intent::Retire;
+                if self
+                    .stores
+                    .delay
+                    .may_close(self.data.path(), backend.id, is_retired)
+                {
+                    return backend.id;
+                }
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -161,6 +167,9 @@ impl Supervisor {
         }
         self.data.save(&planned.config)?;
         self.config = planned.config;
+        self.stores
+            .delay
+            .configure(self.data.path(), self.config.delete_delay_ms());
         open_backends(&self.engine, &self.config, &self.stores, &mut self.backends);
         tracing::info!(change = planned.text, "the configuration has changed");
         Ok(planned.text)

@@ -48,6 +48,7 @@ impl Node {
             endpoint: "127.0.0.1:0".into(),
             metad: vec![],
             agent: Some(AgentId(1)),
+            delete_delay_s: 0,
             backend: (0..count).map(backend).collect(),
             attached: vec![],
         };

@@ -209,16 +209,16 @@ async fn a_shard_is_rebuilt_from_another_node_over_tls_after_its_agent_died() {
     node.stop().await;
 }
 
-/// Deletes the first piece of a shard.
-async fn lose_piece(fake: &FakeMetad, record: &EncodingRecord, shard: u32) {
+/// Deletes the first piece of a shard through the local socket of the agent `n1`.
+async fn lose_piece(home: &Path, fake: &FakeMetad, record: &EncodingRecord, shard: u32) {
     let key = Stripe::of(record).unwrap().shard_keys(shard).next();
-    let admin = client_of(
-        fake,
-        record.shards[shard as usize].backend,
-        Role::Admin,
-        "root",
-    );
-    assert!(admin.delete(&key.unwrap().to_bytes()).await.unwrap());
+    let address = fake.backends.lock()[shard as usize].address.clone();
+    let socket = home.join("n1/zdb.sock").display().to_string();
+    let local = ZdbClient::new(ClientConfig {
+        password: address.password.map(|secret| Password::new(secret.0)),
+        ..ClientConfig::new(socket, address.namespace)
+    });
+    assert!(local.delete(&key.unwrap().to_bytes()).await.unwrap());
 }
 
 /// After `qsfs volume rm` of a volume with data, scrubs waited forever for the records of that volume. They found no
@@ -235,7 +235,7 @@ async fn a_removed_volume_is_deleted_and_blocks_no_scrub() {
     let removed = push(fake, VOLUME, 1).await;
     let kept = push(fake, VolumeId::from_bytes([2; 16]), 1).await;
     for record in [&removed, &kept] {
-        lose_piece(fake, record, 2).await;
+        lose_piece(home.path(), fake, record, 2).await;
     }
     fake.volumes.lock().remove(&VOLUME);
     fake.order(id, AgentOrder::Scrub { backend }).await;

@@ -379,6 +379,7 @@ arb_struct!(BackendFacts {
     unsynced,
     deleting_bytes,
     orphaned_bytes,
+    delete_delay_ms,
 });
 arb_struct!(AddressCheck {
     agent,

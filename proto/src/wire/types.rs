@@ -281,6 +281,7 @@ wire_struct!(BackendFacts {
     unsynced,
     deleting_bytes,
     orphaned_bytes,
+    delete_delay_ms,
 });
 wire_struct!(AddressCheck {
     agent,

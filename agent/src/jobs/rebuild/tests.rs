@@ -128,6 +128,42 @@ async fn a_corrupt_shard_is_rebuilt_in_place() {
     );
 }
 
+/// Any client of a volume may report its shards as bad.
+#[tokio::test]
+async fn false_reports_of_all_shards_end_in_a_healthy_record() {
+    let bench = Bench::new(7);
+    let record = bench.commit(1, "4+2", OBJECT_BYTES).await;
+    let whole: Vec<_> = bench
+        .backends
+        .iter()
+        .map(|backend| backend.snapshot())
+        .collect();
+    for reported in bench.metad.records.lock().values_mut() {
+        for (shard, state) in reported
+            .shards
+            .iter_mut()
+            .zip([ShardState::Missing, ShardState::Corrupt].repeat(3))
+        {
+            shard.state = state;
+        }
+    }
+    // The first shard is really lost, and only marked shards are left to rebuild it from.
+    bench.backends[0].values.lock().clear();
+    for shard in 0..6 {
+        succeed(&rebuilder(&bench), &bench.job(&record, shard, shard.into())).await;
+    }
+    assert_eq!(bench.metad.record(&record).shards, record.shards);
+    // A backend may also have spare pieces of other shards.
+    for (backend, pieces) in bench.backends.iter().zip(whole) {
+        let now = backend.snapshot();
+        assert!(
+            pieces
+                .iter()
+                .all(|(key, value)| now.get(key) == Some(value))
+        );
+    }
+}
+
 #[tokio::test]
 async fn a_drained_shard_is_copied_when_no_other_shard_can_be_read() {
     let bench = Bench::new(7);

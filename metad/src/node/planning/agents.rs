@@ -256,7 +256,11 @@ pub(crate) fn backend_facts(term: &LeaderTerm, now_ms: u64) -> Vec<BackendFacts>
     let all = term.facts.backends.values();
     all.map(|facts| BackendFacts {
         age_ms: aged(facts),
-        deleting_bytes: term.deleting.on(facts.backend),
+        // Space that an agent keeps for its delay does not return while a writer waits for it.
+        deleting_bytes: match facts.delete_delay_ms {
+            0 => term.deleting.on(facts.backend),
+            _ => 0,
+        },
         ..facts.clone()
     })
     .collect()

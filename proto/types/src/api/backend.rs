@@ -110,6 +110,9 @@ pub struct BackendFacts {
     pub deleting_bytes: u64,
     /// Bytes of shards that belong to no record, as the last complete scrub found. Older agents do not report them.
     pub orphaned_bytes: u64,
+    /// How long the agent keeps what it is told to delete. Such pieces count as orphaned, and not as used. It is 0 from
+    /// older agents.
+    pub delete_delay_ms: u64,
 }
 
 impl BackendFacts {
