@@ -145,12 +145,15 @@ async fn a_read_only_kit_follows_its_volume_and_does_nothing_else() {
     let Some(test) = FilledCluster::start() else {
         return;
     };
+    // This mount leaves the kit in the default state directory, where `export-kit` looks for it.
+    test.shell("mkdir follower");
+    test.output("mount dev ~/follower -o ro --kit ~/dev/volume.kit");
+    test.output("umount ~/follower");
     let exported = test
         .run("key export-kit dev --kit ~/ro.kit --read-only")
         .ok();
     assert_has(&exported.stderr, &["--kit-recovers-cluster no"]);
     let guest = test.machine("guest");
-    test.shell("mkdir follower");
     assert_has(
         &test
             .run_as(&guest, "key verify-kit --kit ~/ro.kit")
@@ -285,6 +288,7 @@ async fn a_local_admin_fences_nodes_and_cannot_be_shut_out() {
     let admin = Context::load(&test.cluster.data().join("cluster.toml")).unwrap();
     fences_an_agent(&test, &admin).await;
     fences_a_metadata_node(&test);
+    test.check_file();
 
     let intruder = client(&admin);
     let fence = |name: &str| {
@@ -312,5 +316,4 @@ async fn a_local_admin_fences_nodes_and_cannot_be_shut_out() {
 
     test.output("certificate renew --authority ~/dev/metad-1/data");
     assert_has(&test.output("client list"), &["yours"]);
-    test.check_file();
 }
