@@ -213,7 +213,7 @@ async fn propose(
         let event = AuditEvent::new(name, AuditAction::Join, token, format!("joined {how}"));
         let audited = Command::Audited(Box::new(event), Box::new(command.clone()));
         consensus.wait_for_level(&audited).await;
-        if consensus.can_propose(&audited) {
+        if consensus.can_propose(&audited).await {
             command = audited;
         }
     }

@@ -8,7 +8,6 @@
 
 use super::Service;
 use crate::state::State;
-use crate::state::command::Command;
 use crate::state::kv::{Kv, KvError};
 use qsfs_proto::api::{MetadError, Mutation, Role, Secret, Volume};
 use qsfs_proto::identity::PeerIdentity;
@@ -159,12 +158,6 @@ impl Service {
             if matches!(wanted.1, LeaseUse::Acquire(_)) {
                 // A new leader may not have applied the newest rollback or rule yet.
                 self.consensus.recent_barrier().await?;
-                if caller.0.must_prove_key() {
-                    // The holder is recorded only when the leader knows that all members can store it.
-                    self.consensus
-                        .wait_for_level(&Command::Mutation(mutation.clone()))
-                        .await;
-                }
             }
             let check = || self.read(|state| refusal(state, caller, wanted));
             if check()?.is_some() {

@@ -65,7 +65,7 @@ impl Service {
     async fn require_current_members(&self) -> Result<(), CallError> {
         let audit = Command::Audit(Box::new(AuditEvent::new("", AuditAction::Fence, "", "")));
         self.consensus.wait_for_level(&audit).await;
-        if self.consensus.can_propose(&audit) {
+        if self.consensus.can_propose(&audit).await {
             return Ok(());
         }
         let text = "older metadata nodes would not refuse a fenced agent; upgrade all of them first, one at a time";
