@@ -70,6 +70,15 @@ fn roll_back(cluster: &DevCluster, state: &RetainedState, options: &str) {
 #[test]
 fn retained_states_equal_what_was_written_after_a_rotation_and_compaction() {
     let Some(cluster) = start("10m") else { return };
+    // This mount leaves the kit in the default state directory, where `export-kit` looks for it.
+    cluster.scratch("early");
+    for line in [
+        "mount dev ~/early -o ro --kit ~/first.kit",
+        "umount ~/early",
+        "key export-kit dev --kit ~/read-only.kit --read-only",
+    ] {
+        cluster.run(line).ok();
+    }
     let write = "mkdir d; head -c 3M /dev/urandom > d/big; echo one > small";
     let (first, first_tree) = change(&cluster, "mnt", write);
     let time = format_rfc3339(first.time_ms);
@@ -77,7 +86,7 @@ fn retained_states_equal_what_was_written_after_a_rotation_and_compaction() {
         &cluster,
         &format!("dev@{time}"),
         "early",
-        "--kit ~/first.kit",
+        "--kit ~/read-only.kit",
     )
     .ok();
     assert_has(&shown.stderr, &["shows retained state"]);
@@ -128,7 +137,13 @@ fn retained_states_equal_what_was_written_after_a_rotation_and_compaction() {
         assert_eq!(tree(&cluster, "other"), *expected, "{options}");
         cluster.run("umount ~/other").ok();
     }
-    wait_for("only the mount of the present to be reported", || {
+    let helper = format!(
+        "ln -s {PROGRAM} mount.qsfs; export HOME=$PWD/other-home
+        ./mount.qsfs dev@{number} other -o retained,kit=$PWD/first.kit"
+    );
+    shell(cluster.base(), &helper);
+    assert_eq!(tree(&cluster, "other"), first_tree);
+    wait_for("the mounts of states not to count as followers", || {
         let followers = cluster.volume()?.followers;
         holds(followers.is_empty(), format!("{followers:?}"))
     });
