@@ -75,8 +75,8 @@ impl VolumePlanner<'_> {
         })
     }
 
-    /// Adds one of the [deleted volumes](Self::deleted_volumes). Returns `None` if its deletion has gone too far: an old
-    /// kit among the others must not stop the recovery.
+    /// Adds one of the [deleted volumes](Self::deleted_volumes). Returns `None` if its deletion has gone too far: an
+    /// old kit among the others must not stop the recovery.
     pub(super) async fn add_deleted(
         &self,
         volume: &Volume,

@@ -1,7 +1,7 @@
 //! What a notification says, and its JSON.
 //!
-//! The fields `subject`, `actor` and `detail` have the texts of clients as they are. The fields `text` and `content` are
-//! for chat services, which interpret them: there, such texts stand in a code span that they cannot leave.
+//! The fields `subject`, `actor` and `detail` have the texts of clients as they are. The fields `text` and `content`
+//! are for chat services, which interpret them: there, such texts stand in a code span that they cannot leave.
 
 use qsfs_proto::api::AuditEvent;
 use qsfs_proto::clock::format_rfc3339;

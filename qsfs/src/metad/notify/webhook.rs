@@ -37,10 +37,17 @@ pub(super) struct Webhook {
 
 /// The webhook has answered with a status other than success.
 #[derive(Debug, thiserror::Error)]
-#[error("it answered {0}{advice}", advice = if .0.is_redirection() { "; give the URL to which it redirects" } else { "" })]
+#[error("it answered {0}{advice}", advice = self.advice())]
 pub(super) struct HttpRefusal(StatusCode);
 
 impl HttpRefusal {
+    fn advice(&self) -> &'static str {
+        match self.0.is_redirection() {
+            true => "; give the URL to which it redirects",
+            false => "",
+        }
+    }
+
     /// Whether the webhook objects to this message, so that it may accept the next one.
     pub(super) fn is_about_message(&self) -> bool {
         matches!(self.0.as_u16(), 400 | 413 | 422)
