@@ -6,7 +6,7 @@ use crate::harness::patient_three_locations;
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
 use qsfs_jepsen_tests::wait::{holds, wait_for};
 use qsfs_metad::label::{ClusterLabel, key_of};
-use qsfs_shards::NewObject;
+use qsfs_shards::{NewObject, ShardClients};
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::codec::ObjectIds;
 use qsfs_zstor::id::{DatafileId, Salt, Stream};
@@ -109,14 +109,12 @@ fn store_junk(cluster: &ThreeLocations) {
         .map(|shard| shard.backend)
         .collect();
     let record = junk.record(&places).expect("a record");
-    let label = label(cluster);
+    let all = label(cluster).backends().expect("backends");
     backends.runtime.block_on(async {
-        let clients = label
-            .clients(&label.backends().expect("backends"))
-            .expect("clients");
+        let clients = ShardClients::new(&all, &kit(cluster).identity).expect("clients");
         junk.store(&clients, &record)
             .await
-            .expect("an admin on a node may write");
+            .expect("the writer may store pieces");
     });
 }
 
