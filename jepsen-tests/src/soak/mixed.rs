@@ -27,6 +27,7 @@ mod reader;
 mod rebalance;
 mod requests;
 mod restores;
+mod retention;
 mod seen;
 mod snapshots;
 mod watchdog;

@@ -241,14 +241,17 @@ impl SoakVolume {
         match what {
             SoakLimit::Upload => of_mount("--upload-limit"),
             SoakLimit::Download => of_mount("--download-limit"),
-            SoakLimit::Repair => self.cluster.qsfs(&["heal", "limit", "loc1", &rate]),
+            SoakLimit::Repair => {
+                self.cluster
+                    .qsfs(&["--local-admin", "heal", "limit", "loc1", &rate])
+            }
         }
         .ok();
     }
 
     fn set_paused(&self, work: &str, is_paused: bool) {
         let verb = if is_paused { "pause" } else { "resume" };
-        self.cluster.qsfs(&[work, verb]).ok();
+        self.cluster.qsfs(&["--local-admin", work, verb]).ok();
     }
 
     /// `qsfs sync`. It waits for the full policy, which may take healing.

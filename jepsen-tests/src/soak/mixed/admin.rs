@@ -88,7 +88,7 @@ impl MixedSoak {
         self.say(format_args!("  the policy becomes {policy}"));
         self.qsfs("heal resume").ok();
         self.qsfs(format_args!(
-            "volume set {} --policy {policy} --apply",
+            "--local-admin volume set {} --policy {policy} --apply",
             self.name
         ))
         .ok();
@@ -169,7 +169,7 @@ impl MixedSoak {
         self.attach_successor(backend)?;
         self.qsfs("heal resume").ok();
         // It is refused until the new backend is up.
-        self.qsfs_patiently(format_args!("backend drain {id} --apply"));
+        self.qsfs_patiently(format_args!("--local-admin backend drain {id} --apply"));
         Ok(())
     }
 
@@ -195,8 +195,10 @@ impl MixedSoak {
     }
 
     pub(super) fn finish_drain(&self, id: u64) {
-        self.qsfs(format_args!("backend drain {id} --apply --wait 100s"))
-            .ok();
-        self.qsfs_patiently(format_args!("backend retire {id} --apply"));
+        self.qsfs(format_args!(
+            "--local-admin backend drain {id} --apply --wait 100s"
+        ))
+        .ok();
+        self.qsfs_patiently(format_args!("--local-admin backend retire {id} --apply"));
     }
 }

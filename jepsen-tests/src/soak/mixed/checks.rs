@@ -31,7 +31,7 @@ fn is_expected(line: &str) -> bool {
 }
 
 /// Compares the tree and the snapshots that steps have made.
-fn compare_state(root: &Path, state: &VolumeModel) -> anyhow::Result<()> {
+pub(super) fn compare_state(root: &Path, state: &VolumeModel) -> anyhow::Result<()> {
     compare(root, &state.tree)?;
     let snapshots = root.join(".snapshots");
     let mut found = BTreeSet::new();

@@ -55,6 +55,8 @@ pub enum SoakEvent {
     RestoreReencoded,
     /// The metadata is rebuilt from the backends
     Recover,
+    /// Retention is turned on. An earlier state is mounted after another event, and the volume is rolled back to it
+    Retention,
     /// A program opens the volume without a mount, follows the writer and reads all files
     Library,
     /// Files of the read cache of a running or stopped mount are damaged
@@ -79,7 +81,7 @@ impl SoakEvent {
     fn closes_round(self) -> bool {
         matches!(
             self,
-            Self::Library | Self::ReadCache | Self::Rebalance | Self::Offline
+            Self::Retention | Self::Library | Self::ReadCache | Self::Rebalance | Self::Offline
         )
     }
 
@@ -119,6 +121,7 @@ impl SoakEvent {
             Self::RestoreTakeover => soak.restore_and_take_over(),
             Self::RestoreReencoded => soak.restore_after_reencoding(),
             Self::Recover => soak.recover_from_backends(),
+            Self::Retention => soak.roll_back(),
             Self::Library => soak.read_through_library(),
             Self::ReadCache => soak.damage_read_cache(),
             Self::Rebalance => soak.rebalance(),

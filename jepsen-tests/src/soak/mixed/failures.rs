@@ -112,10 +112,10 @@ impl MixedSoak {
         let before = draining.len();
         draining.retain(|backend| {
             self.qsfs(format_args!(
-                "backend drain {} --apply --wait 5s",
+                "--local-admin backend drain {} --apply --wait 5s",
                 backend.id
             ));
-            let retire = format!("backend retire {} --apply", backend.id);
+            let retire = format!("--local-admin backend retire {} --apply", backend.id);
             self.qsfs(retire).code != 0
         });
         if draining.len() < before {

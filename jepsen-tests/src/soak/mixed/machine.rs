@@ -22,6 +22,8 @@ pub(super) enum MountMode {
     Standby,
     Follower,
     Snapshot,
+    /// The retained state with this number.
+    Retained(u64),
     OfflineWriter,
     OfflineFollower,
 }
@@ -91,7 +93,7 @@ impl SoakMachine {
     ) -> Result<(), ExitStatus> {
         command.arg(&self.dir).arg("--state-dir").arg(&self.state);
         command.args(match mode {
-            MountMode::Plain | MountMode::Snapshot => &["-f"][..],
+            MountMode::Plain | MountMode::Snapshot | MountMode::Retained(_) => &["-f"][..],
             MountMode::Takeover => &["-f", "--takeover"],
             MountMode::Standby => &["-f", "--standby"],
             MountMode::Follower => &["-f", "-o", "ro"],

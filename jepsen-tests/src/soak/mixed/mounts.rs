@@ -24,6 +24,7 @@ impl MixedSoak {
         ));
         let source = match mode {
             MountMode::Snapshot => format!("{}@{}", self.name, snapshot_name(MOUNTED_SNAPSHOT)),
+            MountMode::Retained(number) => format!("{}@{number}", self.name),
             _ => self.name.clone(),
         };
         let mut command = self.cluster().binary().command();

@@ -46,8 +46,9 @@ impl MixedSoak {
             usable.any(|one| one.node == full.node && one.id != full.id)
         });
         // A short scrub interval shortens the delay before the first move.
-        self.qsfs("scrub pause").ok();
-        self.qsfs("metad settings --scrub-interval 1s").ok();
+        self.qsfs("--local-admin scrub pause").ok();
+        self.qsfs("--local-admin metad settings --scrub-interval 1s")
+            .ok();
         let before = self.count_rebuilt_shards();
         wait_for("the first move", || {
             let status = self.status();
@@ -76,8 +77,11 @@ impl MixedSoak {
         self.expect_no_loss()?;
 
         // The other events expect one large backend in each location.
-        self.qsfs_patiently("metad settings --scrub-interval 1h");
-        self.qsfs_patiently(format_args!("backend drain {} --apply", full.id));
+        self.qsfs_patiently("--local-admin metad settings --scrub-interval 1h");
+        self.qsfs_patiently(format_args!(
+            "--local-admin backend drain {} --apply",
+            full.id
+        ));
         self.finish_drain(full.id);
         self.request(&SoakStep::Remove { file: BALLAST })
     }

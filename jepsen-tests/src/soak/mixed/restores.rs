@@ -241,7 +241,10 @@ impl MixedSoak {
     /// Joins the other metadata nodes, and reads the whole volume from the backends.
     fn finish_restore(&mut self, writer: usize) -> anyhow::Result<()> {
         for (voters, name) in (2..).zip(&METADS[1..]) {
-            let token = self.qsfs("token create --role metad").ok().stdout;
+            let token = self
+                .qsfs("--local-admin token create --role metad")
+                .ok()
+                .stdout;
             fs::write(self.path("~/token"), token)?;
             let options = self.metad_options(name)?;
             let dir = self.cluster().data().join(name);
