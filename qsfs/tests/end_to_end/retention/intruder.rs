@@ -82,6 +82,7 @@ impl Target {
     }
 
     #[rustfmt::skip]
+    #[expect(clippy::too_many_lines, reason = "one entry for each kind of mutation")]
     fn mutations(&self) -> Vec<(Mutation, Verdict)> {
         let Volume { id: volume, epoch, .. } = self.volume;
         let (record, backend, hash) = (&self.record, self.backend.id, self.noise);
