@@ -275,7 +275,12 @@ impl Renewal {
         let current = self.live.current();
         let store = Arc::clone(&self.store);
         // The certificate is renewed even if the store cannot be read.
-        if let Ok(kept) = blocking(move || store.load()).await
+        let kept = blocking(move || store.load()).await.ok();
+        let is_of_other_name = !self.unkept
+            && kept
+                .as_ref()
+                .is_some_and(|kept| !may_change_to(&current, kept, now_ms));
+        if let Some(kept) = kept
             && kept.supersedes(&current)
             && may_change_to(&current, &kept, now_ms)
         {
@@ -297,6 +302,11 @@ impl Renewal {
                 let identity = request(&*self.signer, &current).await?;
                 // The certificate is used before it is saved, so that this process can continue if saving fails.
                 self.live.replace(identity.clone())?;
+                // An operator has put another certificate into the store, maybe with fewer rights. It must stay.
+                if is_of_other_name {
+                    self.failures = 0;
+                    return Ok(Duration::ZERO);
+                }
                 self.unkept = true;
                 identity
             }

@@ -1,6 +1,6 @@
 //! Certificates that expire while processes run: they are renewed without a failed call, and expired ones are refused.
 
-use super::fake_metad::{TestCluster, TestNode, client_as, revoke};
+use super::fake_metad::{TestCluster, TestNode, client_as, revoke, volume};
 use crate::api::{MetadError, Role};
 use crate::ca::CertificateAuthority;
 use crate::clock;
@@ -235,6 +235,33 @@ async fn failures_are_retried_and_a_manual_renewal_is_used() {
     until("it renews itself again", || agent.generation() > 1).await;
     stop.cancel();
     running.await.unwrap();
+}
+
+/// A running mount renewed its certificate and saved it over the narrower one that an operator had put there.
+#[tokio::test]
+async fn a_renewal_does_not_replace_a_saved_certificate_of_another_name() {
+    let cluster = TestCluster::new();
+    let dir = tempfile::tempdir().unwrap();
+    let place = dir.path().join("client");
+    let narrow = cluster
+        .ca
+        .issue_for(Role::Client, &volume(1).id.to_string(), LIFE)
+        .unwrap();
+    narrow.save(&place).unwrap();
+    let client = LiveIdentity::new(cluster.ca.issue_for(Role::Client, "*", LIFE).unwrap());
+    let store = Arc::new(IdentityDir(place.clone()));
+    let stop = CancellationToken::new();
+    let renewal = Renewal::new(
+        client.clone(),
+        store,
+        ca_signer(&cluster, Role::Client, "*"),
+        "",
+    );
+    let running = tokio::spawn(renewal.run(|_| {}, stop.clone()));
+    until("it renews itself twice", || client.generation() > 1).await;
+    stop.cancel();
+    running.await.unwrap();
+    assert!(Identity::load(&place).unwrap() == narrow);
 }
 
 #[tokio::test]
