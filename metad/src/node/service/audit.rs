@@ -46,6 +46,7 @@ fn repair_change(change: &RepairChange) -> Option<String> {
 #[expect(clippy::too_many_lines, reason = "one arm for each kind of mutation")]
 fn describe<K: Kv>(
     state: &State<K>,
+    actor: &str,
     mutation: &Mutation,
 ) -> Result<Option<(AuditAction, String, String)>, KvError> {
     use AuditAction::{
@@ -82,6 +83,20 @@ fn describe<K: Kv>(
             }
             _ => of_volume(Lease, volume, format!("{holder} got the lease")),
         },
+        // A running mount can get a certificate of another name. Agents take its writes only when that is recorded.
+        Mutation::RenewLease { volume, .. } => {
+            let holder = state
+                .volume(*volume)?
+                .map(|volume| state.lease_holder(&volume));
+            match holder.transpose()?.flatten() {
+                Some(former) if former != actor => of_volume(
+                    Takeover,
+                    volume,
+                    format!("continues the lease of the certificate {former}"),
+                ),
+                _ => Ok(None),
+            }
+        }
         Mutation::RotateKey { volume, key_id, .. } => {
             of_volume(Rotation, volume, format!("rotated to the key {key_id}"))
         }
@@ -194,7 +209,6 @@ fn describe<K: Kv>(
         }
         Mutation::FenceClients { names } => of(Fence, &names.join(", "), "fenced".into()),
         Mutation::AcquireLeaseWithProof { .. }
-        | Mutation::RenewLease { .. }
         | Mutation::ReleaseLease { .. }
         | Mutation::CommitDatafiles { .. }
         | Mutation::ReleaseDatafiles { .. }
@@ -225,7 +239,8 @@ impl Service {
         let Command::Mutation(mutation) = &command else {
             return Ok(command);
         };
-        let Some((action, subject, text)) = self.read(|state| describe(state, mutation))? else {
+        let Some((action, subject, text)) = self.read(|state| describe(state, actor, mutation))?
+        else {
             return Ok(command);
         };
         let event = Box::new(AuditEvent::new(actor, action, subject, text));

@@ -11,14 +11,16 @@ pub(super) fn key(id: VolumeId) -> RowKey {
     Key::of(Table::LeaseHolder).bytes(id.as_bytes()).done()
 }
 
-/// Records the holder of the epoch that an applied command of `actor` has begun, if it has begun one.
+/// Records the holder of the epoch that an applied command of `actor` has begun or continued.
 pub(super) fn follow<K: Kv>(
     state: &mut State<K>,
     command: &Command,
     actor: &str,
 ) -> Result<(), KvError> {
     let (id, holder) = match command {
-        Command::Mutation(Mutation::AcquireLease { volume, .. }) => (*volume, actor),
+        Command::Mutation(
+            Mutation::AcquireLease { volume, .. } | Mutation::RenewLease { volume, .. },
+        ) => (*volume, actor),
         Command::Mutation(Mutation::RollBack { volume, .. }) => (*volume, ""),
         _ => return Ok(()),
     };
