@@ -5,6 +5,8 @@
 mod deleting_bytes;
 #[path = "cluster/repair.rs"]
 mod repair;
+#[path = "cluster/retention.rs"]
+mod retention;
 #[path = "cluster/security.rs"]
 mod security;
 #[path = "cluster/watch.rs"]

@@ -375,28 +375,31 @@ impl MetadClient {
         &self,
         volume: VolumeId,
         stream: Option<Stream>,
-        after: DatafileId,
+        mut after: DatafileId,
         limit: u32,
     ) -> Result<Vec<EncodingRecord>, MetadError> {
         let limit = limit.clamp(1, PAGE_MAX);
-        let query = match &self.state {
-            None => Query::ListRecords {
-                volume,
-                stream,
-                after,
-                limit,
-            },
-            Some(state) => Query::ListStateRecords {
-                volume,
-                state: state.number,
-                stream,
-                after,
-                limit,
-            },
-        };
-        match self.ask(query).await? {
-            Answer::Records(records) => Ok(records),
-            _ => Err(wrong_answer()),
+        loop {
+            let query = match &self.state {
+                None => Query::ListRecords {
+                    volume,
+                    stream,
+                    after,
+                    limit,
+                },
+                Some(state) => Query::ListStateRecords {
+                    volume,
+                    state: state.number,
+                    stream,
+                    after,
+                    limit,
+                },
+            };
+            match self.ask(query).await? {
+                Answer::Records(records) => return Ok(records),
+                Answer::Skipped(last) if last > after => after = last,
+                _ => return Err(wrong_answer()),
+            }
         }
     }
 
@@ -642,6 +645,7 @@ impl MetadClient {
         let shared = &*self.shared;
         let deadline = Instant::now() + shared.nodes.timing.read;
         let message = pb::AskRequest {
+            resumes: true,
             stale: self.consistency == Consistency::Stale,
             query: query.to_wire(),
         };

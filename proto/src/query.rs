@@ -165,5 +165,7 @@ pub enum Answer {
     Audit(Vec<AuditEvent>),
     LeaseHolder(Option<String>),
     HasRetention(bool),
+    /// A listing has found no record up to this datafile, and the caller must continue after it.
+    Skipped(DatafileId),
     Done,
 }

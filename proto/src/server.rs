@@ -17,7 +17,7 @@ use accept::{AcceptedConnection, ConnectedPeer, authenticated, incoming};
 pub use authorization::may_access_volume;
 use grpc::{GrpcService, call_span, check_member, check_metad, check_version};
 use limits::MeterRequests;
-pub use retention::RetentionService;
+pub use retention::{RecordPage, RetentionService};
 
 pub use limits::{
     MUTATION_STREAMS_MAX, PENDING_BYTES_MAX, PENDING_BYTES_MAX_ALL, READS_MAX, REPORT_BYTES_MAX,

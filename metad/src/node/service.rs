@@ -36,7 +36,7 @@ use qsfs_proto::api::{
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{
-    CallError, Consistency, Directory, MetadService, RequestId, RetentionService, Watch,
+    CallError, Consistency, Directory, MetadService, RecordPage, RequestId, RetentionService, Watch,
 };
 use qsfs_proto::status::Status;
 use qsfs_proto::watch::WatchRequest;
@@ -286,8 +286,16 @@ impl MetadService for Service {
         limit: u32,
     ) -> Result<Vec<EncodingRecord>, CallError> {
         let view = self.view_of(caller, volume)?;
-        self.scan_records((volume, view), stream, after, limit)
-            .await
+        let mut after = after;
+        loop {
+            match self
+                .scan_records((volume, view), stream, after, limit)
+                .await?
+            {
+                RecordPage::Records(records) => return Ok(records),
+                RecordPage::Skipped(last) => after = last,
+            }
+        }
     }
 
     async fn backends(&self, _: &PeerIdentity) -> Result<Vec<Backend>, CallError> {

@@ -2,10 +2,19 @@
 
 use super::authorization::{may_access_volume, may_see_password};
 use super::grpc::GrpcService;
-use super::{CallError, Directory, RetentionService};
+use super::{CallError, Directory, RecordPage, RetentionService};
 use crate::api::{AuditAction, AuditEvent, MetadError};
 use crate::identity::PeerIdentity;
 use crate::query::{Answer, Query};
+
+impl From<RecordPage> for Answer {
+    fn from(page: RecordPage) -> Self {
+        match page {
+            RecordPage::Records(records) => Self::Records(records),
+            RecordPage::Skipped(last) => Self::Skipped(last),
+        }
+    }
+}
 
 impl GrpcService {
     fn directory(&self) -> Result<&dyn Directory, MetadError> {
@@ -21,13 +30,14 @@ impl GrpcService {
     }
 
     /// Asks the service and filters its answer. `client` is the name of the caller, if its certificate has
-    /// one.
+    /// one. `resumes` says whether the caller understands [`Answer::Skipped`].
     #[expect(clippy::too_many_lines, reason = "one arm for each kind of query")]
     pub(super) async fn answer(
         &self,
         peer: &PeerIdentity,
         client: Option<&str>,
         query: Query,
+        resumes: bool,
     ) -> Result<Answer, CallError> {
         let service = &self.service;
         let named = service.directory().zip(client);
@@ -74,10 +84,16 @@ impl GrpcService {
                 stream,
                 after,
                 limit,
-            } => {
-                let records = service.list_records(peer, volume, stream, after, limit);
-                Answer::Records(records.await?)
-            }
+            } => match service.retention().filter(|_| resumes) {
+                Some(retention) => {
+                    let page = retention.list_page(peer, (volume, None), stream, after, limit);
+                    page.await?.into()
+                }
+                None => {
+                    let records = service.list_records(peer, volume, stream, after, limit);
+                    Answer::Records(records.await?)
+                }
+            },
             Query::Retention(volume) => Answer::Retention(self.retention()?.retention_of(volume)?),
             Query::History { volume, after } => {
                 Answer::History(self.retention()?.history(volume, after)?)
@@ -95,8 +111,8 @@ impl GrpcService {
                 limit,
             } => {
                 let retention = self.retention()?;
-                let records = retention.list_state_records(volume, state, stream, after, limit);
-                Answer::Records(records.await?)
+                let page = retention.list_page(peer, (volume, Some(state)), stream, after, limit);
+                page.await?.into()
             }
             Query::Audit { after, since_ms } => {
                 Answer::Audit(self.retention()?.audit(after, since_ms)?)

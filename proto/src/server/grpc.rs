@@ -353,7 +353,11 @@ impl pb::metad_server::Metad for GrpcService {
             if let Some((directory, name)) = self.service.directory().zip(name.as_deref()) {
                 directory.seen(&peer, name);
             }
-            Ok((fresh, self.answer(&peer, name.as_deref(), query).await?))
+            Ok((
+                fresh,
+                self.answer(&peer, name.as_deref(), query, message.resumes)
+                    .await?,
+            ))
         };
         let (fresh, answer) = answering.await.map_err(|error| status_of(&error))?;
         Ok(Response::new(pb::AskReply {

@@ -2,9 +2,20 @@
 
 use super::CallError;
 use crate::api::{AuditEvent, RetainedState, Retention};
+use crate::identity::PeerIdentity;
 use async_trait::async_trait;
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
+
+/// The next part of a listing of records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RecordPage {
+    /// The next records. There are none only at the end of the listing.
+    Records(Vec<EncodingRecord>),
+    /// There is no record up to this datafile, but there may be some after it. A client could commit millions of
+    /// records between those of a retained state, and no answer would arrive in time if it had to pass over them all.
+    Skipped(DatafileId),
+}
 
 /// Answers for retained states and the audit log. The rights of the caller were checked already.
 #[async_trait]
@@ -23,15 +34,16 @@ pub trait RetentionService: Send + Sync {
         datafiles: &[DatafileId],
     ) -> Result<Vec<EncodingRecord>, CallError>;
 
-    /// Reads a page of at most `limit` records of a retained state, after `after`.
-    async fn list_state_records(
+    /// Reads a page of at most `limit` records after `after`: of the retained state with this number, or of the
+    /// present. It ends early when it has passed over many records that are not wanted.
+    async fn list_page(
         &self,
-        volume: VolumeId,
-        state: u64,
+        caller: &PeerIdentity,
+        volume_and_state: (VolumeId, Option<u64>),
         stream: Option<Stream>,
         after: DatafileId,
         limit: u32,
-    ) -> Result<Vec<EncodingRecord>, CallError>;
+    ) -> Result<RecordPage, CallError>;
 
     /// Reads a page of the events whose numbers are above `after`, and which are not older than `since_ms`.
     fn audit(&self, after: u64, since_ms: u64) -> Result<Vec<AuditEvent>, CallError>;

@@ -332,6 +332,7 @@ async fn calls_of_a_connection_wait_for_each_other_beyond_the_limit() {
 /// Makes a read and receives only the head of the answer.
 async fn unread(mut channel: Channel) -> http::Response<Body> {
     let ask = pb::AskRequest {
+        resumes: false,
         stale: false,
         query: Query::BackendFacts.to_wire(),
     };

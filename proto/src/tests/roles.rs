@@ -357,6 +357,7 @@ async fn every_request_is_allowed_for_its_roles_only() {
         for (query, row) in queries() {
             for stale in [false, true] {
                 let ended = stubs.stub.ask(pb::AskRequest {
+                    resumes: false,
                     stale,
                     query: query.to_wire(),
                 });
@@ -401,6 +402,7 @@ async fn call(stubs: &mut Stubs, rpc: &str) -> bool {
         }
         "Ask" => {
             let request = pb::AskRequest {
+                resumes: false,
                 stale: false,
                 query: Query::Volumes.to_wire(),
             };

@@ -22,6 +22,7 @@ async fn adjacent_versions_are_accepted_and_others_refused_with_advice() {
     let channel = channel.await.unwrap();
     let ask = async |version: Option<String>| {
         let mut request = Request::new(pb::AskRequest {
+            resumes: false,
             stale: false,
             query: Query::Volumes.to_wire(),
         });

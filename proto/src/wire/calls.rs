@@ -139,6 +139,7 @@ wire_oneof!(Answer in answer;
         Volume, Volumes, Records, Backends, BackendFacts, Agents, BackendShards, Placement, Status,
         Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
         Processes, Clients, WebTicket, Tail, Retention, History, Audit, LeaseHolder, HasRetention,
+        Skipped,
     }
     units { Done }
 );

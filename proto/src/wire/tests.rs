@@ -748,6 +748,7 @@ arb_enum!(Answer:
     |r| Self::Audit(Arb::arb(r)),
     |r| Self::LeaseHolder(Arb::arb(r)),
     |r| Self::HasRetention(Arb::arb(r)),
+    |r| Self::Skipped(Arb::arb(r)),
     |_| Self::Done,
 );
 arb_enum!(AgentOrder:

@@ -4,12 +4,15 @@ use super::Service;
 use crate::state::retention::RecordView;
 use qsfs_proto::api::Role;
 use qsfs_proto::identity::PeerIdentity;
-use qsfs_proto::server::CallError;
+use qsfs_proto::server::{CallError, RecordPage};
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 
 /// Records read at once for a listing.
 const SCAN_PAGE: usize = 1_024;
+
+/// Maximum number of reads for one page. Each further page costs the caller a round trip.
+const SCANS_MAX: usize = 64;
 
 impl Service {
     /// The records of a volume that the caller gets. Agents get all that they scrub and rebuild, which includes the
@@ -51,10 +54,10 @@ impl Service {
         stream: Option<Stream>,
         mut after: DatafileId,
         limit: u32,
-    ) -> Result<Vec<EncodingRecord>, CallError> {
+    ) -> Result<RecordPage, CallError> {
         let limit = limit as usize;
         let mut found = Vec::new();
-        loop {
+        for scans in 1.. {
             let is_full = self.read(|state| {
                 let page = state.records_after(volume, after, SCAN_PAGE)?;
                 let is_full = page.len() == SCAN_PAGE;
@@ -69,10 +72,14 @@ impl Service {
                 }
                 Ok(is_full)
             })?;
-            if !is_full || found.len() >= limit {
-                return Ok(found);
+            if !is_full || found.len() >= limit || (scans >= SCANS_MAX && !found.is_empty()) {
+                break;
+            }
+            if scans >= SCANS_MAX {
+                return Ok(RecordPage::Skipped(after));
             }
             tokio::task::yield_now().await;
         }
+        Ok(RecordPage::Records(found))
     }
 }

@@ -6,7 +6,8 @@ use crate::state::retention::RecordView;
 use async_trait::async_trait;
 use qsfs_proto::api::{AuditEvent, MetadError, RetainedState, Retention};
 use qsfs_proto::client::PAGE_MAX;
-use qsfs_proto::server::{CallError, RetentionService};
+use qsfs_proto::identity::PeerIdentity;
+use qsfs_proto::server::{CallError, RecordPage, RetentionService};
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 
@@ -46,18 +47,25 @@ impl RetentionService for Service {
         Ok(records)
     }
 
-    async fn list_state_records(
+    async fn list_page(
         &self,
-        volume: VolumeId,
-        state: u64,
+        caller: &PeerIdentity,
+        (volume, state): (VolumeId, Option<u64>),
         stream: Option<Stream>,
         after: DatafileId,
         limit: u32,
-    ) -> Result<Vec<EncodingRecord>, CallError> {
-        let view = (volume, RecordView::State(state));
-        let records = self.scan_records(view, stream, after, limit).await?;
-        self.require_state(volume, state)?;
-        Ok(records)
+    ) -> Result<RecordPage, CallError> {
+        let view = match state {
+            Some(number) => RecordView::State(number),
+            None => self.view_of(caller, volume)?,
+        };
+        let page = self
+            .scan_records((volume, view), stream, after, limit)
+            .await?;
+        if let Some(number) = state {
+            self.require_state(volume, number)?;
+        }
+        Ok(page)
     }
 
     fn audit(&self, after: u64, since_ms: u64) -> Result<Vec<AuditEvent>, CallError> {
