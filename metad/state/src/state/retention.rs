@@ -6,14 +6,14 @@
 //! ```
 //!
 //! A *state* is a head together with the records that the volume had at that moment. The leader has a changed volume
-//! noted as a state at regular intervals. No list of its records is stored: each record has a [`lifetime`] instead,
+//! noted as a state at regular intervals. No list of its records is stored: each record has a *lifetime* instead,
 //! which says to which states it belongs. So noting a state costs one row, however large the volume is.
 //!
 //! Invariants:
 //! - a state expires only by age: when the state after it is older than the retention. The newest state never expires
 //!   while retention is on;
 //! - a record becomes a tombstone only when neither the present nor a retained state has it;
-//! - the sums in [`VolumeRetention`] and in the states agree with the lifetimes.
+//! - the sums of a volume and of its states agree with the lifetimes.
 
 pub mod alarms;
 pub mod import;

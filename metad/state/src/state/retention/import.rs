@@ -129,7 +129,7 @@ pub fn state_of(volume: &Volume, time_ms: u64) -> RetainedState {
     }
 }
 
-/// Whether [`KnownHistory::read`] or [`RecoveredVolume::import`] needs this row of a backup.
+/// Whether [`KnownHistory::read`] or the import of a [`RecoveredVolume`] needs this row of a backup.
 pub fn needs_row(key: &[u8]) -> bool {
     let others = [
         Table::Single,
