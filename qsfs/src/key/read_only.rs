@@ -16,20 +16,14 @@ pub(super) async fn narrow(
     kit.verify(&volume)
         .map_err(|error| CommandError::new(error.kind(), error.to_string()))?;
     let name = volume.name.as_str();
-    let status = metad.status().await?;
     let backends = metad.backends().await?;
     let identity = connection.read_only_kit_identity(volume.id).await;
     let identity = identity.context("getting a read-only certificate")?;
-    if status
-        .volumes
-        .iter()
-        .any(|one| one.name == name && one.kit_recovers_cluster)
-    {
-        notice(&format!(
-            "the kit has the key of the volume, so with the disk of a backend its holder could become an admin; to \
-             prevent that, run `qsfs volume set {name} --kit-recovers-cluster no`"
-        ));
-    }
+    // The status cannot tell an excluded kit from the kit of a new volume, which the label does not have yet.
+    notice(&format!(
+        "the kit has the key of the volume, so with the disk of a backend its holder could become an admin, unless \
+         you have run `qsfs volume set {name} --kit-recovers-cluster no`"
+    ));
     let mut in_use = backends
         .iter()
         .filter(|backend| backend.intent != Intent::Retire);
