@@ -269,8 +269,12 @@ impl Server {
     /// True if slow transfers must give their memory to connections that wait for it. Clients with a certificate are
     /// known, and may be on slow links: only `stall_timeout` applies to them.
     fn evicts_slow_transfers(&self) -> bool {
-        let knows_clients = self.config.rights.is_some() || self.config.gatekeeper.is_some();
-        !knows_clients && self.waiting.load(Ordering::Relaxed) > 0
+        !self.knows_clients() && self.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    /// True if certificates decide what clients may do, as on the backends of an agent.
+    fn knows_clients(&self) -> bool {
+        self.config.rights.is_some() || self.config.gatekeeper.is_some()
     }
 }
 

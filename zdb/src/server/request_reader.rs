@@ -121,11 +121,8 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
                     let shutdown = self.server.shutdown.clone();
                     // An idle connection would keep the files of a closed backend open, so that its disk could not be
                     // unmounted. Clients of a plain 0-db expect an error for their next request instead.
-                    let backend = self
-                        .server
-                        .config
-                        .rights
-                        .and_then(|_| self.session.namespace.clone());
+                    let knows_clients = self.server.knows_clients();
+                    let backend = self.session.namespace.clone().filter(|_| knows_clients);
                     let closed = OptionFuture::from(backend.as_deref().map(Namespace::closed));
                     let more = tokio::select! {
                         biased;
