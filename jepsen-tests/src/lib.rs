@@ -19,6 +19,7 @@
 //! - [`sim`]: a metad cluster in virtual time, reproducible from a seed
 //! - [`soak`]: a long test of a mounted volume
 //! - [`failover`]: makes writers fail under load, and checks what their standbys have
+//! - [`shared`]: histories of shared mounts under faults, and their checker
 //! - [`lab`]: three sites and two clients behind slow, distant or lossy links
 //! - [`process`]: finds running processes by their pid files
 //! - [`metad`]: histories of metad clients and their checkers
@@ -32,8 +33,10 @@ pub mod failover;
 pub mod lab;
 pub mod losses;
 pub mod metad;
+mod order_search;
 pub mod process;
 pub mod requirements;
+pub mod shared;
 pub mod sim;
 pub mod soak;
 pub mod tree;

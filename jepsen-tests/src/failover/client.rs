@@ -15,7 +15,7 @@ pub struct ClientMachine {
     /// The state directory.
     pub state: PathBuf,
     /// Under root, the group of the process, by which the firewall knows its packets.
-    pub(super) group: u32,
+    pub(crate) group: u32,
     child: Child,
 }
 

@@ -1,8 +1,7 @@
 //! Linearizable: for each volume, there is an order of all operations that explains all results, in which each
 //! operation takes effect at once between its invocation and its completion.
 //!
-//! The search is the algorithm of Wing and Gong with Lowe's cache of visited configurations (as in Porcupine
-//! and Knossos), applied to one volume at a time: linearizability is local, so volumes are independent. Failed
+//! The search is applied to one volume at a time: linearizability is local, so volumes are independent. Failed
 //! operations are not part of the order, except refusals that reveal something about the state (such as "fenced
 //! by epoch 7"), which count as reads of it. An operation with an unknown outcome may take effect at any time
 //! after its invocation, or never.
@@ -14,7 +13,8 @@ use super::{Call, Summary, Violation, by_key, requests};
 use crate::metad::history::{
     Event, EventKind, Failure, HeadSeen, Operation, Reason, RecordSeen, VolumeSeen,
 };
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use crate::order_search::{CallSpan, SearchFailure, find_order};
+use std::collections::{BTreeMap, BTreeSet};
 
 const NAME: &str = "linearizable";
 
@@ -248,181 +248,19 @@ fn is_irrelevant(call: &Call<'_>) -> bool {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
-enum PendingEntry {
-    /// A call may take effect from this point on.
-    Invoked(usize),
-    /// A call must have taken effect before this point.
-    Completed,
-}
-
-/// Invocations and completions that are not ordered yet, as a doubly linked list. Index 0 is the front, the
-/// last index the back.
-struct Pending {
-    entries: Vec<PendingEntry>,
-    next: Vec<usize>,
-    previous: Vec<usize>,
-    /// Positions of the invocation and the completion of each call.
-    places: Vec<(usize, Option<usize>)>,
-}
-
-impl Pending {
-    fn new(calls: &[Call<'_>]) -> Self {
-        let mut order: Vec<(usize, PendingEntry, usize)> = Vec::new();
-        for (number, call) in calls.iter().enumerate() {
-            order.push((call.asked, PendingEntry::Invoked(number), number));
-            if let (Some(ended), true) = (call.ended, call.kind() != EventKind::Unknown) {
-                order.push((ended, PendingEntry::Completed, number));
-            }
-        }
-        order.sort_by_key(|(at, ..)| *at);
-        let mut places = vec![(0, None); calls.len()];
-        let mut entries = vec![PendingEntry::Completed];
-        for (_, entry, number) in order {
-            match entry {
-                PendingEntry::Invoked(_) => places[number].0 = entries.len(),
-                PendingEntry::Completed => places[number].1 = Some(entries.len()),
-            }
-            entries.push(entry);
-        }
-        entries.push(PendingEntry::Completed);
-        let length = entries.len();
-        Self {
-            entries,
-            next: (1..=length).collect(),
-            previous: (0..length).map(|at| at.saturating_sub(1)).collect(),
-            places,
-        }
-    }
-
-    fn back(&self) -> usize {
-        self.entries.len() - 1
-    }
-
-    fn unlink(&mut self, at: usize) {
-        let previous = self.previous[at];
-        let next = self.next[at];
-        self.next[previous] = next;
-        self.previous[next] = previous;
-    }
-
-    fn relink(&mut self, at: usize) {
-        let previous = self.previous[at];
-        let next = self.next[at];
-        self.next[previous] = at;
-        self.previous[next] = at;
-    }
-
-    fn take(&mut self, call: usize) {
-        let (asked, ended) = self.places[call];
-        self.unlink(asked);
-        if let Some(ended) = ended {
-            self.unlink(ended);
-        }
-    }
-
-    /// Undoes [`Self::take`]. Calls must be restored in reverse order.
-    fn put_back(&mut self, call: usize) {
-        let (asked, ended) = self.places[call];
-        if let Some(ended) = ended {
-            self.relink(ended);
-        }
-        self.relink(asked);
-    }
-
-    /// The call whose completion is at `at`.
-    fn ended(&self, at: usize) -> Option<usize> {
-        self.places.iter().position(|(_, ended)| *ended == Some(at))
-    }
-}
-
-/// Visited states by number, which keeps configurations small.
-#[derive(Default)]
-struct States {
-    numbers: HashMap<VolumeModel, usize>,
-    states: Vec<VolumeModel>,
-}
-
-impl States {
-    fn number(&mut self, model: VolumeModel) -> usize {
-        if let Some(number) = self.numbers.get(&model) {
-            return *number;
-        }
-        let number = self.states.len();
-        self.numbers.insert(model.clone(), number);
-        self.states.push(model);
-        number
-    }
-}
-
-/// Result of a search that found no order.
-struct SearchFailure {
-    /// Whether the step limit was reached.
-    gave_up: bool,
-    /// Length of the longest partial order.
-    placed: usize,
-    /// The call that did not fit after it.
-    at: Option<usize>,
-    /// State of the volume after the partial order.
-    model: VolumeModel,
-}
-
-/// Searches for an order. Returns the number of steps, or the longest partial order.
-fn search(calls: &[Call<'_>], limits: &SearchLimits) -> Result<u64, Box<SearchFailure>> {
-    let mut pending = Pending::new(calls);
-    let mut to_place = pending.places.iter().filter(|p| p.1.is_some()).count();
-    let mut states = States::default();
-    let mut state = states.number(VolumeModel::default());
-    let mut taken = vec![0u64; calls.len().div_ceil(64)];
-    let mut seen: HashSet<(Vec<u64>, usize)> = HashSet::new();
-    let mut order: Vec<(usize, usize)> = Vec::new();
-    let mut steps = 0;
-    let mut best = Box::new(SearchFailure {
-        gave_up: false,
-        placed: 0,
-        at: None,
-        model: VolumeModel::default(),
-    });
-    let mut at = pending.next[0];
-    while to_place > 0 {
-        if let PendingEntry::Invoked(number) = pending.entries[at] {
-            steps += 1;
-            if steps > limits.steps_max {
-                best.gave_up = true;
-                return Err(best);
-            }
-            if let Some(next) = placed(&states.states[state], &calls[number]) {
-                let next = states.number(next);
-                taken[number / 64] ^= 1 << (number % 64);
-                if seen.insert((taken.clone(), next)) {
-                    order.push((number, state));
-                    state = next;
-                    pending.take(number);
-                    to_place -= usize::from(pending.places[number].1.is_some());
-                    at = pending.next[0];
-                    continue;
-                }
-                taken[number / 64] ^= 1 << (number % 64);
-            }
-            at = pending.next[at];
-            continue;
-        }
-        debug_assert!(at < pending.back(), "something is still to be placed");
-        if best.at.is_none() || order.len() > best.placed {
-            best.placed = order.len();
-            best.at = pending.ended(at);
-            best.model = states.states[state].clone();
-        }
-        let Some((number, before)) = order.pop() else {
-            return Err(best);
-        };
-        state = before;
-        taken[number / 64] ^= 1 << (number % 64);
-        pending.put_back(number);
-        to_place += usize::from(pending.places[number].1.is_some());
-        at = pending.next[pending.places[number].0];
-    }
-    Ok(steps)
+/// Searches for an order of the calls on one volume.
+fn search(
+    calls: &[Call<'_>],
+    limits: &SearchLimits,
+) -> Result<u64, Box<SearchFailure<VolumeModel>>> {
+    let span = |call: &Call<'_>| CallSpan {
+        asked: call.asked,
+        ended: call.ended.filter(|_| call.kind() != EventKind::Unknown),
+    };
+    let spans: Vec<_> = calls.iter().map(span).collect();
+    find_order(&spans, limits.steps_max, |model, number| {
+        placed(model, &calls[number])
+    })
 }
 
 /// The state after `call` if it comes next in the order; `None` if it cannot.
@@ -450,7 +288,7 @@ pub fn check(events: &[Event], limits: &SearchLimits) -> Result<Summary, Violati
     Ok(Summary::new(NAME, text))
 }
 
-fn violation(key: &str, calls: &[Call<'_>], failure: &SearchFailure) -> Violation {
+fn violation(key: &str, calls: &[Call<'_>], failure: &SearchFailure<VolumeModel>) -> Violation {
     let what = if failure.gave_up {
         "undecided: the search was given up"
     } else {
