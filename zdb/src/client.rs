@@ -15,7 +15,9 @@ mod pool;
 mod traffic;
 mod watchdog;
 
-pub(crate) use connection::secure_hash;
+pub(crate) use connection::{
+    CONNECT_ROUND_TRIPS, FIRST_ROUND_TRIP, HANDSHAKE_ROUND_TRIPS, secure_hash,
+};
 pub use traffic::Traffic;
 
 use bytes::Bytes;

@@ -11,6 +11,7 @@
 //!   with [`engine::Engine`].
 //! - [`server`]: the 0-db protocol over TCP, TLS and unix sockets. Start with [`server::serve`].
 //! - [`client`]: [`client::ZdbClient`], a client of this server and of the original 0-db.
+//! - [`relay`]: connects two shared mounts through the server of an agent.
 //! - [`data_dir`]: the directory of a standalone server, and the state of an import into it.
 //! - [`import`]: copies the namespaces of another 0-db.
 //!
@@ -27,6 +28,7 @@ pub mod engine;
 mod hex;
 pub mod import;
 mod keepalive;
+pub mod relay;
 pub mod server;
 
 #[doc(hidden)]

@@ -30,6 +30,7 @@ mod memory_budget;
 mod namespace_commands;
 mod parser;
 mod pending_handshakes;
+mod relay;
 mod request_reader;
 mod resp;
 mod scan_commands;
@@ -108,7 +109,8 @@ pub struct ServerConfig {
     /// Maps a client certificate to its rights. Connections for which it returns `None` are closed.
     /// If this field is `None`, rights depend on passwords only.
     pub rights: Option<fn(&CertificateDer<'_>) -> Option<Rights>>,
-    /// Decides each request of a TLS connection, in addition to its rights, and makes its SETs write-once.
+    /// Decides each request of a TLS connection, in addition to its rights, and makes its SETs write-once. Only a
+    /// server with a gatekeeper is a [relay](crate::relay).
     pub gatekeeper: Option<Arc<dyn Gatekeeper>>,
     /// Certificates that are no longer accepted.
     pub revocation: Option<Revocation>,
@@ -258,6 +260,7 @@ struct Server {
     waiting: AtomicUsize,
     next_client: AtomicU64,
     pending_handshakes: pending_handshakes::PendingHandshakes,
+    relay: relay::RelaySwitchboard,
     watch: command_watchers::CommandWatchers,
     counters: counters::ServerCounters,
     started: std::time::Instant,
@@ -306,6 +309,7 @@ pub async fn serve_all(
         waiting: AtomicUsize::new(0),
         next_client: AtomicU64::new(1),
         pending_handshakes: pending_handshakes::PendingHandshakes::default(),
+        relay: relay::RelaySwitchboard::default(),
         watch: command_watchers::CommandWatchers::default(),
         counters: counters::ServerCounters::default(),
         config,

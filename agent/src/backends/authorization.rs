@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | agent | read all pieces |
 //! | read-only client | read the pieces and the tail of its volume |
-//! | client | the same for its volumes; add pieces and change the tail while it holds the lease |
+//! | client | the same for its volumes; dial the relay; with the lease add pieces, change the tail, accept there |
 //! | admin | the same for all volumes; list keys; read the label unless [retention](RetentionMemory) forbids that |
 //! | local admin | the same; read and write the label; add and delete the pieces of stored backups |
 //!
@@ -31,7 +31,7 @@ use std::time::Duration;
 /// Roles that may connect to a backend.
 pub(crate) const ROLES: &[Role] = &[Role::Agent, Role::Client, Role::Admin];
 
-/// How long a piece of an unknown writer waits for metad. Clients give up after 10 s of silence.
+/// How long a piece or a parked connection of an unknown writer waits for metad. Clients give up after 10 s of silence.
 const PIECE_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a change of a tail by an unknown writer waits for metad. Clients give up after 3 s of silence.
 const TAIL_PATIENCE: Duration = Duration::from_secs(2);
@@ -56,6 +56,8 @@ enum Permission {
     ChangeTail(VolumeId),
     /// The caller must hold the lease of the volume, as far as metad can be asked.
     FenceTail(VolumeId),
+    /// The caller must hold the lease of the volume.
+    AcceptRelayed(VolumeId),
     /// The label must not be protected.
     ReadLabel,
     WriteLabel,
@@ -94,6 +96,7 @@ impl CallerKind {
         let is_admin = is_local || self == Self::Admin;
         let is_writer = is_admin || matches!(self, Self::Writer(_));
         let granted_if = |is_permitted: bool| is_permitted.then_some(Permission::Granted);
+        let may_write = |volume| is_writer && self.may_read(&PieceKey::prefix_of(volume));
         match access {
             Access::Harmless => Some(Permission::Granted),
             Access::Read(keys) => granted_if(keys.iter().all(|key| self.may_read(key))),
@@ -124,6 +127,11 @@ impl CallerKind {
             Access::ReadLabel if is_local => Some(Permission::Granted),
             Access::ReadLabel => is_admin.then_some(Permission::ReadLabel),
             Access::WriteLabel => is_local.then_some(Permission::WriteLabel),
+            Access::AcceptRelayed(volume) => {
+                let volume = VolumeId::from_bytes(volume);
+                may_write(volume).then_some(Permission::AcceptRelayed(volume))
+            }
+            Access::DialRelayed(volume) => granted_if(may_write(VolumeId::from_bytes(volume))),
             Access::Manage => None,
         }
     }
@@ -177,7 +185,7 @@ impl Guard for ConnectionGuard {
             let retention = &self.agent.retention;
             match permission {
                 Permission::Granted => Ruling::Allow,
-                Permission::AddPiece(volume) => {
+                Permission::AddPiece(volume) | Permission::AcceptRelayed(volume) => {
                     match holders.check(volume, &self.name, PIECE_PATIENCE).await {
                         Ok(()) => Ruling::Allow,
                         Err(refusal) => refuse(&refusal),
@@ -298,6 +306,14 @@ mod tests {
         assert_eq!(permitted(Access::ReadLabel), "Xl");
         assert_eq!(permitted(Access::WriteLabel), "L");
         assert_eq!(permitted(Access::Manage), "");
+    }
+
+    #[test]
+    fn writers_dial_the_relay_and_accept_there_only_with_the_lease() {
+        assert_eq!(permitted(Access::DialRelayed(*OWN.as_bytes())), "kcxl");
+        assert_eq!(permitted(Access::DialRelayed(*OTHER.as_bytes())), "cxl");
+        assert_eq!(permitted(Access::AcceptRelayed(*OWN.as_bytes())), "KCXL");
+        assert_eq!(permitted(Access::AcceptRelayed(*OTHER.as_bytes())), "CXL");
     }
 
     #[test]

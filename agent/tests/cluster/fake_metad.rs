@@ -4,15 +4,16 @@
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use qsfs_proto::api::{
-    Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
-    Intent, JoinGrant, JoinRequest, Member, MetadError, Mutation, PlacementAnswer, RemovedVolumes,
-    Role, ShardReport, TokenInfo, Verdict, Volume,
+    Agent, AgentOrder, AgentReport, Applied, AuditEvent, Backend, BackendFacts, ClusterSettings,
+    Freshness, Intent, JoinGrant, JoinRequest, Member, MetadError, Mutation, PlacementAnswer,
+    RemovedVolumes, RetainedState, Retention, Role, ShardReport, TokenInfo, Verdict, Volume,
 };
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::raft::RaftRpc;
 use qsfs_proto::server::{
-    CallError, Consistency, MetadService, RaftTransport, RequestId, Watch, serve,
+    CallError, Consistency, MetadService, RaftTransport, RecordPage, RequestId, RetentionService,
+    Watch, serve,
 };
 use qsfs_proto::status::Status;
 use qsfs_proto::token::JoinToken;
@@ -49,6 +50,8 @@ pub(crate) struct FakeMetad {
     /// Existing volumes. As in metad, reads of other volumes fail, although their records may still be stored.
     pub(crate) volumes: Mutex<BTreeSet<VolumeId>>,
     pub(crate) records: Mutex<BTreeMap<(VolumeId, DatafileId), EncodingRecord>>,
+    /// The names of the certificates that hold leases. Everybody may write a volume that is not listed.
+    pub(crate) lease_holders: Mutex<BTreeMap<VolumeId, String>>,
     pub(crate) reports: Mutex<Vec<ShardReport>>,
     pub(crate) said: Mutex<Vec<(AgentId, AgentReport)>>,
     pub(crate) sessions: Mutex<BTreeMap<AgentId, mpsc::Sender<AgentOrder>>>,
@@ -75,6 +78,7 @@ impl FakeNode {
             backends: Mutex::default(),
             volumes: Mutex::default(),
             records: Mutex::default(),
+            lease_holders: Mutex::default(),
             reports: Mutex::default(),
             said: Mutex::default(),
             sessions: Mutex::default(),
@@ -235,7 +239,58 @@ fn not_here<T>() -> Result<T, CallError> {
 }
 
 #[async_trait]
+impl RetentionService for Service {
+    fn lease_holder(&self, volume: VolumeId) -> Result<Option<String>, CallError> {
+        Ok(self.0.lease_holders.lock().get(&volume).cloned())
+    }
+
+    fn has_retention(&self) -> Result<bool, CallError> {
+        Ok(false)
+    }
+
+    fn retention_of(&self, _: VolumeId) -> Result<Retention, CallError> {
+        not_here()
+    }
+
+    fn history(&self, _: VolumeId, _: u64) -> Result<Vec<RetainedState>, CallError> {
+        not_here()
+    }
+
+    fn state_records(
+        &self,
+        _: VolumeId,
+        _: u64,
+        _: &[DatafileId],
+    ) -> Result<Vec<EncodingRecord>, CallError> {
+        not_here()
+    }
+
+    async fn list_page(
+        &self,
+        _: &PeerIdentity,
+        _: (VolumeId, Option<u64>),
+        _: Option<Stream>,
+        _: DatafileId,
+        _: u32,
+    ) -> Result<RecordPage, CallError> {
+        not_here()
+    }
+
+    fn audit(&self, _: u64, _: u64) -> Result<Vec<AuditEvent>, CallError> {
+        not_here()
+    }
+
+    async fn record(&self, _: AuditEvent) {}
+}
+
+#[async_trait]
 impl MetadService for Service {
+    fn retention(&self) -> Option<&dyn RetentionService> {
+        // Without holders, this is a metad that does not know the question.
+        let has_holders = !self.0.lease_holders.lock().is_empty();
+        has_holders.then_some(self)
+    }
+
     async fn join(&self, request: JoinRequest) -> Result<JoinGrant, CallError> {
         if !self.0.used.lock().insert(request.secret.0.clone()) {
             return Err(MetadError::Token("used already".into()).into());

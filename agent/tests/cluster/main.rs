@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod fake_metad;
+mod relay;
 mod released_names;
 
 use bytes::Bytes;

@@ -18,11 +18,11 @@ use tokio::task::JoinHandle;
 use tokio_util::io::{InspectReader, InspectWriter};
 
 /// The round trip that is assumed for a server that was never reached.
-const FIRST_ROUND_TRIP: Duration = Duration::from_millis(600);
+pub(crate) const FIRST_ROUND_TRIP: Duration = Duration::from_millis(600);
 /// Round trips that are added to the connect timeout: for TCP's handshake, and for TLS and the selection of the
 /// namespace. They leave time to repeat lost packets.
-const CONNECT_ROUND_TRIPS: u32 = 4;
-const HANDSHAKE_ROUND_TRIPS: u32 = 16;
+pub(crate) const CONNECT_ROUND_TRIPS: u32 = 4;
+pub(crate) const HANDSHAKE_ROUND_TRIPS: u32 = 16;
 /// Before a connection is used, its local address and round trip are looked at, but not more often than this.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 

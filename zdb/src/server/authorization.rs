@@ -57,6 +57,8 @@ impl Rights {
             | Access::Delete(_)
             | Access::ReadLabel
             | Access::WriteLabel
+            | Access::AcceptRelayed(_)
+            | Access::DialRelayed(_)
             | Access::Manage => false,
         }
     }

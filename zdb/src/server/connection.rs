@@ -1,14 +1,16 @@
 //! One connection: the TLS handshake, and the task that runs its reader and writer.
 //!
 //! [`super::request_reader`] reads and executes requests, and [`super::writer`]
-//! sends the answers in order.
+//! sends the answers in order. A connection that asks for the relay goes to [`super::relay`] instead.
 
 use super::Server;
 use super::authorization::Rights;
 use super::pending_handshakes::PendingHandshake;
+use super::relay;
 use super::request_reader::{ReadEnd, RequestReader};
 use super::session::ClientSession;
 use super::writer::{AnswerQueue, AnswerWriter, UnfinishedWrites};
+use crate::relay::wire::ALPN;
 use qsfs_link::{Class, PacedStream, SharedClass};
 use std::future::{Future, poll_fn};
 use std::io;
@@ -18,6 +20,8 @@ use std::task::Poll;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
 
 pub(super) enum ClientStream {
     Tcp(TcpStream),
@@ -62,7 +66,7 @@ pub(super) async fn run(
     }
 }
 
-async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
+async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     server: Arc<Server>,
     with_tls: Option<Handshake>,
     stream: S,
@@ -78,16 +82,32 @@ async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-async fn serve_tls<S: AsyncRead + AsyncWrite + Unpin>(
+/// Does the TLS handshake. The relay's protocol is offered only to a client that asks for it, because a server with a
+/// list of protocols refuses clients that name only others.
+async fn accept_tls<S: AsyncRead + AsyncWrite + Unpin>(
+    mut tls: Arc<rustls::ServerConfig>,
+    stream: S,
+    is_relay: bool,
+) -> io::Result<TlsStream<S>> {
+    let started = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
+    let asks_for_relay = (started.client_hello().alpn())
+        .is_some_and(|mut protocols| protocols.any(|protocol| protocol == ALPN));
+    if is_relay && asks_for_relay {
+        Arc::make_mut(&mut tls).alpn_protocols = vec![ALPN.to_vec()];
+    }
+    started.into_stream(tls).await
+}
+
+async fn serve_tls<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     server: Arc<Server>,
     (tls, pending): Handshake,
     stream: S,
     (client, class): (u64, SharedClass),
 ) -> io::Result<()> {
-    let acceptor = tokio_rustls::TlsAcceptor::from(tls);
+    let accepting = accept_tls(tls, stream, server.config.gatekeeper.is_some());
     let deadline = server.config.handshake_timeout;
     let stream = tokio::select! {
-        accepted = timeout(deadline, acceptor.accept(stream)) => accepted??,
+        accepted = timeout(deadline, accepting) => accepted??,
         () = pending.evicted() => return Err(io::ErrorKind::TimedOut.into()),
     };
     drop(pending);
@@ -107,11 +127,23 @@ async fn serve_tls<S: AsyncRead + AsyncWrite + Unpin>(
     let guard = guard.transpose()?;
     let revocation = server.config.revocation.clone();
     let revoked = async { revocation?.until_revoked(&shown?).await };
-    let session = ClientSession::new(server, client, rights, guard, class);
+    let serving = async {
+        match guard {
+            Some(guard) if stream.get_ref().1.alpn_protocol() == Some(ALPN) => {
+                let relaying = relay::serve(&server, Box::new(stream), &*guard, class);
+                let relayed = server.shutdown.run_until_cancelled(relaying).await;
+                relayed.unwrap_or(Ok(()))
+            }
+            guard => {
+                let session = ClientSession::new(server, client, rights, guard, class);
+                serve(stream, session).await
+            }
+        }
+    };
     tokio::select! {
         biased;
         Some(()) = revoked => Err(io::ErrorKind::PermissionDenied.into()),
-        ended = serve(stream, session) => ended,
+        ended = serving => ended,
     }
 }
 

@@ -34,6 +34,10 @@ pub enum Access<'a> {
     ReadLabel,
     /// It replaces the label of the cluster.
     WriteLabel,
+    /// It waits at the [relay](crate::relay) for the other mounts of this volume.
+    AcceptRelayed([u8; 16]),
+    /// It connects through the relay to the leading mount of this volume.
+    DialRelayed([u8; 16]),
     /// It manages namespaces or the server, or looks into their files.
     Manage,
 }
