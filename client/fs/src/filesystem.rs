@@ -23,6 +23,7 @@ mod quota_moves;
 mod quotas;
 mod removed_inodes;
 mod role;
+mod sharing;
 pub mod snapshots;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -35,6 +36,7 @@ pub use attributes::{AttributeChange, TimeChange, XATTR_VALUE_BYTES_MAX};
 pub use contents::{ContentsRead, Missing, Seek};
 pub use following::{Following, OutdatedFile, OutdatedFiles};
 pub use names::{DirectoryEntry, NewMode};
+pub use sharing::WriteRange;
 
 use crate::namespace::{
     Action, ActionGroup, ApplyError, Attributes, FileRange, FormerExtent, Ino, Namespace,
@@ -374,7 +376,8 @@ impl FileSystem {
             |found| {
                 // Check again under the lock, because a handover may have begun.
                 self.writable()?;
-                let together: ActionGroup = plan(found)?.into();
+                let mut together: ActionGroup = plan(found)?.into();
+                together.also.extend(sharing::note_result(&together.action));
                 for action in std::iter::once(&together.action).chain(&together.also) {
                     flags::check(found, action)?;
                     self.check_restore(action)?;
@@ -395,8 +398,9 @@ impl FileSystem {
         }
     }
 
-    /// Removes an inode without names, in steps of limited size.
-    fn reap(&self, ino: Ino, now: Time) -> Result<(), FsError> {
+    /// Removes an inode without names, in steps of limited size. Does nothing if the inode has a name, or is open on
+    /// this machine.
+    pub fn reap(&self, ino: Ino, now: Time) -> Result<(), FsError> {
         // The lock is needed because the unlink that deferred this removal until the last close may not be applied yet.
         while self
             .namespace

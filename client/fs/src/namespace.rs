@@ -21,6 +21,7 @@ mod extent_hints;
 pub(crate) mod extents;
 mod history;
 mod losses;
+mod members;
 mod observer;
 pub(crate) mod operation;
 mod plan_context;
@@ -30,6 +31,7 @@ mod references;
 mod rows;
 mod snapshots;
 mod table;
+mod terms;
 mod time;
 
 pub(crate) use apply::FLAGS_KEPT;
@@ -39,6 +41,8 @@ pub use checkpoint::{BATCH_BYTES_MAX, Loader, RowDump};
 pub use edits::Edits;
 pub use extents::{EXTENT_BYTES_MAX, FileExtent};
 pub use losses::Losses;
+pub use members::{CallId, MemberRecord, MemberRole, MountId};
+pub use observer::OperationListener;
 pub(crate) use observer::{ReplayObserver, ReplayStep};
 pub(crate) use operation::ActionGroup;
 pub use operation::{
@@ -51,6 +55,7 @@ pub use references::{LiveBytes, Owner};
 pub use rows::RowError;
 pub use snapshots::{SnapshotInfo, sizes::SnapshotSize};
 pub use table::TableError;
+pub use terms::WriterTerm;
 
 use crate::store_api::DataExtent;
 use operation::FORMAT_FIRST;
@@ -231,6 +236,7 @@ pub struct Namespace {
     /// The snapshot that is shown instead of the present state; 0 for none.
     shown: AtomicU64,
     observer: OnceLock<Arc<dyn ReplayObserver>>,
+    listener: OnceLock<Arc<dyn OperationListener>>,
     edit_log: edits::EditLog,
     loss_log: losses::LossLog,
 }
@@ -276,6 +282,7 @@ impl Namespace {
             quotas: AtomicBool::default(),
             shown: AtomicU64::default(),
             observer: OnceLock::new(),
+            listener: OnceLock::new(),
             edit_log: edits::EditLog::default(),
             loss_log: losses::LossLog::default(),
         };
@@ -366,7 +373,7 @@ impl Namespace {
 
     /// Returns the extents that a journal record refers to. Their data must exist before the record may be replayed.
     pub fn record_extents(record: &[u8]) -> Result<Vec<DataExtent>, RecordError> {
-        Ok(Operation::decode(record)?.extents().to_vec())
+        Ok(Operation::decode(record)?.all_extents())
     }
 
     /// Applies a journal record. Skips a record that was applied before, and refuses a record if earlier records are
@@ -394,6 +401,7 @@ impl Namespace {
         })?;
         let changes = draft.finish();
         self.observed(ReplayStep::Operation(&operation), || {
+            self.tell_listener(&operation, record);
             self.note_edits(&operation, &changes);
             self.table.commit(changes);
             Ok(())
@@ -430,12 +438,15 @@ impl Namespace {
             quotas::check_limits(&draft)?;
         }
         let changes = draft.finish();
-        journal(&operation.encode_as(next.format))?;
+        let record = operation.encode_as(next.format);
+        journal(&record)?;
+        self.tell_listener(&operation, &record);
         self.note_edits(&operation, &changes);
         self.note_losses(&operation, &changes);
         self.table.commit(changes);
         *meta = next;
         self.publish(&meta);
+        self.observe_forwarded(&operation);
         Ok(())
     }
 

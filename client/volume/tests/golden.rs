@@ -11,6 +11,8 @@ mod version_2;
 mod version_3;
 #[path = "golden/version_4.rs"]
 mod version_4;
+#[path = "golden/version_5.rs"]
+mod version_5;
 
 use qsfs_disk::datafile::Datafile;
 use qsfs_disk::media::{DiskMedia, Media};

@@ -2,6 +2,7 @@
 
 use super::{CONTROL_XATTR, Caller, FileSystem, FsError, NAME_BYTES_MAX, acl};
 use crate::namespace::{Action, ActionGroup, ApplyError, Attributes, Ino, Time, XattrMode};
+use serde::{Deserialize, Serialize};
 use std::os::unix::ffi::OsStrExt;
 
 /// Maximum length of the value of an extended attribute. Linux has the same limit.
@@ -11,7 +12,7 @@ pub const XATTR_VALUE_BYTES_MAX: usize = 64 << 10;
 const XATTR_PREFIXES: [&[u8]; 3] = [b"user.", b"security.", b"trusted."];
 
 /// New value of a timestamp.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TimeChange {
     /// The time of the request.
     Now,
@@ -20,7 +21,7 @@ pub enum TimeChange {
 }
 
 /// The changes that `chmod`, `chown`, `truncate` or `utimensat` requests. A field that is `None` requests no change.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttributeChange {
     /// New permission bits.
     pub mode: Option<u32>,

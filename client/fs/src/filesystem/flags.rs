@@ -113,6 +113,9 @@ pub(super) fn check(plan: &PlanContext<'_, '_>, action: &Action) -> Result<(), F
         | Action::RestartRestore
         | Action::HoldSnapshot { .. }
         | Action::SetSnapshotDirectory { .. }
+        | Action::BeginTerm { .. }
+        | Action::SetMember { .. }
+        | Action::NoteResult { .. }
         | Action::SetKeepRule { .. }
         | Action::BeginRestore { .. }
         | Action::ContinueRestore
@@ -140,7 +143,7 @@ impl FileSystem {
             return Err(ApplyError::InSnapshot.into());
         }
         self.check_privileges(ino, flags)?;
-        if self.is_standby() && flags & libc::O_ACCMODE != libc::O_RDONLY {
+        if self.is_standby() && !self.is_shared() && flags & libc::O_ACCMODE != libc::O_RDONLY {
             self.writable()?;
         }
         match self.namespace.attributes(ino)? {

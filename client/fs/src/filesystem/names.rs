@@ -5,6 +5,7 @@ use crate::namespace::apply::REAP_EXTENTS;
 use crate::namespace::{
     Action, ActionGroup, Attributes, Ino, NamespaceEntry, PlanContext, RenameMode, Time,
 };
+use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
 /// Cookies (positions in a directory listing) of `.` and `..`. These two entries have no rows.
@@ -21,7 +22,7 @@ pub struct DirectoryEntry {
 }
 
 /// Requested mode of a new file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewMode {
     /// Permission bits; for `mknod` also the type.
     pub mode: u32,
@@ -253,10 +254,22 @@ impl FileSystem {
         name: &[u8],
         caller: Caller,
     ) -> Result<Attributes, FsError> {
+        self.link_as(ino, (parent, name), false, caller)
+    }
+
+    /// As [`Self::link`]. `is_unnamed` says that another machine has created the file without a name and has it open,
+    /// so that the file may get its first name.
+    pub fn link_as(
+        &self,
+        ino: Ino,
+        (parent, name): (Ino, &[u8]),
+        is_unnamed: bool,
+        caller: Caller,
+    ) -> Result<Attributes, FsError> {
         check_name(name)?;
         self.execute(caller.now, |plan| {
             let unlinked = plan.attributes(ino)?.is_some_and(|file| file.nlink == 0);
-            if unlinked && !self.open_files.is_unnamed(ino) {
+            if unlinked && !is_unnamed && !self.open_files.is_unnamed(ino) {
                 return Err(FsError::NotFound);
             }
             Ok(Action::Link {
@@ -277,6 +290,9 @@ impl FileSystem {
         name: &[u8],
         caller: Caller,
     ) -> Result<(bool, Option<Ino>), FsError> {
+        if self.is_shared() {
+            return Ok((false, None));
+        }
         let Some((ino, kind)) = plan.entry(parent, name)? else {
             return Ok((true, None));
         };
@@ -414,7 +430,7 @@ impl FileSystem {
     /// Closes a file. If it has no names, the last close removes it.
     pub fn release(&self, ino: Ino, now: Time) -> Result<(), FsError> {
         self.snapshot_file_closed(ino);
-        if self.open_files.close(ino) {
+        if self.open_files.close(ino) && !self.is_shared() {
             self.reap(ino, now)?;
         }
         Ok(())

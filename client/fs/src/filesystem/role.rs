@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub(super) struct WriteRole {
     standby: AtomicBool,
+    shared: AtomicBool,
     writes: AtomicBool,
     /// How often this filesystem has become the writer.
     periods: AtomicU64,
@@ -21,6 +22,18 @@ impl FileSystem {
     /// Marks the filesystem as a standby, whose role can change. Must be called before it is mounted.
     pub fn set_standby(&self) {
         self.role.standby.store(true, Ordering::Release);
+    }
+
+    /// Marks the filesystem as that of a shared mount, which is a standby too. A file that loses its last name then
+    /// stays until [`Self::reap`], because another machine may have it open. Must be called before it is written.
+    pub fn set_shared(&self) {
+        self.set_standby();
+        self.role.shared.store(true, Ordering::Release);
+    }
+
+    /// Whether this is the filesystem of a shared mount.
+    pub fn is_shared(&self) -> bool {
+        self.role.shared.load(Ordering::Acquire)
     }
 
     pub(super) fn is_standby(&self) -> bool {
@@ -60,6 +73,9 @@ impl FileSystem {
             self.init_root(founder)?;
         }
         self.finish_restore(founder.now)?;
+        if !self.is_shared() {
+            self.expire_members(founder.now)?;
+        }
         self.settle_retained_files()
     }
 

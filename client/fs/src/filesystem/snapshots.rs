@@ -202,7 +202,7 @@ impl FileSystem {
     }
 
     /// Finishes a restore that is in progress, if any. Then removes all files without a name, such as those that were
-    /// unlinked but open when the snapshot was made.
+    /// unlinked but open when the snapshot was made, unless other shared mounts may have them open.
     pub(super) fn finish_restore(&self, now: Time) -> Result<(), FsError> {
         if self.namespace.is_restore_disturbed()? {
             self.restart_restore(now)?;
@@ -211,6 +211,9 @@ impl FileSystem {
             self.execute(now, |_| Ok(Action::ContinueRestore))?;
         }
         self.note_restore()?;
+        if self.is_shared() {
+            return Ok(());
+        }
         for orphan in self.namespace.orphans()? {
             self.reap(orphan, now)?;
         }

@@ -22,7 +22,7 @@ use super::rows::{
 };
 use super::snapshots::SNAPSHOT_NUMBER_MAX;
 use super::table::{Draft, ReadRows, TableError};
-use super::{extents, history};
+use super::{extents, history, members};
 use qsfs_types::ErrorKind;
 use qsfs_zstor::id::DatafileId;
 use std::ops::ControlFlow;
@@ -244,6 +244,17 @@ impl Application<'_, '_> {
             } => self.set_quota(*directory, *limits, *counting),
             Action::JoinQuota { directory, members } => self.join_quota(*directory, members),
             Action::LeaveQuota { directory, members } => self.leave_quota(*directory, members),
+            Action::SetMember { mount, record } => {
+                Ok(members::set(self.draft, *mount, record.as_ref())?)
+            }
+            Action::NoteResult { call, result } => {
+                members::note_result(self.draft, *call, *result);
+                Ok(())
+            }
+            Action::BeginTerm { term } => {
+                self.draft.put(rows::TERM_KEY.to_vec(), rows::encode(term));
+                Ok(())
+            }
             Action::SetKeepRule { rule } => {
                 self.draft
                     .put(rows::KEEP_RULE_KEY.to_vec(), rows::encode(rule));

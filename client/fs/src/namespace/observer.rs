@@ -1,6 +1,7 @@
-//! Tells the filesystem of a follower what the replay of another writer's changes is about to do.
+//! Tells the filesystem of a follower what the replay of another writer's changes is about to do, and tells a shared
+//! mount about every operation.
 
-use super::{Namespace, NamespaceError, Operation};
+use super::{Action, Namespace, NamespaceError, Operation};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -23,7 +24,44 @@ pub(crate) trait ReplayObserver: Send + Sync {
     fn after(&self, namespace: &Namespace, step: ReplayStep<'_>) -> Result<(), NamespaceError>;
 }
 
+/// Learns of every operation that is applied to a namespace, whether it is executed here or replayed.
+pub trait OperationListener: Send + Sync {
+    /// Runs just before readers see the operation, while no other operation can run. `record` is the journal record of
+    /// the operation.
+    fn applying(&self, operation: &Operation, record: &[u8]);
+}
+
 impl Namespace {
+    /// Sets the listener. Does nothing if a listener is already set.
+    pub fn listen(&self, listener: Arc<dyn OperationListener>) {
+        let _ = self.while_locked(|| self.listener.set(listener));
+    }
+
+    pub(super) fn tell_listener(&self, operation: &Operation, record: &[u8]) {
+        if let Some(listener) = self.listener.get() {
+            listener.applying(operation, record);
+        }
+    }
+
+    /// Tells the observer about an operation that was executed for a shared mount. Like a replayed operation, it may
+    /// come from another machine.
+    pub(super) fn observe_forwarded(&self, operation: &Operation) {
+        if matches!(operation.also.last(), Some(Action::NoteResult { .. })) {
+            self.observe_after(ReplayStep::Operation(operation));
+        }
+    }
+
+    /// Only logs a failure, because the step cannot be undone any more.
+    fn observe_after(&self, step: ReplayStep<'_>) {
+        if let Some(Err(error)) = self
+            .observer
+            .get()
+            .map(|observer| observer.after(self, step))
+        {
+            tracing::warn!(%error, "open files may show outdated contents until they are opened again");
+        }
+    }
+
     /// Whether a snapshot is shown instead of the present state.
     pub(crate) fn shows_snapshot(&self) -> bool {
         self.shown.load(Ordering::Acquire) != 0
@@ -45,10 +83,7 @@ impl Namespace {
         };
         observer.before(self, step)?;
         let committed = commit();
-        // Only log a failure, because the step cannot be undone any more.
-        if let Err(error) = observer.after(self, step) {
-            tracing::warn!(%error, "open files may show outdated contents until they are opened again");
-        }
+        self.observe_after(step);
         committed
     }
 }

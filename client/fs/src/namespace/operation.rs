@@ -9,12 +9,16 @@
 //! version. From then on the volume's records, row batches and meta row have the higher version, which older programs
 //! refuse.
 
+use super::members::{CallId, MemberRecord, MountId};
+use super::terms::WriterTerm;
 use crate::store_api::DataExtent;
 use qsfs_zstor::id::DatafileId;
 use serde::{Deserialize, Serialize};
 
 /// Highest version of records that can be read and written.
-pub const RECORD_VERSION: u8 = 4;
+pub const RECORD_VERSION: u8 = 5;
+/// First version with shared mounts, and with several writes in one operation.
+const FORMAT_SHARED: u8 = 5;
 /// First version in which an inode without a name can be linked.
 pub(super) const FORMAT_FIRST_LINK: u8 = 4;
 /// First version that supports holds on snapshots, renaming the hidden snapshot directory, and restarting a restore.
@@ -340,6 +344,25 @@ pub enum Action {
         /// The new name of the hidden directory.
         name: Vec<u8>,
     },
+    /// Records that a shared mount has joined, leads, has expired or has left. Requires format version 5.
+    SetMember {
+        /// The shared mount.
+        mount: MountId,
+        /// The new record. `None` removes the mount together with the results of its calls.
+        record: Option<MemberRecord>,
+    },
+    /// Records that the other actions of this operation carry out a call of a shared mount. Requires format version 5.
+    NoteResult {
+        /// The call that is carried out.
+        call: CallId,
+        /// The number of a new inode, or the number of copied bytes; otherwise 0.
+        result: u64,
+    },
+    /// Records that a writer has taken over a volume that has or had shared mounts. Requires format version 5.
+    BeginTerm {
+        /// What the new writer says.
+        term: WriterTerm,
+    },
 }
 
 /// Limits of the quota of a directory. A limit of 0 means unlimited.
@@ -414,11 +437,25 @@ impl Action {
             Self::RestartRestore
             | Self::HoldSnapshot { .. }
             | Self::SetSnapshotDirectory { .. } => FORMAT_HOLDS,
+            Self::SetMember { .. } | Self::NoteResult { .. } | Self::BeginTerm { .. } => {
+                FORMAT_SHARED
+            }
             Self::SetFlags { .. } | Self::Share { .. } => FORMAT_GROUPS,
             // An ACL needs the newer format, because older versions of qsfs would keep the ACL but not update it
             // together with the mode.
             Self::SetXattr { name, .. } if name.starts_with(b"system.") => FORMAT_GROUPS,
             _ => FORMAT_FIRST,
+        }
+    }
+
+    /// Returns the data that this action adds to files.
+    fn extents(&self) -> &[DataExtent] {
+        match self {
+            Self::Write { extents, .. }
+            | Self::Relocate {
+                copies: extents, ..
+            } => extents,
+            _ => &[],
         }
     }
 }
@@ -460,6 +497,8 @@ impl Operation {
     pub fn version(&self) -> u8 {
         if self.also.is_empty() {
             self.action.version()
+        } else if self.also.iter().any(|more| !more.extents().is_empty()) {
+            FORMAT_SHARED
         } else {
             let actions = self.actions().map(Action::version);
             actions.fold(FORMAT_GROUPS, u8::max)
@@ -505,16 +544,15 @@ impl Operation {
         }
     }
 
-    /// Returns the extents whose data must exist before the record can be replayed. Only the first action is checked,
-    /// because actions with data are never combined with other actions.
+    /// Returns the extents of the first action. Up to format version 4, no other action has any; see
+    /// [`Self::all_extents`].
     pub fn extents(&self) -> &[DataExtent] {
-        match &self.action {
-            Action::Write { extents, .. }
-            | Action::Relocate {
-                copies: extents, ..
-            } => extents,
-            _ => &[],
-        }
+        self.action.extents()
+    }
+
+    /// Returns the extents whose data must exist before the record can be replayed.
+    pub fn all_extents(&self) -> Vec<DataExtent> {
+        self.actions().flat_map(Action::extents).copied().collect()
     }
 }
 

@@ -26,8 +26,12 @@
 //! s <datafile:8>            bytes of a data datafile that extents in `h` rows refer to
 //! g <snapshot:8>            hold on a snapshot
 //! v                         name of the hidden directory with the snapshots
+//! w <mount:8>               shared mount (`members.rs`)
+//! a <mount:8> <slot:1>      number and result of the last call of a shared mount in this slot
+//! y                         term of the newest writer (`terms.rs`)
 //! ```
 
+use super::members::MountId;
 use super::operation::{FORMAT_FIRST, Ino, QuotaLimits, RECORD_VERSION, Time};
 use fjall::Slice;
 use qsfs_zstor::id::DatafileId;
@@ -53,6 +57,9 @@ pub(super) const RESTORE_KEY: &[u8] = b"r";
 
 /// Key of the row with the name of the hidden directory that shows the snapshots.
 pub(super) const SNAPSHOT_DIRECTORY_KEY: &[u8] = b"v";
+
+/// Key of the term of the newest writer.
+pub(super) const TERM_KEY: &[u8] = b"y";
 
 /// A row cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -387,6 +394,16 @@ pub(super) fn quota_key(directory: Ino) -> Vec<u8> {
 
 pub(super) fn usage_key(directory: Ino) -> Vec<u8> {
     numbered(b'u', directory.0)
+}
+
+pub(super) fn mount_key(mount: MountId) -> Vec<u8> {
+    numbered(b'w', mount.0)
+}
+
+pub(super) fn result_key(mount: MountId, slot: u8) -> Vec<u8> {
+    let mut key = numbered(b'a', mount.0);
+    key.push(slot);
+    key
 }
 
 pub(super) fn held_key(datafile: DatafileId) -> Vec<u8> {

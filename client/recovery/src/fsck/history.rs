@@ -74,7 +74,7 @@ fn scan_journals(
                 repeated.get_or_insert(operation.sequence);
             }
             last = last.max(operation.sequence);
-            for extent in operation.extents() {
+            for extent in &operation.all_extents() {
                 named.entry(extent.datafile).or_insert([*extent; 2])[1] = *extent;
             }
             Ok(())

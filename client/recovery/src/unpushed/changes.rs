@@ -31,7 +31,7 @@ impl JournalChanges {
         if operation.sequence > applied_sequence {
             return Ok(());
         }
-        for extent in operation.extents() {
+        for extent in &operation.all_extents() {
             source.verify(extent);
         }
         self.note_action(operation.action);
@@ -79,6 +79,9 @@ impl JournalChanges {
             | Action::RestartRestore
             | Action::HoldSnapshot { .. }
             | Action::SetSnapshotDirectory { .. }
+            | Action::BeginTerm { .. }
+            | Action::SetMember { .. }
+            | Action::NoteResult { .. }
             | Action::SetKeepRule { .. }
             | Action::BeginRestore { .. }
             | Action::ContinueRestore
