@@ -4,7 +4,7 @@ use crate::{ClusterConnection, message, units};
 use qsfs_proto::api::{Freshness, MetadError};
 use qsfs_proto::status::{
     Finding, FindingKind, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
-    StatusVerdict,
+    StatusVerdict, VolumeStatus,
 };
 use std::fmt::Write as _;
 
@@ -19,7 +19,8 @@ pub struct StatusAnswer {
 /// Reads the status. Without a quorum, it returns what one node knows.
 pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswer> {
     let error = match connection.client().status().await {
-        Ok(status) => {
+        Ok(mut status) => {
+            status.volumes.iter_mut().for_each(list_mounts_once);
             return Ok(StatusAnswer {
                 status,
                 stale: None,
@@ -32,6 +33,7 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
     let Ok(mut status) = client.status().await else {
         return Err(error.into());
     };
+    status.volumes.iter_mut().for_each(list_mounts_once);
     let stale = observed.freshness();
     let mut finding = no_quorum_finding(&status, stale.and_then(|fresh| fresh.age_ms), &error);
     let members = connection.client().stale().members().await;
@@ -52,6 +54,13 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
     status.findings.insert(0, finding);
     status.verdict = StatusVerdict::Critical;
     Ok(StatusAnswer { status, stale })
+}
+
+/// Removes the shared mounts from the followers. metad lists them as standbys too, because they can take over.
+fn list_mounts_once(volume: &mut VolumeStatus) {
+    let mut followers = std::mem::take(&mut volume.followers);
+    followers.retain(|follower| !volume.has_shared_mount(&follower.holder));
+    volume.followers = followers;
 }
 
 fn no_quorum_finding(status: &Status, age_ms: Option<u64>, error: &MetadError) -> Finding {

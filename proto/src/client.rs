@@ -573,7 +573,11 @@ impl MetadClient {
     }
 
     /// Reports on this process. An agent gets the names of the fenced clients.
-    pub async fn report(&self, report: ProcessReport) -> Result<Vec<String>, MetadError> {
+    pub async fn report(&self, mut report: ProcessReport) -> Result<Vec<String>, MetadError> {
+        // metad would refuse the whole report if it were too large.
+        if let Some(shared) = &mut report.shared {
+            shared.truncate();
+        }
         match self.ask(Query::Report(Box::new(report))).await? {
             Answer::FencedClients(found) => Ok(found),
             _ => Err(wrong_answer()),

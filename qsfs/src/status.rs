@@ -10,7 +10,7 @@ use clap::Args;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::status::{StatusAnswer, fetch, unknown_status};
 use qsfs_admin::status_text::{
-    at_risk, bad_shards_line, held, metadata_line, resilver_line, retained_states, tail,
+    at_risk, bad_shards_line, held, metadata_line, resilver_line, retained_states, shared, tail,
 };
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Freshness;
@@ -187,6 +187,10 @@ fn volume_lines(volume: &VolumeStatus) -> String {
     let followers = volume.followers.iter().map(tail::follower_line);
     for line in volume.tail.iter().map(tail::tail_line).chain(followers) {
         let _ = write!(text, "\n  {line}");
+    }
+    let mounts = volume.shared_mounts.iter().map(shared::mount_line);
+    for line in mounts.chain(shared::lock_waits(volume).map(shared::lock_wait)) {
+        let _ = write!(text, "\n  {}", printable(&line));
     }
     if let Some(last) = volume
         .drills

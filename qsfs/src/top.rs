@@ -1,11 +1,14 @@
-//! `qsfs top`: throughput by client and operation, from the differences between the reports of the mounts.
+//! `qsfs top`: throughput by client and operation, from the differences between the reports of the mounts. It also
+//! shows the shared mounts, and the locks that programs wait for.
 
-use crate::output::{TextTable, print, print_json};
+use crate::output::{TextTable, print, print_value, printable};
 use crate::units;
 use clap::Args;
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::status_text::shared;
 use qsfs_proto::api::ProcessReport;
 use qsfs_proto::process::REPORT_INTERVAL;
+use qsfs_proto::status::{SCHEMA_VERSION, SharedMountStatus, VolumeStatus};
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,6 +34,31 @@ struct OperationRate {
     requests_per_s: f64,
     bytes_per_s: u64,
     mean_us: Option<u64>,
+}
+
+/// The JSON of one measurement.
+#[derive(Debug, Serialize)]
+struct TopMeasurement<'a> {
+    schema_version: u32,
+    rates: &'a [OperationRate],
+    shared_mounts: Vec<SharedMountRow<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct SharedMountRow<'a> {
+    volume: &'a str,
+    #[serde(flatten)]
+    mount: &'a SharedMountStatus,
+}
+
+fn shared_mounts(volumes: &[VolumeStatus]) -> Vec<SharedMountRow<'_>> {
+    let rows = volumes.iter().flat_map(|volume| {
+        volume.shared_mounts.iter().map(|mount| SharedMountRow {
+            volume: &volume.name,
+            mount,
+        })
+    });
+    rows.collect()
 }
 
 fn rates(before: &ProcessReport, now: &ProcessReport) -> Vec<OperationRate> {
@@ -84,10 +112,15 @@ pub(crate) async fn run(arguments: &TopArguments, cluster: Option<&Path>) -> any
             .collect();
         rows.sort_by(|a, b| b.requests_per_s.total_cmp(&a.requests_per_s));
         rows.sort_by_key(|row| Reverse(row.bytes_per_s));
+        let volumes = connection.client().status().await?.volumes;
         if arguments.json {
-            print_json("rates", &rows)?;
+            print_value(&TopMeasurement {
+                schema_version: SCHEMA_VERSION,
+                rates: &rows,
+                shared_mounts: shared_mounts(&volumes),
+            })?;
         } else {
-            show(rows, now.len(), arguments.once)?;
+            show(rows, shared_lines(&volumes), now.len(), arguments.once)?;
         }
         if arguments.once {
             return Ok(());
@@ -96,16 +129,38 @@ pub(crate) async fn run(arguments: &TopArguments, cluster: Option<&Path>) -> any
     }
 }
 
-fn show(mut rows: Vec<OperationRate>, mounts: usize, once: bool) -> anyhow::Result<()> {
+/// The locks that programs wait for, followed by the shared mounts.
+fn shared_lines(volumes: &[VolumeStatus]) -> Vec<String> {
+    let waits = volumes.iter().flat_map(|volume| {
+        shared::lock_waits(volume)
+            .map(|wait| format!("{}, {}", volume.name, shared::lock_wait(wait)))
+    });
+    let mounts = shared_mounts(volumes).into_iter();
+    let mounts = mounts.map(|row| format!("{}, {}", row.volume, shared::mount_line(row.mount)));
+    waits
+        .chain(mounts)
+        .map(|line| printable(&line) + "\n")
+        .collect()
+}
+
+fn show(
+    mut rows: Vec<OperationRate>,
+    mut shared: Vec<String>,
+    mounts: usize,
+    once: bool,
+) -> anyhow::Result<()> {
     let terminal = console::Term::stdout();
     if !once && terminal.is_term() {
         terminal.clear_screen()?;
-        rows.truncate(usize::from(terminal.size().0).saturating_sub(3));
+        let room = usize::from(terminal.size().0).saturating_sub(3);
+        shared.truncate(room.saturating_sub(rows.len()).max(room / 2));
+        rows.truncate(room - shared.len());
     }
     let idle = if rows.is_empty() { ", all idle" } else { "" };
     print(&format!(
-        "{}, mounts: {mounts}{idle}\n",
-        units::date(units::now_ms())
+        "{}, mounts: {mounts}{idle}\n{}",
+        units::date(units::now_ms()),
+        shared.concat()
     ))?;
     let mut table = TextTable::new(&[
         "CLIENT",

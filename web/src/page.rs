@@ -2,9 +2,10 @@
 
 use crate::history::{ChartSample, DAY_MS, SAMPLE_INTERVAL};
 use maud::{DOCTYPE, Markup, html};
-use qsfs_admin::{status_text, units};
+use qsfs_admin::status_text::{self, shared};
+use qsfs_admin::units;
 use qsfs_proto::clock;
-use qsfs_proto::status::{BackendState, BackendStatus, Status, StatusVerdict};
+use qsfs_proto::status::{BackendState, BackendStatus, Status, StatusVerdict, VolumeStatus};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -104,6 +105,7 @@ fn volumes(status: &Status) -> Markup {
                     dt { "May still fail" } dd { (status_text::may_still_fail(volume)) }
                     dt { "Writer" } dd { (volume.writer.as_deref().unwrap_or("none")) }
                 }
+                (shared_mounts(volume))
                 @if unfinished > 0 {
                     @let done = volume.datafiles.saturating_sub(unfinished);
                     label {
@@ -113,6 +115,20 @@ fn volumes(status: &Status) -> Markup {
                 }
             }
         }
+    }
+}
+
+fn shared_mounts(volume: &VolumeStatus) -> Markup {
+    html! {
+        @if !volume.shared_mounts.is_empty() { h4 { "Shared mounts" } }
+        @for mount in &volume.shared_mounts {
+            .row {
+                span { (mount.holder) }
+                small.warning[mount.report.problem().is_some()] { (shared::state(&mount.report)) }
+            }
+        }
+        @if shared::lock_waits(volume).next().is_some() { h4 { "Locks that programs wait for" } }
+        @for wait in shared::lock_waits(volume) { p { (shared::lock_wait(wait)) } }
     }
 }
 

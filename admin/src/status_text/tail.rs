@@ -29,7 +29,7 @@ pub fn at_risk_cell(volume: &VolumeStatus) -> String {
     }
 }
 
-fn with_problem(text: String, problem: Option<&str>) -> String {
+pub(super) fn with_problem(text: String, problem: Option<&str>) -> String {
     match problem {
         Some(problem) => format!("{text}; {problem}"),
         None => text,

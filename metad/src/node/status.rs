@@ -9,6 +9,7 @@ mod pauses;
 mod record_scan;
 mod recovery;
 mod retention;
+pub(super) mod shared_mounts;
 mod stranded;
 mod tails;
 pub mod unreachable;
@@ -43,6 +44,7 @@ use qsfs_proto::status::{
 };
 use qsfs_zstor::id::BackendId;
 pub(super) use record_scan::RecordScans;
+use shared_mounts::SharedMounts;
 use std::collections::BTreeMap;
 use unreachable::UnreachableAgent;
 
@@ -53,6 +55,7 @@ pub const REPORT_FRESH_MS: u64 = 30_000;
 struct LeaderView {
     stored_backup: StoredBackupState,
     followers: Vec<FollowerReport>,
+    shared_mounts: SharedMounts,
     facts: BTreeMap<BackendId, BackendFacts>,
     writers: BTreeMap<qsfs_zstor::id::VolumeId, WriterReport>,
     health: BTreeMap<qsfs_zstor::id::VolumeId, VolumeHealth>,
@@ -165,6 +168,7 @@ fn leader_view(term: &mut LeaderTerm, now_ms: u64, wall_ms: u64) -> LeaderView {
         writers: term.writers.clone(),
         stored_backup: term.stored_backup.clone(),
         followers: tails::followers(term.processes.values(), wall_ms),
+        shared_mounts: SharedMounts::new(term.processes.values(), wall_ms),
         health: health(&term.index),
         resilver: ResilverStatus {
             pending_shards: pending_shards.max(term.index.pending_records() as u64),
@@ -205,6 +209,7 @@ async fn follower_view(consensus: &Consensus, scans: &RecordScans) -> LeaderView
         writers: BTreeMap::new(),
         stored_backup: StoredBackupState::default(),
         followers: Vec::new(),
+        shared_mounts: SharedMounts::default(),
         health: count.health.clone(),
         resilver: ResilverStatus {
             pending_shards: count.pending_shards,
@@ -391,6 +396,7 @@ fn volume_inputs(
                 })
                 .cloned()
                 .collect(),
+            shared_mounts: view.shared_mounts.of(volume),
             retention: None,
             loss_budget: health.budget().unwrap_or(untouched),
         },

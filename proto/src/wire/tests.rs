@@ -6,17 +6,17 @@ use crate::api::{
     AddressCheck, Agent, AgentOrder, AgentReport, Applied, AuditAction, AuditEvent, Backend,
     BackendAddress, BackendFacts, ClientReport, ClusterSettings, DelayedChange, DrillResult,
     Drills, FollowerReport, FsyncMode, Handover, Head, Intent, JoinGrant, JoinRequest, KnownClient,
-    Lease, Member, MetadError, Mutation, OperationTotal, OverdueSnapshot, PlacementAnswer,
-    ProcessReport, RebuildJob, RemovedVolume, RemovedVolumes, RepairChange, RepairControls,
-    RepairLimit, RetainedState, Retention, Rewrite, Role, Secret, SegmentId, ShardReport,
-    SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment, TokenInfo, UploadReport,
-    Verdict, Volume, VolumeSettings, VolumeTail,
+    Lease, LockWait, Member, MetadError, Mutation, OperationTotal, OverdueSnapshot,
+    PlacementAnswer, ProcessReport, RebuildJob, RemovedVolume, RemovedVolumes, RepairChange,
+    RepairControls, RepairLimit, RetainedState, Retention, Rewrite, Role, Secret, SegmentId,
+    ShardReport, SharedReport, SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment,
+    TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
 use crate::status::{
     BackendStatus, Finding, LossBudget, QuorumStatus, RebalanceStatus, ResilverStatus, RotStatus,
-    Status, StatusVerdict, VolumeStatus,
+    SharedMountStatus, Status, StatusVerdict, VolumeStatus,
 };
 use crate::watch::{Change, WatchRequest};
 use proptest::prelude::{ProptestConfig, any, proptest};
@@ -248,8 +248,22 @@ arb_enum!(RepairChange:
     |r| Self::RemoveLimit(Arb::arb(r)),
     |_| Self::Enable,
 );
+arb_struct!(LockWait {
+    ino,
+    holder,
+    waiters,
+    waited_s
+});
+arb_struct!(SharedReport {
+    leads,
+    problem,
+    round_trip_ms,
+    buffered_bytes,
+    lock_waits
+});
 arb_struct!(ProcessReport {
     follower,
+    shared,
     notify_id,
     notify_since_ms,
     role,
@@ -520,6 +534,7 @@ arb_struct!(VolumeStatus {
     at_risk_unknown,
     tail,
     followers,
+    shared_mounts,
     drills,
     kit_recovers_cluster,
     upload,
@@ -536,6 +551,12 @@ arb_struct!(ResilverStatus {
     working_at,
     rebalancing
 });
+
+impl Arb for SharedMountStatus {
+    fn arb(rng: &mut StdRng) -> Self {
+        Self::new(Arb::arb(rng), Arb::arb(rng))
+    }
+}
 
 impl Arb for RebalanceStatus {
     fn arb(rng: &mut StdRng) -> Self {

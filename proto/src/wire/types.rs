@@ -4,15 +4,15 @@ use super::{Wire, WireError, pb, required, wire_enum, wire_list, wire_struct};
 use crate::api::{
     AddressCheck, Agent, Backend, BackendAddress, BackendFacts, ClientReport, ClusterSettings,
     DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head, Intent, KnownClient, Lease,
-    Member, OperationTotal, OverdueSnapshot, PlacementAnswer, ProcessReport, RemovedVolume,
-    RemovedVolumes, RepairChange, RepairControls, RepairLimit, Role, SegmentId, ShardReport,
-    SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment, TokenInfo, UploadReport,
-    Verdict, Volume, VolumeSettings, VolumeTail,
+    LockWait, Member, OperationTotal, OverdueSnapshot, PlacementAnswer, ProcessReport,
+    RemovedVolume, RemovedVolumes, RepairChange, RepairControls, RepairLimit, Role, SegmentId,
+    ShardReport, SharedReport, SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment,
+    TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
     BackendStatus, Finding, LossBudget, QuorumStatus, RebalanceStatus, ResilverStatus, RotStatus,
-    Status, StatusVerdict, VolumeStatus,
+    SharedMountStatus, Status, StatusVerdict, VolumeStatus,
 };
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::policy::{Geometry, Policy};
@@ -333,8 +333,22 @@ super::wire_oneof!(RepairChange in repair_change;
     values { PauseHeal, PauseScrub, SetLimit, RemoveLimit }
     units { Enable }
 );
+wire_struct!(LockWait {
+    ino,
+    holder,
+    waiters,
+    waited_s
+});
+wire_struct!(SharedReport {
+    leads,
+    problem,
+    round_trip_ms,
+    buffered_bytes,
+    lock_waits
+});
 wire_struct!(ProcessReport {
     follower,
+    shared,
     notify_id,
     notify_since_ms,
     role,
@@ -415,6 +429,7 @@ wire_struct!(VolumeStatus {
     at_risk_unknown,
     tail,
     followers,
+    shared_mounts,
     drills,
     kit_recovers_cluster,
     upload,
@@ -434,6 +449,21 @@ wire_struct!(ResilverStatus {
 });
 
 // `wire_struct!` cannot build a struct that is `non_exhaustive`.
+impl Wire<pb::SharedMountStatus> for SharedMountStatus {
+    fn to_wire(&self) -> pb::SharedMountStatus {
+        pb::SharedMountStatus {
+            holder: self.holder.clone(),
+            report: Wire::to_wire(&self.report),
+        }
+    }
+
+    fn from_wire(wire: pb::SharedMountStatus) -> Result<Self, WireError> {
+        let holder = Wire::from_wire(wire.holder).map_err(|error| error.within("holder"))?;
+        let report = Wire::from_wire(wire.report).map_err(|error| error.within("report"))?;
+        Ok(Self::new(holder, report))
+    }
+}
+
 impl Wire<pb::RebalanceStatus> for RebalanceStatus {
     fn to_wire(&self) -> pb::RebalanceStatus {
         pb::RebalanceStatus {

@@ -13,6 +13,7 @@ mod repair;
 mod request_id;
 mod retention;
 mod settings;
+mod shared;
 mod stranded;
 mod tail;
 mod volume;
@@ -33,6 +34,7 @@ pub use repair::{REPAIR_FETCH, REPAIR_STORE, RepairChange, RepairControls, Repai
 pub use request_id::RequestId;
 pub use retention::{DelayedChange, REWRITE_WINDOW_MS, RetainedState, Retention, Rewrite};
 pub use settings::{ClusterSettings, RESTORED_GRACE_MS, VolumeSettings};
+pub use shared::{LockWait, SharedReport, is_shared_holder, shared_holder_id};
 pub use stranded::StrandedData;
 pub use tail::{
     FollowerReport, FsyncMode, Handover, SEGMENTS_MAX, SegmentId, SnapshotRequest, TailLog,

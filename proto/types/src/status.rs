@@ -9,7 +9,9 @@ mod finding_kind;
 pub use backend_state::BackendState;
 pub use finding_kind::{FindingKind, UnknownFinding};
 
-use crate::api::{Drills, FollowerReport, RepairControls, Retention, TailReport, UploadReport};
+use crate::api::{
+    Drills, FollowerReport, RepairControls, Retention, SharedReport, TailReport, UploadReport,
+};
 use crate::non_empty;
 use serde::{Deserialize, Serialize};
 
@@ -148,7 +150,8 @@ pub struct VolumeStatus {
     /// The tail as reported by the writer; null if it has none.
     #[serde(default)]
     pub tail: Option<TailReport>,
-    /// The read-only mounts and standbys.
+    /// The read-only mounts and standbys. metad also lists the shared mounts that do not lead, because a handover
+    /// needs their reports; `qsfs status` leaves them out.
     #[serde(default)]
     pub followers: Vec<FollowerReport>,
     /// Schedule and last result of recovery drills.
@@ -164,6 +167,36 @@ pub struct VolumeStatus {
     /// include what is held.
     #[serde(default)]
     pub retention: Option<Retention>,
+    /// The shared mounts, beginning with the leading mount.
+    #[serde(default)]
+    pub shared_mounts: Vec<SharedMountStatus>,
+}
+
+impl VolumeStatus {
+    /// Returns whether the mount with this `host:pid` is one of the shared mounts.
+    pub fn has_shared_mount(&self, holder: &str) -> bool {
+        self.shared_mounts
+            .iter()
+            .any(|mount| mount.holder == holder)
+    }
+}
+
+/// State of a shared mount.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SharedMountStatus {
+    /// `host:pid` of the mount.
+    pub holder: String,
+    /// What the mount has reported. Whether it leads is taken from the lease, which is more current.
+    #[serde(flatten)]
+    pub report: SharedReport,
+}
+
+impl SharedMountStatus {
+    /// Creates the status of the mount with this `host:pid`.
+    pub const fn new(holder: String, report: SharedReport) -> Self {
+        Self { holder, report }
+    }
 }
 
 /// Progress of re-silvering, which restores the policy of all datafiles.

@@ -3,7 +3,7 @@
 use crate::output::{TextTable, printable};
 use crate::units;
 use console::{style, truncate_str};
-use qsfs_admin::status_text;
+use qsfs_admin::status_text::{self, shared, tail};
 use qsfs_proto::api::Freshness;
 use qsfs_proto::api::TailReport;
 use qsfs_proto::status::{Finding, Status, StatusVerdict, VolumeStatus};
@@ -14,7 +14,9 @@ const COLUMNS: usize = 80;
 const LINES: usize = 23;
 /// The tables get this many lines if that leaves a line for the findings, however many findings there are.
 const TABLE_LINES_MIN: usize = 8;
-const FOLLOWER_LINES_MAX: usize = 3;
+/// Lines for followers, shared mounts and their locks together.
+const MOUNT_LINES_MAX: usize = 4;
+const LOCK_LINES_MAX: usize = 2;
 const UPLOAD_LINES_MAX: usize = 2;
 const RETENTION_LINES_MAX: usize = 2;
 /// Maximum number of characters of a name in a table.
@@ -59,25 +61,7 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
     }
     summary.extend(limit(uploads(&status.volumes), UPLOAD_LINES_MAX));
     summary.extend(limit(retentions(&status.volumes), RETENTION_LINES_MAX));
-    let mut followers: Vec<_> = status
-        .volumes
-        .iter()
-        .flat_map(|volume| {
-            volume
-                .followers
-                .iter()
-                .map(|follower| (&volume.name, follower))
-        })
-        .collect();
-    followers.sort_by_key(|(_, follower)| Reverse(follower.age_ms));
-    let followers = followers.iter().map(|(name, follower)| {
-        format!(
-            "{}, {}",
-            cut(name, NAME_COLUMNS),
-            status_text::tail::follower_line(follower)
-        )
-    });
-    summary.extend(limit(followers.collect(), FOLLOWER_LINES_MAX));
+    summary.extend(mounts(&status.volumes));
     summary.extend(stale.map(super::stale_line));
     let volumes = volumes(status);
     let locations = locations(status);
@@ -117,6 +101,37 @@ fn findings(findings: &[Finding], room: usize) -> Vec<String> {
             .map(|line| coloured(&cut(&line, COLUMNS), finding.severity))
     });
     limit(lines.collect(), room)
+}
+
+/// The locks that programs wait for, the shared mounts and the followers. The longest waits, the leading mounts, the
+/// mounts with a problem and the oldest followers come first.
+fn mounts(volumes: &[VolumeStatus]) -> Vec<String> {
+    let mut waits = Vec::new();
+    let mut mounts = Vec::new();
+    let mut followers = Vec::new();
+    for volume in volumes {
+        let line = |text: String| format!("{}, {text}", cut(&volume.name, NAME_COLUMNS));
+        for wait in shared::lock_waits(volume) {
+            waits.push((wait.waited_s, line(shared::lock_wait(wait))));
+        }
+        for mount in &volume.shared_mounts {
+            let rank = u64::from(mount.report.leads) + u64::from(mount.report.problem().is_some());
+            mounts.push((rank, line(shared::mount_line(mount))));
+        }
+        for follower in &volume.followers {
+            followers.push((follower.age_ms, line(tail::follower_line(follower))));
+        }
+    }
+    let [waits, mounts, followers] = [waits, mounts, followers].map(|mut lines| {
+        lines.sort_by_key(|(rank, _)| Reverse(*rank));
+        lines.into_iter().map(|(_, line)| line).collect::<Vec<_>>()
+    });
+    let mut lines = limit(waits, LOCK_LINES_MAX);
+    lines.extend(limit(
+        [mounts, followers].concat(),
+        MOUNT_LINES_MAX - lines.len(),
+    ));
+    lines
 }
 
 /// One line for each running upload, the largest first.
@@ -188,7 +203,7 @@ fn volumes(status: &Status) -> Vec<String> {
         "WRITER",
     ]);
     for volume in volumes {
-        let at_risk = status_text::tail::at_risk_cell(volume);
+        let at_risk = tail::at_risk_cell(volume);
         table.row(vec![
             cut(&volume.name, NAME_COLUMNS),
             volume.policy.clone(),
@@ -221,12 +236,17 @@ fn locations(status: &Status) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use qsfs_proto::status::BackendStatus;
+    use qsfs_proto::api::SharedReport;
+    use qsfs_proto::status::{BackendStatus, SharedMountStatus};
 
     #[test]
     fn any_cluster_fits_the_screen() {
         let long = "a long \x1b[2J text\n".repeat(40);
         let first = qsfs_admin::status::unknown_status(&anyhow::anyhow!("{long}")).status;
+        let report = SharedReport {
+            lock_waits: vec![Default::default()],
+            ..SharedReport::default()
+        };
         let counts = [0, 1, 2, 5, 12, 50];
         for findings in counts {
             for volumes in counts {
@@ -238,6 +258,7 @@ mod tests {
                         upload: Some(Default::default()),
                         retention: Some(Default::default()),
                         followers: vec![Default::default()],
+                        shared_mounts: vec![SharedMountStatus::new(long.clone(), report.clone())],
                         ..VolumeStatus::default()
                     };
                     let backend = |number: usize| BackendStatus {

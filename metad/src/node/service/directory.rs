@@ -2,6 +2,7 @@
 //! leader's memory.
 
 mod node_fences;
+mod shared_mounts;
 
 use super::{Service, certificates};
 use crate::node::consensus::Consensus;
@@ -268,7 +269,7 @@ impl Directory for Service {
             self.record_reported_kit(caller, name, &report).await?;
             name
         };
-        let report = ProcessReport {
+        let mut report = ProcessReport {
             role: if is_agent { "agent" } else { "mount" }.to_owned(),
             name: name.to_owned(),
             received_ms: now_ms,
@@ -277,6 +278,7 @@ impl Directory for Service {
                 .and_then(|follower| permitted_follower(caller, follower)),
             ..report
         };
+        self.check_shared_report(caller, &mut report)?;
         // One agent has one process. Several mounts may share a certificate.
         let key = match is_agent {
             true => name.to_owned(),

@@ -78,6 +78,7 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
     for volume in inputs.volumes {
         check_volume(volume, &mut found);
         super::tails::find(&volume.status, &mut found);
+        super::shared_mounts::find(&volume.status, &mut found);
     }
     if inputs.counting {
         let text = if inputs.leads {

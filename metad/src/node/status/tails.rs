@@ -13,7 +13,7 @@ const WINDOW_MAX_MS: u64 = 5_000;
 /// Age above which a follower counts as behind.
 const FOLLOWER_AGE_MAX_MS: u64 = 30_000;
 /// Time without a report after which a follower counts as gone.
-const SILENCE_MAX_MS: u64 = 6_000;
+pub(super) const SILENCE_MAX_MS: u64 = 6_000;
 
 /// The followers among these processes that still report.
 pub(super) fn followers<'a>(
@@ -56,6 +56,9 @@ pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
     }
     for follower in &volume.followers {
         let holder = &follower.holder;
+        if volume.has_shared_mount(holder) {
+            continue;
+        }
         if follower.standby && follower.problem().is_some() {
             warn(
                 FindingKind::StandbyNotReady,

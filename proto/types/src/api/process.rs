@@ -39,6 +39,8 @@ pub struct ProcessReport {
     pub operations: Vec<OperationTotal>,
     /// Set if the mount follows another writer.
     pub follower: Option<super::FollowerReport>,
+    /// Set if the mount is shared. A shared mount that does not lead also sets `follower`.
+    pub shared: Option<super::SharedReport>,
     /// Identifies the webhook or command to which a metadata node delivers notifications, without revealing it.
     pub notify_id: String,
     /// Since when the node delivers them, in ms since the epoch.

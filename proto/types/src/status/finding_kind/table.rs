@@ -176,11 +176,20 @@ findings! {
     StandbyNotReady {
         name: "STANDBY_NOT_READY",
         section: Data,
-        meaning: "A standby could not become the writer now, for example after a key rotation. If the writer fails, \
-            the volume may have no writer, and a handover to this standby is refused.",
-        advice: "The text gives the reason; usually the standby must be mounted again. After a key rotation, unmount \
-            the standby and mount it with the new recovery kit. Otherwise check its log and its connection to the \
-            agents.",
+        meaning: "A standby or a shared mount could not become the writer now, for example after a key rotation. If \
+            the writer fails, the volume may have no writer, and a handover to this mount is refused.",
+        advice: "The text gives the reason; usually the volume must be mounted again on that machine. After a key \
+            rotation, unmount it and mount it with the new recovery kit. Otherwise check the log of that mount and its \
+            connection to the agents.",
+    }
+    SharedMountBlocked {
+        name: "SHARED_MOUNT_BLOCKED",
+        section: Data,
+        meaning: "Programs on a shared mount wait or fail, usually because the mount cannot reach the leading mount. \
+            The text names the mount and gives the reason.",
+        advice: "This ends within seconds if another mount is taking over. Otherwise check that this mount and the \
+            leading mount reach the agents and the metadata nodes: run `qsfs doctor` on both machines. After a key \
+            rotation, unmount the volume and mount it with the new recovery kit.",
     }
     SnapshotOverdue {
         name: "SNAPSHOT_OVERDUE",
