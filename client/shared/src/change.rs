@@ -1,0 +1,187 @@
+//! The changes that a mount asks the leader for, apart from writes.
+
+use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, FsError, NewMode};
+use qsfs_fs::namespace::{Ino, RenameMode, XattrMode};
+use serde::{Deserialize, Serialize};
+
+/// The type of a new inode.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewFile {
+    /// A regular or special file, whose type is part of the mode.
+    Node {
+        /// Type and permissions.
+        mode: NewMode,
+        /// The device number of a device.
+        rdev: u32,
+    },
+    /// A directory with these permissions.
+    Directory(NewMode),
+    /// A symlink with this target.
+    Symlink(Vec<u8>),
+    /// A regular file with these permissions, which gets no name.
+    Unnamed(NewMode),
+}
+
+/// A change of the volume. Each variant stands for the method of [`FileSystem`] with a similar name, and has the
+/// parameters of that method. New variants must be added at the end, because their order is part of the protocol.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(
+    missing_docs,
+    reason = "the fields are explained at the methods of `FileSystem`"
+)]
+pub enum Change {
+    Create {
+        parent: Ino,
+        name: Vec<u8>,
+        file: NewFile,
+    },
+    Link {
+        ino: Ino,
+        parent: Ino,
+        name: Vec<u8>,
+        is_unnamed: bool,
+    },
+    Unlink {
+        parent: Ino,
+        name: Vec<u8>,
+    },
+    Rmdir {
+        parent: Ino,
+        name: Vec<u8>,
+    },
+    Rename {
+        from: (Ino, Vec<u8>),
+        to: (Ino, Vec<u8>),
+        mode: RenameMode,
+        whiteout: bool,
+    },
+    SetAttr {
+        ino: Ino,
+        change: AttributeChange,
+    },
+    SetXattr {
+        ino: Ino,
+        name: Vec<u8>,
+        value: Vec<u8>,
+        mode: XattrMode,
+    },
+    SetAcl {
+        ino: Ino,
+        name: Vec<u8>,
+        value: Vec<u8>,
+        clear_setgid: bool,
+    },
+    RemoveXattr {
+        ino: Ino,
+        name: Vec<u8>,
+    },
+    SetFlags {
+        ino: Ino,
+        flags: u32,
+    },
+    Fallocate {
+        ino: Ino,
+        offset: u64,
+        bytes: u64,
+        mode: i32,
+    },
+    Copy {
+        from: (Ino, u64),
+        to: (Ino, u64),
+        bytes: u64,
+    },
+}
+
+impl Change {
+    /// Returns the files whose buffered writes must reach the leader before this change. That includes a file that
+    /// gets a name, so that the name never shows the file half written.
+    pub(crate) fn files(&self, filesystem: &FileSystem) -> Vec<Ino> {
+        match self {
+            Self::Create { .. } | Self::Unlink { .. } | Self::Rmdir { .. } => Vec::new(),
+            Self::Rename {
+                from: (parent, name),
+                ..
+            } => {
+                let found = filesystem.lookup(*parent, name).ok().flatten();
+                found.map(|file| file.ino).into_iter().collect()
+            }
+            Self::Link { ino, .. }
+            | Self::SetAttr { ino, .. }
+            | Self::SetXattr { ino, .. }
+            | Self::SetAcl { ino, .. }
+            | Self::RemoveXattr { ino, .. }
+            | Self::SetFlags { ino, .. }
+            | Self::Fallocate { ino, .. } => vec![*ino],
+            Self::Copy { from, to, .. } => vec![from.0, to.0],
+        }
+    }
+
+    /// Carries out the change in at most one operation.
+    pub(crate) fn run(&self, filesystem: &FileSystem, caller: Caller) -> Result<(), FsError> {
+        let clear_privileges = caller.uid != 0;
+        match self {
+            Self::Create { parent, name, file } => match file {
+                NewFile::Node { mode, rdev } => filesystem
+                    .mknod(*parent, name, *mode, *rdev, caller)
+                    .map(drop),
+                NewFile::Directory(mode) => {
+                    filesystem.mkdir(*parent, name, *mode, caller).map(drop)
+                }
+                NewFile::Symlink(target) => {
+                    filesystem.symlink(*parent, name, target, caller).map(drop)
+                }
+                // The mount that has asked opens the file itself, and reports that it is open.
+                NewFile::Unnamed(mode) => {
+                    let file = filesystem.create_unnamed(*parent, *mode, caller)?;
+                    filesystem.release(file.ino, caller.now)
+                }
+            },
+            Self::Link {
+                ino,
+                parent,
+                name,
+                is_unnamed,
+            } => filesystem
+                .link_as(*ino, (*parent, name), *is_unnamed, caller)
+                .map(drop),
+            Self::Unlink { parent, name } => filesystem.unlink(*parent, name, caller),
+            Self::Rmdir { parent, name } => filesystem.rmdir(*parent, name, caller),
+            Self::Rename {
+                from,
+                to,
+                mode,
+                whiteout,
+            } => {
+                let (from, to) = ((from.0, &from.1[..]), (to.0, &to.1[..]));
+                match whiteout {
+                    true => filesystem.rename_whiteout(from, to, *mode, caller),
+                    false => filesystem.rename(from, to, *mode, caller),
+                }
+            }
+            Self::SetAttr { ino, change } => filesystem.setattr(*ino, *change, caller).map(drop),
+            Self::SetXattr {
+                ino,
+                name,
+                value,
+                mode,
+            } => filesystem.setxattr(*ino, name, value, *mode, caller),
+            Self::SetAcl {
+                ino,
+                name,
+                value,
+                clear_setgid,
+            } => filesystem.set_acl(*ino, name, value, *clear_setgid, caller),
+            Self::RemoveXattr { ino, name } => filesystem.removexattr(*ino, name, caller),
+            Self::SetFlags { ino, flags } => filesystem.set_flags(*ino, *flags, caller),
+            Self::Fallocate {
+                ino,
+                offset,
+                bytes,
+                mode,
+            } => filesystem.fallocate(*ino, *offset, *bytes, *mode, clear_privileges, caller),
+            Self::Copy { from, to, bytes } => filesystem
+                .copy_range(*from, *to, *bytes, clear_privileges, caller)
+                .map(drop),
+        }
+    }
+}

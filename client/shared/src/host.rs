@@ -1,0 +1,111 @@
+//! What a shared mount needs from the volume that it runs on. A simulation provides the same without a cluster.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use qsfs_fs::store_api::{DataExtent, StoreError};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch, VolumeId};
+use qsfs_zstor::key::VolumeKey;
+use std::io;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+
+/// A connection between two mounts. Others may read and change its bytes.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
+
+/// The purpose of a connection. A mount has one of each to the leader, so that file contents delay nothing else.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lane {
+    /// Small requests, their answers and journal records.
+    Control,
+    /// File contents.
+    Bulk,
+}
+
+/// Who holds the lease of the volume, as far as this mount knows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Leadership {
+    /// Nobody does, or this mount is still taking over.
+    Vacant,
+    /// This mount does, and its filesystem is writable.
+    Here {
+        /// The epoch of the lease.
+        epoch: Epoch,
+        /// The lifetime of a lease.
+        ttl: Duration,
+        /// Whether the former leader has released the lease. Otherwise it loses its locks at once.
+        was_handed_over: bool,
+    },
+    /// Another shared mount does, under this epoch.
+    Elsewhere(Epoch),
+    /// A mount that is not shared does. The text names that mount.
+    Unshared(String),
+    /// The replica of this mount does not continue the history of the volume. The text says why.
+    Lost(String),
+}
+
+/// How far a datafile of the leader is on its way to the backends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DatafileState {
+    /// The datafile is being written or pushed.
+    Unpushed,
+    /// The push is blocked, so it is of no use to wait for it.
+    Blocked,
+    /// Every mount can fetch the datafile from the backends.
+    Committed,
+}
+
+/// Data in datafiles of its own, to which the journal does not refer yet.
+pub struct StagedData {
+    /// The extents of each part of the data.
+    pub extents: Vec<Vec<DataExtent>>,
+    /// The datafiles are not released until this is dropped.
+    pub protection: Box<dyn Send + Sync>,
+}
+
+/// The volume of one shared mount, and its way to the other mounts.
+#[async_trait]
+pub trait SharedHost: Send + Sync + 'static {
+    /// Returns the id of the volume and its present key.
+    fn key(&self) -> (VolumeId, VolumeKey);
+
+    /// Returns the time on a clock that never goes back, and that goes on while the machine sleeps.
+    fn now(&self) -> Duration;
+
+    /// Returns a receiver that always has the newest leadership.
+    fn leadership(&self) -> watch::Receiver<Leadership>;
+
+    /// Returns for how long no other mount can acquire the lease. It is zero unless this mount holds the lease.
+    fn lease_left(&self) -> Duration;
+
+    /// Returns a receiver with the number of the last operation that the next leader is sure to have.
+    fn replicated(&self) -> watch::Receiver<u64>;
+
+    /// Asks for the newest operations to be replicated at once, because a program waits for them.
+    fn replicate_now(&self);
+
+    /// Applies the next settled record of the leader to the replica. Returns false if that is not possible now; the
+    /// host then gets the operation from the tail later. Blocking.
+    fn apply(&self, sequence: u64, record: Bytes) -> bool;
+
+    /// Connects to the leader of this epoch.
+    async fn dial(&self, epoch: Epoch, lane: Lane) -> io::Result<Box<dyn ByteStream>>;
+
+    /// Accepts the connections of other mounts to this leader, until the stream is dropped.
+    fn accept(&self, epoch: Epoch) -> BoxStream<'static, Box<dyn ByteStream>>;
+
+    /// Writes these parts to new datafiles, and starts their push. Blocking.
+    fn stage(&self, parts: &[&[u8]]) -> Result<StagedData, StoreError>;
+
+    /// Returns the state of a datafile that this leader has written or taken over.
+    fn datafile_state(&self, datafile: DatafileId) -> DatafileState;
+
+    /// Asks for the volume to be handed over to the mount with this holder id.
+    async fn hand_over(&self, to: ClientId);
+
+    /// Carries out a command that another mount has sent with [`crate::SharedMount::command`], and returns its output.
+    async fn run_command(&self, command: Bytes) -> Bytes;
+}

@@ -1,0 +1,210 @@
+//! Carries out the changes, uploads and reads that mounts ask for.
+
+use super::{Leader, MemberLink};
+use crate::blocking;
+use crate::host::DatafileState;
+use crate::protocol::{Answer, Call, READ_BYTES_MAX, Write, WriteData};
+use crate::seeded_bugs::SeededBug;
+use qsfs_fs::filesystem::{Caller, FsError};
+use qsfs_fs::namespace::{CallId, Time};
+use qsfs_fs::store_api::StoreError;
+use qsfs_types::ErrorKind;
+use qsfs_zstor::id::DatafileId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time between two checks whether staged data is pushed.
+const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
+/// For how long a change waits for the local disk or the backends to free space, as on a mount that is not shared.
+const SPACE_PATIENCE: Duration = Duration::from_secs(60);
+/// An upload counts as one change for each this many bytes.
+const BYTES_PER_CHANGE: usize = 64 << 10;
+
+impl Leader {
+    /// Carries out a call unless the journal has its result.
+    pub(super) async fn execute(
+        &self,
+        link: &MemberLink,
+        (slot, number): (u8, u64),
+        call: &Call,
+    ) -> Answer {
+        let _executing = self.executing.lock().await;
+        if !self.has_lease()
+            || self
+                .update_member(link, |member| member.work += 1)
+                .is_none()
+        {
+            return Answer::Again;
+        }
+        let id = CallId {
+            mount: link.mount,
+            slot,
+            number,
+        };
+        let outcome = blocking(|| {
+            let namespace = self.filesystem.namespace();
+            let is_new = namespace
+                .last_result(id)?
+                .is_none_or(|(last, _)| last < number);
+            if is_new || SeededBug::RepeatsCalls.is_seeded() {
+                self.filesystem.for_call(id, || self.run_call(link, call))?;
+            }
+            // A call that changes nothing leaves no result.
+            let result = namespace
+                .last_result(id)?
+                .filter(|(last, _)| *last == number);
+            Ok(result.map_or(0, |(_, result)| result))
+        });
+        // The lease is checked again, because a refusal may be outdated if another leader has taken over.
+        match outcome {
+            _ if !self.has_lease() => Answer::Again,
+            Ok(result) => Answer::Done(result),
+            Err(error) => self.refusal(&error),
+        }
+    }
+
+    fn run_call(&self, link: &MemberLink, call: &Call) -> Result<(), FsError> {
+        match call {
+            Call::Change { change, uid, gid } => change.run(
+                &self.filesystem,
+                Caller {
+                    uid: *uid,
+                    gid: *gid,
+                    now: Time::now(),
+                },
+            ),
+            Call::Write(write) => self.write(link, write),
+        }
+    }
+
+    fn write(&self, link: &MemberLink, write: &Write) -> Result<(), FsError> {
+        let Write {
+            ino,
+            ranges,
+            clear_privileges,
+            ..
+        } = write;
+        // A clock that is ahead must not move the clock of the volume.
+        let time = write.written_at.min(Time::now());
+        match &write.data {
+            WriteData::Inline(data) => {
+                let parts = split(data, ranges.iter().map(|range| range.bytes))?;
+                let store = || {
+                    parts
+                        .iter()
+                        .map(|part| self.filesystem.store().append_data(part))
+                        .collect()
+                };
+                self.filesystem
+                    .write_ranges(*ino, ranges, store, *clear_privileges, time)
+            }
+            WriteData::Staged(number) => {
+                // The lock keeps the data protected until the journal refers to it.
+                let staged = link.staged.lock();
+                // The data is gone if the link has just ended, and the mount then gets no answer.
+                let data = staged
+                    .get(number)
+                    .ok_or(FsError::Invalid("the data is not staged"))?;
+                self.filesystem.write_ranges(
+                    *ino,
+                    ranges,
+                    || Ok(data.extents.clone()),
+                    *clear_privileges,
+                    time,
+                )
+            }
+        }
+    }
+
+    /// Stores an upload, and answers when it is pushed. The tail then need not carry the data, which would delay the
+    /// changes of all mounts.
+    pub(super) fn stage(
+        self: &Arc<Self>,
+        link: &Arc<MemberLink>,
+        number: u64,
+        data: &[u8],
+        lengths: &[u32],
+    ) {
+        self.update_member(link, |member| {
+            member.work += (data.len() / BYTES_PER_CHANGE) as u64
+        });
+        let staged = split(data, lengths.iter().copied()).and_then(|parts| {
+            blocking(|| self.filesystem.while_writable(|| self.host.stage(&parts)))
+        });
+        let staged = match staged {
+            Ok(staged) => staged,
+            Err(error) => return link.answer(number, self.refusal(&error)),
+        };
+        let datafiles: BTreeSet<_> = staged
+            .extents
+            .iter()
+            .flatten()
+            .map(|extent| extent.datafile)
+            .collect();
+        link.staged.lock().insert(number, staged);
+        let (host, link) = (Arc::clone(&self.host), Arc::clone(link));
+        tokio::spawn(link.closed.clone().run_until_cancelled_owned(async move {
+            for datafile in datafiles {
+                while host.datafile_state(datafile) == DatafileState::Unpushed {
+                    tokio::time::sleep(PUSH_LOOK_EVERY).await;
+                }
+            }
+            link.answer(number, Answer::Done(number));
+        }));
+    }
+
+    /// Reads bytes for a mount that has the record of a write, but not its data.
+    pub(super) fn read(&self, datafile: DatafileId, offset: u64, bytes: u32) -> Answer {
+        if bytes > READ_BYTES_MAX || self.host.datafile_state(datafile) == DatafileState::Committed
+        {
+            return Answer::Committed;
+        }
+        let mut data = vec![0; bytes as usize];
+        match blocking(|| {
+            self.filesystem
+                .store()
+                .read_local(datafile, offset, &mut data)
+        }) {
+            Ok(true) => Answer::Data(data.into()),
+            Ok(false) => Answer::Committed,
+            Err(error) => self.refusal(&error.into()),
+        }
+    }
+
+    fn refusal(&self, error: &FsError) -> Answer {
+        let patience = match error {
+            // A handover has begun, or another leader has taken over.
+            FsError::ReadOnly(_) | FsError::Store(StoreError::ReadOnly | StoreError::Fenced(_)) => {
+                return Answer::Again;
+            }
+            FsError::Store(StoreError::NoSpace(_)) if self.filesystem.store().room_is_coming() => {
+                return Answer::Again;
+            }
+            FsError::Store(StoreError::NoSpace(_) | StoreError::SpaceReturns(_)) => SPACE_PATIENCE,
+            // Files that were just removed still count, until every mount has reported whether it has them open.
+            _ if matches!(error.kind(), ErrorKind::OverQuota | ErrorKind::NoSpace)
+                && self.has_new_orphans() =>
+            {
+                self.ttl
+            }
+            _ => Duration::ZERO,
+        };
+        let errno = error.kind().errno();
+        if errno == libc::EIO {
+            tracing::warn!(%error, "a request of a shared mount has failed");
+        }
+        Answer::Failed { errno, patience }
+    }
+}
+
+/// Splits the data of a write into parts of these lengths.
+fn split(mut data: &[u8], lengths: impl Iterator<Item = u32>) -> Result<Vec<&[u8]>, FsError> {
+    let parts = lengths.map(|length| {
+        data.split_off(..length as usize)
+            .filter(|part| !part.is_empty())
+    });
+    parts.collect::<Option<_>>().ok_or(FsError::Invalid(
+        "the lengths of a write do not fit its data",
+    ))
+}

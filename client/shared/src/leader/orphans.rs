@@ -1,0 +1,78 @@
+//! Removes the files that have lost their last name, once no mount has them open.
+//!
+//! Opening a file takes no round trip, so the leader does not know what is open when a name is removed. Instead, every
+//! mount lists its open files without a name in its pings.
+
+use super::Leader;
+use crate::blocking;
+use qsfs_fs::filesystem::FsError;
+use qsfs_fs::namespace::{Ino, Time};
+use std::collections::BTreeSet;
+
+/// The number of files that are removed before other tasks get a turn.
+const REAPED_AT_ONCE: usize = 64;
+
+impl Leader {
+    pub(super) async fn reap_orphans(&self) {
+        let mut looked_at = None;
+        loop {
+            self.reported.notified().await;
+            let sequence = self.applied();
+            if looked_at == Some(sequence) && self.state.lock().open_orphans.is_empty() {
+                continue;
+            }
+            match self.reap_closed().await {
+                Ok(()) => looked_at = Some(sequence),
+                Err(error) => tracing::debug!(%error, "cannot remove files without a name now"),
+            }
+        }
+    }
+
+    async fn reap_closed(&self) -> Result<(), FsError> {
+        let orphans = blocking(|| self.filesystem.namespace().orphans())?;
+        let sequence = self.applied();
+        let open = match orphans.is_empty() {
+            true => BTreeSet::new(),
+            false => self.open_orphans_at(sequence).await,
+        };
+        let (kept, closed): (Vec<_>, Vec<_>) =
+            orphans.into_iter().partition(|ino| open.contains(ino));
+        for files in closed.chunks(REAPED_AT_ONCE) {
+            if !self.has_lease() {
+                return Err(FsError::ReadOnly("the lease may have ended"));
+            }
+            blocking(|| {
+                files
+                    .iter()
+                    .try_for_each(|ino| self.filesystem.reap(*ino, Time::now()))
+            })?;
+            tokio::task::yield_now().await;
+        }
+        self.state.lock().open_orphans = kept.into_iter().collect();
+        Ok(())
+    }
+
+    /// Waits until every mount has reported on the files that were without a name at this operation, and returns those
+    /// that are open.
+    async fn open_orphans_at(&self, sequence: u64) -> BTreeSet<Ino> {
+        loop {
+            let open = {
+                let members = &self.state.lock().members;
+                let reports = members.values().map(|member| &member.orphans);
+                let is_complete = reports.clone().all(|report| report.up_to >= sequence);
+                is_complete.then(|| reports.flat_map(|report| &report.files).copied().collect())
+            };
+            match open {
+                Some(open) => return open,
+                None => self.reported.notified().await,
+            }
+        }
+    }
+
+    /// Whether there are files without a name that are not known to be open, so that their space may return soon.
+    pub(super) fn has_new_orphans(&self) -> bool {
+        let orphans = blocking(|| self.filesystem.namespace().orphans()).unwrap_or_default();
+        let open = &self.state.lock().open_orphans;
+        orphans.iter().any(|ino| !open.contains(ino))
+    }
+}

@@ -1,0 +1,197 @@
+//! Sends a change to the leader until it is settled. A repetition has the same slot and number, so the change takes
+//! effect once.
+
+use super::files::LockWitness;
+use super::link::Link;
+use super::{Result, SharedMount};
+use crate::error::SharedError;
+use crate::protocol::{Answer, Call, Reply, Request};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use qsfs_metrics::Histogram;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+/// The number of changes that a mount may have on their way. The journal keeps a result for each.
+const SLOTS: u8 = 64;
+/// The number of slots that writes may take, so that other changes always find one.
+pub(super) const WRITE_SLOTS: u32 = 48;
+/// Pause before a request that the leader could not carry out is sent again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The duration of each request for a change, until the change is settled.
+static DURATIONS: LazyLock<Histogram> =
+    LazyLock::new(|| qsfs_metrics::requests("shared", "change"));
+
+pub(super) struct CallSlots {
+    free: Mutex<Vec<u8>>,
+    /// One permit for each free slot.
+    available: Semaphore,
+    pub(super) for_writes: Semaphore,
+    last_number: AtomicU64,
+}
+
+impl Default for CallSlots {
+    fn default() -> Self {
+        Self {
+            free: Mutex::new((0..SLOTS).rev().collect()),
+            available: Semaphore::new(SLOTS.into()),
+            for_writes: Semaphore::new(WRITE_SLOTS as usize),
+            last_number: AtomicU64::default(),
+        }
+    }
+}
+
+/// A slot that is in use until this is dropped.
+struct Slot<'a> {
+    slots: &'a CallSlots,
+    index: u8,
+    number: u64,
+    _permit: SemaphorePermit<'a>,
+}
+
+impl CallSlots {
+    async fn take(&self) -> Slot<'_> {
+        let _permit = self
+            .available
+            .acquire()
+            .await
+            .expect("the semaphore is never closed");
+        Slot {
+            slots: self,
+            index: self
+                .free
+                .lock()
+                .pop()
+                .expect("there is a slot for each permit"),
+            number: self.last_number.fetch_add(1, Ordering::Relaxed) + 1,
+            _permit,
+        }
+    }
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        self.slots.free.lock().push(self.index);
+    }
+}
+
+/// A change that may have to be sent on several links.
+pub(super) trait PreparedCall: Send {
+    /// Returns the call as it is sent on this link, or `None` if the link has ended.
+    fn on(&mut self, link: &Arc<Link>) -> impl Future<Output = Result<Option<Call>>> + Send;
+}
+
+impl PreparedCall for Call {
+    async fn on(&mut self, _link: &Arc<Link>) -> Result<Option<Call>> {
+        Ok(Some(self.clone()))
+    }
+}
+
+/// Returns true after a pause if a request that was first sent at `begun` is to be sent again after this answer.
+pub(super) async fn is_repeated(answer: &Answer, begun: Instant) -> bool {
+    let repeats = match answer {
+        Answer::Again => true,
+        Answer::Failed { patience, .. } => begun.elapsed() < *patience,
+        _ => false,
+    };
+    if repeats {
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    repeats
+}
+
+/// Returns the error that an answer stands for. An answer that does not fit the request is an error too.
+pub(super) fn failure(answer: &Answer) -> SharedError {
+    match answer {
+        Answer::Failed { errno, .. } => SharedError::Refused(*errno),
+        _ => SharedError::Refused(libc::EPROTO),
+    }
+}
+
+impl SharedMount {
+    /// Has the leader carry out a change, and returns its result when the replica shows the change. The change is not
+    /// sent any more once the locks that `witness` watches are lost.
+    pub(super) async fn call(
+        &self,
+        mut prepared: impl PreparedCall,
+        witness: Option<&LockWitness>,
+    ) -> Result<u64> {
+        let slot = self.slots.take().await;
+        let begun = Instant::now();
+        let mut first_forgotten = None;
+        loop {
+            let (view, link) = self.linked().await?;
+            witness.map_or(Ok(()), LockWitness::check)?;
+            let forgotten = self.state.lock().contact.forgotten;
+            if *first_forgotten.get_or_insert(forgotten) != forgotten {
+                let why = "the leading mount does not know any more whether it has carried out the change";
+                return Err(SharedError::Unavailable(why.to_owned()));
+            }
+            let Some(call) = prepared.on(&link).await? else {
+                continue;
+            };
+            let _timer = DURATIONS.start_timer();
+            let request = Request::Call {
+                slot: slot.index,
+                number: slot.number,
+                call,
+                is_awaited: !link.answers_early,
+            };
+            let Some(Reply { sequence, answer }) = link.ask(request).await else {
+                continue;
+            };
+            if is_repeated(&answer, begun).await {
+                continue;
+            }
+            // A refusal waits too, because its cause may be an operation that is not settled.
+            if link.answers_early {
+                let contact = &mut self.state.lock().contact;
+                contact.answered_early = contact.answered_early.max(sequence);
+            } else if !self.until_visible(&view, sequence).await? {
+                continue;
+            }
+            return match answer {
+                Answer::Done(result) => Ok(result),
+                other => Err(failure(&other)),
+            };
+        }
+    }
+
+    /// Waits until all operations that the leader has executed so far are settled and applied.
+    pub async fn settle(&self) -> Result<()> {
+        loop {
+            let (view, link) = self.linked().await?;
+            if let Some(reply) = link.ask(Request::Settle).await
+                && self.until_visible(&view, reply.sequence).await?
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits until the changes that were answered before they were settled are settled too.
+    pub async fn settle_answered(&self) -> Result<()> {
+        match self.has_unsettled_answers() {
+            true => self.settle().await,
+            false => Ok(()),
+        }
+    }
+
+    /// Has the leader run a command with [`crate::SharedHost::run_command`], after all that was written here. Returns
+    /// the output, or `None` if the link has ended, so that it is not known whether the command has run.
+    pub async fn command(self: &Arc<Self>, command: Bytes) -> Result<Option<Bytes>> {
+        self.flush_all().await?;
+        let (view, link) = self.linked().await?;
+        let Some(Reply { sequence, answer }) = link.ask(Request::Command(command)).await else {
+            return Ok(None);
+        };
+        let Answer::Data(output) = answer else {
+            return Err(failure(&answer));
+        };
+        Ok(self.until_visible(&view, sequence).await?.then_some(output))
+    }
+}

@@ -1,0 +1,272 @@
+//! Decides whether the mount may answer a call now, and lets the call wait until it may.
+
+use super::link::Link;
+use super::replica::Subject;
+use super::{MountState, Result, SharedMount};
+use crate::error::SharedError;
+use crate::host::Leadership;
+use crate::seeded_bugs::SeededBug;
+use qsfs_fs::filesystem::FileSystem;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Calls fail when the mount has been without a read lease for this long. Until then they wait.
+const LEASE_WAIT_MAX: Duration = Duration::from_secs(90);
+/// Calls fail when no operation has become visible for this long, although the leader answers.
+const STALL_MAX: Duration = Duration::from_secs(300);
+/// The status shows a problem when the mount has been without a read lease for this long. A failover takes less.
+const PROBLEM_SHOWN_AFTER: Duration = Duration::from_secs(5);
+/// Time between two checks of the limits above while a call waits.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// How a mount stands with the leader.
+#[derive(Default)]
+pub(super) struct Contact {
+    pub(super) filesystem: Option<Arc<FileSystem>>,
+    /// The newest link, which may have ended.
+    pub(super) link: Option<Arc<Link>>,
+    /// Rises whenever the sequence numbers of unsettled operations may have changed their meaning.
+    pub(super) generation: u64,
+    /// The end of the read lease.
+    pub(super) reads_until: Duration,
+    /// Since when the mount has tried to get a read lease. It is set when the mount notices that it has none, so the
+    /// time for which the machine has slept does not count.
+    pub(super) trying_since: Option<Duration>,
+    /// The last obstacle on the way to the leader.
+    pub(super) obstacle: String,
+    /// The writer, if it is not a shared mount.
+    unshared: Option<String>,
+    /// Why the mount answers no more calls.
+    pub(super) ended: Option<String>,
+    /// See [`crate::protocol::Welcome`].
+    pub(super) joined_at: u64,
+    /// Counts how often the leader has turned out to have forgotten the results of this mount's calls.
+    pub(super) forgotten: u64,
+    /// The last operation whose call was answered before it was settled.
+    pub(super) answered_early: u64,
+    pub(super) round_trip: Duration,
+}
+
+impl Contact {
+    /// Gives up the read lease, because the leader has changed.
+    pub(super) fn note_leadership(&mut self, leadership: &Leadership, now: Duration) {
+        self.reads_until = Duration::ZERO;
+        self.link = None;
+        self.generation += 1;
+        if self.unshared.take().is_some() {
+            self.trying_since = None;
+        }
+        self.trying_since.get_or_insert(now);
+        match leadership {
+            Leadership::Vacant => {
+                "no mount holds the lease of the volume".clone_into(&mut self.obstacle)
+            }
+            Leadership::Here { .. } | Leadership::Elsewhere(_) => {
+                "the leading mount has not answered yet".clone_into(&mut self.obstacle);
+            }
+            Leadership::Unshared(holder) => self.unshared = Some(holder.clone()),
+            Leadership::Lost(why) => self.ended = Some(why.clone()),
+        }
+    }
+
+    /// Drops the filesystem, and with it the read lease.
+    pub(super) fn detach(&mut self) {
+        self.filesystem = None;
+        self.reads_until = Duration::ZERO;
+        self.link = None;
+        self.generation += 1;
+        "this mount has lost the lease of the volume, and is recovering"
+            .clone_into(&mut self.obstacle);
+    }
+
+    /// Refuses further calls, and returns the link on which the leader can be told.
+    pub(super) fn leave(&mut self) -> Option<Arc<Link>> {
+        self.ended
+            .get_or_insert_with(|| "the mount ends".to_owned());
+        self.link.clone()
+    }
+
+    /// Describes why calls wait or fail, if they do.
+    pub(super) fn problem(&self, now: Duration) -> Option<String> {
+        let unshared = |holder| {
+            format!("{holder} has mounted the volume without --shared, so this mount is read-only")
+        };
+        let waiting = || {
+            let since = self
+                .trying_since
+                .filter(|since| now > *since + PROBLEM_SHOWN_AFTER)?;
+            (self.reads_until <= now)
+                .then(|| self.obstacle.clone())
+                .map(|obstacle| {
+                    format!(
+                        "for {} s, this mount has not reached the leading mount: {obstacle}",
+                        (now - since).as_secs()
+                    )
+                })
+        };
+        self.ended
+            .clone()
+            .or_else(|| self.unshared.as_ref().map(unshared))
+            .or_else(waiting)
+    }
+}
+
+/// The replica at a moment at which the mount may read it.
+pub(super) struct View {
+    pub(super) filesystem: Arc<FileSystem>,
+    generation: u64,
+    /// Whether reads need not wait for operations to be settled.
+    pub(super) skips_waits: bool,
+}
+
+impl SharedMount {
+    /// Waits until `check` has a result. It runs again after every change of the state.
+    async fn until<T>(
+        &self,
+        mut check: impl FnMut(&mut MountState) -> Result<Option<T>>,
+    ) -> Result<T> {
+        loop {
+            // A notification counts from the creation of this future.
+            let changed = self.changed.notified();
+            if let Some(found) = check(&mut self.state.lock())? {
+                return Ok(found);
+            }
+            let _ = tokio::time::timeout(LOOK_EVERY, changed).await;
+        }
+    }
+
+    /// Returns the view if the mount may read now, and an error if it is of no use to wait for that.
+    fn try_view(&self, state: &mut MountState) -> Result<Option<View>> {
+        let contact = &mut state.contact;
+        let now = self.host.now();
+        if let Some(why) = &contact.ended {
+            return Err(SharedError::Unavailable(why.clone()));
+        }
+        // Under a writer that is not shared, the mount is an ordinary follower.
+        let is_follower = contact.unshared.is_some()
+            || (SeededBug::ReadsStale.is_seeded() && contact.joined_at > 0);
+        let Some(filesystem) = contact
+            .filesystem
+            .clone()
+            .filter(|_| is_follower || contact.reads_until > now)
+        else {
+            return match now > *contact.trying_since.get_or_insert(now) + LEASE_WAIT_MAX {
+                true => Err(SharedError::Unavailable(
+                    contact.problem(now).unwrap_or_default(),
+                )),
+                false => Ok(None),
+            };
+        };
+        let skips_waits =
+            is_follower || contact.link.as_ref().is_some_and(|link| link.answers_early);
+        let view = View {
+            filesystem,
+            generation: contact.generation,
+            skips_waits,
+        };
+        let floor = state.replica.floor;
+        Ok((skips_waits || self.is_visible(state, &view, floor)?).then_some(view))
+    }
+
+    /// Whether this operation is settled and applied. Fails if it is of no use to wait for that.
+    fn is_visible(&self, state: &mut MountState, view: &View, sequence: u64) -> Result<bool> {
+        let replica = &mut state.replica;
+        if replica.visible(view.filesystem.namespace().applied_sequence()) >= sequence {
+            return Ok(true);
+        }
+        let now = self.host.now();
+        match replica.note_waiting(now) > STALL_MAX {
+            true => Err(SharedError::Unavailable(
+                replica.stall(now).unwrap_or_default(),
+            )),
+            false => Ok(false),
+        }
+    }
+
+    /// Waits until the mount knows of every operation whose call was answered anywhere.
+    pub(super) async fn view(&self) -> Result<View> {
+        self.until(|state| self.try_view(state)).await
+    }
+
+    /// As [`Self::view`], and also waits for a link on which requests can be sent.
+    pub(super) async fn linked(&self) -> Result<(View, Arc<Link>)> {
+        self.until(|state| {
+            if state.contact.unshared.is_some() {
+                return Err(SharedError::Refused(libc::EROFS));
+            }
+            let link = state
+                .contact
+                .link
+                .clone()
+                .filter(|link| !link.closed.is_cancelled());
+            Ok(self.try_view(state)?.zip(link))
+        })
+        .await
+    }
+
+    /// Waits until this operation is settled and applied. Returns false if the link has changed since the view was
+    /// taken, because the operation may then be lost.
+    pub(super) async fn until_visible(&self, view: &View, sequence: u64) -> Result<bool> {
+        self.until(|state| {
+            if state.contact.generation != view.generation {
+                return Ok(Some(false));
+            }
+            if self.is_visible(state, view, sequence)? {
+                return Ok(Some(true));
+            }
+            self.try_view(state).map(|_| None)
+        })
+        .await
+    }
+
+    /// Waits until the known operations that change the subject are settled and applied. Returns false like
+    /// [`Self::until_visible`].
+    pub(super) async fn until_current(&self, view: &View, subject: Subject<'_>) -> Result<bool> {
+        if view.skips_waits {
+            return Ok(true);
+        }
+        let sequence = self.state.lock().replica.last_change(subject);
+        self.until_visible(view, sequence).await
+    }
+
+    /// Returns a view in which the subject has every change whose call was answered anywhere.
+    pub(super) async fn view_of(&self, subject: Subject<'_>) -> Result<View> {
+        loop {
+            let view = self.view().await?;
+            if self.until_current(&view, subject).await? {
+                return Ok(view);
+            }
+        }
+    }
+
+    /// Notes why the leader cannot be reached, and logs a new reason.
+    pub fn note_problem(&self, obstacle: String) {
+        let contact = &mut self.state.lock().contact;
+        contact.trying_since.get_or_insert(self.host.now());
+        if contact.obstacle != obstacle {
+            tracing::info!(
+                obstacle,
+                "this mount has no link to the leading mount, and tries again"
+            );
+            contact.obstacle = obstacle;
+        }
+    }
+
+    /// Makes all calls fail from now on.
+    pub fn give_up(&self, why: String) {
+        tracing::error!(why, "this shared mount cannot go on");
+        self.update(|state| state.contact.ended = Some(why));
+    }
+
+    /// Whether the mount has given up or has left. It must not become the leader then.
+    pub fn has_ended(&self) -> bool {
+        self.state.lock().contact.ended.is_some()
+    }
+
+    /// Whether programs were told of changes that are not settled, which happens only with
+    /// [`super::SharedOptions::leader_async`].
+    pub fn has_unsettled_answers(&self) -> bool {
+        let state = self.state.lock();
+        state.contact.answered_early > state.replica.settled
+    }
+}

@@ -1,0 +1,235 @@
+//! The calls of programs that concern names and attributes.
+
+use super::files::FileHandle;
+use super::replica::Subject;
+use super::{Result, SharedMount};
+use crate::change::{Change, NewFile};
+use crate::error::SharedError;
+use crate::protocol::Call;
+use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, FsError, NewMode};
+use qsfs_fs::namespace::{Attributes, Ino, Time};
+use std::sync::Arc;
+
+impl SharedMount {
+    /// Finds a name. The result is linearizable with the changes of all mounts, and has the size and the times of all
+    /// that was closed before.
+    pub async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
+        let subject = Subject::Name(parent, name);
+        loop {
+            let view = self.view_of(subject).await?;
+            let found = view.filesystem.lookup(parent, name)?;
+            // The replica may have shown a newer operation, which another mount does not know yet.
+            if !self.until_current(&view, subject).await? {
+                continue;
+            }
+            let Some(found) = found else {
+                return Ok(None);
+            };
+            if self.until_current(&view, Subject::File(found.ino)).await? {
+                return Ok(Some(
+                    self.attributes(&view.filesystem, found.ino)
+                        .unwrap_or(found),
+                ));
+            }
+        }
+    }
+
+    /// Returns the attributes of a file, including what programs here have written.
+    pub async fn getattr(&self, ino: Ino) -> Result<Attributes> {
+        Ok(self.attributes(&self.view().await?.filesystem, ino)?)
+    }
+
+    /// Runs `read` on the replica once the mount may answer reads. `read` must not change anything.
+    pub async fn inspect<T>(
+        &self,
+        read: impl FnOnce(&Arc<FileSystem>) -> std::result::Result<T, FsError>,
+    ) -> Result<T> {
+        Ok(read(&self.view().await?.filesystem)?)
+    }
+
+    /// As [`Self::inspect`], once the replica lists every name of this directory whose creation was answered anywhere.
+    pub async fn list<T>(
+        &self,
+        directory: Ino,
+        read: impl FnOnce(&Arc<FileSystem>) -> std::result::Result<T, FsError>,
+    ) -> Result<T> {
+        Ok(read(
+            &self.view_of(Subject::Listing(directory)).await?.filesystem,
+        )?)
+    }
+
+    /// Has the leader carry out a change, and returns the number of a new inode or of the copied bytes. `through` is
+    /// the open file with which the program makes the change, if any.
+    pub async fn change(
+        self: &Arc<Self>,
+        change: Change,
+        caller: Caller,
+        through: Option<&FileHandle>,
+    ) -> Result<u64> {
+        let files = change.files(&self.view().await?.filesystem);
+        for ino in files {
+            self.flush_inode(ino).await;
+        }
+        let call = Call::Change {
+            change,
+            uid: caller.uid,
+            gid: caller.gid,
+        };
+        self.call(call, through.map(|handle| &handle.witness)).await
+    }
+
+    /// Changes attributes, and returns all attributes of the file.
+    pub async fn setattr(
+        self: &Arc<Self>,
+        (ino, change): (Ino, AttributeChange),
+        caller: Caller,
+        through: Option<&FileHandle>,
+    ) -> Result<Attributes> {
+        if change != AttributeChange::default() {
+            self.change(Change::SetAttr { ino, change }, caller, through)
+                .await?;
+        }
+        self.getattr(ino).await
+    }
+
+    /// Creates a file, a directory or a symlink.
+    pub async fn create(
+        self: &Arc<Self>,
+        (parent, name): (Ino, &[u8]),
+        file: NewFile,
+        caller: Caller,
+    ) -> Result<Attributes> {
+        let mode = match &file {
+            NewFile::Node { mode, .. } => mode.mode,
+            NewFile::Directory(_) => libc::S_IFDIR,
+            NewFile::Symlink(_) => libc::S_IFLNK,
+            NewFile::Unnamed(_) => libc::S_IFREG,
+        };
+        let ino = Ino(self
+            .change(
+                Change::Create {
+                    parent,
+                    name: name.to_vec(),
+                    file,
+                },
+                caller,
+                None,
+            )
+            .await?);
+        match self.getattr(ino).await {
+            // The call has succeeded even if another machine has removed the new directory at once.
+            Err(SharedError::Local(FsError::NotFound | FsError::Stale)) => {
+                Ok(removed(ino, mode, caller))
+            }
+            found => found,
+        }
+    }
+
+    /// Creates a regular file and opens it, as `open(2)` with `O_CREAT` and these flags does after it has found the
+    /// name missing.
+    ///
+    /// Without `O_EXCL`, another machine may have been quicker. Its file is then opened if the caller plainly may do
+    /// that. Otherwise the error is ESTALE, on which the kernel starts again and checks the permissions itself.
+    pub async fn create_open(
+        self: &Arc<Self>,
+        (parent, name): (Ino, &[u8]),
+        mode: NewMode,
+        flags: i32,
+        caller: Caller,
+    ) -> Result<(Attributes, FileHandle)> {
+        let mode = NewMode {
+            mode: libc::S_IFREG | (mode.mode & 0o7777),
+            ..mode
+        };
+        loop {
+            match self
+                .create((parent, name), NewFile::Node { mode, rdev: 0 }, caller)
+                .await
+            {
+                Ok(file) => return Ok((file, self.open(file.ino, libc::O_RDONLY).await?)),
+                Err(error) if error.errno() == libc::EEXIST && flags & libc::O_EXCL == 0 => {}
+                Err(error) => return Err(error),
+            }
+            let Some(file) = self.lookup(parent, name).await? else {
+                continue;
+            };
+            let may_use = caller.uid == 0 || (caller.uid == file.uid && file.mode & 0o600 == 0o600);
+            if file.kind() != libc::S_IFREG || !may_use {
+                return Err(FsError::Stale.into());
+            }
+            self.inspect(|filesystem| filesystem.check_open(file.ino, flags))
+                .await?;
+            let size = (flags & libc::O_TRUNC != 0).then_some(0);
+            let file = self
+                .setattr(
+                    (
+                        file.ino,
+                        AttributeChange {
+                            size,
+                            ..Default::default()
+                        },
+                    ),
+                    caller,
+                    None,
+                )
+                .await?;
+            return Ok((file, self.open(file.ino, flags).await?));
+        }
+    }
+
+    /// Creates a regular file without a name and opens it.
+    pub async fn create_unnamed(
+        self: &Arc<Self>,
+        parent: Ino,
+        mode: NewMode,
+        caller: Caller,
+    ) -> Result<(Attributes, FileHandle)> {
+        let file = self
+            .create((parent, b""), NewFile::Unnamed(mode), caller)
+            .await?;
+        let handle = self.open(file.ino, libc::O_RDONLY).await?;
+        handle.file.mark_unnamed(true);
+        Ok((file, handle))
+    }
+
+    /// Adds a name to a file.
+    pub async fn link(
+        self: &Arc<Self>,
+        ino: Ino,
+        (parent, name): (Ino, &[u8]),
+        caller: Caller,
+    ) -> Result<Attributes> {
+        let open = self.open_file(ino).filter(|file| file.is_unnamed());
+        let link = Change::Link {
+            ino,
+            parent,
+            name: name.to_vec(),
+            is_unnamed: open.is_some(),
+        };
+        self.change(link, caller, None).await?;
+        if let Some(file) = open {
+            file.mark_unnamed(false);
+        }
+        self.getattr(ino).await
+    }
+}
+
+/// Returns the attributes of an inode that does not exist any more.
+fn removed(ino: Ino, mode: u32, caller: Caller) -> Attributes {
+    let time = Time::now();
+    Attributes {
+        ino,
+        mode,
+        nlink: 0,
+        uid: caller.uid,
+        gid: caller.gid,
+        rdev: 0,
+        size: 0,
+        allocated: 0,
+        atime: time,
+        mtime: time,
+        ctime: time,
+        btime: time,
+        flags: 0,
+    }
+}

@@ -1,0 +1,292 @@
+//! The writes to one file that are not settled. They are collected in batches, and each batch becomes one operation.
+//! There is no I/O here.
+
+use bytes::Bytes;
+use qsfs_fs::filesystem::WriteRange;
+use qsfs_fs::namespace::{Attributes, Time};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// The number of ranges at which a batch is complete. It keeps the journal record small.
+const RANGES_MAX: usize = 2048;
+/// The size at which the first batches of a file are complete. Small batches get all stages of an upload going soon.
+const BATCH_BYTES_MIN: usize = 2 << 20;
+/// The size at which later batches are complete. Each becomes a datafile, so large batches save records in metad.
+const BATCH_BYTES_MAX: usize = 16 << 20;
+/// A batch is complete when it has `1 / BATCH_PART` of what was written before it, within the limits above.
+const BATCH_PART: usize = 8;
+
+/// Writes in the order in which programs made them.
+#[derive(Debug)]
+pub(super) struct Batch<Data> {
+    pub(super) ranges: Vec<WriteRange>,
+    /// The bytes of all ranges, one range after the other.
+    pub(super) data: Data,
+    pub(super) clear_privileges: bool,
+    pub(super) written_at: Time,
+    /// The room that the data takes in the buffers of the mount.
+    room: OwnedSemaphorePermit,
+}
+
+/// A batch that takes no more writes.
+pub(super) type SealedBatch = Batch<Bytes>;
+
+#[derive(Debug, Default)]
+pub(super) struct WriteBuffer {
+    open: Option<Batch<Vec<u8>>>,
+    sealed: VecDeque<Arc<SealedBatch>>,
+    /// The number of batches that were sealed.
+    pub(super) batches: u64,
+    /// The bytes of these batches.
+    sealed_bytes: usize,
+    /// The size that the file has at least once the buffered writes are settled.
+    end: u64,
+    /// The number of batches that have failed, and the errno of the last one.
+    pub(super) failures: u64,
+    pub(super) errno: i32,
+}
+
+/// How buffered writes change the attributes of their file.
+pub(super) struct BufferSummary {
+    end: u64,
+    pub(super) bytes: u64,
+    written_at: Time,
+}
+
+impl BufferSummary {
+    pub(super) fn applied_to(&self, file: Attributes) -> Attributes {
+        let size = file.size.max(self.end);
+        let allocated = size.min(file.allocated + self.bytes);
+        Attributes {
+            size,
+            allocated,
+            mtime: self.written_at,
+            ctime: self.written_at,
+            ..file
+        }
+    }
+}
+
+/// The buffered bytes within the range of a read.
+pub(super) struct Overlay {
+    /// The length that the result has at least.
+    bytes: usize,
+    /// Each part with its position in the result. Later parts cover earlier parts.
+    parts: Vec<(usize, Vec<u8>)>,
+}
+
+impl Overlay {
+    /// Changes what the replica has returned into what programs here have written.
+    pub(super) fn apply(self, data: &mut Vec<u8>) {
+        data.resize(data.len().max(self.bytes), 0);
+        for (at, part) in self.parts {
+            data[at..][..part.len()].copy_from_slice(&part);
+        }
+    }
+}
+
+/// One write of a program.
+pub(super) struct BufferedWrite<'a> {
+    pub(super) range: WriteRange,
+    pub(super) data: &'a [u8],
+    pub(super) clear_privileges: bool,
+    /// The size of the file in the replica.
+    pub(super) size: u64,
+    pub(super) room: OwnedSemaphorePermit,
+}
+
+impl WriteBuffer {
+    /// Adds a write. Returns whether the write has begun a new batch.
+    pub(super) fn add(&mut self, write: BufferedWrite<'_>) -> bool {
+        let BufferedWrite {
+            range,
+            data,
+            clear_privileges,
+            size,
+            room,
+        } = write;
+        let start = range.offset.unwrap_or(self.end.max(size));
+        self.end = self.end.max(start + u64::from(range.bytes));
+        let written_at = Time::now();
+        let Some(batch) = &mut self.open else {
+            self.open = Some(Batch {
+                ranges: vec![range],
+                data: data.to_vec(),
+                clear_privileges,
+                written_at,
+                room,
+            });
+            return true;
+        };
+        match batch.ranges.last_mut() {
+            Some(last)
+                if last.offset.map(|offset| offset + u64::from(last.bytes)) == range.offset =>
+            {
+                last.bytes += range.bytes;
+            }
+            _ => batch.ranges.push(range),
+        }
+        batch.data.extend_from_slice(data);
+        batch.clear_privileges |= clear_privileges;
+        batch.written_at = written_at;
+        batch.room.merge(room);
+        false
+    }
+
+    /// Whether the open batch must be sealed before the next write.
+    pub(super) fn is_batch_complete(&self) -> bool {
+        let bytes_max = (self.sealed_bytes / BATCH_PART).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
+        let open = self.open.as_ref();
+        open.is_some_and(|batch| batch.data.len() >= bytes_max || batch.ranges.len() >= RANGES_MAX)
+    }
+
+    /// Ends the open batch, if there is one. It stays in the buffer until [`Self::finish`].
+    pub(super) fn seal(&mut self) -> Option<Arc<SealedBatch>> {
+        let Batch {
+            ranges,
+            data,
+            clear_privileges,
+            written_at,
+            room,
+        } = self.open.take()?;
+        self.batches += 1;
+        self.sealed_bytes = self.sealed_bytes.saturating_add(data.len());
+        let batch = Arc::new(Batch {
+            ranges,
+            data: data.into(),
+            clear_privileges,
+            written_at,
+            room,
+        });
+        self.sealed.push_back(Arc::clone(&batch));
+        Some(batch)
+    }
+
+    /// Drops the oldest sealed batch, which is settled or has failed with this errno.
+    pub(super) fn finish(&mut self, errno: Option<i32>) {
+        self.sealed.pop_front();
+        if let Some(errno) = errno {
+            self.failures += 1;
+            self.errno = errno;
+        }
+        self.forget_end_if_empty();
+    }
+
+    /// Drops the writes that are not sealed.
+    pub(super) fn discard(&mut self) {
+        self.open = None;
+        self.forget_end_if_empty();
+    }
+
+    fn forget_end_if_empty(&mut self) {
+        if self.open.is_none() && self.sealed.is_empty() {
+            self.end = 0;
+        }
+    }
+
+    /// Returns the ranges and the data of all batches, the oldest first.
+    fn contents(&self) -> impl Iterator<Item = (&[WriteRange], &[u8])> {
+        let sealed = self
+            .sealed
+            .iter()
+            .map(|batch| (&batch.ranges[..], &batch.data[..]));
+        sealed.chain(
+            self.open
+                .iter()
+                .map(|batch| (&batch.ranges[..], &batch.data[..])),
+        )
+    }
+
+    pub(super) fn has_appends(&self) -> bool {
+        self.contents()
+            .any(|(ranges, _)| ranges.iter().any(|range| range.offset.is_none()))
+    }
+
+    /// Returns `None` if nothing is buffered.
+    pub(super) fn summary(&self) -> Option<BufferSummary> {
+        let open = self.open.as_ref().map(|batch| batch.written_at);
+        Some(BufferSummary {
+            end: self.end,
+            bytes: self.contents().map(|(_, data)| data.len() as u64).sum(),
+            written_at: open.or(self.sealed.back().map(|batch| batch.written_at))?,
+        })
+    }
+
+    /// Copies the buffered bytes that a read of this range must return. Appends are left out.
+    pub(super) fn overlay(&self, offset: u64, bytes: usize) -> Overlay {
+        let end = offset.saturating_add(bytes as u64);
+        let index =
+            |bytes: u64| usize::try_from(bytes).expect("it is within the read or within a batch");
+        let mut overlay = Overlay {
+            bytes: 0,
+            parts: Vec::new(),
+        };
+        for (ranges, mut data) in self.contents() {
+            for range in ranges {
+                let written;
+                (written, data) = data.split_at(range.bytes as usize);
+                let Some(start) = range.offset else { continue };
+                let (from, to) = (start.max(offset), end.min(start + u64::from(range.bytes)));
+                // A write after the range makes the range part of the file too.
+                overlay.bytes = overlay.bytes.max(index(to.saturating_sub(offset)));
+                if from < to {
+                    let part = &written[index(from - start)..index(to - start)];
+                    overlay.parts.push((index(from - offset), part.to_vec()));
+                }
+            }
+        }
+        overlay
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use tokio::sync::Semaphore;
+
+    fn write_to(file: &mut Vec<u8>, offset: usize, data: &[u8]) {
+        file.resize(file.len().max(offset + data.len()), 0);
+        file[offset..][..data.len()].copy_from_slice(data);
+    }
+
+    proptest! {
+        #[test]
+        fn reads_show_all_writes_whichever_batches_are_settled(
+            steps in prop::collection::vec((0..40_usize, 1..9_u8, any::<(bool, bool)>(), 0..50_usize), 1..40),
+        ) {
+            let room = Arc::new(Semaphore::new(1_000));
+            let mut buffer = WriteBuffer::default();
+            let (mut replica, mut expected) = (Vec::new(), Vec::new());
+            for ((offset, bytes, (seals, settles), read_offset), value) in steps.into_iter().zip(1_u8..) {
+                let data = vec![value; bytes.into()];
+                write_to(&mut expected, offset, &data);
+                buffer.add(BufferedWrite {
+                    range: WriteRange { offset: Some(offset as u64), bytes: bytes.into() },
+                    data: &data,
+                    clear_privileges: false,
+                    size: replica.len() as u64,
+                    room: Arc::clone(&room).try_acquire_many_owned(bytes.into()).unwrap(),
+                });
+                if seals {
+                    buffer.seal();
+                }
+                if let Some(batch) = buffer.sealed.front().filter(|_| settles).cloned() {
+                    let mut data = &batch.data[..];
+                    for range in &batch.ranges {
+                        let part = data.split_off(..range.bytes as usize).unwrap();
+                        write_to(&mut replica, range.offset.unwrap().try_into().unwrap(), part);
+                    }
+                    buffer.finish(None);
+                }
+                let read = |file: &[u8]| Vec::from_iter(file.iter().skip(read_offset).take(10).copied());
+                let mut found = read(&replica);
+                buffer.overlay(read_offset as u64, 10).apply(&mut found);
+                prop_assert_eq!(found, read(&expected));
+                let buffered_bytes = buffer.summary().map_or(0, |summary| summary.bytes);
+                prop_assert_eq!(room.available_permits() as u64, 1_000 - buffered_bytes);
+            }
+        }
+    }
+}

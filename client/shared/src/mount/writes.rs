@@ -1,0 +1,325 @@
+//! Writing: a write is buffered and answered at once, and its batch is sent to the leader until it is settled.
+//!
+//! A small batch travels with its call, and then through the tail. A large batch is uploaded first, and the leader
+//! pushes it before the call puts it into the journal. Uploads overlap, but the calls of a file keep their order.
+
+use super::calls::{PreparedCall, WRITE_SLOTS, failure, is_repeated};
+use super::files::{FileHandle, LockWitness, OpenFile};
+use super::link::Link;
+use super::write_buffer::{BufferedWrite, SealedBatch, WriteBuffer};
+use super::{Result, SharedMount};
+use crate::error::SharedError;
+use crate::protocol::{Answer, Call, Request, ToLeader, Write, WriteData};
+use qsfs_fs::filesystem::{FsError, WriteRange};
+use qsfs_fs::namespace::{FILE_BYTES_MAX, Ino};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The greatest length of one write. A write is never split, so that an append stays in one piece.
+const WRITE_BYTES_MAX: usize = 1 << 20;
+/// A batch that is larger is uploaded and pushed, because the tail would hold up the changes of all mounts with it.
+const INLINE_BYTES_MAX: usize = 1 << 20;
+/// The data of a call takes one slot for writes for each this many bytes, which limits what waits for the tail.
+const BYTES_PER_SLOT: usize = 64 << 10;
+/// The part of the buffers that large writes leave to small ones.
+const RESERVED_BYTES: usize = 16 << 20;
+/// The size of the messages of an upload.
+const UPLOAD_PART_BYTES: usize = 256 << 10;
+/// A batch takes further writes for this long, and for as long as the batch before it is on its way.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+
+/// Where a write goes, and what else it does.
+#[derive(Debug, Clone, Copy)]
+pub struct WriteMode {
+    /// The offset in the file, or `None` to append.
+    pub offset: Option<u64>,
+    /// Whether the write clears set-user-id and set-group-id.
+    pub clear_privileges: bool,
+    /// Whether the write is answered only when it is settled.
+    pub is_synchronous: bool,
+}
+
+/// Data that the leader has staged. Dropping this tells the leader that no call needs the data any more.
+struct Upload {
+    link: Arc<Link>,
+    number: u64,
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        self.link.send(ToLeader::Cancel(self.number));
+    }
+}
+
+/// A batch on its way to the leader.
+struct BatchCall {
+    ino: Ino,
+    batch: Arc<SealedBatch>,
+    upload: Option<Upload>,
+}
+
+impl BatchCall {
+    /// Uploads a large batch on this link, unless that was done before. Returns `None` if the link has ended.
+    async fn data_on(&mut self, link: &Arc<Link>) -> Result<Option<WriteData>> {
+        let data = &self.batch.data;
+        // A mount that answers early is as quick as one that is not shared, so it does not wait for a push.
+        if data.len() <= INLINE_BYTES_MAX || link.answers_early {
+            return Ok(Some(WriteData::Inline(data.clone())));
+        }
+        self.upload
+            .take_if(|upload| !Arc::ptr_eq(&upload.link, link));
+        let begun = Instant::now();
+        while self.upload.is_none() {
+            let turn = link.uploading.lock().await;
+            for start in (0..data.len()).step_by(UPLOAD_PART_BYTES) {
+                let part = data.slice(start..data.len().min(start + UPLOAD_PART_BYTES));
+                // If the link has ended, the request below gets no reply.
+                let _ = link.bulk.send(ToLeader::Upload(part)).await;
+            }
+            let lengths = self.batch.ranges.iter().map(|range| range.bytes).collect();
+            let mut request = link.begin(Request::Stage(lengths)).await;
+            drop(turn);
+            match request.reply().await.map(|reply| reply.answer) {
+                None => return Ok(None),
+                Some(Answer::Done(number)) => {
+                    self.upload = Some(Upload {
+                        link: Arc::clone(link),
+                        number,
+                    })
+                }
+                Some(answer) if is_repeated(&answer, begun).await => {}
+                Some(answer) => return Err(failure(&answer)),
+            }
+        }
+        Ok(self
+            .upload
+            .as_ref()
+            .map(|upload| WriteData::Staged(upload.number)))
+    }
+}
+
+impl PreparedCall for BatchCall {
+    async fn on(&mut self, link: &Arc<Link>) -> Result<Option<Call>> {
+        let data = self.data_on(link).await?;
+        Ok(data.map(|data| {
+            Call::Write(Write {
+                ino: self.ino,
+                ranges: self.batch.ranges.clone(),
+                data,
+                clear_privileges: self.batch.clear_privileges,
+                written_at: self.batch.written_at,
+            })
+        }))
+    }
+}
+
+impl SharedMount {
+    /// Writes at most 1 MiB. Unless the write is synchronous, an error may only show at a later call with the handle.
+    pub async fn write(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        mode: WriteMode,
+        data: &[u8],
+    ) -> Result<()> {
+        let file = &handle.file;
+        let bytes = match u32::try_from(data.len()) {
+            Ok(0) => return Ok(()),
+            Ok(bytes) if data.len() <= WRITE_BYTES_MAX => bytes,
+            _ => return Err(FsError::Invalid("the write is too long").into()),
+        };
+        if mode
+            .offset
+            .is_some_and(|offset| offset > FILE_BYTES_MAX - u64::from(bytes))
+        {
+            return Err(FsError::TooBig.into());
+        }
+        self.leave_room_for_small_writes(file).await;
+        let room = Arc::clone(&self.buffer_room)
+            .acquire_many_owned(bytes)
+            .await;
+        let room = room.expect("the semaphore is never closed");
+        let (view, _) = self.linked().await?;
+        let found = view.filesystem.getattr(file.ino)?;
+        drop(view);
+        {
+            let mut buffer = file.buffer.lock();
+            // The locks are lost under the lock of the buffer, so no write slips in afterwards.
+            handle.witness.check()?;
+            handle.check_failures(&buffer)?;
+            handle.has_written.store(true, Ordering::Release);
+            let range = WriteRange {
+                offset: mode.offset,
+                bytes,
+            };
+            let clear_privileges = mode.clear_privileges;
+            let is_first = buffer.add(BufferedWrite {
+                range,
+                data,
+                clear_privileges,
+                size: found.size,
+                room,
+            });
+            if buffer.is_batch_complete() {
+                self.seal(file, &mut buffer);
+            } else if is_first {
+                tokio::spawn(Arc::clone(self).seal_soon(Arc::clone(file), buffer.batches));
+            }
+        }
+        // The file must not keep its privileges while it shows the new contents.
+        let loses_privileges =
+            mode.clear_privileges && found.mode & (libc::S_ISUID | libc::S_ISGID) != 0;
+        match mode.is_synchronous || loses_privileges {
+            true => self.sync(handle).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Lets a file with much buffered data wait while the buffers are nearly full.
+    async fn leave_room_for_small_writes(&self, file: &OpenFile) {
+        while self.buffer_room.available_permits() < RESERVED_BYTES {
+            let finished = *file.finished.borrow();
+            if file
+                .buffer
+                .lock()
+                .summary()
+                .is_none_or(|buffered| buffered.bytes < WRITE_BYTES_MAX as u64)
+            {
+                break;
+            }
+            // The time limit covers a buffer that is discarded.
+            let _ = tokio::time::timeout(BATCH_DELAY, file.until_finished(finished + 1)).await;
+        }
+    }
+
+    /// Seals the open batch after a delay, unless more than `batches` batches have been sealed by then.
+    async fn seal_soon(self: Arc<Self>, file: Arc<OpenFile>, batches: u64) {
+        tokio::time::sleep(BATCH_DELAY).await;
+        file.until_finished(batches).await;
+        let mut buffer = file.buffer.lock();
+        if buffer.batches == batches {
+            self.seal(&file, &mut buffer);
+        }
+    }
+
+    /// Sends the open batch on its way.
+    fn seal(self: &Arc<Self>, file: &Arc<OpenFile>, buffer: &mut WriteBuffer) {
+        let earlier = buffer.batches;
+        let Some(batch) = buffer.seal() else { return };
+        let (mount, file, witness) = (Arc::clone(self), Arc::clone(file), file.witness());
+        tokio::spawn(async move {
+            let outcome = mount.send_batch(&file, batch, earlier, &witness).await;
+            let errno = outcome.as_ref().err().map(SharedError::errno);
+            if let (Some(libc::EIO), Err(error)) = (errno, outcome) {
+                tracing::warn!(ino = file.ino.0, %error, "buffered writes have failed");
+            }
+            file.until_finished(earlier).await;
+            file.buffer.lock().finish(errno);
+            file.finished.send_replace(earlier + 1);
+        });
+    }
+
+    /// Has the leader write a batch, after the `earlier` batches of the file.
+    async fn send_batch(
+        &self,
+        file: &OpenFile,
+        batch: Arc<SealedBatch>,
+        earlier: u64,
+        witness: &LockWitness,
+    ) -> Result<()> {
+        let mut call = BatchCall {
+            ino: file.ino,
+            batch,
+            upload: None,
+        };
+        let (_, link) = self.linked().await?;
+        let inline_bytes = match call.data_on(&link).await? {
+            Some(WriteData::Inline(data)) => data.len(),
+            _ => 0,
+        };
+        file.until_finished(earlier).await;
+        let slots = u32::try_from(inline_bytes.div_ceil(BYTES_PER_SLOT)).unwrap_or(WRITE_SLOTS);
+        let _slots = self
+            .slots
+            .for_writes
+            .acquire_many(slots.clamp(1, WRITE_SLOTS))
+            .await;
+        self.call(call, Some(witness)).await?;
+        // Without the wait for the tail, only this slows down a program that writes faster than the push.
+        if let Some(filesystem) = self.filesystem().filter(|_| link.answers_early) {
+            let delay = filesystem.store().write_delay(inline_bytes as u64);
+            if !delay.is_zero() {
+                filesystem.store().delay_over(delay).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the writes to a file so far are settled or have failed.
+    pub(super) async fn flush_file(self: &Arc<Self>, file: &Arc<OpenFile>) {
+        let batches = {
+            let mut buffer = file.buffer.lock();
+            self.seal(file, &mut buffer);
+            buffer.batches
+        };
+        file.until_finished(batches).await;
+    }
+
+    pub(super) async fn flush_inode(self: &Arc<Self>, ino: Ino) {
+        if let Some(file) = self.open_file(ino) {
+            self.flush_file(&file).await;
+        }
+    }
+
+    /// Waits until all writes so far are settled. Fails if some of them fail meanwhile.
+    pub async fn flush_all(self: &Arc<Self>) -> Result<()> {
+        let flush = async |file: Arc<OpenFile>| {
+            let before = file.buffer.lock().failures;
+            self.flush_file(&file).await;
+            let buffer = file.buffer.lock();
+            (buffer.failures > before).then_some(buffer.errno)
+        };
+        let outcomes = futures::future::join_all(self.open_files().into_iter().map(flush)).await;
+        match outcomes.into_iter().flatten().next() {
+            Some(errno) => Err(SharedError::Refused(errno)),
+            None => self.settle_answered().await,
+        }
+    }
+
+    /// Waits until the writes to the file so far have been carried out, and reports those that have failed.
+    pub(super) async fn flush(self: &Arc<Self>, handle: &FileHandle) -> Result<()> {
+        self.flush_file(&handle.file).await;
+        handle.witness.check()?;
+        handle.check_failures(&handle.file.buffer.lock())
+    }
+
+    /// Implements `fsync`: waits until the writes to the file so far are settled, and reports those that have failed.
+    pub async fn sync(self: &Arc<Self>, handle: &FileHandle) -> Result<()> {
+        self.flush(handle).await?;
+        self.settle_answered().await
+    }
+}
+
+impl OpenFile {
+    async fn until_finished(&self, batches: u64) {
+        if *self.finished.borrow() < batches {
+            // The sender is a part of this file, so it cannot be dropped.
+            let _ = self
+                .finished
+                .subscribe()
+                .wait_for(|finished| *finished >= batches)
+                .await;
+        }
+    }
+}
+
+impl FileHandle {
+    /// Reports failed writes once for each handle, as Linux does.
+    fn check_failures(&self, buffer: &WriteBuffer) -> Result<()> {
+        match self.failures_seen.swap(buffer.failures, Ordering::AcqRel) < buffer.failures {
+            true => Err(SharedError::Refused(buffer.errno)),
+            false => Ok(()),
+        }
+    }
+}

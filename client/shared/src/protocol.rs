@@ -1,0 +1,230 @@
+//! The messages between a mount and the leader. A change of their encoding needs a new `LINK_VERSION`.
+//!
+//! A *link* consists of one connection for each [`Lane`]. It ends as soon as one of them fails, and the mount
+//! then repeats its unanswered requests on a new link.
+
+use crate::change::Change;
+use crate::host::Lane;
+use crate::locks::FileLock;
+use bytes::Bytes;
+use qsfs_fs::filesystem::WriteRange;
+use qsfs_fs::namespace::{Ino, MountId, Time};
+use qsfs_zstor::id::{ClientId, DatafileId};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The greatest number of bytes in one upload: a complete batch of writes.
+pub(crate) const UPLOAD_BYTES_MAX: usize = 17 << 20;
+/// The greatest number of written bytes that a call carries on the control connection.
+const CONTROL_BYTES_MAX: usize = 16 << 10;
+/// An idle bulk connection carries a message this often, so that the leader notices when it fails.
+pub(crate) const BULK_KEEPALIVE: Duration = Duration::from_secs(3);
+/// The greatest number of bytes in one read from the leader.
+pub(crate) const READ_BYTES_MAX: u32 = 2 << 20;
+
+/// What a mount sends.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ToLeader {
+    /// The first message of the control connection.
+    Hello(Hello),
+    /// The first message of the bulk connection, which belongs to the link with this number.
+    Attach(MountId, u64),
+    /// Asks for a read lease.
+    Ping(OpenOrphans),
+    /// Shows that the bulk connection works.
+    KeepAlive,
+    /// The mount knows of all operations up to this one.
+    Received(u64),
+    /// More data for the next [`Request::Stage`].
+    Upload(Bytes),
+    /// A request with a number that is unique within the link. It gets one answer.
+    Request(u64, Request),
+    /// Ends the wait for a lock, or drops staged data. The number is that of the request.
+    Cancel(u64),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    pub(crate) mount: MountId,
+    /// The id under which the mount would hold the lease.
+    pub(crate) holder: ClientId,
+    pub(crate) host_name: String,
+    /// The value of the last [`Welcome`], or 0.
+    pub(crate) joined_at: u64,
+    /// The last operation in the replica of the mount.
+    pub(crate) applied: u64,
+    /// The locks that the mount has been granted. They replace those that the leader knows.
+    pub(crate) locks: Vec<FileLock>,
+}
+
+/// Tells the leader which files without a name it must keep.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct OpenOrphans {
+    /// The list is complete for files that lost their name up to this operation.
+    pub(crate) up_to: u64,
+    pub(crate) files: Vec<Ino>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Request {
+    /// A change that must take effect once. Slot and number are those of [`qsfs_fs::namespace::CallId`].
+    Call {
+        slot: u8,
+        number: u64,
+        call: Call,
+        is_awaited: bool,
+    },
+    /// Stages the uploaded data as parts of these lengths. The answer comes when the data is pushed.
+    Stage(Vec<u32>),
+    /// Reads bytes that may not be committed yet.
+    Read {
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u32,
+    },
+    Lock(FileLock, LockMode),
+    Unlock(FileLock),
+    /// Asks for the operations so far to be settled at once.
+    Settle,
+    Command(Bytes),
+    /// The mount ends, and has given up its read lease.
+    Leave,
+}
+
+impl Request {
+    /// Returns the connection on which the request is sent.
+    pub(crate) fn lane(&self) -> Lane {
+        let bytes = match self {
+            Self::Stage(_) | Self::Read { .. } => return Lane::Bulk,
+            Self::Call {
+                call:
+                    Call::Write(Write {
+                        data: WriteData::Inline(data),
+                        ..
+                    }),
+                ..
+            } => data.len(),
+            _ => 0,
+        };
+        if bytes > CONTROL_BYTES_MAX {
+            Lane::Bulk
+        } else {
+            Lane::Control
+        }
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Call {
+    Change { change: Change, uid: u32, gid: u32 },
+    Write(Write),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Write {
+    pub(crate) ino: Ino,
+    pub(crate) ranges: Vec<WriteRange>,
+    pub(crate) data: WriteData,
+    pub(crate) clear_privileges: bool,
+    /// When the program wrote the last range. The program may have seen this as the modification time.
+    pub(crate) written_at: Time,
+}
+
+/// The bytes of all ranges of a write, one range after the other.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum WriteData {
+    Inline(Bytes),
+    /// The data of the [`Request::Stage`] with this number.
+    Staged(u64),
+}
+
+/// What happens if another program holds a conflicting lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LockMode {
+    Wait,
+    Try,
+    /// The lock is not taken in any case.
+    Test,
+}
+
+/// What the leader sends. Before each message on the control connection, it sends the records that it has.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ToMount {
+    Welcome(Welcome),
+    Refused(Refusal),
+    /// The records from this operation on. They may be lost until they are settled. If operations before them are left
+    /// out, the mount gets those from the tail.
+    Records(u64, Vec<Bytes>),
+    /// All operations up to this one are settled.
+    Settled(u64),
+    /// Grants a read lease, which began when the ping was sent.
+    Pong(Duration),
+    /// The answer to the request with this number.
+    Reply(u64, Reply),
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Welcome {
+    /// The number of the link.
+    pub(crate) link: u64,
+    /// The last operation of the leader.
+    pub(crate) sequence: u64,
+    pub(crate) joined_at: u64,
+    pub(crate) keeps_locks: bool,
+    /// Whether the journal still has the results of the mount's earlier calls.
+    pub(crate) keeps_results: bool,
+    /// The lifetime of the volume's lease.
+    pub(crate) ttl: Duration,
+}
+
+/// Why the leader does not admit a mount.
+#[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error(
+        "the volume has {} shared mounts already, which is the limit; unmount one of them",
+        crate::MOUNTS_MAX
+    )]
+    Full,
+    #[error(
+        "this mount shows changes that the volume does not have; unmount it and mount it again"
+    )]
+    Diverged,
+    #[error("the leading mount cannot admit this mount now: {0}")]
+    NotNow(String),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Reply {
+    /// The answer holds once this operation is settled.
+    pub(crate) sequence: u64,
+    pub(crate) answer: Answer,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Answer {
+    /// The request has succeeded, with the result that the journal records for a call.
+    Done(u64),
+    /// The request has failed. Space may be freed within `patience`, so the mount tries again for that long.
+    Failed {
+        errno: i32,
+        patience: Duration,
+    },
+    /// The leader cannot decide now. The mount asks again.
+    Again,
+    /// The bytes of a read, or the output of a command.
+    Data(Bytes),
+    /// The bytes of a read must be fetched from the backends.
+    Committed,
+    Granted(FileLock),
+    /// This lock stands in the way. Its process id is 0 if it belongs to another mount.
+    Conflict(FileLock),
+}
+
+impl Answer {
+    pub(crate) const fn failed(errno: i32) -> Self {
+        Self::Failed {
+            errno,
+            patience: Duration::ZERO,
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Bugs that the simulation switches on, to show that its checker finds them. Without the feature `seeded-bugs`, none
+//! can be switched on.
+
+/// A mistake that an implementation of shared mounts could make.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(
+    not(feature = "seeded-bugs"),
+    expect(unreachable_pub, reason = "only the feature exports it")
+)]
+pub enum SeededBug {
+    /// The leader carries out a call again when the call is repeated.
+    RepeatsCalls,
+    /// A new leader grants locks before all mounts have reclaimed theirs.
+    SkipsGrace,
+    /// A mount answers reads without a read lease, and without waiting for changes that it has heard of.
+    ReadsStale,
+}
+
+#[cfg(feature = "seeded-bugs")]
+thread_local! {
+    static SEEDED: std::cell::Cell<Option<SeededBug>> = const { std::cell::Cell::new(None) };
+}
+
+impl SeededBug {
+    /// Gives this bug, or none, to all mounts that run on this thread.
+    #[cfg(feature = "seeded-bugs")]
+    pub fn seed(bug: Option<Self>) {
+        SEEDED.set(bug);
+    }
+
+    #[cfg(feature = "seeded-bugs")]
+    pub(crate) fn is_seeded(self) -> bool {
+        SEEDED.get() == Some(self)
+    }
+
+    #[cfg(not(feature = "seeded-bugs"))]
+    pub(crate) const fn is_seeded(self) -> bool {
+        false
+    }
+}
