@@ -405,10 +405,11 @@ impl Compaction {
         chosen: Vec<DatafileId>,
         cancelled: &CancellationToken,
     ) -> Result<(References, u64), CompactionError> {
-        // The order of these three steps matters: a datafile that is committed now, and is not the target of a copy,
-        // gets no new references from writes that began earlier. See `CommittedData::found_unused`.
+        // The order of these steps matters: a datafile that is committed now, and is neither the target of a copy nor
+        // staged, gets no new references from writes that began earlier. See `CommittedData::found_unused`.
         let committed = self.committed.all();
         let copying_after = *self.copying_after.lock();
+        let staged = self.local.staged();
         let settled = self.filesystem.wait_for_writes(WRITES_WAIT_MAX);
         let begun = Instant::now();
         let mut references = References::to(chosen);
@@ -427,7 +428,9 @@ impl Compaction {
         let mut unused_bytes = 0;
         if settled {
             let copied = |id: &DatafileId| copying_after.is_some_and(|last| *id > last);
-            let candidates = committed.into_keys().filter(|id| !copied(id));
+            let candidates = committed
+                .into_keys()
+                .filter(|id| !copied(id) && !staged.contains(id));
             unused_bytes = self
                 .committed
                 .found_unused(unused(candidates, &counted, &found));

@@ -368,6 +368,9 @@ pub struct Report {
     /// that means for users.
     #[serde(default)]
     pub offline: Option<String>,
+    /// Set if the mount is shared. Such a mount accepts changes even while it is a follower.
+    #[serde(default)]
+    pub shared: Option<qsfs_proto::api::SharedReport>,
 }
 
 /// A contiguous part of a file.

@@ -12,6 +12,8 @@ pub(crate) use holder_id::{acquire_at_start, holder_id};
 
 use crate::cluster::Cluster;
 use crate::error::MountError;
+use nix::time::{ClockId, clock_gettime};
+use parking_lot::Mutex;
 use qsfs_proto::api::{Applied, ClientReport, MetadError, Mutation, Secret};
 use qsfs_proto::key_proof;
 use qsfs_zstor::id::{ClientId, Epoch, VolumeId};
@@ -39,6 +41,15 @@ const BUSY_PAUSE: Duration = Duration::from_millis(500);
 /// Shortest time between renewals.
 const RENEW_MIN: Duration = Duration::from_millis(200);
 
+/// A holder counts on its lease for `1 / DRIFT_PART` less than metad does, in case the clocks run at different speeds.
+const DRIFT_PART: u32 = 20;
+
+/// Returns the time since the machine was started. Unlike [`Instant`], it goes on while the machine sleeps.
+pub(crate) fn boot_time() -> Duration {
+    let now = clock_gettime(ClockId::CLOCK_BOOTTIME);
+    now.expect("Linux has had this clock since 2.6.39").into()
+}
+
 /// The epoch under which a mount writes. It changes only if the cluster is restored from a backup and the writer
 /// acquires the lease again.
 #[derive(Debug, Clone, Default)]
@@ -48,6 +59,8 @@ pub struct HeldEpoch(Arc<EpochState>);
 struct EpochState {
     epoch: AtomicU64,
     wanted: Notify,
+    /// When the last successful renewal was sent, by [`boot_time`].
+    renewed_at: Mutex<Option<Duration>>,
 }
 
 impl HeldEpoch {
@@ -83,6 +96,15 @@ pub struct HeldLease {
     pub epoch: HeldEpoch,
     /// Lifetime without renewal.
     pub ttl: Duration,
+}
+
+impl HeldLease {
+    /// Returns for how long metad is sure not to give the lease to another client, unless that client takes it over.
+    pub(crate) fn left(&self) -> Duration {
+        let renewed_at = *self.epoch.0.renewed_at.lock();
+        let end = renewed_at.map(|sent| sent + self.ttl - self.ttl / DRIFT_PART);
+        end.unwrap_or_default().saturating_sub(boot_time())
+    }
 }
 
 /// Returns the name of this machine. `QSFS_HOST_NAME` overrides it, because the host name of a container means little
@@ -247,10 +269,14 @@ pub async fn keep<F>(
             epoch: lease.epoch.get(),
             report: report(),
         };
+        let sent = boot_time();
         let renewed = tokio::select! {
             () = cancelled.cancelled() => return,
             renewed = cluster.mutate(mutation, period * 3) => renewed,
         };
+        if renewed.is_ok() {
+            *lease.epoch.0.renewed_at.lock() = Some(sent);
+        }
         if silent && renewed.is_ok() {
             silent = false;
             tracing::info!("metad can be reached again; the lease was renewed");

@@ -32,7 +32,8 @@ mod volume;
 pub mod volume_store;
 
 pub use volume::{
-    CloseOptions, DetachError, Frontend, SHUTDOWN_TIMEOUT, Volume, VolumeOptions, WriteRetry,
+    CloseOptions, DetachError, Frontend, SHUTDOWN_TIMEOUT, SharedVolume, Volume, VolumeOptions,
+    WriteRetry,
 };
 
 /// Makes `cargo test --doc` compile the program in the guide.

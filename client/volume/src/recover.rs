@@ -120,7 +120,21 @@ pub(crate) fn local_datafiles(
 
 /// Recovers a volume from its state directory and the cluster.
 pub async fn recover(from: RecoverFrom) -> Result<Recovered, MountError> {
-    recover_as(from, false).await
+    let recovered = recover_as(from, false).await?;
+    log_set_aside(&recovered.report);
+    Ok(recovered)
+}
+
+/// Logs an error for each datafile that recovery has set aside.
+pub(crate) fn log_set_aside(report: &RecoveryReport) {
+    for path in &report.set_aside {
+        tracing::error!(
+            path = %path.display(),
+            "the volume went on without this datafile: another writer took over, the volume was rolled back, or this \
+             state directory was put back to an earlier copy. It is kept aside, and `qsfs cache export` gets its files \
+             back"
+        );
+    }
 }
 
 /// Like [`recover`]. If `superseded` is set, unpushed datafiles are set aside even if no other writer has moved the
@@ -201,12 +215,11 @@ fn keep_superseded(
     let moved = set_aside(&from.media, &from.dir, &label, |name| {
         !records.contains_key(&name.id)
     })?;
-    for path in &moved {
-        tracing::error!(
-            path = %path.display(),
-            "the volume went on without this datafile: another writer took over, the volume was rolled back, or this \
-             state directory was put back to an earlier copy. It is kept aside, and `qsfs cache export` gets its files \
-             back"
+    if !moved.is_empty() {
+        tracing::info!(
+            datafiles = moved.len(),
+            label,
+            "datafiles that were not pushed are set aside"
         );
     }
     Ok(moved)

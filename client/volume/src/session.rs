@@ -28,6 +28,7 @@ mod renewal;
 mod retention_watch;
 mod role;
 mod rollback;
+mod sharing;
 mod snapshot_requests;
 mod snapshot_schedule;
 mod snapshots;
@@ -55,14 +56,14 @@ use crate::push::Pusher;
 use crate::push::committed_data::CommittedData;
 use crate::push::saved_records::SavedRecords;
 use crate::push::transfer::TransferContext;
-use crate::recover::{Recovered, RecoveryReport};
+use crate::recover::{Recovered, RecoveryReport, log_set_aside};
 use crate::state::ClientFile;
 use crate::store::layout::StateDir;
 use crate::store::{LocalStore, StoreEvents, StoreSettings};
 use crate::tail::TailOptions;
 use crate::volume_store::VolumeStore;
 use event_loop::EventLoop;
-use follower::{Follower, FollowerAge};
+use follower::{Follower, FollowerAge, FollowerReplica};
 use inputs::MountInputs;
 use mount::{Mount, report_gap};
 use parking_lot::Mutex;
@@ -71,7 +72,8 @@ use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions, FsError};
 use qsfs_fs::namespace::Namespace;
 use qsfs_fs::store_api::Store;
 use qsfs_link::scheduler;
-use qsfs_proto::api::{Volume, VolumeSettings};
+use qsfs_proto::api::{Volume, VolumeSettings, shared_holder_id};
+use qsfs_shared::{SharedMount, SharedOptions};
 use qsfs_zstor::id::{ClientId, Epoch};
 use qsfs_zstor::key::VolumeKey;
 use renewal::KeptLease;
@@ -81,8 +83,8 @@ use rollback::RollbackWatch;
 pub(crate) use snapshots::reported_reads;
 pub use snapshots::snapshot_error;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use stranded::StrandedReporter;
 pub use sync::SyncError;
@@ -155,6 +157,13 @@ pub struct Session {
     /// The user who becomes the owner of the root directory, if this session creates that directory.
     founder: Caller,
     follower: Arc<tokio::sync::Mutex<Follower>>,
+    replica: Arc<FollowerReplica>,
+    /// Whether the former writer had released the lease that this session has last acquired.
+    was_handed_over: AtomicBool,
+    /// Whether the session, as the writer, answers changes only when they are in the tail.
+    answers_from_tail: bool,
+    /// The shared mount that runs on this session, if any.
+    pub(crate) shared: OnceLock<Weak<SharedMount>>,
     rollbacks: Arc<RollbackWatch>,
     age: watch::Sender<FollowerAge>,
     /// Why the last takeover failed. This is cleared when the volume has a writer again.
@@ -213,27 +222,34 @@ impl Session {
 
     /// As [`Self::begin`], with these options. A standby must also run [`Self::change_roles`].
     pub async fn begin_with(parts: SessionParts, options: TailOptions) -> Result<Self, MountError> {
-        Self::begin_online(parts, options, |_| {}).await
+        Self::begin_online(parts, options, None, |_| {}).await
     }
 
     /// As [`Self::begin_with`], but the cache evicts only for a full disk until [`Self::start_pins`] has found the
-    /// pinned data.
+    /// pinned data. A session with `sharing` must be a standby.
     pub(crate) async fn begin_before_pins(
         parts: SessionParts,
         options: TailOptions,
+        sharing: Option<SharedOptions>,
     ) -> Result<Self, MountError> {
-        Self::begin_online(parts, options, Cache::defer_eviction).await
+        Self::begin_online(parts, options, sharing, Cache::defer_eviction).await
     }
 
     /// `prepare_cache` is called before any task can evict.
     async fn begin_online(
         mut parts: SessionParts,
         options: TailOptions,
+        sharing: Option<SharedOptions>,
         prepare_cache: fn(&Cache),
     ) -> Result<Self, MountError> {
+        let id = lease::holder_id(parts.client, &parts.dir);
+        let id = if sharing.is_some() {
+            shared_holder_id(id)
+        } else {
+            id
+        };
         let cluster = Arc::clone(&parts.cluster);
         let volume = parts.volume.id;
-        let id = lease::holder_id(parts.client, &parts.dir);
         let lease = if parts.read_only {
             None
         } else if parts.takeover {
@@ -246,12 +262,27 @@ impl Session {
         let kept = lease.clone().map(|lease| KeptLease::start(&cluster, lease));
         let inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
         let view = inputs.view.clone();
-        let (session, events) = Self::assemble(&parts, options, inputs, id, lease.as_ref())?;
+        let (mut session, events) = Self::assemble(&parts, options, inputs, id, lease.as_ref())?;
         prepare_cache(session.cache());
+        if let Some(sharing) = sharing {
+            session.filesystem.set_shared();
+            session.stranded.set_awaits_term(true);
+            session.answers_from_tail = !sharing.leader_async;
+        }
         if let Some(lease) = &lease {
             session.agree_on_key(lease, &view.volume).await?;
         }
         session.take_first_role(kept, &view).await?;
+        if !session.recovery.set_aside.is_empty() {
+            session.remove_copies();
+            session
+                .recovery
+                .set_aside
+                .retain(|path| parts.media.exists(path));
+            if sharing.is_none() {
+                log_set_aside(&session.recovery);
+            }
+        }
         session.start_tasks(events, parts.snapshot.is_some());
         Ok(session)
     }
@@ -359,7 +390,8 @@ impl Session {
             .map(|gap| report_gap(gap, &namespace));
         let rollbacks = RollbackWatch::new(&context.cluster, &volume, inputs.rollback_epoch);
         let head = volume.head.datafile;
-        let follower = Follower::new(&context, &fetcher, &namespace, &rollbacks, head);
+        let replica = FollowerReplica::new(&context, &namespace);
+        let follower = Follower::new(&context, &fetcher, &namespace, &rollbacks, &replica, head);
         let filesystem = read_only_filesystem(parts, options, namespace, store.clone())?;
         let compaction = Compaction::new(filesystem.clone(), store.clone(), committed.clone());
         let mount = Arc::new(Mount {
@@ -396,6 +428,10 @@ impl Session {
             read_only: parts.read_only,
             founder: parts.founder,
             follower: Arc::new(follower.into()),
+            replica,
+            was_handed_over: AtomicBool::default(),
+            answers_from_tail: false,
+            shared: OnceLock::new(),
             rollbacks,
             age: watch::Sender::new(FollowerAge {
                 current_at: view.asked,
@@ -491,6 +527,7 @@ impl Session {
             shards_reported: counters.reported.load(Ordering::Relaxed),
             backlog: self.local().backlog().status(),
             limits: Some(self.limits()),
+            shared: self.shared_mount().map(|mount| mount.report()),
             offline: self.offline_problem().or_else(|| {
                 let text = "the cluster does not answer; data that is not local cannot be read, and nothing is pushed";
                 (self.fetcher.reach() != Reach::Cluster).then(|| text.to_owned())
@@ -541,7 +578,9 @@ impl Session {
         self.report_rewrite().await;
         self.stop_pushing(pushed.is_ok()).await;
         self.stop().await;
-        if let Err(error) = &pushed {
+        if let Err(error) = &pushed
+            && !self.stranded.awaits_term()
+        {
             let risk = self.local().at_risk();
             tracing::error!(%error, bytes = risk.bytes, "the mount ends before everything was pushed");
         }
@@ -584,6 +623,7 @@ impl Session {
 
     fn set_aside(&self, epoch: Epoch) {
         match self.local().set_aside(&format!("epoch-{}", self.epoch())) {
+            Ok(_) if self.stranded.awaits_term() => {}
             Ok(paths) => {
                 for path in paths {
                     tracing::error!(

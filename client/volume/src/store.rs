@@ -31,6 +31,7 @@ pub mod pages;
 pub(crate) mod received;
 mod resume;
 mod sealer;
+pub(crate) mod staging;
 mod sync;
 pub mod synced_point;
 #[cfg(test)]
@@ -52,7 +53,7 @@ use qsfs_fs::store_api::StoreError;
 use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use sealer::Sealer;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -110,6 +111,8 @@ pub struct LocalStore {
     next_id: AtomicU64,
     active: Active,
     checkpoint_gate: CheckpointGate,
+    /// Datafiles to which the journal may still come to refer, although they may be committed.
+    staged: Mutex<BTreeSet<DatafileId>>,
     /// Data datafiles that are open or closing, for reads and syncs.
     open_data: RwLock<BTreeMap<DatafileId, Arc<OpenData>>>,
     /// Data from the tail of another writer.
@@ -162,6 +165,7 @@ impl LocalStore {
             next_id: AtomicU64::new(next_id.0),
             active: Active::default(),
             checkpoint_gate: CheckpointGate::default(),
+            staged: Mutex::default(),
             open_data: RwLock::default(),
             received: RwLock::default(),
             catalog,

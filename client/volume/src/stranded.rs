@@ -13,7 +13,7 @@ use crate::store::layout::{Stage, StateDir};
 use crate::store::open::{local_names, names_in};
 use crate::unpushed_epochs::kept_aside;
 use qsfs_disk::media::{DiskMedia, Media};
-use qsfs_fs::namespace::Namespace;
+use qsfs_fs::namespace::{Namespace, WriterTerm};
 use qsfs_proto::api::{Mutation, StrandedData};
 use qsfs_zstor::id::{ClientId, Epoch, Stream, VolumeId};
 use std::io::ErrorKind;
@@ -62,6 +62,23 @@ pub(crate) fn find_kept_aside(
         }
     }
     Ok(None)
+}
+
+/// Deletes what was kept aside from the epochs that this term covers. Apart from changes that were never answered, it
+/// is only a copy of what the volume has.
+pub(crate) fn remove_covered(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+    term: WriterTerm,
+) -> Result<(), MountError> {
+    let kept = kept_aside(media, dir)?;
+    for kept in kept.iter().filter(|kept| term.covers(kept.epoch)) {
+        std::fs::remove_dir_all(&kept.dir).map_err(|error| io("remove", &kept.dir, &error))?;
+        // This fails if the changes of other epochs are left.
+        let _ = std::fs::remove_dir(dir.aside());
+        tracing::info!(epoch = %kept.epoch, "the volume has all changes of this epoch, so their copy is deleted");
+    }
+    Ok(())
 }
 
 /// Whether the next mount of a state directory has changes to push, unless another writer has taken over.

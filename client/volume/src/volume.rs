@@ -13,10 +13,12 @@ mod options;
 mod prepare;
 mod report;
 mod retained;
+mod shared;
 mod write_retry;
 
 pub use frontend::{DetachError, Frontend};
 pub use options::{CloseOptions, SHUTDOWN_TIMEOUT, VolumeOptions};
+pub use shared::SharedVolume;
 pub use write_retry::WriteRetry;
 
 use crate::backlog::WaitLimit;
@@ -29,6 +31,7 @@ use crate::store::layout::StateDir;
 use control_handler::ControlHandler;
 use frontend::NoFrontend;
 use qsfs_fs::filesystem::FileSystem;
+use qsfs_proto::identity::LiveIdentity;
 use qsfs_proto::renewal::Renewal;
 use report::MountReporter;
 use std::path::PathBuf;
@@ -60,6 +63,8 @@ pub struct Volume {
 struct Services {
     renewal: Renewal,
     reporter: MountReporter,
+    /// The certificate, with which a shared mount connects to relays.
+    identity: LiveIdentity,
 }
 
 impl std::fmt::Debug for Volume {
@@ -140,7 +145,7 @@ impl Volume {
         services: Services,
         frontend: Arc<dyn Frontend>,
         stop: &CancellationToken,
-    ) -> Result<(), MountError> {
+    ) -> Result<Arc<ControlHandler>, MountError> {
         let path = self.control_socket();
         let listener = server::bind(&path).map_err(|error| MountError::StateFile {
             step: "bind the control socket",
@@ -153,7 +158,8 @@ impl Volume {
             frontend: Arc::clone(&frontend),
             pins: self.session.start_pins(),
         };
-        tokio::spawn(server::serve(listener, Arc::new(handler), serving.clone()));
+        let handler = Arc::new(handler);
+        tokio::spawn(server::serve(listener, handler.clone(), serving.clone()));
         let reporting = services.reporter.run(Arc::clone(&self.session));
         tokio::spawn(serving.clone().run_until_cancelled_owned(reporting));
         // The last push may outlast the certificate, so `stop` does not end the renewal.
@@ -164,7 +170,7 @@ impl Volume {
         let changing = stop.child_token();
         let roles = follow_requests(Arc::clone(&self.session), frontend, changing.clone());
         self.roles = Some((tokio::spawn(roles), changing.drop_guard()));
-        Ok(())
+        Ok(handler)
     }
 
     /// Returns the filesystem. Its methods block, and file contents are better read and written with

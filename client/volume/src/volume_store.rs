@@ -285,6 +285,16 @@ impl VolumeStore {
         }
     }
 
+    /// Refuses new data for which the backends or the quota have no room.
+    pub(crate) fn admit(&self, bytes: u64) -> Result<(), StoreError> {
+        self.check_held_quota(bytes)?;
+        let left = || self.space().map(|room| room.left_bytes);
+        match self.space_check.admit(bytes, left) {
+            true => Ok(()),
+            false => Err(self.refuse_write()),
+        }
+    }
+
     /// Returns the error for a write that the backends have no space for, and asks for space if any can be freed.
     fn refuse_write(&self) -> StoreError {
         if self.returning_bytes() > reserve_bytes(self.file_bytes()) {
@@ -329,11 +339,7 @@ impl VolumeStore {
 
 impl Store for VolumeStore {
     fn append_data(&self, data: &[u8]) -> Result<Vec<DataExtent>, StoreError> {
-        self.check_held_quota(data.len() as u64)?;
-        let left = || self.space().map(|room| room.left_bytes);
-        if !self.space_check.admit(data.len() as u64, left) {
-            return Err(self.refuse_write());
-        }
+        self.admit(data.len() as u64)?;
         self.local.append_data(data)
     }
 

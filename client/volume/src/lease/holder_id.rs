@@ -12,7 +12,7 @@ use super::{HeldLease, acquire_with_key};
 use crate::cluster::Cluster;
 use crate::error::MountError;
 use crate::store::layout::StateDir;
-use qsfs_proto::api::MetadError;
+use qsfs_proto::api::{MetadError, is_shared_holder};
 use qsfs_zstor::id::{ClientId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use std::os::unix::fs::MetadataExt;
@@ -74,6 +74,9 @@ pub(crate) async fn acquire_at_start(
         let is_late =
             begun.elapsed() > Duration::from_millis(settings.lease_ttl_ms) * LIFETIMES_MAX;
         let step = match found.lease {
+            Some(lease) if is_shared_holder(lease.client) && !are_related(lease.client, id) => {
+                Some("acquire the lease of a shared volume without --shared")
+            }
             Some(lease) if !are_related(lease.client, id) => Some("acquire the volume's lease"),
             Some(lease) if first_seen.is_none() => {
                 tracing::info!(

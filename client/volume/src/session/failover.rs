@@ -11,6 +11,7 @@ use crate::error::MountError;
 use crate::kit::RecoveryKit;
 use crate::lease::{self, HeldLease};
 use qsfs_proto::api::{Mutation, Volume};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
@@ -172,6 +173,9 @@ impl Session {
         let Some(lease) = lease::if_free(acquired)? else {
             return Ok(());
         };
+        let was_handed_over = view.volume.lease.is_none() || view.successor().is_some();
+        self.was_handed_over
+            .store(was_handed_over, Ordering::Release);
         let lease = self.hold(lease, view).await?;
         let prepared = async {
             let (view, _) = tokio::try_join!(
@@ -205,12 +209,12 @@ impl Session {
     pub(super) async fn accept_writes(&self, view: &VolumeView) -> Result<(), MountError> {
         self.mount.role.confirm_lease();
         // Wait until the attributes in the kernel's cache have expired. Otherwise an append could use a file size from
-        // before the takeover.
-        let changed_at = self.follower.lock().await.changed_at;
-        tokio::time::sleep_until(
-            (changed_at + FOLLOWER_CACHE_MAX + FOLLOWER_CACHE_MAX / 10).into(),
-        )
-        .await;
+        // before the takeover. On shared mounts, the leader chooses the offset of an append.
+        if !self.filesystem.is_shared() {
+            let changed_at = self.follower.lock().await.changed_at;
+            let expired_at = changed_at + FOLLOWER_CACHE_MAX + FOLLOWER_CACHE_MAX / 10;
+            tokio::time::sleep_until(expired_at.into()).await;
+        }
         self.change_role(RoleEvent::CachesExpired, view).await?;
         tracing::info!(epoch = %self.epoch(), "this mount is the writer now");
         if view.successor().is_some() {
@@ -259,6 +263,8 @@ impl Session {
             "the key of the volume was rotated, and the new recovery kit is needed"
         } else if !self.mount.cache.may_evict() {
             "the metadata nodes were restored from a backup"
+        } else if self.shared_mount().is_some_and(|mount| mount.has_ended()) {
+            "this shared mount has stopped working"
         } else if self.mount.gap.is_some() {
             "journals of the volume are missing"
         } else if self.local().unpushed_bytes() > 0 {

@@ -39,6 +39,24 @@ pub(super) struct FollowerAge {
     pub(super) problem: String,
 }
 
+/// The part of a follower that a shared mount uses while the follower waits for the network.
+pub(super) struct FollowerReplica {
+    /// Its lock is held while operations are applied.
+    pub(super) receiver: parking_lot::Mutex<TailReceiver>,
+    /// The newest epoch of the volume that is known to continue the history of the namespace.
+    pub(super) checked_epoch: watch::Sender<Epoch>,
+}
+
+impl FollowerReplica {
+    /// The namespace must be at the head.
+    pub(super) fn new(context: &TransferContext, namespace: &Arc<Namespace>) -> Arc<Self> {
+        Arc::new(Self {
+            receiver: TailReceiver::new(&context.store, namespace).into(),
+            checked_epoch: watch::Sender::new(context.epoch.get()),
+        })
+    }
+}
+
 /// Applies the journals and the tail of another writer to the namespace. Its methods may be cancelled, so they do their
 /// disk I/O with `block_in_place`: a separate thread would keep working after a cancellation.
 pub(super) struct Follower {
@@ -53,7 +71,7 @@ pub(super) struct Follower {
     /// The epoch of the last restore of metad that was checked: after that restore, the volume still had `head`.
     began_anew: u64,
     reader: TailReader,
-    receiver: TailReceiver,
+    replica: Arc<FollowerReplica>,
     /// When the namespace last changed.
     pub(super) changed_at: Instant,
 }
@@ -100,8 +118,10 @@ impl Follower {
         fetcher: &Arc<Fetcher>,
         namespace: &Arc<Namespace>,
         rollbacks: &Arc<RollbackWatch>,
+        replica: &Arc<FollowerReplica>,
         head: DatafileId,
     ) -> Self {
+        *replica.receiver.lock() = TailReceiver::new(&context.store, namespace);
         Self {
             context: context.clone(),
             fetcher: Arc::clone(fetcher),
@@ -111,9 +131,13 @@ impl Follower {
             epoch: Some(context.epoch.get()),
             began_anew: context.cluster.began_anew(),
             reader: TailReader::new(TailLink::of(context)),
-            receiver: TailReceiver::new(&context.store, namespace),
+            replica: Arc::clone(replica),
             changed_at: Instant::now(),
         }
+    }
+
+    fn receiver(&self) -> parking_lot::MutexGuard<'_, TailReceiver> {
+        self.replica.receiver.lock()
     }
 
     /// Continues after `head`, for a session that began offline and has compared its state with a metad that was last
@@ -122,7 +146,7 @@ impl Follower {
         self.head = head;
         self.epoch = None;
         self.began_anew = began_anew;
-        self.receiver.begin_reading(true);
+        self.receiver().begin_reading(true);
     }
 
     /// Whether the state directory has unpushed changes of its own. The changes of another writer cannot be applied on
@@ -133,15 +157,15 @@ impl Follower {
 
     /// Fails if the follower shows changes that are not in the volume.
     pub(super) fn check(&self) -> Result<(), MountError> {
-        Ok(self.receiver.check()?)
+        Ok(self.receiver().check()?)
     }
 
     /// Applies the journals up to the head, and the tail.
     pub(super) async fn look(&mut self, view: &VolumeView) -> Result<(), MountError> {
         self.follow_head(&view.volume).await?;
         if !self.has_unpushed() {
-            self.receiver.begin_reading(true);
-            let mut sink = sink(&mut self.receiver, &mut self.changed_at);
+            self.receiver().begin_reading(true);
+            let mut sink = sink(&self.replica, &mut self.changed_at);
             let log = &view.tail.log;
             let probe = TailReader::new(TailLink::of(&self.context));
             match self.reader.follow(log, &mut sink).await {
@@ -152,7 +176,7 @@ impl Follower {
                 followed => followed?,
             }
         }
-        if self.receiver.is_ahead_of_restore() {
+        if self.receiver().is_ahead_of_restore() {
             return Err(self.ahead_of_restore());
         }
         Ok(())
@@ -169,12 +193,12 @@ impl Follower {
         self.follow_head(&view.volume).await?;
         let mut log = view.tail.log.clone();
         if !self.has_unpushed() {
-            self.receiver.begin_reading(false);
+            self.receiver().begin_reading(false);
             let recovered = {
-                let mut sink = sink(&mut self.receiver, &mut self.changed_at);
+                let mut sink = sink(&self.replica, &mut self.changed_at);
                 self.reader.recover(&mut log, may_discard, &mut sink).await
             };
-            if self.receiver.found_foreign_tail() {
+            if self.receiver().found_foreign_tail() {
                 tracing::warn!(
                     "the tail does not continue the state of the volume: its writer was put back to an earlier image, \
                      or cloned"
@@ -188,7 +212,7 @@ impl Follower {
             }
         }
         let committed = self.committed(&view.volume).await?;
-        self.receiver.check_data(&committed)?;
+        self.receiver().check_data(&committed)?;
         // Tell metad first: if metad refuses, this session is still a follower. After a crash between this step and the
         // next, the local store lacks changes that the tail has, and the next mount notices that.
         let log = take_over(
@@ -201,7 +225,7 @@ impl Follower {
         block_in_place(|| {
             let store = &self.context.store;
             set_followed(store.media(), store.dir(), false)?;
-            self.receiver.adopt(&committed)
+            self.receiver().adopt(&committed)
         })?;
         Ok(log)
     }
@@ -210,7 +234,7 @@ impl Follower {
     /// contains or refers to.
     async fn committed(&self, volume: &Volume) -> Result<BTreeSet<DatafileId>, MountError> {
         let head = volume.head.datafile;
-        let wanted = self.receiver.datafiles()?;
+        let wanted = self.receiver().datafiles()?;
         let records = records_from(self.context.cluster.as_ref(), volume.id, head, wanted).await;
         let records = records.map_err(MountError::metad("list the volume's records"))?;
         Ok(records.iter().map(|record| record.datafile).collect())
@@ -237,7 +261,7 @@ impl Follower {
         }
         self.began_anew = began_anew;
         self.reader = TailReader::new(TailLink::of(&self.context));
-        self.receiver.note_restore();
+        self.receiver().note_restore();
         Ok(())
     }
 
@@ -269,6 +293,7 @@ impl Follower {
         self.check()?;
         self.check_restore(volume).await?;
         if self.epoch.replace(volume.epoch) != Some(volume.epoch) {
+            self.replica.checked_epoch.send_replace(volume.epoch);
             // A new writer of an older version may use the ids of released datafiles again.
             self.fetcher.clear();
             let generation = IdGeneration::new(volume, self.began_anew);
@@ -319,7 +344,8 @@ impl Follower {
             };
             let before = self.namespace.applied_sequence();
             block_in_place(|| {
-                self.receiver.note_committed(&MetaDatafile {
+                let mut receiver = self.receiver();
+                receiver.note_committed(&MetaDatafile {
                     id,
                     path: store.dir().datafile(name),
                 })?;
@@ -337,17 +363,17 @@ impl Follower {
                     store.drop_local(file.name.id);
                 }
             }
-            self.receiver.end_if_empty()
+            self.receiver().end_if_empty()
         })
     }
 }
 
 fn sink(
-    receiver: &mut TailReceiver,
+    replica: &FollowerReplica,
     changed_at: &mut Instant,
 ) -> impl FnMut(Vec<qsfs_tail::entry::TailItem>) -> Result<(), TailError> {
     move |items| {
-        let applied = block_in_place(|| receiver.apply(items));
+        let applied = block_in_place(|| replica.receiver.lock().apply(items));
         *changed_at = Instant::now();
         applied
     }

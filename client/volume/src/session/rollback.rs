@@ -74,6 +74,14 @@ impl RollbackWatch {
         Ok(self.is_abandoned())
     }
 
+    /// Returns the epoch that the last known rollback or restore of metad began. Both drop the tail.
+    pub(super) fn last_break(&self) -> Epoch {
+        self.seen
+            .lock()
+            .rollback
+            .max(Epoch(self.cluster.began_anew()))
+    }
+
     /// Whether the volume was rolled back since the last restore of metad.
     fn is_after_restore(&self) -> bool {
         self.seen.lock().rollback.0 > self.cluster.began_anew()

@@ -1,16 +1,21 @@
 //! Keeps metad informed about changes that exist only on the machine of a running mount ([`crate::stranded`]).
 //!
 //! A writer reports such changes before anything has failed, because it cannot do so after its machine is lost.
+//!
+//! A leading shared mount usually answers only changes that are in the tail. What it has not pushed is kept aside like
+//! the changes of any writer, but is deleted when the [term](WriterTerm) of a later writer covers it.
 
 use super::mount::Mount;
 use crate::error::MountError;
 use crate::push::transfer::TransferContext;
 use crate::stranded::{self, describe, is_exported};
+use qsfs_fs::namespace::WriterTerm;
 use qsfs_proto::api::{MetadError, StrandedData};
 use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::ClientId;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::task::block_in_place;
 
@@ -20,6 +25,8 @@ const REPORT_DEADLINE: Duration = Duration::from_secs(2);
 /// writer.
 pub(super) const USUAL_WINDOW: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// For how long a shared mount waits for the next writer to say whether it has the changes that were kept aside.
+const TERM_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The report that metad holds about this state directory, as far as this mount knows.
 #[derive(PartialEq)]
@@ -33,6 +40,11 @@ pub(super) struct StrandedReporter {
     mount: Arc<Mount>,
     client: ClientId,
     reported: Mutex<Reported>,
+    begun: Instant,
+    /// Whether this is a shared mount that will learn what the next writer has taken over.
+    awaits_term: AtomicBool,
+    /// Held while copies are deleted.
+    removing: parking_lot::Mutex<()>,
 }
 
 impl StrandedReporter {
@@ -50,7 +62,30 @@ impl StrandedReporter {
             mount: Arc::clone(mount),
             client,
             reported: Mutex::new(reported),
+            begun: Instant::now(),
+            awaits_term: AtomicBool::default(),
+            removing: parking_lot::Mutex::default(),
         })
+    }
+
+    pub(super) fn set_awaits_term(&self, awaits_term: bool) {
+        self.awaits_term.store(awaits_term, Ordering::Release);
+    }
+
+    /// Whether it is too early to call the changes that this mount has not pushed stranded.
+    pub(super) fn awaits_term(&self) -> bool {
+        self.awaits_term.load(Ordering::Acquire)
+    }
+
+    /// Deletes what was kept aside although the volume has it, and returns the newest term. Blocking.
+    pub(super) fn remove_copies(&self) -> Option<WriterTerm> {
+        let _removing = self.removing.lock();
+        let term = self.mount.filesystem.namespace().writer_term().ok()??;
+        let store = &self.mount.store;
+        if let Err(error) = stranded::remove_covered(store.media(), store.dir(), term) {
+            tracing::debug!(%error, "cannot delete a copy of changes that the volume has");
+        }
+        Some(term)
     }
 
     /// Checks periodically for stranded changes and updates the report. Runs until the future is dropped.
@@ -86,7 +121,15 @@ impl StrandedReporter {
             | Err(MountError::Metad {
                 reason: MetadError::Invalid(_),
                 ..
-            }) => *reported = Reported::Known(data),
+            }) => {
+                if self.awaits_term() && data.as_ref().is_some_and(|data| data.kept_aside) {
+                    tracing::error!(
+                        "the volume may lack changes that were made while this mount led; they are kept aside, and \
+                         `qsfs cache export` gets their files back"
+                    );
+                }
+                *reported = Reported::Known(data);
+            }
             Err(error) => tracing::debug!(%error, "the report is sent again soon"),
         }
     }
@@ -96,14 +139,30 @@ impl StrandedReporter {
         let store = &self.mount.store;
         let epoch = self.context.epoch.get();
         let dir = store.dir();
+        let term = self.remove_copies();
         let aside = stranded::find_kept_aside(store.media(), store.dir())?;
+        let is_undecided = match &aside {
+            Some(aside) => {
+                term.is_none_or(|term| term.epoch <= aside.epoch)
+                    && self.begun.elapsed() < TERM_WAIT_MAX
+            }
+            None => store.fenced().is_some(),
+        };
+        if is_undecided && self.awaits_term() {
+            return Ok(Reported::Unknown);
+        }
         if aside.is_some() || store.unpushed_journals().is_empty() {
             return Ok(Reported::Known(aside));
         }
         Ok(if store.fenced().is_some() {
             Reported::Known((!is_exported(dir, epoch)).then(|| describe(dir, epoch, true)))
         } else if self.mount.pusher().is_some() {
-            Reported::Known(self.is_behind(window).then(|| describe(dir, epoch, false)))
+            // The first round of the tail carries the changes of earlier epochs, which were answered.
+            let is_unanswered = term
+                .is_some_and(|term| term.epoch == epoch && term.answers_from_tail)
+                && self.mount.tail.with(|tail| tail.sent > 0);
+            let is_behind = !is_unanswered && self.is_behind(window);
+            Reported::Known(is_behind.then(|| describe(dir, epoch, false)))
         } else {
             // The changes are those of an earlier writer, whose report stays.
             Reported::Unknown

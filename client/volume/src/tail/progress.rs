@@ -7,7 +7,7 @@ use qsfs_proto::api::{FsyncMode, TailReport};
 use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::BackendId;
 use std::time::{Duration, Instant};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// A remote `fsync` fails when the tail has made no progress for this long.
 const STALL_MAX: Duration = Duration::from_secs(60);
@@ -40,14 +40,24 @@ pub(crate) struct TailState {
 pub(crate) struct TailProgress {
     state: Mutex<TailState>,
     changed: Condvar,
-    /// Wakes the replicator when an `fsync` begins to wait.
-    pub(super) wanted: Notify,
+    /// Wakes the replicator when a program begins to wait for it.
+    pub(crate) wanted: Notify,
+    /// The last operation that the next writer is sure to have, and that is as durable as `fsync` demands.
+    pub(crate) replicated: watch::Sender<u64>,
 }
 
 impl TailProgress {
     /// Runs `work` on the locked state, and then wakes the `fsync` calls that wait for a change.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&mut TailState) -> T) -> T {
-        let result = work(&mut self.state.lock());
+        let mut state = self.state.lock();
+        let result = work(&mut state);
+        let replicated = match state.mode {
+            FsyncMode::Remote => state.sent.min(state.durable),
+            FsyncMode::Local | FsyncMode::Degrade(_) => state.sent,
+        };
+        self.replicated
+            .send_if_modified(|last| std::mem::replace(last, replicated) != replicated);
+        drop(state);
         self.changed.notify_all();
         result
     }

@@ -114,6 +114,25 @@ impl TailReceiver {
         Ok(())
     }
 
+    /// Applies the next record, which the leader of shared mounts has sent before the tail was read. Its data follows
+    /// with the tail. Returns whether the namespace has the operation now.
+    pub(crate) fn apply_settled(
+        &mut self,
+        sequence: u64,
+        record: Bytes,
+    ) -> Result<bool, MountError> {
+        let is_next = sequence == self.namespace.applied_sequence() + 1;
+        if is_next && !self.diverged && !self.is_ahead_of_restore() {
+            self.is_shown = true;
+            self.apply_item(TailItem {
+                sequence,
+                place: None,
+                bytes: record,
+            })?;
+        }
+        Ok(sequence <= self.namespace.applied_sequence())
+    }
+
     /// Whether this record can be the last operation of the head.
     fn ends_head(&self, record: &[u8]) -> Result<bool, MountError> {
         let operation = Operation::decode(record).map_err(TailError::local)?;

@@ -115,7 +115,7 @@ impl TailSource {
                         + u64::from(time.nanos) / 1_000_000,
                 );
                 if batch.bytes >= limits.bytes
-                    || !self.add_data(sequence, operation.extents(), limits, &mut batch)?
+                    || !self.add_data(sequence, &operation.all_extents(), limits, &mut batch)?
                 {
                     return Ok(batch);
                 }

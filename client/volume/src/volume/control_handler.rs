@@ -1,5 +1,6 @@
 //! Answers the requests of the control socket.
 
+use super::shared::commands;
 use super::{DetachError, Frontend};
 use crate::backlog::WaitLimit;
 use crate::control::server::{Handler, Refusal};
@@ -12,6 +13,7 @@ use async_trait::async_trait;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::ApplyError;
 use qsfs_proto::ErrorKind;
+use qsfs_shared::SharedMount;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,6 +40,44 @@ pub(super) struct ControlHandler {
 #[async_trait]
 impl Handler for ControlHandler {
     async fn handle(
+        &self,
+        request: Request,
+        progress: mpsc::Sender<Progress>,
+    ) -> Result<Answer, Refusal> {
+        let shared = self.session.shared_mount();
+        let Some(mount) = shared.filter(|_| !matches!(request, Request::Unmount { .. })) else {
+            return self.handle_here(request, progress).await;
+        };
+        // A request must not keep a session alive that is to be replaced.
+        tokio::select! {
+            biased;
+            answer = self.handle_shared(&mount, request, progress) => answer,
+            () = self.session.until_stopped() => Err(failed("the mount ends or recovers; repeat the command")),
+        }
+    }
+}
+
+impl ControlHandler {
+    async fn handle_shared(
+        &self,
+        mount: &Arc<SharedMount>,
+        request: Request,
+        progress: mpsc::Sender<Progress>,
+    ) -> Result<Answer, Refusal> {
+        if !commands::needs_leader(&request) {
+            return self.handle_here(request, progress).await;
+        }
+        if !mount.leads() {
+            return commands::send(mount, &request, progress).await;
+        }
+        mount.flush_all().await.map_err(failed)?;
+        let answer = self.handle_here(request, progress).await?;
+        mount.settle().await.map_err(failed)?;
+        Ok(answer)
+    }
+
+    /// Answers a request without asking the leader of shared mounts.
+    pub(super) async fn handle_here(
         &self,
         request: Request,
         progress: mpsc::Sender<Progress>,
@@ -101,9 +141,7 @@ impl Handler for ControlHandler {
             },
         }
     }
-}
 
-impl ControlHandler {
     fn report(&self) -> Answer {
         let mut report = self.session.report();
         report.mountpoint = self
@@ -211,7 +249,7 @@ fn mount_refusal(error: &MountError) -> Refusal {
     Refusal::new("FAILED", error.kind(), error)
 }
 
-fn failed(error: impl ToString) -> Refusal {
+pub(super) fn failed(error: impl ToString) -> Refusal {
     Refusal::new("FAILED", ErrorKind::Other, error)
 }
 

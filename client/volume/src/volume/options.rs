@@ -56,6 +56,8 @@ pub struct VolumeOptions {
     /// Cancelling this token ends the control socket, the reports and the changes of the role, before the volume is
     /// closed.
     pub stop_serving: CancellationToken,
+    /// Set if the volume belongs to a [`super::SharedVolume`].
+    pub(super) shared: Option<qsfs_shared::SharedOptions>,
 }
 
 impl std::fmt::Debug for VolumeOptions {
@@ -88,6 +90,7 @@ impl VolumeOptions {
             limits: LimitsChange::default(),
             shutdown_timeout: SHUTDOWN_TIMEOUT,
             stop_serving: CancellationToken::new(),
+            shared: None,
         }
     }
 }

@@ -76,7 +76,7 @@ pub(super) async fn begin_session(
         .await
         .map_err(|error| with_obstacle(error, obstacle))?;
     Ok((
-        Session::begin_before_pins(parts, options.tail).await?,
+        Session::begin_before_pins(parts, options.tail, options.shared).await?,
         setup.services(),
     ))
 }
@@ -94,7 +94,7 @@ async fn begin_retained(
     parts.read_only = true;
     // The directory may have shown another state. With this epoch, recovery trusts none of its journals.
     parts.client_file.set_epoch(Epoch(0));
-    let session = Session::begin_before_pins(parts, TailOptions::default()).await?;
+    let session = Session::begin_before_pins(parts, TailOptions::default(), None).await?;
     Ok((session, setup.services()))
 }
 
@@ -304,6 +304,7 @@ impl<'a> LocalSetup<'a> {
         };
         let signer = Arc::new(self.metad.clone());
         Services {
+            identity: self.identity.clone(),
             renewal: Renewal::new(self.identity, identity_store, signer, certificate::ADVICE),
             reporter: MountReporter {
                 metad: self.metad,

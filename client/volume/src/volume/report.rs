@@ -46,13 +46,18 @@ impl MountReporter {
                 .map_or(state.at_risk_age_s * 1_000, |tail| tail.window_ms);
             gauges::MOUNT_LOSS_WINDOW_SECONDS.set_ratio(volume, window_ms as f64 / 1_000.0);
             gauges::MOUNT_TAIL_BYTES.set(volume, state.tail.map_or(0, |tail| tail.stored_bytes));
-            let report = ProcessReport {
+            let mut report = ProcessReport {
+                shared: state.shared,
                 volume: state.volume,
                 kit: self.kit.clone(),
                 follower: state.follower,
                 operations: operations().into_iter().chain(snapshots).collect(),
                 ..process::report()
             };
+            // metad recognises the leader by the name under which it holds the lease.
+            if report.shared.is_some() {
+                report.host = crate::lease::host_name();
+            }
             let without_clock = ProcessReport {
                 clock_ms: 0,
                 ..report.clone()

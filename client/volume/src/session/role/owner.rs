@@ -15,12 +15,13 @@ use crate::session::view::VolumeView;
 use crate::session::{Session, keys, reencoded, verification};
 use crate::tail::replicator::Replicator;
 use parking_lot::Mutex;
-use qsfs_fs::filesystem::Caller;
-use qsfs_fs::namespace::Time;
+use qsfs_fs::filesystem::{Caller, FsError};
+use qsfs_fs::namespace::{Time, WriterTerm};
 use qsfs_tail::reader::MayDiscard;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 
@@ -32,6 +33,8 @@ const FINISH_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(in crate::session) struct RoleOwner {
     settings: RoleSettings,
     state: Mutex<RoleState>,
+    /// Announces each change of the role.
+    pub(in crate::session) changes: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -44,6 +47,8 @@ struct RoleState {
     pushing: Option<PushTasks>,
     /// The head at which the session has last handed the volume over.
     handed_over_at: DatafileId,
+    /// What the last takeover has found; see [`WriterTerm::next`].
+    tail_intact_since: Option<Epoch>,
 }
 
 /// The tasks of a session that pushes.
@@ -59,6 +64,7 @@ impl RoleOwner {
         Self {
             settings,
             state: Mutex::default(),
+            changes: watch::Sender::default(),
         }
     }
 
@@ -113,6 +119,7 @@ impl RoleOwner {
         if state.role != Role::Fenced {
             state.role = role;
         }
+        self.changes.send_replace(());
     }
 }
 
@@ -132,6 +139,9 @@ impl Mount {
         self.filesystem.fence();
         self.role.enter(role);
         self.notify_pusher();
+        if self.filesystem.is_shared() {
+            return tracing::info!(taken_over_at = %epoch, "this shared mount has lost the lease of the volume");
+        }
         tracing::error!(
             volume = %self.volume, taken_over_at = %epoch, at_risk_bytes = self.store.at_risk().bytes,
             "another writer took this volume over, or it was rolled back; writing stops. Unmount it: what was not \
@@ -184,6 +194,10 @@ impl Session {
                     ..self.founder
                 };
                 block_in_place(|| self.filesystem.start_writing(founder))?;
+                // Without the term, former writers only keep copies that they could delete.
+                if let Err(error) = block_in_place(|| self.begin_term()) {
+                    tracing::warn!(%error, "cannot record that this mount has taken the volume over");
+                }
             }
             RoleStep::PauseWrites => block_in_place(|| self.filesystem.stop_writing()),
             RoleStep::ResumeWrites => self.filesystem.resume_writing(),
@@ -204,6 +218,16 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Tells former leading mounts, through the journal, whether their changes are all in the volume. Blocking.
+    fn begin_term(&self) -> Result<(), FsError> {
+        let former = self.filesystem.namespace().writer_term()?;
+        let intact_since = self.role_state().tail_intact_since.take();
+        match WriterTerm::next(former, intact_since, self.epoch(), self.answers_from_tail) {
+            Some(term) => self.filesystem.begin_term(term, Time::now()),
+            None => Ok(()),
+        }
     }
 
     fn attach_to_lease(&self, comparison: Option<Comparison>) {
@@ -265,6 +289,9 @@ impl Session {
             .await
             .take_over(view, (self.client, epoch), may_discard)
             .await?;
+        let is_whole = log.segments.len() == view.tail.log.segments.len();
+        let since = view.tail.log.epoch.max(self.rollbacks.last_break());
+        self.role_state().tail_intact_since = is_whole.then_some(since);
         let inventory = Inventory {
             context: context.clone(),
             mount: Arc::clone(mount),
@@ -357,6 +384,7 @@ impl Session {
             &self.fetcher,
             self.filesystem.namespace(),
             &self.rollbacks,
+            &self.replica,
             head,
         );
         *self.follower.lock().await = follower;

@@ -1,0 +1,118 @@
+//! Passes the requests of the control socket that only the writer can carry out to the leader of shared mounts.
+
+use crate::control::server::Refusal;
+use crate::control::{Answer, Line, Progress, QuotaChange, Request, SnapshotAction};
+use crate::volume::control_handler::{ControlHandler, failed};
+use bytes::Bytes;
+use qsfs_shared::SharedMount;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Time between two reports of progress while the leader works.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+/// The codes of refusals that commands tell apart.
+const CODES: [&str; 6] = [
+    "POLICY",
+    "DEADLINE",
+    "FENCED",
+    "NOT_FOUND",
+    "EXISTS",
+    "READ_ONLY",
+];
+
+/// Whether only the leader can carry out this request.
+pub(in crate::volume) fn needs_leader(request: &Request) -> bool {
+    match request {
+        Request::Sync { .. } | Request::Reencrypt => true,
+        Request::Snapshots { action } => !matches!(action, SnapshotAction::List),
+        Request::Quota { change, .. } => !matches!(change, QuotaChange::Show),
+        _ => false,
+    }
+}
+
+/// Has the leader carry out a request, after all that was written on this mount.
+pub(in crate::volume) async fn send(
+    mount: &Arc<SharedMount>,
+    request: &Request,
+    progress: mpsc::Sender<Progress>,
+) -> Result<Answer, Refusal> {
+    let mut sending = std::pin::pin!(send_until_answered(mount, request));
+    loop {
+        if let Ok(outcome) = tokio::time::timeout(PROGRESS_EVERY, &mut sending).await {
+            return outcome;
+        }
+        let report = mount.report();
+        // Progress is dropped if the client does not read it.
+        let _ = progress.try_send(Progress {
+            total_bytes: report.buffered_bytes,
+            blocked: report.problem,
+            ..Progress::default()
+        });
+    }
+}
+
+async fn send_until_answered(
+    mount: &Arc<SharedMount>,
+    request: &Request,
+) -> Result<Answer, Refusal> {
+    let command = Bytes::from(serde_json::to_vec(request).map_err(failed)?);
+    let may_repeat = matches!(request, Request::Sync { .. } | Request::Reencrypt);
+    loop {
+        let output = mount.command(command.clone()).await.map_err(failed)?;
+        match output.and_then(|output| serde_json::from_slice(&output).ok()) {
+            Some(Line::Done { answer }) => return Ok(answer),
+            // The leader has handed over or was taken over before it could finish.
+            Some(Line::Error { code, .. })
+                if may_repeat && ["READ_ONLY", "FENCED"].contains(&code.as_str()) => {}
+            Some(Line::Error {
+                code,
+                text,
+                exit_code,
+            }) => {
+                let code = CODES
+                    .into_iter()
+                    .find(|known| *known == code)
+                    .unwrap_or("FAILED");
+                return Err(Refusal {
+                    code,
+                    text,
+                    exit_code,
+                });
+            }
+            _ if may_repeat => {}
+            _ => {
+                return Err(failed(
+                    "the connection to the leading mount has ended; check whether the command has taken effect, and \
+                     repeat it if not",
+                ));
+            }
+        }
+        tokio::time::sleep(PROGRESS_EVERY).await;
+    }
+}
+
+/// Carries out a request that [`send`] has sent, and returns the last line of its answer.
+pub(super) async fn run(handler: &ControlHandler, command: &[u8]) -> Bytes {
+    let outcome = match serde_json::from_slice(command) {
+        Ok(request) if needs_leader(&request) => {
+            handler.handle_here(request, mpsc::channel(1).0).await
+        }
+        _ => Err(failed(
+            "the leading mount does not know this request; upgrade it",
+        )),
+    };
+    let line = match outcome {
+        Ok(answer) => Line::Done { answer },
+        Err(Refusal {
+            code,
+            text,
+            exit_code,
+        }) => Line::Error {
+            code: code.to_owned(),
+            text,
+            exit_code,
+        },
+    };
+    serde_json::to_vec(&line).unwrap_or_default().into()
+}
