@@ -11,6 +11,8 @@
 //! kernel may cache names, attributes and pages without limit. On a follower or standby, the kernel may cache for half
 //! a second, and the `invalidator` tells the kernel which pages the writer has changed.
 //!
+//! A shared mount has an adapter of its own, which lets the kernel cache next to nothing.
+//!
 //! A request that waits is listed in `waits`, which ends the wait if the program is interrupted.
 //!
 //! Every request runs in a tracing span `fuse` of level debug, also in the threads and tasks that continue it.
@@ -41,19 +43,21 @@ pub use mounted::MountedVolume;
 pub use mountpoint::{MountPoint, check_mount_point, detach_dead_mount, is_mount_point};
 pub use qsfs_volume::error::FuseError;
 
-use adapter::Adapter;
-use fuser::{Config, INodeNo, MountOption, Notifier, SessionACL};
-use futures::FutureExt;
+use adapter::{Adapter, SharedAdapter};
+use fuser::{Config, Filesystem, INodeNo, MountOption, Notifier, SessionACL};
+use futures::future::{BoxFuture, FutureExt};
 use invalidator::{Invalidator, RemoteReads};
 use opened::OpenedInodes;
 use qsfs_fs::filesystem::FileSystem;
+use qsfs_shared::SharedMount;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use workers::Workers;
 
 /// The kernel's read-ahead per open file, set after mounting.
 const READ_AHEAD_KIB: u32 = 4096;
@@ -130,7 +134,8 @@ pub struct MountHandle {
     volume: Option<MountedVolume>,
     notifier: Notifier,
     opened: Arc<OpenedInodes>,
-    filesystem: Arc<FileSystem>,
+    /// The filesystem at the time of mounting. A shared mount may replace it.
+    filesystem: Weak<FileSystem>,
     ended: watch::Receiver<bool>,
 }
 
@@ -150,66 +155,154 @@ pub fn mount_with(
     filesystem: Arc<FileSystem>,
     runtime: Handle,
 ) -> Result<MountHandle, FuseError> {
-    let mount_point = check_mount_point(&options.mount_point)?.path;
-    let (ended_sender, ended) = watch::channel(false);
-    let opened = Arc::new(OpenedInodes::default());
-    let read_only = filesystem.is_read_only();
+    let starting = StartingMount::new(options, more, filesystem.is_read_only())?;
     let ttl = if filesystem.is_exclusive() {
         WRITER_TTL
     } else {
         FOLLOWER_TTL
     };
-    let io = |step: &'static str| {
-        let path = mount_point.clone();
-        move |source: std::io::Error| FuseError::Io { step, path, source }
-    };
-    let mut config = config(options, read_only);
-    let read_limit = more.max_read.map(|bytes| format!("max_read={bytes}"));
-    config
-        .mount_options
-        .extend(read_limit.map(MountOption::CUSTOM));
     let adapter = Adapter::new(
         Arc::clone(&filesystem),
         runtime.clone(),
         ttl,
-        config.acl == SessionACL::All,
         (options.flags, more),
-        Arc::clone(&opened),
-        ended_sender,
+        starting.parts.clone(),
     )
-    .map_err(io("start the threads for"))?;
-    let notify_slot = adapter.notifier_slot();
-    let workers = adapter.workers();
+    .map_err(starting.io("start the threads for"))?;
     let remote_reads = adapter.remote_reads();
-    let session = more_flags::start_session(adapter, &mount_point, config, more)
-        .map_err(|source| explain(&mount_point, source))?;
-    let notifier = session.notifier();
-    // The adapter gets its notifier here, before the first request is handled.
-    let _ = notify_slot.set(notifier.clone());
-    follow_writer(
-        &filesystem,
-        &notifier,
-        remote_reads,
-        &runtime,
-        ended.clone(),
-    );
-    let device = session.as_fd().try_clone_to_owned();
-    workers.set_device(device.map_err(io("duplicate the FUSE descriptor of"))?);
-    let session = session.spawn().map_err(io("start the workers for"))?;
-    // Leak fuser's session: when dropped, it would unmount by path and wait until the last file is closed. The leak
-    // costs one descriptor until the process ends. `MountedVolume` does the unmounting instead, and never unmounts
-    // another filesystem at the same path.
-    std::mem::forget(session);
-    let volume = MountedVolume::find(&mount_point);
-    raise_read_ahead(&mount_point);
-    Ok(MountHandle {
-        mount_point,
-        volume,
-        notifier,
-        opened,
-        filesystem,
-        ended,
+    let ended = starting.parts.ended.subscribe();
+    starting.finish(adapter, Arc::downgrade(&filesystem), |kernel| {
+        follow_writer(&filesystem, kernel, remote_reads, &runtime, ended);
     })
+}
+
+/// Mounts a volume that other machines write too, and returns when it accepts requests.
+pub fn mount_shared(
+    options: &FuseOptions,
+    more: MoreMountFlags,
+    mount: Arc<SharedMount>,
+    runtime: Handle,
+) -> Result<MountHandle, FuseError> {
+    let starting = StartingMount::new(options, more, false)?;
+    let filesystem = mount
+        .filesystem()
+        .as_ref()
+        .map(Arc::downgrade)
+        .unwrap_or_default();
+    let adapter = SharedAdapter::new(
+        mount,
+        runtime.clone(),
+        options.flags,
+        starting.parts.clone(),
+    );
+    let invalidating = adapter.invalidate_mappings();
+    let ended = starting.parts.ended.subscribe();
+    starting.finish(adapter, filesystem, |_| {
+        spawn_until_ended(&runtime, invalidating.boxed(), ended)
+    })
+}
+
+/// What an adapter shares with the handle of its mount.
+#[derive(Clone)]
+struct AdapterParts {
+    /// Whether id-mapped mounts of this filesystem are allowed. If so, most requests do not contain the caller's user
+    /// and group.
+    allows_idmap: bool,
+    opened: Arc<OpenedInodes>,
+    workers: Arc<Workers>,
+    /// Set before the first request is handled.
+    notifier: Arc<OnceLock<Notifier>>,
+    /// Set when the filesystem was unmounted and all requests are answered.
+    ended: watch::Sender<bool>,
+}
+
+/// A mount that lacks only its adapter.
+struct StartingMount {
+    mount_point: PathBuf,
+    config: Config,
+    more: MoreMountFlags,
+    parts: AdapterParts,
+}
+
+impl StartingMount {
+    fn new(
+        options: &FuseOptions,
+        more: MoreMountFlags,
+        read_only: bool,
+    ) -> Result<Self, FuseError> {
+        let mount_point = check_mount_point(&options.mount_point)?.path;
+        let mut config = config(options, read_only);
+        let read_limit = more.max_read.map(|bytes| format!("max_read={bytes}"));
+        config
+            .mount_options
+            .extend(read_limit.map(MountOption::CUSTOM));
+        let parts = AdapterParts {
+            allows_idmap: config.acl == SessionACL::All,
+            opened: Arc::default(),
+            workers: Arc::default(),
+            notifier: Arc::default(),
+            ended: watch::Sender::default(),
+        };
+        Ok(Self {
+            mount_point,
+            config,
+            more,
+            parts,
+        })
+    }
+
+    /// Returns a function for `map_err` that names the step that failed.
+    fn io(&self, step: &'static str) -> impl FnOnce(std::io::Error) -> FuseError + use<> {
+        let path = self.mount_point.clone();
+        move |source| FuseError::Io { step, path, source }
+    }
+
+    /// Mounts, and calls `mounted` before the first request is handled.
+    fn finish(
+        self,
+        adapter: impl Filesystem,
+        filesystem: Weak<FileSystem>,
+        mounted: impl FnOnce(&Notifier),
+    ) -> Result<MountHandle, FuseError> {
+        let session =
+            more_flags::start_session(adapter, &self.mount_point, self.config.clone(), self.more)
+                .map_err(|source| explain(&self.mount_point, source))?;
+        let notifier = session.notifier();
+        let _ = self.parts.notifier.set(notifier.clone());
+        mounted(&notifier);
+        let device = session.as_fd().try_clone_to_owned();
+        self.parts
+            .workers
+            .set_device(device.map_err(self.io("duplicate the FUSE descriptor of"))?);
+        let session = session.spawn().map_err(self.io("start the workers for"))?;
+        // Leak fuser's session: when dropped, it would unmount by path and wait until the last file is closed. The leak
+        // costs one descriptor until the process ends. `MountedVolume` does the unmounting instead, and never unmounts
+        // another filesystem at the same path.
+        std::mem::forget(session);
+        let volume = MountedVolume::find(&self.mount_point);
+        raise_read_ahead(&self.mount_point);
+        Ok(MountHandle {
+            mount_point: self.mount_point,
+            volume,
+            notifier,
+            opened: self.parts.opened,
+            filesystem,
+            ended: self.parts.ended.subscribe(),
+        })
+    }
+}
+
+fn spawn_until_ended(
+    runtime: &Handle,
+    task: BoxFuture<'static, ()>,
+    mut ended: watch::Receiver<bool>,
+) {
+    runtime.spawn(async move {
+        tokio::select! {
+            () = task => {}
+            _ = ended.wait_for(|&ended| ended) => {}
+        }
+    });
 }
 
 /// On a follower or standby, starts the tasks that invalidate the kernel's cache and keep removed files readable. The
@@ -233,13 +326,7 @@ fn follow_writer(
     let filesystem = Arc::clone(filesystem);
     let keeping = async move { filesystem.keep_retained_files(&following).await };
     for task in [invalidator.run().boxed(), keeping.boxed()] {
-        let mut ended = ended.clone();
-        runtime.spawn(async move {
-            tokio::select! {
-                () = task => {}
-                _ = ended.wait_for(|&ended| ended) => {}
-            }
-        });
+        spawn_until_ended(runtime, task, ended.clone());
     }
 }
 
@@ -388,11 +475,12 @@ impl MountHandle {
             Ok(()) => dropped += 1,
             Err(error) => failed = Some(error),
         };
-        match self.opened.all() {
-            Some(inodes) => inodes.into_iter().for_each(&mut drop_pages),
-            None => {
+        match (self.opened.all(), self.filesystem.upgrade()) {
+            (Some(inodes), _) => inodes.into_iter().for_each(&mut drop_pages),
+            (None, None) => {}
+            (None, Some(filesystem)) => {
                 let mut inodes = Vec::new();
-                self.filesystem
+                filesystem
                     .namespace()
                     .all_inodes(&mut |ino| inodes.push(ino.0))
                     .map_err(|error| FuseError::Io {

@@ -6,19 +6,20 @@
 //! ```
 
 use crate::fuse::{self, FuseError, MoreMountFlags, MountFlags, MountHandle};
-use qsfs_fs::filesystem::FileSystem;
 use qsfs_proto::context::Context;
+use qsfs_shared::SharedOptions;
 use qsfs_volume::backlog::WaitLimit;
 use qsfs_volume::control::{LimitsChange, Progress};
 use qsfs_volume::error::MountError;
 use qsfs_volume::session::Session;
 use qsfs_volume::tail::TailOptions;
-use qsfs_volume::{CloseOptions, DetachError, Frontend, Volume, VolumeOptions};
+use qsfs_volume::{CloseOptions, DetachError, Frontend, SharedVolume, Volume, VolumeOptions};
 use qsfs_zstor::id::{Epoch, VolumeName};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -139,6 +140,8 @@ pub struct RunOptions {
     /// Mount this retained state; see [`VolumeOptions::retained_state`]. [`MountOptions::snapshot`] is then only the
     /// name by which the mount table shows the state.
     pub retained_state: Option<u64>,
+    /// Mount for writing together with other machines; see [`SharedVolume`].
+    pub shared: Option<SharedOptions>,
 }
 
 /// Description of a mount that is ready.
@@ -197,11 +200,28 @@ pub async fn run_with(
         volume_options.snapshot = None;
         options.snapshot.get_or_insert_with(|| number.to_string());
     }
+    let fuse_options = fuse_options(&options, mountpoint);
+    let flags = more.flags;
     let is_recovered = AtomicBool::new(false);
-    let opening = Volume::open_with(volume_options, async |filesystem| {
-        is_recovered.store(true, Ordering::Relaxed);
-        mount(&options, more.flags, mountpoint, filesystem).await
-    });
+    let opening = async {
+        let Some(sharing) = more.shared else {
+            let opened = Volume::open_with(volume_options, async |filesystem| {
+                is_recovered.store(true, Ordering::Relaxed);
+                mount(move |runtime| fuse::mount_with(&fuse_options, flags, filesystem, runtime))
+                    .await
+            });
+            return opened
+                .await
+                .map(|(volume, handle)| (OpenVolume::Alone(volume), handle));
+        };
+        let opened = SharedVolume::open_with(volume_options, sharing, async |shared| {
+            is_recovered.store(true, Ordering::Relaxed);
+            mount(move |runtime| fuse::mount_shared(&fuse_options, flags, shared, runtime)).await
+        });
+        Box::pin(opened)
+            .await
+            .map(|(volume, handle)| (OpenVolume::Shared(Box::new(volume)), handle))
+    };
     // Recovery can be abandoned at any point. Once recovery has finished, the volume must be closed properly, so that
     // the lease is released.
     let abandoned = async {
@@ -215,18 +235,42 @@ pub async fn run_with(
         () = abandoned => return Ok(()),
     };
     qsfs_proto::process::notify_ready();
-    let _ = ready.send(Mounted {
-        mountpoint: handle.mount_point().to_owned(),
-        control_socket: volume.control_socket(),
-        epoch: volume.session().epoch(),
-        set_aside: volume.session().recovery.set_aside.clone(),
-    });
+    if let Some(session) = volume.session() {
+        let _ = ready.send(Mounted {
+            mountpoint: handle.mount_point().to_owned(),
+            control_socket: session.local().dir().control_socket(),
+            epoch: session.epoch(),
+            set_aside: session.recovery.set_aside.clone(),
+        });
+    }
     let served = tokio::select! {
         _ = shutdown.run_until_cancelled(handle.ended()) => Ok(()),
         error = volume.failed() => Err(error),
     };
     let closed = shut_down(&options, &more, volume, &handle).await;
     served.and(closed)
+}
+
+/// The volume of a mount.
+enum OpenVolume {
+    Alone(Volume),
+    Shared(Box<SharedVolume>),
+}
+
+impl OpenVolume {
+    fn session(&self) -> Option<&Session> {
+        match self {
+            Self::Alone(volume) => Some(volume.session()),
+            Self::Shared(volume) => volume.session(),
+        }
+    }
+
+    async fn failed(&mut self) -> MountError {
+        match self {
+            Self::Alone(volume) => volume.failed().await,
+            Self::Shared(volume) => Box::pin(volume.serve()).await,
+        }
+    }
 }
 
 impl Frontend for MountHandle {
@@ -246,13 +290,8 @@ impl Frontend for MountHandle {
     }
 }
 
-async fn mount(
-    options: &MountOptions,
-    more: MoreMountFlags,
-    mountpoint: PathBuf,
-    filesystem: Arc<FileSystem>,
-) -> Result<MountHandle, MountError> {
-    let fuse_options = fuse::FuseOptions {
+fn fuse_options(options: &MountOptions, mountpoint: PathBuf) -> fuse::FuseOptions {
+    fuse::FuseOptions {
         mount_point: mountpoint,
         volume: match &options.snapshot {
             Some(snapshot) => format!("{}@{snapshot}", options.volume),
@@ -264,10 +303,15 @@ async fn mount(
             dev: options.flags.dev && options.snapshot.is_none(),
             ..options.flags
         },
-    };
-    let runtime = tokio::runtime::Handle::current();
-    let mount = move || fuse::mount_with(&fuse_options, more, filesystem, runtime);
-    let mounted = tokio::task::spawn_blocking(mount)
+    }
+}
+
+/// Runs `start`, which mounts and may block.
+async fn mount(
+    start: impl FnOnce(Handle) -> Result<MountHandle, FuseError> + Send + 'static,
+) -> Result<MountHandle, MountError> {
+    let runtime = Handle::current();
+    let mounted = tokio::task::spawn_blocking(move || start(runtime))
         .await
         .map_err(|error| MountError::Task(error.to_string()))?;
     Ok(mounted?)
@@ -278,10 +322,12 @@ async fn mount(
 async fn shut_down(
     options: &MountOptions,
     more: &RunOptions,
-    mut volume: Volume,
+    mut volume: OpenVolume,
     handle: &Arc<MountHandle>,
 ) -> Result<(), MountError> {
-    volume.keep_role().await;
+    if let OpenVolume::Alone(volume) = &mut volume {
+        volume.keep_role().await;
+    }
     let begun = Instant::now();
     let part = options.shutdown_timeout / SHUTDOWN_PART;
     let unmounting = async {
@@ -308,7 +354,10 @@ async fn shut_down(
     close.grace = Some(part);
     close.abort = options.end_at_once.clone();
     close.on_progress = options.on_progress.clone();
-    volume.close_with(close).await
+    match volume {
+        OpenVolume::Alone(volume) => volume.close_with(close).await,
+        OpenVolume::Shared(volume) => Box::pin(volume.close_with(close)).await,
+    }
 }
 
 /// Unmounts, lazily if files are open. Failures are only logged, so that the push still happens.

@@ -9,7 +9,7 @@ use crate::output::{print, print_json};
 use crate::units;
 use anyhow::bail;
 use clap::Subcommand;
-use qsfs_admin::status_text::tail;
+use qsfs_admin::status_text::{shared, tail};
 use qsfs_volume::cache::ReadCacheStatus;
 use qsfs_volume::control::{Client, Evicted, PinList, Report, requests};
 use serde_json::json;
@@ -108,6 +108,7 @@ fn status(
             cache["tail"] = json!(report.tail);
             cache["follower"] = json!(report.follower);
             cache["offline"] = json!(report.offline);
+            cache["shared"] = json!(report.shared);
             cache["fenced_by"] = json!(report.fenced_by);
             cache["backlog"] = json!(report.backlog);
             cache["limits"] = json!(report.limits);
@@ -146,6 +147,8 @@ fn describe(report: &Report) -> String {
     }
     if let Some(offline) = &report.offline {
         text.push_str(&format!("offline: {offline}\n"));
+    } else if let Some(mount) = &report.shared {
+        text.push_str(&format!("shared mount: {}\n", shared::state(mount)));
     } else if let Some(follower) = &report.follower {
         text.push_str(&format!("{}\n", tail::follower_line(follower)));
     }

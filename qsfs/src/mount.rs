@@ -26,6 +26,7 @@ use qsfs_fuse_client::fuse::check_mount_point;
 use qsfs_fuse_client::run::{MountOptions, RunOptions, SHUTDOWN_TIMEOUT};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::context::Context;
+use qsfs_shared::SharedOptions;
 use qsfs_volume::VolumeOptions;
 use qsfs_volume::control::{Client, LimitsChange, requests};
 use qsfs_volume::error::MountError;
@@ -60,13 +61,20 @@ pub(crate) struct MountArguments {
     /// Become the writer even if another client holds the volume
     #[arg(long)]
     takeover: bool,
+    /// Mount for writing together with other machines that give this option
+    #[arg(long)]
+    shared: bool,
+    /// With --shared: while this mount leads, answer its changes at local speed; a crash can then lose what was not
+    /// synced
+    #[arg(long)]
+    leader_async: bool,
     #[command(flatten)]
     tail: tail::TailArguments,
     #[command(flatten)]
     limits: LimitOptions,
     /// Mount options as for mount(8): ro (follow the writer), relatime, allow_other, allow_root, nodev, nosuid,
     /// noexec, nosymfollow, sync, nosnapdir (hide .snapshots), allow_offline (mount without the cluster if need be),
-    /// retained (VOLUME@NAME never means a snapshot), upload_limit=RATE, remount, …
+    /// retained (VOLUME@NAME never means a snapshot), shared, leader_async, upload_limit=RATE, remount, …
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',', value_parser = options::check)]
     options: Vec<String>,
     /// Limit on the written and fetched data that is kept on the local disk
@@ -140,7 +148,38 @@ async fn start(
 }
 
 fn parsed_options(arguments: &MountArguments) -> ParsedOptions {
-    ParsedOptions::default().with(&arguments.options)
+    let given = ParsedOptions {
+        shared: arguments.shared,
+        leader_async: arguments.leader_async,
+        ..ParsedOptions::default()
+    };
+    given.with(&arguments.options)
+}
+
+/// Returns the options of a shared mount, or `None` if the mount is not shared.
+fn sharing(arguments: &MountArguments) -> Result<Option<SharedOptions>, CommandError> {
+    let parsed = parsed_options(arguments);
+    let tail = arguments.tail.options();
+    let why = if !parsed.shared {
+        match parsed.leader_async {
+            true => "--leader-async is an option of shared mounts; add --shared",
+            false => return Ok(None),
+        }
+    } else if parsed.read_only == Some(true) || arguments.source.snapshot.is_some() {
+        "a shared mount is writable; leave out --shared for -o ro, a snapshot or a retained state"
+    } else if parsed.allow_offline {
+        "a shared mount needs the cluster, so it cannot be combined with -o allow_offline"
+    } else if arguments.takeover || tail.discard_unreadable {
+        "shared mounts take over from each other by themselves; for --takeover or --discard-tail, mount once without \
+         --shared"
+    } else if tail.off {
+        "a shared mount needs the tail, so it cannot be combined with --tail-rate off"
+    } else {
+        let mut options = SharedOptions::default();
+        options.leader_async = parsed.leader_async;
+        return Ok(Some(options));
+    };
+    Err(CommandError::new(ErrorKind::Usage, why))
 }
 
 fn limits(arguments: &MountArguments) -> Result<LimitsChange, CommandError> {
@@ -159,6 +198,7 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
         local_volume::options(&arguments.source, files)?,
         &arguments.dir,
     );
+    sharing(arguments)?;
     let parsed = parsed_options(arguments);
     let read_only = parsed.read_only == Some(true) || arguments.source.snapshot.is_some();
     if read_only && arguments.tail.standby {
@@ -249,6 +289,7 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
         allow_offline,
         finish_slow_push: arguments.shutdown_timeout.is_none(),
         retained_state: None,
+        shared: sharing(&arguments)?,
     };
     let mount = SourceMount {
         source: &arguments.source,
@@ -433,9 +474,9 @@ fn foreground_command(
     }
     command.args(arguments.tail.command_line());
     command.args(arguments.limits.command_line());
-    if arguments.takeover {
-        command.arg("--takeover");
-    }
+    command.args(arguments.takeover.then_some("--takeover"));
+    command.args(arguments.shared.then_some("--shared"));
+    command.args(arguments.leader_async.then_some("--leader-async"));
     if !arguments.options.is_empty() {
         command.args(["-o", &arguments.options.join(",")]);
     }

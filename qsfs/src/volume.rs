@@ -66,7 +66,7 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         policy: PolicyChange,
     },
-    /// Make a standby the writer, without losing anything
+    /// Make a standby or a shared mount the writer, without losing anything
     Handover {
         /// Name of the volume
         name: VolumeName,

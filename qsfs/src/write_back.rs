@@ -60,7 +60,7 @@ pub(crate) async fn write_back(
     // interrupted.
     let report = timeout_at(deadline.at, client.call(requests::Report)).await;
     let report = report.map_err(|_| timeout_error(&found.root))??;
-    if report.read_only || report.fenced_by.is_some() {
+    if report.shared.is_none() && (report.read_only || report.fenced_by.is_some()) {
         // The mount accepts no writes; the following request reports that.
         return Ok(());
     }

@@ -5,10 +5,16 @@ mod flags;
 mod handles;
 mod kernel;
 mod setgid;
+mod shared;
 mod writes;
 
+pub(super) use shared::SharedAdapter;
+
 use super::caller_identity::readable_xattrs;
-use super::convert::{answer, birth_time, caller, creator, file_type, ino, nothing, time_change};
+use super::convert::{
+    answer, birth_time, caller, creator, file_type, ino, nothing, rename_mode, seek_target,
+    time_change, xattr_mode,
+};
 use super::holes::{HoleSeeker, MappableFiles, SeekRequest, reply_offset};
 use super::invalidator::RemoteReads;
 use super::opened::OpenedInodes;
@@ -16,8 +22,8 @@ use super::signals::WaitKind;
 use super::syncer::Syncer;
 use super::waits::{SharedReply, Waits};
 use super::workers::{BusyWorker, Workers};
-use super::{MoreMountFlags, MountFlags};
-use answers::{forget_attributes, reply_empty, reply_xattr};
+use super::{AdapterParts, MoreMountFlags, MountFlags};
+use answers::{forget_attributes, reply_empty, reply_statfs, reply_xattr};
 use flags::FlagsRequest;
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags,
@@ -26,9 +32,8 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
     ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
-use qsfs_fs::filesystem::{AttributeChange, FileSystem, NewMode, Seek, is_acl};
+use qsfs_fs::filesystem::{AttributeChange, FileSystem, NewMode, is_acl};
 use qsfs_fs::namespace::Time;
-use qsfs_fs::namespace::{RenameMode, XattrMode};
 use qsfs_metrics::{Histogram, HistogramTimer};
 use qsfs_volume::WriteRetry;
 use std::cell::RefCell;
@@ -51,8 +56,6 @@ const LONG_READ_BYTES: u32 = 64 << 10;
 const COPY_BYTES_MAX: u32 = u32::MAX - 4095;
 /// The generation of every inode. It can be constant because inode numbers are never reused.
 const GENERATION: Generation = Generation(0);
-/// Block size that `statfs` reports.
-const STATFS_BLOCK_BYTES: u32 = 4096;
 
 thread_local! {
     /// Buffer for reads that are answered by this worker thread.
@@ -66,8 +69,7 @@ pub(super) struct Adapter {
     ttl: Duration,
     /// Whether this mount is the only one that changes the volume. If so, the kernel may cache pages and missing names.
     exclusive: bool,
-    /// Whether id-mapped mounts of this filesystem are allowed. If so, most requests do not contain the caller's user
-    /// and group.
+    /// See [`AdapterParts`].
     allows_idmap: bool,
     flags: MountFlags,
     more_flags: MoreMountFlags,
@@ -90,12 +92,16 @@ impl Adapter {
         filesystem: Arc<FileSystem>,
         runtime: Handle,
         ttl: Duration,
-        allows_idmap: bool,
         (flags, more_flags): (MountFlags, MoreMountFlags),
-        opened: Arc<OpenedInodes>,
-        ended: watch::Sender<bool>,
+        parts: AdapterParts,
     ) -> std::io::Result<Self> {
-        let notifier = Arc::default();
+        let AdapterParts {
+            allows_idmap,
+            opened,
+            workers,
+            notifier,
+            ended,
+        } = parts;
         Ok(Self {
             exclusive: filesystem.is_exclusive(),
             waits: Arc::default(),
@@ -112,22 +118,14 @@ impl Adapter {
             opened,
             mappable: MappableFiles::default(),
             remote_reads: Arc::default(),
-            workers: Arc::default(),
+            workers,
             notifier,
             ended,
         })
     }
 
-    pub(super) fn notifier_slot(&self) -> Arc<OnceLock<Notifier>> {
-        Arc::clone(&self.notifier)
-    }
-
     pub(super) fn remote_reads(&self) -> Arc<RemoteReads> {
         Arc::clone(&self.remote_reads)
-    }
-
-    pub(super) fn workers(&self) -> Arc<Workers> {
-        Arc::clone(&self.workers)
     }
 }
 
@@ -179,12 +177,7 @@ impl Filesystem for Adapter {
     }
 
     fn interrupt(&self, _request: &Request, interrupted: RequestId) -> Result<(), Errno> {
-        // A request that is not listed as waiting may be about to wait. Answer EAGAIN then, so that fuser repeats the
-        // interrupt for as long as the request has no answer.
-        self.waits
-            .note_signal(interrupted)
-            .then_some(())
-            .ok_or(Errno::EAGAIN)
+        self.waits.interrupt(interrupted)
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -382,15 +375,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let _begun = begin_request!(self, request, "rename", parent);
-        let whiteout = flags.contains(RenameFlags::RENAME_WHITEOUT);
-        let flags = flags - RenameFlags::RENAME_WHITEOUT;
-        let mode = if flags.is_empty() {
-            RenameMode::Replace
-        } else if flags == RenameFlags::RENAME_NOREPLACE {
-            RenameMode::NoReplace
-        } else if flags == RenameFlags::RENAME_EXCHANGE {
-            RenameMode::Exchange
-        } else {
+        let Some((mode, whiteout)) = rename_mode(flags) else {
             return reply.error(Errno::EINVAL);
         };
         let from = (ino(parent), name.as_bytes());
@@ -733,19 +718,7 @@ impl Filesystem for Adapter {
 
     fn statfs(&self, request: &Request, file: INodeNo, reply: ReplyStatfs) {
         let _begun = begin_request!(self, request, "statfs", file);
-        let (capacity, inodes, free_inodes) = self.filesystem.statfs_of(ino(file));
-        let block = u64::from(STATFS_BLOCK_BYTES);
-        let free = capacity.free_bytes / block;
-        reply.statfs(
-            capacity.total_bytes / block,
-            free,
-            free,
-            inodes.saturating_add(free_inodes),
-            free_inodes,
-            STATFS_BLOCK_BYTES,
-            255,
-            STATFS_BLOCK_BYTES,
-        );
+        reply_statfs(self.filesystem.statfs_of(ino(file)), reply);
     }
 
     fn setxattr(
@@ -759,18 +732,12 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let _begun = begin_request!(self, request, "setxattr", file);
-        let mode = match flags {
-            libc::XATTR_CREATE => XattrMode::Create,
-            libc::XATTR_REPLACE => XattrMode::Replace,
-            _ => XattrMode::Any,
-        };
+        let mode = xattr_mode(flags);
         let ino = ino(file);
         let name = name.as_bytes();
         let caller = caller(request);
         let outcome = if is_acl(name) {
-            let found = self.filesystem.getattr(ino).ok();
-            let found = found.filter(|file| file.mode & libc::S_ISGID != 0);
-            let clear = found.is_some_and(|file| !setgid::may_keep_setgid(request.pid(), file.gid));
+            let clear = setgid::must_clear(self.filesystem.getattr(ino).ok(), request.pid());
             self.filesystem.set_acl(ino, name, value, clear, caller)
         } else {
             self.filesystem.setxattr(ino, name, value, mode, caller)
@@ -794,7 +761,7 @@ impl Filesystem for Adapter {
     fn listxattr(&self, request: &Request, file: INodeNo, size: u32, reply: ReplyXattr) {
         let _begun = begin_request!(self, request, "listxattr", file);
         let names = self.filesystem.listxattr(ino(file));
-        let names = names.map(|names| readable_xattrs(names, request));
+        let names = names.map(|names| readable_xattrs(names, request.pid()));
         reply_xattr("listxattr", names, size, reply);
     }
 
@@ -888,14 +855,9 @@ impl Filesystem for Adapter {
         reply: ReplyLseek,
     ) {
         let _begun = begin_request!(self, request, "lseek", file);
-        let what = match whence {
-            libc::SEEK_DATA => Seek::Data,
-            libc::SEEK_HOLE => Seek::Hole,
-            // The kernel handles the other values itself.
-            _ => return reply.error(Errno::EINVAL),
-        };
-        let Ok(offset) = u64::try_from(offset) else {
-            return reply.error(Errno::ENXIO);
+        let (offset, what) = match seek_target(offset, whence) {
+            Ok(target) => target,
+            Err(errno) => return reply.error(errno),
         };
         if !self.mappable.contains(file.0) {
             return reply_offset(self.filesystem.seek(ino(file), offset, what), reply);

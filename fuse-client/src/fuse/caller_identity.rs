@@ -74,10 +74,10 @@ pub(super) fn resolve_caller(request: &Request) -> Caller {
 
 /// Returns `names` without the extended attributes that the calling process may not read. Each name in the list ends
 /// with NUL.
-pub(super) fn readable_xattrs(names: Vec<u8>, request: &Request) -> Vec<u8> {
+pub(super) fn readable_xattrs(names: Vec<u8>, pid: u32) -> Vec<u8> {
     let is_trusted = |name: &[u8]| name.starts_with(TRUSTED_PREFIX);
     let each = names.split_inclusive(|&byte| byte == 0);
-    if !each.clone().any(is_trusted) || may_read_trusted(request.pid()) {
+    if !each.clone().any(is_trusted) || may_read_trusted(pid) {
         return names;
     }
     each.filter(|name| !is_trusted(name))

@@ -1,9 +1,9 @@
 //! Conversions between the types of fuser and those of the filesystem.
 
-use fuser::{Errno, FileAttr, FileType, INodeNo, Owner, Request, TimeOrNow};
+use fuser::{Errno, FileAttr, FileType, INodeNo, Owner, RenameFlags, Request, TimeOrNow};
 use qsfs_fs::errno::errno;
-use qsfs_fs::filesystem::{Caller, FsError, TimeChange};
-use qsfs_fs::namespace::{Attributes, Ino, Time};
+use qsfs_fs::filesystem::{Caller, FsError, Seek, TimeChange};
+use qsfs_fs::namespace::{Attributes, Ino, RenameMode, Time, XattrMode};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Preferred size of reads and writes, which stdio uses as its buffer size.
@@ -17,6 +17,36 @@ pub(super) fn time_change(time: TimeOrNow) -> TimeChange {
         TimeOrNow::Now => TimeChange::Now,
         TimeOrNow::SpecificTime(time) => TimeChange::At(Time::from(time)),
     }
+}
+
+/// Returns the mode of a rename and whether it leaves a whiteout, or `None` if the flags contradict each other.
+pub(super) fn rename_mode(flags: RenameFlags) -> Option<(RenameMode, bool)> {
+    let mode = match flags - RenameFlags::RENAME_WHITEOUT {
+        flags if flags.is_empty() => RenameMode::Replace,
+        RenameFlags::RENAME_NOREPLACE => RenameMode::NoReplace,
+        RenameFlags::RENAME_EXCHANGE => RenameMode::Exchange,
+        _ => return None,
+    };
+    Some((mode, flags.contains(RenameFlags::RENAME_WHITEOUT)))
+}
+
+pub(super) const fn xattr_mode(flags: i32) -> XattrMode {
+    match flags {
+        libc::XATTR_CREATE => XattrMode::Create,
+        libc::XATTR_REPLACE => XattrMode::Replace,
+        _ => XattrMode::Any,
+    }
+}
+
+/// Returns where an `lseek` begins to search, and for what.
+pub(super) fn seek_target(offset: i64, whence: i32) -> Result<(u64, Seek), Errno> {
+    let what = match whence {
+        libc::SEEK_DATA => Seek::Data,
+        libc::SEEK_HOLE => Seek::Hole,
+        // The kernel handles the other values itself.
+        _ => return Err(Errno::EINVAL),
+    };
+    Ok((u64::try_from(offset).map_err(|_| Errno::ENXIO)?, what))
 }
 
 fn system_time(time: Time) -> SystemTime {
@@ -119,14 +149,16 @@ pub(super) fn nothing() -> FileAttr {
 
 /// Returns the errno for an error, and logs errors whose errno does not tell the user enough.
 pub(super) fn answer(op: &'static str, error: &FsError) -> Errno {
-    let errno = errno(error);
+    logged(op, errno(error) as i32, error)
+}
+
+/// As [`answer`], for an error that has this errno.
+pub(super) fn logged(op: &'static str, errno: i32, error: &dyn std::fmt::Display) -> Errno {
     match errno {
-        nix::errno::Errno::EIO | nix::errno::Errno::ENOSPC => {
-            tracing::warn!(op, %error, "request failed");
-        }
+        libc::EIO | libc::ENOSPC => tracing::warn!(op, %error, "request failed"),
         _ => tracing::trace!(op, %error, "request refused"),
     }
-    Errno::from_i32(errno as i32)
+    Errno::from_i32(errno)
 }
 
 #[cfg(test)]

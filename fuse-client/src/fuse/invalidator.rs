@@ -106,7 +106,7 @@ impl Invalidator {
         for (ino, mut file) in files {
             self.defer_remote_reads(ino, &mut file);
             for range in &file.ranges {
-                log_failure(ino, self.drop_pages(ino, range));
+                drop_pages(&self.kernel, ino, range);
             }
             if file.ranges.is_empty() {
                 // A negative offset invalidates only attributes and ACLs.
@@ -133,14 +133,6 @@ impl Invalidator {
         }
     }
 
-    /// Makes the kernel drop its cached pages of a range, and also the file's attributes.
-    fn drop_pages(&self, ino: Ino, range: &Range<u64>) -> io::Result<()> {
-        let start = range.start.cast_signed();
-        // The length 0 stands for the rest of the file.
-        let bytes = i64::try_from(range.end).map_or(0, |end| end - start);
-        self.kernel.inval_inode(INodeNo(ino.0), start, bytes)
-    }
-
     /// Tells the kernel that a file has grown, by storing the file's last byte in the page cache. There is no other way
     /// to set the size, and `sendfile` and `splice` never ask for a new size.
     fn raise_size(&self, ino: Ino, size: u64, last_byte: u8) -> io::Result<()> {
@@ -163,8 +155,17 @@ impl Invalidator {
         self.kernel
             .store(INodeNo(ino.0), last.start, &[last_byte])?;
         // The kernel may have filled the rest of the page with zeroes, although the file has grown again.
-        self.drop_pages(ino, &last)
+        drop_pages(&self.kernel, ino, &last);
+        Ok(())
     }
+}
+
+/// Makes the kernel drop its cached pages of a range, and also the file's attributes.
+pub(super) fn drop_pages(kernel: &Notifier, ino: Ino, range: &Range<u64>) {
+    let start = range.start.cast_signed();
+    // The length 0 stands for the rest of the file.
+    let bytes = i64::try_from(range.end).map_or(0, |end| end - start);
+    log_failure(ino, kernel.inval_inode(INodeNo(ino.0), start, bytes));
 }
 
 fn log_failure(ino: Ino, outcome: io::Result<()>) {

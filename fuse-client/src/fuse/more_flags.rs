@@ -3,8 +3,7 @@
 //! They must be given when the filesystem is mounted. A later remount would not reach the copies of the mount in other
 //! mount namespaces, such as those of containers.
 
-use super::adapter::Adapter;
-use fuser::{Config, MountOption, Session, SessionACL};
+use fuser::{Config, Filesystem, MountOption, Session, SessionACL};
 use nix::mount::{MsFlags, mount};
 use nix::unistd::{geteuid, getgid, getuid};
 use std::fs::File;
@@ -45,12 +44,12 @@ impl MoreMountFlags {
 
 /// Mounts the filesystem. Only root can pass the flags of `more` to the kernel. Other users can do without the flags
 /// for access times, because the adapter handles access times itself.
-pub(super) fn start_session(
-    adapter: Adapter,
+pub(super) fn start_session<A: Filesystem>(
+    adapter: A,
     mount_point: &Path,
     config: Config,
     more: MoreMountFlags,
-) -> io::Result<Session<Adapter>> {
+) -> io::Result<Session<A>> {
     if geteuid().is_root() && !more.for_kernel().is_empty() {
         let device = mount_as_root(mount_point, &config, more.for_kernel())?;
         return Session::from_fd(adapter, device.into(), config.acl, config);

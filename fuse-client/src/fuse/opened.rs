@@ -25,6 +25,10 @@ impl OpenedInodes {
         }
     }
 
+    pub(super) fn contains(&self, ino: u64) -> bool {
+        self.overflowed.load(Ordering::Acquire) || self.inodes.lock().contains(&ino)
+    }
+
     pub(super) fn forget(&self, ino: u64) {
         self.inodes.lock().remove(&ino);
     }

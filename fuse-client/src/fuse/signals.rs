@@ -13,6 +13,8 @@ const BRIEF_WAIT: Duration = Duration::from_millis(200);
 /// How long a request must have waited before it is interrupted, if we cannot tell which signal the caller got. This is
 /// longer than `BRIEF_WAIT` because the signal may be harmless.
 const BRIEF_WAIT_FOR_UNKNOWN_SIGNAL: Duration = Duration::from_millis(600);
+/// A request that waits for the leader of shared mounts is never interrupted within this time.
+const BRIEF_WAIT_FOR_LEADER: Duration = Duration::from_secs(2);
 
 /// The bit of a signal in the masks of `/proc/PID/status`.
 const fn bit(signal: i32) -> u64 {
@@ -47,6 +49,10 @@ pub(super) enum WaitKind {
     Sync,
     /// The sync that ends a write with `O_SYNC` or `O_DSYNC`. Programs do not repeat this sync after an interruption.
     SyncOfWrite,
+    /// The leader of shared mounts, or a change of another mount.
+    Leader,
+    /// A lock that another program holds. Programs expect every signal to end this wait, and use that for timeouts.
+    Lock,
 }
 
 /// State of the thread that has sent a request.
@@ -101,6 +107,9 @@ pub(super) fn ends_wait(
     match caller {
         // Never interrupt a writeback, because the kernel would discard the data.
         _ if kind == WaitKind::Writeback => false,
+        _ if kind == WaitKind::Lock => signalled || caller == CallerState::Stops,
+        // The outcome of an interrupted change is unknown, so the change gets the time that it usually needs.
+        _ if kind == WaitKind::Leader && waited < BRIEF_WAIT_FOR_LEADER => false,
         CallerState::Waits => false,
         // Interrupt a write at once: a long write consists of many requests, whose brief waits would add up.
         CallerState::Stops => kind == WaitKind::Write || waited >= BRIEF_WAIT,

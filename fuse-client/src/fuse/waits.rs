@@ -6,7 +6,7 @@
 //! at once.
 
 use super::signals::{CallerState, WaitKind, ends_wait};
-use fuser::{Request, RequestId};
+use fuser::{Errno, Request, RequestId};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -54,6 +54,11 @@ pub(super) struct Wait {
 }
 
 impl Wait {
+    /// Returns the token that is cancelled when the request is interrupted.
+    pub(super) const fn interrupted(&self) -> &CancellationToken {
+        &self.interrupted
+    }
+
     /// Returns the result of the work, or drops the work and returns `None` if the request is interrupted.
     pub(super) async fn unless_interrupted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         self.interrupted.run_until_cancelled(work).await
@@ -105,15 +110,16 @@ impl Waits {
         }
     }
 
-    /// Notes that the caller of a request has got a signal. Returns false if the request is not listed.
-    pub(super) fn note_signal(&self, request: RequestId) -> bool {
+    /// Notes that the caller of a request has got a signal. A request that is not listed may be about to wait. The
+    /// error is EAGAIN then, so that fuser repeats the interrupt for as long as the request has no answer.
+    pub(super) fn interrupt(&self, request: RequestId) -> Result<(), Errno> {
         let mut list = self.list.lock();
-        let Some(waiting) = list.requests.get_mut(&request.0) else {
-            return false;
-        };
-        waiting.signalled = true;
+        list.requests
+            .get_mut(&request.0)
+            .ok_or(Errno::EAGAIN)?
+            .signalled = true;
         self.signalled.notify_one();
-        true
+        Ok(())
     }
 
     fn watch(&self) {

@@ -45,6 +45,18 @@ pub(super) async fn run(arguments: &RotateArguments, cluster: Option<&Path>) -> 
             .await?;
     };
     let report = mount.call(requests::Report).await?;
+    if report.shared.as_ref().is_some_and(|shared| !shared.leads) {
+        bail!(
+            "another shared mount of {} leads; run this on its machine, which `qsfs status` shows",
+            report.volume
+        );
+    }
+    if report.shared.is_some() {
+        crate::output::notice(
+            "other shared mounts stop until they have the new key: replace the file that they were given with --kit \
+             by the new kit, or mount them again with it",
+        );
+    }
     if report.read_only {
         bail!(
             "{} is mounted read-only here; run this on the machine of its writer",

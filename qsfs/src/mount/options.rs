@@ -7,8 +7,8 @@ use qsfs_fuse_client::fuse::{Access, MoreMountFlags, MountFlags};
 /// The options that have an effect, as the error for an unknown option lists them.
 const KNOWN: &str = "ro, rw, noatime, relatime, strictatime, nodiratime, lazytime, allow_other, allow_root, dev, \
                      nodev, suid, nosuid, exec, noexec, sync, async, dirsync, nosymfollow, nosnapdir, remount, \
-                     allow_offline, retained, max_read=BYTES, upload_limit=RATE, download_limit=RATE, \
-                     max_at_risk=LIMIT";
+                     allow_offline, retained, shared, leader_async, max_read=BYTES, upload_limit=RATE, \
+                     download_limit=RATE, max_at_risk=LIMIT";
 
 /// Options that need no action here: mount(8) or systemd carries them out, or they describe what every mount does.
 const HANDLED_ELSEWHERE: [&str; 11] = [
@@ -75,6 +75,10 @@ pub(crate) struct ParsedOptions {
     pub(crate) allow_offline: bool,
     /// The text after the `@` of the source means a retained state, even if a snapshot has that name.
     pub(crate) retained: bool,
+    /// Mount for writing together with other machines.
+    pub(crate) shared: bool,
+    /// See [`qsfs_shared::SharedOptions::leader_async`].
+    pub(crate) leader_async: bool,
     pub(crate) flags: MountFlags,
     pub(crate) more_flags: MoreMountFlags,
 }
@@ -98,6 +102,8 @@ impl ParsedOptions {
             ("nosnapdir", "") => self.hide_snapshots = true,
             ("allow_offline", "") => self.allow_offline = true,
             ("retained", "") => self.retained = true,
+            ("shared", "") => self.shared = true,
+            ("leader_async", "") => self.leader_async = true,
             ("allow_other", "") => flags.access = Access::Everybody,
             ("allow_root", "") => flags.access = Access::OwnerAndRoot,
             ("noatime", "") => (flags.relatime, more.strictatime) = (false, false),
@@ -143,6 +149,8 @@ mod tests {
             hide_snapshots: false,
             allow_offline: false,
             retained: false,
+            shared: false,
+            leader_async: false,
             flags: MountFlags {
                 access: Access::Everybody,
                 relatime: true,

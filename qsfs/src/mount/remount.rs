@@ -107,5 +107,5 @@ async fn is_follower(volume: &MountedVolume) -> bool {
     };
     let client = Client::new(found.socket);
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.call(requests::Report)).await;
-    matches!(answer, Ok(Ok(report)) if report.read_only)
+    matches!(answer, Ok(Ok(report)) if report.read_only && report.shared.is_none())
 }

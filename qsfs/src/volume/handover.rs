@@ -21,7 +21,7 @@ pub(super) async fn run(
     let volume = connection.volume(name).await?;
     let status = volume_status(connection, name).await?;
     let mut committed = (status.head, status.bytes);
-    let standby = choose(name, status.followers, wanted)?;
+    let standby = choose(name, &status, wanted)?;
     let handover = Handover {
         epoch: volume.epoch,
         to: standby.client.parse()?,
@@ -103,16 +103,22 @@ async fn volume_status(
     Ok(status.unwrap_or_default())
 }
 
-/// The most current standby with this `host`, `host:pid` or id.
+/// The most current standby with this `host`, `host:pid` or id. Shared mounts are preferred, because they cannot work
+/// while an unshared mount is the writer.
 fn choose(
     name: &VolumeName,
-    mut standbys: Vec<FollowerReport>,
+    status: &VolumeStatus,
     wanted: Option<&str>,
 ) -> anyhow::Result<FollowerReport> {
+    let mut standbys = status.followers.clone();
     standbys.retain(|follower| follower.standby);
     if standbys.is_empty() {
+        let (kind, option) = match status.shared_mounts.is_empty() {
+            true => ("standby", "--standby"),
+            false => ("other shared mount", "--shared"),
+        };
         bail!(
-            "{name} has no standby; run `qsfs mount {name} DIR --standby` on the machine that is to write"
+            "{name} has no {kind}; run `qsfs mount {name} DIR {option}` on the machine that is to write"
         );
     }
     let all = standbys
@@ -131,7 +137,10 @@ fn choose(
     let best = standbys
         .into_iter()
         .filter(is_wanted)
-        .min_by_key(|standby| (standby.problem().is_some(), standby.age_ms));
+        .min_by_key(|standby| {
+            let is_unshared = !status.has_shared_mount(&standby.holder);
+            (is_unshared, standby.problem().is_some(), standby.age_ms)
+        });
     let best = best.with_context(|| format!("{name} has no such standby; choose one of {all}"))?;
     if best.problem().is_some() {
         bail!("the standby {} is not ready: {}", best.holder, best.problem);

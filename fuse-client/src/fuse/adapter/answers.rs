@@ -7,17 +7,21 @@ use crate::fuse::signals::WaitKind;
 use crate::fuse::waits::{SharedReply, Wait};
 use fuser::{
     Errno, FileAttr, INodeNo, Notifier, OpenFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty,
-    ReplyEntry, ReplyXattr, Request,
+    ReplyEntry, ReplyStatfs, ReplyXattr, Request,
 };
 use qsfs_fs::filesystem::{Caller, ContentsRead, FsError};
 use qsfs_fs::namespace::Attributes;
 use qsfs_fs::namespace::Time;
+use qsfs_fs::store_api::Capacity;
 use qsfs_metrics::HistogramTimer;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tracing::Instrument;
+
+/// Block size that `statfs` reports.
+const STATFS_BLOCK_BYTES: u32 = 4096;
 
 impl Adapter {
     /// Converts attributes for the kernel. A file that may be written through a mapping can have data that only the
@@ -191,13 +195,36 @@ pub(super) fn reply_xattr(
     reply: ReplyXattr,
 ) {
     match value {
-        Ok(value) => match u32::try_from(value.len()) {
-            Ok(bytes) if size == 0 => reply.size(bytes),
-            Ok(bytes) if bytes <= size => reply.data(&value),
-            _ => reply.error(Errno::ERANGE),
-        },
+        Ok(value) => reply_xattr_value(&value, size, reply),
         Err(error) => reply.error(answer(op, &error)),
     }
+}
+
+pub(super) fn reply_xattr_value(value: &[u8], size: u32, reply: ReplyXattr) {
+    match u32::try_from(value.len()) {
+        Ok(bytes) if size == 0 => reply.size(bytes),
+        Ok(bytes) if bytes <= size => reply.data(value),
+        _ => reply.error(Errno::ERANGE),
+    }
+}
+
+/// Answers `statfs` with the capacity, the used inodes and the free inodes.
+pub(super) fn reply_statfs(
+    (capacity, inodes, free_inodes): (Capacity, u64, u64),
+    reply: ReplyStatfs,
+) {
+    let block = u64::from(STATFS_BLOCK_BYTES);
+    let free = capacity.free_bytes / block;
+    reply.statfs(
+        capacity.total_bytes / block,
+        free,
+        free,
+        inodes.saturating_add(free_inodes),
+        free_inodes,
+        STATFS_BLOCK_BYTES,
+        255,
+        STATFS_BLOCK_BYTES,
+    );
 }
 
 /// Makes the kernel request the attributes again.

@@ -66,17 +66,19 @@ impl FlagsRequest {
             Self::Set { flags } => filesystem
                 .set_flags(ino, flags, caller)
                 .map(|()| Vec::new()),
-            Self::Get { extended } => {
-                let flags = filesystem.getattr(ino)?.flags;
-                if !extended {
-                    return Ok(flags.to_le_bytes().to_vec());
-                }
-                let set = NUMBERS.iter().filter(|(flag, _)| flags & flag != 0);
-                let extended: u32 = set.map(|(_, extended)| extended).sum();
-                let mut answer = extended.to_le_bytes().to_vec();
-                answer.resize(FSXATTR_BYTES, 0);
-                Ok(answer)
-            }
+            Self::Get { extended } => Ok(encode(filesystem.getattr(ino)?.flags, extended)),
         }
     }
+}
+
+/// Returns the answer to [`FlagsRequest::Get`] for a file with these flags.
+pub(super) fn encode(flags: u32, extended: bool) -> Vec<u8> {
+    if !extended {
+        return flags.to_le_bytes().to_vec();
+    }
+    let set = NUMBERS.iter().filter(|(flag, _)| flags & flag != 0);
+    let extended: u32 = set.map(|(_, extended)| extended).sum();
+    let mut answer = extended.to_le_bytes().to_vec();
+    answer.resize(FSXATTR_BYTES, 0);
+    answer
 }

@@ -14,43 +14,42 @@ const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// Maximum number of unanswered background requests, such as read-ahead, that the kernel may have.
 const BACKGROUND_REQUESTS_MAX: u16 = 64;
 
+/// Enables the FUSE capabilities that every mount needs and those in `more`, and sets the limits on requests. Returns
+/// whether the kernel checks who may set the flags of `chattr`.
+pub(super) fn negotiate(config: &mut KernelConfig, allows_idmap: bool, more: InitFlags) -> bool {
+    // `FUSE_ATOMIC_O_TRUNC` is not used, because with it a file is truncated before the kernel notices that the file is
+    // a running program.
+    let mut wanted = more
+        | InitFlags::FUSE_PARALLEL_DIROPS
+        | InitFlags::FUSE_ASYNC_DIO
+        | InitFlags::FUSE_EXPORT_SUPPORT
+        | InitFlags::FUSE_HANDLE_KILLPRIV_V2
+        | InitFlags::FUSE_POSIX_ACL
+        // A default ACL replaces the umask, so the filesystem must apply the umask instead of the kernel.
+        | InitFlags::FUSE_DONT_MASK;
+    wanted.set(InitFlags::FUSE_ALLOW_IDMAP, allows_idmap);
+    for flag in wanted {
+        // An older kernel may lack a capability. The mount works without it.
+        if config.add_capabilities(flag).is_err() {
+            tracing::debug!(?flag, "the kernel does not support this feature");
+        }
+    }
+    // An error only means that the kernel uses smaller requests.
+    let _ = config.set_max_write(REQUEST_BYTES_MAX);
+    let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
+    // Linux 5.13 added both this capability and the check of who may set `chattr` flags, so the capability shows that
+    // the kernel has the check.
+    config.capabilities().contains(InitFlags::FUSE_SETXATTR_EXT)
+}
+
 impl Adapter {
-    /// Enables the kernel's FUSE capabilities that this mount needs, and sets the limits on requests.
     pub(super) fn negotiate(&mut self, config: &mut KernelConfig) {
-        let mut wanted = vec![
-            InitFlags::FUSE_PARALLEL_DIROPS,
-            InitFlags::FUSE_ASYNC_DIO,
-            InitFlags::FUSE_EXPORT_SUPPORT,
-            InitFlags::FUSE_DO_READDIRPLUS,
-            InitFlags::FUSE_READDIRPLUS_AUTO,
-            InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-            InitFlags::FUSE_POSIX_ACL,
-            // A default ACL replaces the umask, so the filesystem must apply the umask instead of the kernel.
-            InitFlags::FUSE_DONT_MASK,
-        ];
-        // `FUSE_ATOMIC_O_TRUNC` is not used, because with it a file is truncated before the kernel notices that the
-        // file is a running program.
-        if self.allows_idmap {
-            wanted.push(InitFlags::FUSE_ALLOW_IDMAP);
-        }
-        if self.exclusive {
-            wanted.push(InitFlags::FUSE_CACHE_SYMLINKS);
-            wanted.push(InitFlags::FUSE_EXPLICIT_INVAL_DATA);
-        } else {
-            wanted.push(InitFlags::FUSE_AUTO_INVAL_DATA);
-        }
-        for flag in wanted {
-            // An older kernel may lack a capability. The mount works without it.
-            if config.add_capabilities(flag).is_err() {
-                tracing::debug!(?flag, "the kernel does not support this feature");
-            }
-        }
-        // Linux 5.13 added both this capability and the check of who may set `chattr` flags, so the capability shows
-        // that the kernel has the check.
-        self.checks_flags = config.capabilities().contains(InitFlags::FUSE_SETXATTR_EXT);
-        // An error only means that the kernel uses smaller requests.
-        let _ = config.set_max_write(REQUEST_BYTES_MAX);
-        let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
+        let caching = match self.exclusive {
+            true => InitFlags::FUSE_CACHE_SYMLINKS | InitFlags::FUSE_EXPLICIT_INVAL_DATA,
+            false => InitFlags::FUSE_AUTO_INVAL_DATA,
+        };
+        let more = caching | InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
+        self.checks_flags = negotiate(config, self.allows_idmap, more);
     }
 
     /// Returns how long the kernel may cache the names of a directory. The names of snapshots change without the

@@ -4,14 +4,20 @@
 //! for our answer, so its groups and capabilities can be read from `/proc`.
 
 use crate::fuse::caller_identity::status_fields;
+use qsfs_fs::namespace::Attributes;
 use std::fs;
 
 /// `CAP_FSETID` of `linux/capability.h`.
 const CAP_FSETID: u32 = 4;
 
+/// Whether the file loses its set-group-id bit when this process sets its ACL.
+pub(super) fn must_clear(file: Option<Attributes>, pid: u32) -> bool {
+    file.is_some_and(|file| file.mode & libc::S_ISGID != 0 && !may_keep_setgid(pid, file.gid))
+}
+
 /// Whether the process is in the file's group or has `CAP_FSETID` in our user namespace. False if its status cannot be
 /// read.
-pub(super) fn may_keep_setgid(pid: u32, group: u32) -> bool {
+fn may_keep_setgid(pid: u32, group: u32) -> bool {
     let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) else {
         return false;
     };
