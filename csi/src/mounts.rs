@@ -7,7 +7,7 @@
 //! ```
 
 use crate::kit_files::{KIT, create_private_dir, save_kit};
-use crate::requests::{is_read_only, name, path, unsupported};
+use crate::requests::{is_read_only, is_shared, name, path, unsupported};
 use crate::v1 as csi;
 use crate::volume_dir::VolumeDir;
 use anyhow::{Context as _, Result, bail};
@@ -167,6 +167,7 @@ impl Mounts {
         let mut options = capability.mount.clone().unwrap_or_default().mount_flags;
         options.push("allow_other".into());
         options.extend(is_read_only(&capability).then(|| "ro".into()));
+        options.extend(is_shared(&capability).then(|| "shared".into()));
         let name = volume
             .request
             .volume_id
@@ -181,6 +182,7 @@ impl Mounts {
         })?;
         let lock = volume.dir.lock()?;
         let (kit, cluster) = save_kit(&volume.kit, &volume.dir.0)?;
+        volume.dir.note_shared(is_shared(&capability))?;
         let mut command = program::with_cluster(
             &cluster,
             &["mount", name.as_str(), &volume.request.staging_target_path],
@@ -195,7 +197,8 @@ impl Mounts {
         program::run(command.stdin(lock)).await.map(drop)
     }
 
-    /// Mounts a volume at its staging path. A mount there that is dead or fenced is replaced.
+    /// Mounts a volume at its staging path. A mount there that is dead or fenced is replaced, except that a
+    /// fenced shared mount stays: it rejoins the other mounts by itself, and its pods keep running.
     pub(crate) async fn stage(&self, request: &csi::NodeStageVolumeRequest) -> Result<()> {
         path(&request.staging_target_path)?;
         if let Some(why) = unsupported(request.volume_capability.as_slice())? {
@@ -218,7 +221,7 @@ impl Mounts {
                         former.request.staging_target_path
                     )));
                 }
-                if report.fenced_by.is_none() {
+                if report.fenced_by.is_none() || report.shared.is_some() {
                     return Ok(());
                 }
                 former.end().await?;

@@ -7,6 +7,7 @@ use nix::sys::statvfs::{Statvfs, statvfs};
 use qsfs_admin::ClusterConnection;
 use qsfs_admin::units;
 use qsfs_proto::status::StatusVerdict;
+use qsfs_volume::control::Report;
 use std::fmt;
 
 #[derive(Debug, Clone)]
@@ -55,6 +56,11 @@ pub(crate) async fn in_cluster(volume: &StagedVolume) -> Vec<Problem> {
     }
 }
 
+/// Returns why programs on a shared mount wait or fail.
+fn shared_problem(report: &Report) -> Option<&str> {
+    report.shared.as_ref()?.problem()
+}
+
 /// Checks the mount that a pod has at this path. Returns its `statvfs` result if the mount answers, and its problem if
 /// it has one.
 pub(crate) async fn at_path(
@@ -62,13 +68,19 @@ pub(crate) async fn at_path(
     path: &str,
 ) -> (Option<Statvfs>, Option<Problem>) {
     // The report comes first, because `statvfs` would wait for ever for a mount that hangs.
-    if let Ok(Some(report)) = volume.dir.report().await
+    let report = volume.dir.report().await.ok().flatten();
+    if let Some(text) = report.as_ref().and_then(shared_problem) {
+        return (None, Some(Problem::new("MountWaiting", text)));
+    }
+    if let Some(report) = report
         && let Ok(space) = statvfs(path)
     {
+        // A shared mount that has lost the lease rejoins the other mounts by itself.
+        let is_taken = report.fenced_by.is_some() && report.shared.is_none();
         let text = "another node has taken the volume over; delete this pod";
         return (
             Some(space),
-            report.fenced_by.map(|_| Problem::new("TakenOver", text)),
+            is_taken.then(|| Problem::new("TakenOver", text)),
         );
     }
     let text = "the mount does not answer; delete the pod to mount the volume again";
@@ -79,6 +91,10 @@ pub(crate) async fn at_path(
 /// if everything is pushed, or if the mount gives no report.
 pub(crate) async fn pending_push(volume: &StagedVolume) -> Option<Problem> {
     let report = volume.dir.report().await.ok()??;
+    if let Some(problem) = shared_problem(&report) {
+        let text = format!("the pod stays until its changes are pushed; waiting: {problem}");
+        return Some(Problem::new("PushPending", text));
+    }
     let mut text = format!(
         "the pod stays until {} are pushed",
         units::bytes(report.at_risk_bytes)

@@ -11,8 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 use tonic::Status;
 
-const ONE_WRITER: &str =
-    "one node writes a volume at a time; use ReadWriteOnce, ReadWriteOncePod or ReadOnlyMany";
+const UNKNOWN_MODE: &str = "use ReadWriteOnce, ReadWriteOncePod, ReadWriteMany or ReadOnlyMany";
 
 /// Returns a name that is valid for volumes, secrets and files. The names that Kubernetes makes stay as they are, and
 /// other names are hashed.
@@ -55,6 +54,11 @@ pub(crate) fn is_read_only(capability: &VolumeCapability) -> bool {
     )
 }
 
+/// Whether several nodes write the volume at once, each through a shared mount.
+pub(crate) fn is_shared(capability: &VolumeCapability) -> bool {
+    mode(capability) == Mode::MultiNodeMultiWriter
+}
+
 /// Returns why one of the capabilities cannot be served. An empty list is an error.
 pub(crate) fn unsupported(
     capabilities: &[VolumeCapability],
@@ -71,9 +75,7 @@ pub(crate) fn unsupported(
             (Some(mount), _) if !["", "qsfs"].contains(&mount.fs_type.as_str()) => {
                 Some("the fsType must be qsfs or empty")
             }
-            (_, Mode::Unknown | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) => {
-                Some(ONE_WRITER)
-            }
+            (_, Mode::Unknown | Mode::MultiNodeSingleWriter) => Some(UNKNOWN_MODE),
             _ => None,
         }))
 }

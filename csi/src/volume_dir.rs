@@ -14,7 +14,7 @@ use qsfs_volume::control::{Client, Report, requests};
 use qsfs_volume::error::MountError;
 use qsfs_volume::state::{ClientFile, StateLock, lock};
 use qsfs_volume::store::layout::StateDir;
-use qsfs_volume::stranded;
+use qsfs_volume::{SharedVolume, stranded};
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -35,6 +35,21 @@ impl VolumeDir {
 
     fn cluster_file(&self) -> PathBuf {
         self.0.join("cluster.toml")
+    }
+
+    /// The path of a marker that exists if the last mount was shared.
+    fn shared_marker(&self) -> PathBuf {
+        self.0.join("shared")
+    }
+
+    pub(crate) fn note_shared(&self, is_shared: bool) -> Result<()> {
+        let marker = self.shared_marker();
+        if is_shared {
+            fs::write(marker, "")?;
+        } else if marker.exists() {
+            fs::remove_file(marker)?;
+        }
+        Ok(())
     }
 
     fn client(&self) -> Client {
@@ -144,6 +159,10 @@ impl VolumeDir {
             cluster: Some(&cluster),
         };
         let options = local_volume::options(&name.as_str().parse()?, files)?;
+        if self.shared_marker().exists() {
+            // A writer that is not shared would make the volume read-only for the pods on other nodes.
+            return Ok(Box::pin(SharedVolume::finish_killed_mount(options)).await?);
+        }
         Box::pin(local_volume::with_session(options, async |_| ())).await
     }
 

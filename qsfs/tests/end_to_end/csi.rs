@@ -4,6 +4,7 @@ mod api;
 mod orchestrator;
 mod orderly_stop;
 mod secrets;
+mod shared;
 
 use crate::filled_cluster::assert_has;
 use nix::sys::signal::Signal;
@@ -66,7 +67,7 @@ fn the_controller_answers_as_specified() {
         (
             Code::InvalidArgument,
             csi::CreateVolumeRequest {
-                volume_capabilities: vec![capability(Mode::MultiNodeMultiWriter)],
+                volume_capabilities: vec![capability(Mode::MultiNodeSingleWriter)],
                 ..claim("c", "")
             },
         ),
@@ -136,7 +137,7 @@ fn answers_questions(k8s: &Orchestrator) {
     };
     assert!(validate("a", READER).unwrap().confirmed.is_some());
     assert!(
-        validate("a", Mode::MultiNodeMultiWriter)
+        validate("a", Mode::MultiNodeSingleWriter)
             .unwrap()
             .confirmed
             .is_none()

@@ -101,7 +101,8 @@ impl Orchestrator {
             name,
             &format!("csi {role} {api} {paths} --log-level debug,h2=warn"),
         );
-        retried(|| {
+        // Any error is repeated: a child of the killed driver may hold its socket for a moment, and then closes it.
+        wait_for("the driver to answer", || {
             self.call(
                 csi::identity_client::IdentityClient::new(self.channel(name))
                     .probe(csi::ProbeRequest {}),
