@@ -22,6 +22,10 @@ check-api *ARGS:
 test-upgrade *ARGS:
     cargo build -p qsfs && tools/test-upgrade target/debug/qsfs {{ARGS}}
 
+# Run pjdfstest from the directory SUITE on a mount; needs root. With --shared, on a shared mount that does not lead
+pjdfstest SUITE *ARGS:
+    cargo build -p qsfs && tools/test-pjdfstest target/debug/qsfs {{SUITE}} {{ARGS}}
+
 # Run the benchmarks, and update the table in docs/reference/benchmarks.md
 bench *ARGS:
     cargo bench -p qsfs --bench whole -- {{ARGS}} --write "{{justfile_directory()}}/docs/reference/benchmarks.md"

@@ -1,9 +1,9 @@
-//! Three sites and two clients behind slow, distant or lossy links, on one machine.
+//! Three sites and two or more clients behind slow, distant or lossy links, on one machine.
 //!
 //! ```text
 //!   ams, par, syd: a metad and an agent with two disks each ─┐
 //!                                                            ├─ emulated links (`qsfs_wan`)
-//!   c1, c2: clients                                         ─┘
+//!   c1, c2, …: clients                                      ─┘
 //! ```
 //!
 //! The lab mounts filesystems and relies on a [sandbox](crate::metad::sandbox) to remove them, whatever happens.

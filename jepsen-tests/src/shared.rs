@@ -1,16 +1,18 @@
 //! Histories of shared mounts: programs on several machines race for the same names, locks and files while machines are
 //! killed, paused and cut off. A checker then decides whether the answers keep every [`SharedRule`].
 //!
-//! [`run_on_mounts`] does this with real mounts.
+//! [`run_on_mounts`] does this with real mounts, and [`simulate_mounts`] in a simulation.
 
 mod checker;
 mod history;
 mod mounts;
+mod simulation;
 mod syscalls;
 mod workload;
 
 pub use checker::{SharedRule, SharedViolation};
 pub use mounts::{SharedMountFault, run_on_mounts};
+pub use simulation::{SimulatedMountFault, simulate_mounts};
 
 use history::MountRecorder;
 use std::fmt;

@@ -5,6 +5,7 @@
 mod read_ahead;
 mod rereads;
 mod rows;
+mod shared;
 mod table;
 
 pub use table::markdown;
@@ -51,6 +52,10 @@ pub enum BenchRow {
     Idle,
     /// Remote fsync, at rest and during pushes
     Fsync,
+    /// Round trips of calls on a shared mount that does not lead, a large write, and the loss of the leader
+    Shared,
+    /// Time until the only writing shared mount leads, and its speed beside that of an unshared mount
+    Leading,
     /// Copy 300 MB, lose the client and a site, and read everything on the second client
     Disaster,
     /// Re-encode, store a backup, replace a metadata node, and recover from the backends
@@ -70,6 +75,8 @@ pub struct BenchOptions {
     pub file_bytes: Option<u64>,
     /// A command that takes longer fails its row.
     pub patience: Duration,
+    /// The rows of shared mounts are measured with each of these numbers of mounts.
+    pub mounts: Vec<u8>,
 }
 
 /// One cell of the table.
@@ -173,15 +180,24 @@ pub fn run(
     report(bare.figures());
     let mut has_all = true;
     for row in wanted.iter().filter(|row| **row != BenchRow::Bare) {
-        let measured = catch_unwind(AssertUnwindSafe(|| {
-            let network = LabNetwork::new(profile, options.plan);
-            let mut cluster = LabCluster::start(&options.program, network);
-            cluster.patience = options.patience;
-            rows::measure(*row, &cluster, &bare, options)
-        }));
-        has_all &= measured.is_ok();
-        let name = format!("{row:?}").to_lowercase();
-        report(measured.unwrap_or_else(|_| vec![figure(&name, "failed".to_owned())]));
+        let is_shared = [BenchRow::Shared, BenchRow::Leading].contains(row);
+        for &clients in if is_shared { &options.mounts[..] } else { &[2] } {
+            let measured = catch_unwind(AssertUnwindSafe(|| {
+                let network = LabNetwork::with_clients(profile, options.plan, clients);
+                let mut cluster = LabCluster::start(&options.program, network);
+                cluster.patience = options.patience;
+                rows::measure(*row, &cluster, &bare, options)
+            }));
+            has_all &= measured.is_ok();
+            let name = format!("{row:?}").to_lowercase();
+            let mut new = measured.unwrap_or_else(|_| vec![figure(&name, "failed".to_owned())]);
+            if is_shared {
+                for figure in &mut new {
+                    figure.label = format!("{clients} mounts: {}", figure.label);
+                }
+            }
+            report(new);
+        }
     }
     (figures, has_all)
 }

@@ -7,6 +7,7 @@ use crate::wait::{holds, wait_within};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use parking_lot::Mutex;
 use qsfs_proto::status::{BackendStatus, Status};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -21,13 +22,15 @@ const PATIENCE: Duration = Duration::from_secs(240);
 const LOG_TAIL_LINES: usize = 15;
 /// Capacity of a backend.
 const CAPACITY: &str = "100GiB";
+/// Number of shared mounts that start at the same time.
+const MOUNTS_AT_ONCE: usize = 4;
 
 /// The options that create the data directory of a daemon.
 fn node_options(host: LabHost, daemon: &str) -> String {
     format!("--location {} --data {daemon} --no-serve", host.name())
 }
 
-/// Three metadata nodes, three agents with two disks each, and two clients. Dropping it kills all processes.
+/// Three metadata nodes, three agents with two disks each, and the clients. Dropping it kills all processes.
 pub struct LabCluster {
     /// The hosts and their links.
     pub network: LabNetwork,
@@ -57,7 +60,7 @@ impl LabCluster {
             base,
             daemons: Mutex::default(),
         };
-        for host in LabHost::ALL {
+        for &host in LabHost::SITES.iter().chain(cluster.network.clients()) {
             fs::create_dir(cluster.home(host)).expect("a directory can be made");
         }
         cluster.set_up();
@@ -80,9 +83,11 @@ impl LabCluster {
             );
             self.serve(site, "agent");
         }
-        for client in [LabHost::C1, LabHost::C2] {
-            self.join(client, "client", "");
-        }
+        std::thread::scope(|scope| {
+            for &client in self.network.clients() {
+                scope.spawn(move || self.join(client, "client", ""));
+            }
+        });
         self.wait("three voters and six backends", || {
             let status = self.status(first)?;
             let up = status.backends.iter().filter(|disk| disk.state == "up");
@@ -209,7 +214,7 @@ impl LabCluster {
     /// A host is lost for good, without a word to the others.
     pub fn lose(&self, host: LabHost) {
         self.network.unplug(host);
-        self.kill(host.name());
+        self.kill(&format!("{}-", host.name()));
     }
 
     /// Creates a volume that survives the loss of a location: 4 data and 2 parity shards.
@@ -243,6 +248,26 @@ impl LabCluster {
             host,
             volume: volume.to_owned(),
         }
+    }
+
+    /// Mounts a volume with `--shared` on every client, and waits until all mounts work. The first one leads.
+    pub fn mount_shared(&self, volume: &str, options: &str) -> Vec<LabMount<'_>> {
+        let options = format!("--shared {options}");
+        let mut mounts = Vec::new();
+        // The leader starts alone, and then a few at a time, because all share the processor.
+        let (first, others) = self.network.clients().split_at(1);
+        for hosts in [first].into_iter().chain(others.chunks(MOUNTS_AT_ONCE)) {
+            std::thread::scope(|scope| {
+                let start = |&host| {
+                    let options = &options;
+                    scope.spawn(move || self.mount(host, volume, options).when_shared())
+                };
+                for started in hosts.iter().map(start).collect::<Vec<_>>() {
+                    mounts.push(started.join().expect("a shared mount starts"));
+                }
+            });
+        }
+        mounts
     }
 
     /// Creates a file outside the cluster that does not compress.
@@ -344,6 +369,32 @@ pub struct LabMount<'a> {
 }
 
 impl LabMount<'_> {
+    /// The machine of this mount.
+    pub fn host(&self) -> LabHost {
+        self.host
+    }
+
+    /// What a shared mount reports about itself, or null if it does not answer.
+    fn shared_report(&self) -> Value {
+        let line = format!("cache status {} --json", self.volume);
+        let output = self.cluster.qsfs(self.host, &line);
+        let report: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+        report["cache"]["shared"].clone()
+    }
+
+    fn when_shared(self) -> Self {
+        self.cluster.wait("the shared mount to work", || {
+            let report = self.shared_report();
+            holds(report["problem"] == "", report)
+        });
+        self
+    }
+
+    /// Whether this is the leading one of the shared mounts.
+    pub fn leads(&self) -> bool {
+        self.shared_report()["leads"] == true
+    }
+
     /// The place on the volume of the file that has the same name as `source`.
     pub fn path_of(&self, source: impl AsRef<Path>) -> PathBuf {
         let dir = self.cluster.home(self.host).join(&self.volume);
@@ -389,6 +440,11 @@ impl LabMount<'_> {
     /// `qsfs umount`.
     pub fn unmount(self) {
         self.qsfs("umount");
+        self.kill();
+    }
+
+    /// Kills the process of the mount.
+    pub fn kill(self) {
         let name = format!("{}-mount-{}", self.host.name(), self.volume);
         self.cluster.kill(&name);
     }

@@ -1,12 +1,26 @@
-//! The five hosts of the lab, their links, and the bytes that they send to each other.
+//! The hosts of the lab, their links, and the bytes that they send to each other.
 
+use crate::binary::tool;
 use nix::sched::{CloneFlags, unshare};
 use qsfs_wan::{AccessLink, AddressPlan, EmulatedNetwork, LinkProfile};
 use std::net::IpAddr;
+use std::path::Path;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// Rate of a link that is no obstacle, in Mbit/s.
 const WIDE_MBIT: f64 = 1_000.0;
+/// Rules that drop every attempt to connect from outside.
+const OUTGOING_ONLY: &str = "add table inet lab; \
+    add chain inet lab in { type filter hook input priority 0; }; \
+    add rule inet lab in iifname != lo tcp flags & (syn | ack) == syn drop";
+
+/// The names of all hosts that a lab can have, by index.
+static NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let clients = (1..=u8::MAX).map(|number| format!("c{number}"));
+    let sites = ["ams", "par", "syd"].map(String::from);
+    sites.into_iter().chain(clients).collect()
+});
 
 /// A machine of the lab.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,17 +35,38 @@ pub enum LabHost {
     C1,
     /// The second client.
     C2,
+    /// A client of [`LabNetwork::with_clients`], whose number is 3 or more.
+    FurtherClient(u8),
 }
 
 impl LabHost {
     /// The hosts with a metad and an agent.
     pub const SITES: [Self; 3] = [Self::Ams, Self::Par, Self::Syd];
-    /// All hosts.
+    /// The hosts that every lab has.
     pub const ALL: [Self; 5] = [Self::Ams, Self::Par, Self::Syd, Self::C1, Self::C2];
 
     /// The host name, which is also the location of a site.
     pub fn name(self) -> &'static str {
-        ["ams", "par", "syd", "c1", "c2"][self as usize]
+        &NAMES[self.index()]
+    }
+
+    fn client(number: u8) -> Self {
+        match number {
+            1 => Self::C1,
+            2 => Self::C2,
+            _ => Self::FurtherClient(number),
+        }
+    }
+
+    fn index(self) -> usize {
+        match self {
+            Self::Ams => 0,
+            Self::Par => 1,
+            Self::Syd => 2,
+            Self::C1 => 3,
+            Self::C2 => 4,
+            Self::FurtherClient(number) => 2 + usize::from(number),
+        }
     }
 }
 
@@ -41,21 +76,45 @@ pub struct LabNetwork {
     plan: AddressPlan,
     /// The links of the profile, by host.
     links: Vec<AccessLink>,
+    /// The sites and then the clients.
+    hosts: Vec<LabHost>,
 }
 
 impl LabNetwork {
-    /// Creates the hosts.
+    /// Creates the sites and two clients.
     ///
     /// # Panics
     /// If the machine does not allow that.
     pub fn new(profile: &LinkProfile, plan: AddressPlan) -> Self {
-        let sites = LabHost::SITES.len();
-        let links = profile.links(sites, LabHost::ALL.len() - sites);
+        Self::with_clients(profile, plan, 2)
+    }
+
+    /// Creates the sites and so many clients.
+    ///
+    /// # Panics
+    /// If the machine does not allow that.
+    pub fn with_clients(profile: &LinkProfile, plan: AddressPlan, clients: u8) -> Self {
+        let links = profile.links(LabHost::SITES.len(), clients.into());
+        let clients = (1..=clients).map(LabHost::client);
         Self {
             network: EmulatedNetwork::new(&links, plan).expect("the lab can make its network"),
             plan,
             links,
+            hosts: LabHost::SITES.into_iter().chain(clients).collect(),
         }
+    }
+
+    /// The clients, in the order of their numbers.
+    pub fn clients(&self) -> &[LabHost] {
+        &self.hosts[LabHost::SITES.len()..]
+    }
+
+    /// From now on, a host accepts no incoming connections, like one behind NAT.
+    ///
+    /// # Panics
+    /// If `nft` fails.
+    pub fn refuse_incoming(&self, host: LabHost) {
+        self.on(host, || tool(Path::new("/"), "nft", &[OUTGOING_ONLY]).ok());
     }
 
     /// Runs `work` on a host. The sockets and processes that it creates have the network and the name of the host.
@@ -63,7 +122,7 @@ impl LabNetwork {
     /// # Panics
     /// If `work` does.
     pub fn on<T: Send>(&self, host: LabHost, work: impl FnOnce() -> T + Send) -> T {
-        self.network.hosts()[host as usize].enter(|| {
+        self.network.hosts()[host.index()].enter(|| {
             unshare(CloneFlags::CLONE_NEWUTS).expect("root can make a namespace");
             std::fs::write("/proc/sys/kernel/hostname", host.name()).expect("it can be named");
             work()
@@ -72,12 +131,12 @@ impl LabNetwork {
 
     /// The address with which a host starts.
     pub fn address(&self, host: LabHost) -> IpAddr {
-        self.plan.address(host as usize, 1)
+        self.plan.address(host.index(), 1)
     }
 
     /// The round trip between two hosts over the idle links of the profile.
     pub fn round_trip(&self, one: LabHost, other: LabHost) -> Duration {
-        2 * (self.links[one as usize].delay + self.links[other as usize].delay)
+        2 * (self.links[one.index()].delay + self.links[other.index()].delay)
     }
 
     /// Gives a host another address, as a new DSL session does.
@@ -85,15 +144,15 @@ impl LabNetwork {
     /// # Panics
     /// If the kernel refuses.
     pub fn change_address(&self, host: LabHost) {
-        let changed = self.network.hosts()[host as usize].set_address(2);
+        let changed = self.network.hosts()[host.index()].set_address(2);
         changed.expect("an address can be changed");
     }
 
     /// Gives a host the link of the profile with these changes.
     pub fn change_link(&self, host: LabHost, change: impl FnOnce(&mut AccessLink)) {
-        let mut link = self.links[host as usize];
+        let mut link = self.links[host.index()];
         change(&mut link);
-        self.network.set_link(host as usize, link);
+        self.network.set_link(host.index(), link);
     }
 
     /// From now on, all packets from and to a host vanish.
@@ -104,7 +163,7 @@ impl LabNetwork {
     /// Runs `work` over fast links without loss, and then returns to the profile. The round trips stay, because
     /// processes remember them.
     pub fn with_wide_links<T>(&self, work: impl FnOnce() -> T) -> T {
-        for host in LabHost::ALL {
+        for &host in &self.hosts {
             self.change_link(host, |link| {
                 link.up_mbit = WIDE_MBIT;
                 link.down_mbit = WIDE_MBIT;
@@ -112,18 +171,18 @@ impl LabNetwork {
             });
         }
         let result = work();
-        for host in LabHost::ALL {
+        for &host in &self.hosts {
             self.change_link(host, |_| {});
         }
         result
     }
 
-    /// Runs `work`, and returns what the hosts have sent meanwhile.
+    /// Runs `work`, and returns what the hosts of [`LabHost::ALL`] have sent to each other meanwhile.
     pub fn count_bytes(&self, work: impl FnOnce()) -> SentBytes {
-        let sent = |from: LabHost, to: LabHost| self.network.sent_bytes(from as usize, to as usize);
+        let sent = |from: LabHost, to: LabHost| self.network.sent_bytes(from.index(), to.index());
         let before = LabHost::ALL.map(|from| LabHost::ALL.map(|to| sent(from, to)));
         work();
-        let since = |from, to| sent(from, to) - before[from as usize][to as usize];
+        let since = |from: LabHost, to: LabHost| sent(from, to) - before[from.index()][to.index()];
         SentBytes(LabHost::ALL.map(|from| LabHost::ALL.map(|to| since(from, to))))
     }
 }
@@ -135,8 +194,8 @@ pub struct SentBytes([[u64; LabHost::ALL.len()]; LabHost::ALL.len()]);
 impl SentBytes {
     /// The bytes from any of these senders to any of these receivers.
     pub fn between(&self, senders: &[LabHost], receivers: &[LabHost]) -> u64 {
-        let rows = senders.iter().map(|from| &self.0[*from as usize]);
-        rows.flat_map(|row| receivers.iter().map(|to| row[*to as usize]))
+        let rows = senders.iter().map(|from| &self.0[from.index()]);
+        rows.flat_map(|row| receivers.iter().map(|to| row[to.index()]))
             .sum()
     }
 

@@ -199,18 +199,27 @@ impl MountHistory {
 #[derive(Clone)]
 pub(super) struct MountRecorder {
     history: Arc<Mutex<MountHistory>>,
-    begun: Instant,
+    /// Returns the time since the start of the history.
+    clock: Arc<dyn Fn() -> Duration + Send + Sync>,
 }
 
 impl MountRecorder {
     pub(super) fn new(through_kernel: bool) -> Self {
+        let begun = Instant::now();
+        Self::with_clock(through_kernel, move || begun.elapsed())
+    }
+
+    pub(super) fn with_clock(
+        through_kernel: bool,
+        clock: impl Fn() -> Duration + Send + Sync + 'static,
+    ) -> Self {
         let history = MountHistory {
             through_kernel,
             ..MountHistory::default()
         };
         Self {
             history: Arc::new(Mutex::new(history)),
-            begun: Instant::now(),
+            clock: Arc::new(clock),
         }
     }
 
@@ -218,7 +227,7 @@ impl MountRecorder {
     pub(super) fn ask(&self, machine: usize, program: usize, operation: MountOperation) -> usize {
         let mut history = self.history.lock();
         let asked = history.tick();
-        let times = [self.begun.elapsed(); 2];
+        let times = [(self.clock)(); 2];
         history.calls.push(MountCall {
             machine,
             program,
@@ -237,11 +246,11 @@ impl MountRecorder {
         let call = &mut history.calls[index];
         call.ended = ended;
         call.answer = Some(answer);
-        call.times[1] = self.begun.elapsed();
+        call.times[1] = (self.clock)();
     }
 
     pub(super) fn note(&self, text: &str) {
-        let note = format!("{:.4} s: {text}", self.begun.elapsed().as_secs_f64());
+        let note = format!("{:.4} s: {text}", (self.clock)().as_secs_f64());
         tracing::info!("{note}");
         self.history.lock().notes.push(note);
     }

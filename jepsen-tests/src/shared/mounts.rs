@@ -164,7 +164,7 @@ impl MountsUnderLoad<'_> {
             self.cluster
                 .qsfs(&["cache", "status", "--json", &mount.dir.to_string_lossy()]);
         serde_json::from_str::<serde_json::Value>(&output.stdout)
-            .is_ok_and(|report| report["shared"]["leads"] == true)
+            .is_ok_and(|report| report["cache"]["shared"]["leads"] == true)
     }
 
     fn inject(&mut self, fault: SharedMountFault) -> anyhow::Result<()> {
@@ -221,7 +221,8 @@ impl MountsUnderLoad<'_> {
     }
 
     fn filter(&self, rules: &str) -> anyhow::Result<()> {
-        self.firewall(&format!("add table inet shared {{ chain out {{ type filter hook output priority 0; {rules}; }}; }}"))
+        let chain = format!("chain out {{ type filter hook output priority 0; {rules}; }}");
+        self.firewall(&format!("add table inet shared {{ {chain}; }}"))
     }
 
     fn firewall(&self, command: &str) -> anyhow::Result<()> {

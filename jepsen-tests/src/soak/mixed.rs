@@ -29,6 +29,7 @@ mod requests;
 mod restores;
 mod retention;
 mod seen;
+mod shared;
 mod snapshots;
 mod watchdog;
 

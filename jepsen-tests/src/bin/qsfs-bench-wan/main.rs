@@ -12,8 +12,8 @@ use std::time::Duration;
 #[command(args_override_self = true)]
 struct Arguments {
     /// Profiles: metro, continental, home, far, or one with parameters, such as home,up=2,rtt=600,buffer=2000,loss=2.
-    /// Rows: bare, push, read, small, tar, scattered, file, tree, sqlite, rebuild, fsck, idle, fsync, disaster, admin
-    /// [default: the four profiles; all rows but the last two]
+    /// Rows: bare, push, read, small, tar, scattered, file, tree, sqlite, rebuild, fsck, idle, fsync, shared, leading,
+    /// disaster, admin [default: the four profiles; all rows but the last two]
     #[arg(value_name = "PROFILE|ROW")]
     words: Vec<String>,
     /// The `qsfs` to measure
@@ -28,6 +28,9 @@ struct Arguments {
     /// Seconds after which a command fails its row
     #[arg(long, default_value_t = 900)]
     patience: u64,
+    /// Numbers of mounts for the rows shared and leading
+    #[arg(long, value_delimiter = ',', default_value = "2,8,32", value_parser = clap::value_parser!(u8).range(2..=32))]
+    mounts: Vec<u8>,
     /// The hosts have IPv6 only
     #[arg(long)]
     ipv6: bool,
@@ -61,6 +64,7 @@ fn main() -> anyhow::Result<()> {
         transfer_time: Duration::from_secs(arguments.seconds),
         file_bytes: arguments.megabytes.map(|megabytes| megabytes * 1_000_000),
         patience: Duration::from_secs(arguments.patience),
+        mounts: arguments.mounts,
     };
     sandbox::move_inside()?;
     let mut columns = Vec::new();

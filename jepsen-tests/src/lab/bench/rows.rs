@@ -67,6 +67,8 @@ pub(super) fn measure(
         BenchRow::Fsck => bench.fsck(),
         BenchRow::Idle => bench.idle(),
         BenchRow::Fsync => bench.fsync(),
+        BenchRow::Shared => bench.shared(),
+        BenchRow::Leading => bench.leading(),
         BenchRow::Disaster => bench.disaster(),
         BenchRow::Admin => bench.admin(),
     }
@@ -82,7 +84,7 @@ pub(super) fn ratio(bytes: u64, base_bytes: u64) -> String {
     format!("{:.2}", bytes as f64 / base_bytes as f64)
 }
 
-fn transfer(bytes: u64, time: Duration) -> String {
+pub(super) fn transfer(bytes: u64, time: Duration) -> String {
     let rate = mbit(bytes as f64 / time.as_secs_f64());
     let megabytes = bytes / 1_000_000;
     format!("{rate:.1} ({megabytes} MB in {:.1} s)", time.as_secs_f64())
@@ -93,13 +95,13 @@ pub(super) fn part_of(limit_bytes_per_s: f64, bytes: u64, time: Duration) -> Str
     format!("{:.2}", rate / limit_bytes_per_s)
 }
 
-fn median_and_maximum(times: &[Duration]) -> String {
+pub(super) fn median_and_maximum(times: &[Duration]) -> String {
     let [median, maximum] = [50, 100].map(|percent| ms(percentile(times, percent)));
     format!("{median:.0}, {maximum:.0} ({} times)", times.len())
 }
 
 /// Repeats a sample until `work` has ended.
-fn sample_during(
+pub(super) fn sample_during(
     work: impl FnOnce() + Send,
     mut sample: impl FnMut() -> Duration,
 ) -> Vec<Duration> {

@@ -1,7 +1,7 @@
 //! The locks on one file, and the reads and writes under them, are linearizable.
 //!
-//! A lock may be taken from its holder once a fault of the holder's machine has begun. What the holder writes after that
-//! must fail and have no effect.
+//! A lock may be taken from its holder once a fault of the holder's machine has begun. What the holder writes after
+//! that must fail and have no effect.
 
 use super::{SharedRule, SharedViolation, linearize, single_record};
 use crate::shared::history::{MountAnswer, MountCall, MountHistory, MountOperation};

@@ -11,6 +11,8 @@ use std::fmt;
 /// What happens between file operations. Most kinds have variants, among which the seed chooses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum SoakEvent {
+    /// Three shared mounts write together while the leading mount hands over or is killed
+    Shared,
     /// The volume is handed over to a standby
     Handover,
     /// The key is rotated, and sometimes all data is encrypted again
@@ -77,6 +79,11 @@ impl SoakEvent {
         matches!(self, Self::Clock | Self::SlowRestore)
     }
 
+    /// Whether all other kinds must cope with what this kind leaves behind, so that it comes before them.
+    fn opens_round(self) -> bool {
+        self == Self::Shared
+    }
+
     /// Whether this kind checks what earlier events have left behind, so that it comes after them.
     fn closes_round(self) -> bool {
         matches!(
@@ -99,6 +106,7 @@ impl SoakEvent {
 
     pub(super) fn carry_out(self, soak: &mut MixedSoak) -> anyhow::Result<()> {
         match self {
+            Self::Shared => soak.share(),
             Self::Handover => soak.hand_over(),
             Self::Rotate => soak.rotate_and_hand_over(),
             Self::Policy => soak.change_policy(),
@@ -146,10 +154,11 @@ pub(super) fn closing(kinds: &[SoakEvent]) -> impl Iterator<Item = SoakEvent> {
 pub(super) fn shuffled(seed: u64, kinds: &[SoakEvent]) -> impl Iterator<Item = SoakEvent> {
     let mut random = StdRng::seed_from_u64(seed);
     let rounds = std::iter::repeat_with(move || {
-        let mut round = kinds.to_vec();
-        round.retain(|kind| !kind.closes_round());
-        round.shuffle(&mut random);
-        round.extend(closing(kinds));
+        let others = kinds.iter().filter(|kind| !kind.closes_round());
+        let (mut round, mut middle): (Vec<SoakEvent>, Vec<SoakEvent>) =
+            others.partition(|kind| kind.opens_round());
+        middle.shuffle(&mut random);
+        round.extend(middle.into_iter().chain(closing(kinds)));
         round
     });
     rounds.flatten()

@@ -20,6 +20,7 @@ pub(super) enum MountMode {
     Plain,
     Takeover,
     Standby,
+    Shared,
     Follower,
     Snapshot,
     /// The retained state with this number.
@@ -96,6 +97,7 @@ impl SoakMachine {
             MountMode::Plain | MountMode::Snapshot | MountMode::Retained(_) => &["-f"][..],
             MountMode::Takeover => &["-f", "--takeover"],
             MountMode::Standby => &["-f", "--standby"],
+            MountMode::Shared => &["-f", "--shared"],
             MountMode::Follower => &["-f", "-o", "ro"],
             MountMode::OfflineWriter => &["-f", "-o", "allow_offline"],
             MountMode::OfflineFollower => &["-f", "-o", "ro,allow_offline"],

@@ -50,6 +50,14 @@ impl MixedSoak {
         self.machines[at].unmount(&self.volume.cluster);
     }
 
+    /// Unmounts on all machines that can write. The writer comes last, so that no other machine takes over.
+    pub(super) fn unmount_writers(&mut self) {
+        let writer = self.writer;
+        for at in WRITERS.filter(|at| *at != writer).chain([writer]) {
+            self.unmount(at);
+        }
+    }
+
     pub(super) fn kill(&mut self, at: usize) {
         self.say(format_args!("  {} is killed", self.machines[at].name));
         self.machines[at].kill();
@@ -122,12 +130,15 @@ impl MixedSoak {
             self.say(format_args!("  {} writes", self.machines[writer].name));
         }
         self.writer = writer;
+        self.direct_steps_to(writer)
+    }
+
+    /// Lets further steps go to the mount of this machine.
+    pub(super) fn direct_steps_to(&self, at: usize) -> anyhow::Result<()> {
+        self.note(format_args!("  steps go to {}", self.machines[at].name));
         let link = self.cluster().mount();
         let _ = fs::remove_file(link);
-        Ok(std::os::unix::fs::symlink(
-            &self.machines[writer].dir,
-            link,
-        )?)
+        Ok(std::os::unix::fs::symlink(&self.machines[at].dir, link)?)
     }
 
     /// Waits until this machine is the writer.

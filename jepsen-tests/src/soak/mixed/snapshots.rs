@@ -1,9 +1,9 @@
 //! Events with snapshots: removal under a mount, holds, and the return of the whole volume to a snapshot.
 
+use super::MixedSoak;
 use super::clock::HOUR_SECONDS;
 use super::machine::{MountMode, clean_up_after, open_log};
 use super::mounts::MOUNTED_SNAPSHOT;
-use super::{MixedSoak, WRITERS};
 use crate::process;
 use crate::soak::compare::compare;
 use crate::soak::model::ExpectedTree;
@@ -171,9 +171,7 @@ impl MixedSoak {
         let other = self.choose_other();
         let before = self.history.newest().0;
         let tree_before = self.volume.model.tree.clone();
-        for at in WRITERS.filter(|at| *at != writer).chain([writer]) {
-            self.unmount(at);
-        }
+        self.unmount_writers();
         let hour = disturbance.map(|_| self.clock.begin_next_hour());
         self.say(format_args!(
             "  snapshot {name} is restored; disturbance: {disturbance:?}"

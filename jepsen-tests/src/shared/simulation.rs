@@ -1,0 +1,404 @@
+//! The workload on simulated machines, in one thread and in virtual time.
+//!
+//! The shared mounts, their filesystems and the encryption between them are real. The lease, the tail, the datafiles,
+//! the network and the kernel are models. Each machine has its own runtime and clock, and the machines take turns of
+//! [`TURN`].
+//!
+//! The seed decides the faults, the delays and the calls. It does not decide the order in which Tokio wakes the tasks
+//! that wait for one `watch` channel, so two runs with one seed may differ.
+
+mod cluster;
+mod host;
+mod machine;
+mod network;
+mod program;
+mod store;
+
+use super::SharedRun;
+use super::history::MountRecorder;
+use anyhow::{bail, ensure};
+use cluster::{LeaseModel, MountWorld};
+use futures::FutureExt;
+use machine::SimulatedMachine;
+use network::TrafficPath;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tempfile::TempDir;
+use tokio::task::JoinHandle;
+
+const MACHINES: usize = 3;
+/// For how long a machine runs before the next one does.
+const TURN: Duration = Duration::from_millis(10);
+/// The longest pause that the death of the leader may cause.
+const FAILOVER_MAX: Duration = Duration::from_secs(15);
+/// The longest wait for anything else.
+const STALL_MAX: Duration = Duration::from_secs(60);
+/// For how long programs are busy before a fault, after it, and after a change of the leader.
+const BUSY_TIME: Duration = Duration::from_millis(700);
+
+/// What happens to simulated machines. Pauses and partitions are shorter than the lease, about as long, or longer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SimulatedMountFault {
+    /// The machine of the leader is destroyed, and a new one is added.
+    KillLeader,
+    /// The same happens to a mount that does not lead.
+    KillOther,
+    /// The leader is stopped, and continues later.
+    PauseLeader,
+    /// The same happens to a mount that does not lead.
+    PauseOther,
+    /// The leader cannot send, or receive, or both. That holds for the other mounts, for the cluster, or for both.
+    CutLeader,
+    /// The same happens to a mount that does not lead.
+    CutOther,
+    /// The connections of a mount break several times.
+    BreakConnections,
+    /// The leader gets requests, and the connections break before the replies arrive.
+    LoseReplies,
+    /// The leader is asked to hand the volume over.
+    HandOver,
+}
+
+impl SimulatedMountFault {
+    /// Every kind of fault.
+    pub const ALL: &[Self] = &[
+        Self::KillLeader,
+        Self::KillOther,
+        Self::PauseLeader,
+        Self::PauseOther,
+        Self::CutLeader,
+        Self::CutOther,
+        Self::BreakConnections,
+        Self::LoseReplies,
+        Self::HandOver,
+    ];
+}
+
+/// Injects these faults in a random order into three simulated machines under load, and checks the history. Some faults
+/// overlap. A [`qsfs_shared::SeededBug`] of the calling thread applies.
+///
+/// # Panics
+/// If there is no temporary directory.
+pub fn simulate_mounts(faults: &[SimulatedMountFault], seed: u64) -> SharedRun {
+    let world = Arc::<MountWorld>::default();
+    let clock = Arc::clone(&world);
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+    let mut simulation = MountSimulation {
+        world,
+        rng: StdRng::seed_from_u64(seed),
+        recorder: MountRecorder::with_clock(true, move || clock.now()),
+        machines: BTreeMap::new(),
+        last_machine: 0,
+        excused: BTreeSet::new(),
+        repaired_at: Duration::ZERO,
+        lease: LeaseModel::default(),
+        dir: dir.expect("there is a temporary directory"),
+    };
+    let stall = simulation.run(faults.to_vec()).err();
+    SharedRun::check(
+        &simulation.recorder,
+        stall.map(|error| format!("{error:#}")),
+    )
+}
+
+struct MountSimulation {
+    world: Arc<MountWorld>,
+    rng: StdRng,
+    recorder: MountRecorder,
+    machines: BTreeMap<usize, SimulatedMachine>,
+    last_machine: usize,
+    /// The living machines whose calls may fail now, and whose locks may end.
+    excused: BTreeSet<usize>,
+    /// The end of the last pause or partition.
+    repaired_at: Duration,
+    /// The lease after the last turn.
+    lease: LeaseModel,
+    /// It is the last member, so that it is removed after the machines have closed their files.
+    dir: TempDir,
+}
+
+impl MountSimulation {
+    fn run(&mut self, mut faults: Vec<SimulatedMountFault>) -> anyhow::Result<()> {
+        let first = self.add_machine();
+        let kernel = Arc::clone(&first.kernel);
+        let preparing = first.runtime.spawn(async move { kernel.prepare().await });
+        self.finish("the first mount", vec![preparing], STALL_MAX)?;
+        self.start_programs(self.last_machine);
+        for _ in 1..MACHINES {
+            self.add_machine();
+            self.start_programs(self.last_machine);
+        }
+        self.recover()?;
+        faults.shuffle(&mut self.rng);
+        while let Some(fault) = faults.pop() {
+            self.make_busy();
+            self.run_for(300..700)?;
+            self.inject(fault)?;
+            if let Some(second) = faults.pop_if(|_| self.rng.random_bool(0.3)) {
+                self.run_into_failover()?;
+                self.inject(second)?;
+            } else if fault == SimulatedMountFault::KillLeader {
+                self.probe(FAILOVER_MAX)?;
+            }
+            self.recover()?;
+        }
+        self.machines
+            .values()
+            .for_each(|machine| machine.stop.cancel());
+        self.finish_programs()?;
+        for machine in self.machines.values_mut() {
+            machine.start_final_reads(&self.recorder);
+        }
+        self.finish_programs()
+    }
+
+    fn add_machine(&mut self) -> &SimulatedMachine {
+        self.last_machine += 1;
+        let number = self.last_machine;
+        let machine = SimulatedMachine::start(number, &self.world, self.dir.path(), &mut self.rng);
+        self.machines.entry(number).or_insert(machine)
+    }
+
+    fn machine(&mut self, number: usize) -> &mut SimulatedMachine {
+        self.machines.get_mut(&number).expect("the machine lives")
+    }
+
+    fn start_programs(&mut self, number: usize) {
+        let machine = self.machines.get_mut(&number).expect("the machine lives");
+        machine.start_programs(&self.recorder, &mut self.rng);
+    }
+
+    fn make_busy(&self) {
+        *self.world.busy_until.lock() = self.world.now() + BUSY_TIME;
+    }
+
+    fn excuse(&mut self, machine: usize) {
+        if self.excused.insert(machine) {
+            self.recorder.begin_fault(machine, false);
+        }
+    }
+
+    /// Gives every machine one turn.
+    fn step(&mut self) -> anyhow::Result<()> {
+        self.world.network.lock().advance(TURN);
+        let now = self.world.now();
+        let mut machines: Vec<_> = self.machines.iter_mut().collect();
+        machines.shuffle(&mut self.rng);
+        for (number, machine) in machines {
+            machine.run_until(now);
+            ensure!(
+                !machine.serving.is_finished(),
+                "the mount of machine {number} has panicked"
+            );
+        }
+        let former = std::mem::replace(&mut self.lease, self.world.cluster.lock().lease);
+        let Some(leader) = self.lease.holder else {
+            return Ok(());
+        };
+        if self.lease.epoch != former.epoch {
+            self.recorder
+                .note(&format!("machine {leader} has acquired the lease"));
+            self.make_busy();
+        }
+        // If only the other mounts cannot reach the leader, it keeps its lease, and it is they who are cut off.
+        let network = self.world.network.lock();
+        let is_alone = network.is_cut_from_mounts(leader) && !network.is_cut_from_cluster(leader);
+        drop(network);
+        if is_alone && self.excused.contains(&leader) {
+            for machine in self.machines.keys().copied().collect::<Vec<_>>() {
+                self.excuse(machine);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs until `is_done`, or for `limit`. Returns whether it is done.
+    fn run_until(
+        &mut self,
+        limit: Duration,
+        is_done: impl Fn(&Self) -> bool,
+    ) -> anyhow::Result<bool> {
+        let end = self.world.now() + limit;
+        while !is_done(self) {
+            if self.world.now() >= end {
+                return Ok(false);
+            }
+            self.step()?;
+        }
+        Ok(true)
+    }
+
+    fn run_for(&mut self, range_ms: Range<u64>) -> anyhow::Result<()> {
+        let time = Duration::from_millis(self.rng.random_range(range_ms));
+        self.run_until(time, |_| false).map(drop)
+    }
+
+    /// Runs for a random time, or until just after a change of the leader.
+    fn run_into_failover(&mut self) -> anyhow::Result<()> {
+        let epoch = self.lease.epoch;
+        let limit = Duration::from_millis(self.rng.random_range(0..20_000));
+        self.run_until(limit, |simulation| simulation.lease.epoch != epoch)?;
+        self.run_for(0..500)
+    }
+
+    /// Runs until these tasks have succeeded.
+    fn finish(
+        &mut self,
+        what: &str,
+        tasks: Vec<JoinHandle<Result<(), qsfs_shared::SharedError>>>,
+        limit: Duration,
+    ) -> anyhow::Result<()> {
+        self.run_until(limit, |_| tasks.iter().all(JoinHandle::is_finished))?;
+        for task in tasks {
+            match task.now_or_never() {
+                Some(Ok(Ok(()))) => {}
+                Some(Ok(Err(error))) => bail!("{what} has failed: {error}"),
+                Some(Err(error)) => bail!("{what} has failed: {error}"),
+                None => bail!("{what} is not done after {limit:?}"),
+            }
+        }
+        Ok(())
+    }
+
+    fn finish_programs(&mut self) -> anyhow::Result<()> {
+        let have_ended = self.run_until(STALL_MAX, |simulation| {
+            let machines = simulation.machines.values();
+            machines
+                .flat_map(|machine| &machine.programs)
+                .all(JoinHandle::is_finished)
+        })?;
+        ensure!(have_ended, "a program does not end");
+        Ok(())
+    }
+
+    /// Fails unless every machine gets a decision on a lock, and makes a change, within `limit`.
+    fn probe(&mut self, limit: Duration) -> anyhow::Result<()> {
+        let probes = self.machines.values().map(|machine| {
+            let kernel = Arc::clone(&machine.kernel);
+            let is_excused = !self.excused.is_empty();
+            machine.runtime.spawn(async move {
+                loop {
+                    match kernel.probe().await {
+                        Err(_) if is_excused => tokio::time::sleep(BUSY_TIME).await,
+                        outcome => return outcome,
+                    }
+                }
+            })
+        });
+        let probes = probes.collect();
+        self.finish("a lock and a change on every machine", probes, limit)
+    }
+
+    /// Runs until all faults are over, the lease is safe, and every machine works.
+    fn recover(&mut self) -> anyhow::Result<()> {
+        let repaired_at = self.repaired_at;
+        self.run_until(repaired_at.saturating_sub(self.world.now()), |_| false)?;
+        self.make_busy();
+        let has_leader = self.run_until(STALL_MAX, |Self { lease, .. }| {
+            lease.holder.is_some() && lease.successor.is_none() && lease.changed_at >= repaired_at
+        })?;
+        ensure!(has_leader, "no mount leads");
+        self.probe(STALL_MAX)?;
+        for machine in std::mem::take(&mut self.excused) {
+            self.recorder.end_fault(machine);
+        }
+        self.recorder.note("all machines work");
+        Ok(())
+    }
+
+    /// Chooses the length of a pause or a partition, and excuses its machine.
+    fn begin_outage(&mut self, machine: usize, may_be_long: bool) -> Duration {
+        let range_ms = match self.rng.random_range(0..20) {
+            0..4 => 500..8_000,
+            4..12 => 8_000..12_000,
+            // Calls fail after 90 s without the leader.
+            12 if may_be_long => 92_000..100_000,
+            _ => 12_000..20_000,
+        };
+        let length = Duration::from_millis(self.rng.random_range(range_ms));
+        self.repaired_at = self.repaired_at.max(self.world.now() + length);
+        self.excuse(machine);
+        length
+    }
+
+    fn inject(&mut self, fault: SimulatedMountFault) -> anyhow::Result<()> {
+        use SimulatedMountFault as Fault;
+        let numbers = || self.machines.keys().copied();
+        let leader = numbers().find(|number| Some(*number) == self.lease.holder);
+        let others = numbers().filter(|number| Some(*number) != leader);
+        let other = others.choose(&mut self.rng).expect("there are machines");
+        let victim = match fault {
+            Fault::KillLeader | Fault::PauseLeader | Fault::CutLeader | Fault::LoseReplies => {
+                leader.unwrap_or(other)
+            }
+            _ => other,
+        };
+        self.recorder.note(&format!("{fault:?}: machine {victim}"));
+        match fault {
+            Fault::KillLeader | Fault::KillOther => self.kill(victim),
+            Fault::PauseLeader | Fault::PauseOther => {
+                let length = self.begin_outage(victim, true);
+                self.recorder.note(&format!("it is paused for {length:?}"));
+                self.machine(victim).paused_until = self.world.now() + length;
+            }
+            Fault::CutLeader | Fault::CutOther => self.cut(victim),
+            Fault::BreakConnections | Fault::LoseReplies => {
+                for _ in 0..3 {
+                    self.make_busy();
+                    if fault == Fault::LoseReplies {
+                        let mut network = self.world.network.lock();
+                        network.cut(victim, &[TrafficPath::ToMounts], 10 * TURN);
+                        drop(network);
+                        self.run_for(80..90)?;
+                    }
+                    self.world.network.lock().break_connections(victim);
+                    self.run_for(200..700)?;
+                }
+            }
+            Fault::HandOver => {
+                self.make_busy();
+                self.world.cluster.lock().lease.successor = Some(victim);
+                self.step()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn kill(&mut self, victim: usize) {
+        self.recorder.begin_fault(victim, true);
+        self.excused.remove(&victim);
+        // A process that dies closes its connections, and a machine that dies does not.
+        if self.rng.random() {
+            let mut network = self.world.network.lock();
+            network.cut(victim, &TrafficPath::ALL, Duration::MAX);
+        }
+        self.machines.remove(&victim);
+        self.add_machine();
+        self.start_programs(self.last_machine);
+    }
+
+    fn cut(&mut self, victim: usize) {
+        use TrafficPath::{FromCluster, FromMounts, ToCluster, ToMounts};
+        let choices: [&[TrafficPath]; _] = [
+            &[ToMounts, ToCluster],
+            &[FromMounts, FromCluster],
+            &TrafficPath::ALL,
+            &[ToMounts],
+            &[FromMounts],
+            &[ToCluster],
+            &[FromCluster],
+        ];
+        let paths = *choices.choose(&mut self.rng).expect("there are choices");
+        // A leader whose renewals arrive keeps the lease even if it hears nothing, and all mounts then wait for it.
+        let length = self.begin_outage(victim, paths.contains(&ToCluster));
+        self.recorder
+            .note(&format!("{paths:?} are cut for {length:?}"));
+        self.world.network.lock().cut(victim, paths, length);
+    }
+}

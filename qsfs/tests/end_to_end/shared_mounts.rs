@@ -1,0 +1,431 @@
+//! `qsfs mount --shared`: what holds across machines, and what happens when one of them fails.
+
+use crate::harness::patient_cluster;
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, FcntlArg, RenameFlags, fcntl, renameat2};
+use nix::sys::signal::Signal;
+use qsfs_jepsen_tests::dev_cluster::shell;
+use qsfs_jepsen_tests::failover::ClientMachine;
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::{DevCluster, wait_for};
+use qsfs_proto::api::SharedReport;
+use rand::RngCore;
+use std::collections::BTreeSet;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::sync::Barrier;
+use std::thread;
+
+/// Starts a cluster with shared mounts that have these further options. The first mount leads.
+fn start<const N: usize>(options: [&[&str]; N]) -> Option<(DevCluster, [ClientMachine; N])> {
+    let cluster = patient_cluster("--locations 3 --backends 1 --policy 2+1 --lease-ttl 6s")?;
+    cluster.run("umount ~/mnt").ok();
+    let mut number = 0;
+    let mounts = options.map(|more| {
+        number += 1;
+        ClientMachine::mount(&cluster, number, &[&["--shared"], more].concat())
+    });
+    Some((cluster, mounts))
+}
+
+fn report(cluster: &DevCluster, mount: &ClientMachine) -> Result<SharedReport, String> {
+    serde_json::from_value(mount.status(cluster)["shared"].take())
+        .map_err(|error| error.to_string())
+}
+
+fn open(mount: &ClientMachine, name: &str) -> File {
+    let mut options = File::options();
+    options.read(true).write(true).create(true).truncate(false);
+    options.open(mount.dir.join(name)).unwrap()
+}
+
+fn read(mount: &ClientMachine, name: &str) -> String {
+    fs::read_to_string(mount.dir.join(name)).unwrap()
+}
+
+fn errno<T>(outcome: io::Result<T>) -> Option<i32> {
+    outcome.err().and_then(|error| error.raw_os_error())
+}
+
+fn is_locked(file: &File) -> bool {
+    match file.try_lock() {
+        Ok(()) => file.unlock().map(|()| false).unwrap(),
+        Err(TryLockError::WouldBlock) => true,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+/// Runs `call` on all mounts at the same time.
+fn race<T: Send>(mounts: &[ClientMachine], call: impl Fn(usize, &Path) -> T + Sync) -> Vec<T> {
+    let (start, call) = (&Barrier::new(mounts.len()), &call);
+    thread::scope(|scope| {
+        let racer = |(index, dir)| {
+            scope.spawn(move || {
+                start.wait();
+                call(index, dir)
+            })
+        };
+        let dirs = mounts.iter().map(|mount| mount.dir.as_path());
+        let racers: Vec<_> = dirs.enumerate().map(racer).collect();
+        racers
+            .into_iter()
+            .map(|racer| racer.join().unwrap())
+            .collect()
+    })
+}
+
+#[test]
+fn one_machine_wins_each_race_for_a_name_and_appends_stay_whole() {
+    let Some((_cluster, mounts)) = start([&[], &[], &[]]) else {
+        return;
+    };
+    for round in 0..10 {
+        let name = |dir: &Path, kind: &str| dir.join(format!("{kind}-{round}"));
+        let own = |dir: &Path, index: usize| name(dir, &format!("own-{index}"));
+        race(&mounts, |index, dir| {
+            fs::write(own(dir, index), "x").unwrap()
+        });
+        let outcomes = [
+            race(&mounts, |_, dir| errno(File::create_new(name(dir, "file")))),
+            race(&mounts, |_, dir| {
+                errno(fs::create_dir(name(dir, "directory")))
+            }),
+            race(&mounts, |index, dir| {
+                errno(fs::hard_link(own(dir, index), name(dir, "link")))
+            }),
+            race(&mounts, |index, dir| {
+                let (from, to) = (own(dir, index), name(dir, "renamed"));
+                errno(
+                    renameat2(
+                        AT_FDCWD,
+                        &from,
+                        AT_FDCWD,
+                        &to,
+                        RenameFlags::RENAME_NOREPLACE,
+                    )
+                    .map_err(Into::into),
+                )
+            }),
+        ];
+        for mut errnos in outcomes {
+            errnos.sort();
+            assert_eq!(errnos, [None, Some(libc::EEXIST), Some(libc::EEXIST)]);
+        }
+        let plain = race(&mounts, |_, dir| {
+            File::create(name(dir, "plain"))
+                .unwrap()
+                .metadata()
+                .unwrap()
+                .ino()
+        });
+        assert_eq!(plain, [plain[0]; 3]);
+    }
+
+    let record =
+        |index: usize, number: usize| format!("{index} {number} {}\n", "x".repeat(number * 97));
+    race(&mounts, |index, dir| {
+        let mut log = File::options()
+            .append(true)
+            .create(true)
+            .open(dir.join("log"))
+            .unwrap();
+        for number in 0..100 {
+            log.write_all(record(index, number).as_bytes()).unwrap();
+            if number % 7 == 0 {
+                log.sync_data().unwrap();
+            }
+        }
+    });
+    let expected: BTreeSet<_> = (0..300)
+        .map(|number| record(number / 100, number % 100))
+        .collect();
+    for mount in &mounts {
+        let log = read(mount, "log");
+        assert_eq!(log.lines().count(), 300);
+        assert!(
+            log.split_inclusive('\n')
+                .all(|line| expected.contains(line))
+        );
+    }
+}
+
+#[test]
+fn contents_follow_close_and_an_open_file_survives_its_removal() {
+    let Some((cluster, [leader, one, two])) = start([&[], &[], &[]]) else {
+        return;
+    };
+    for (round, (writer, reader)) in [(&one, &two), (&two, &leader), (&leader, &one)]
+        .repeat(10)
+        .into_iter()
+        .enumerate()
+    {
+        let text = round.to_string().repeat(30 - round);
+        fs::write(writer.dir.join("note"), &text).unwrap();
+        assert_eq!(read(reader, "note"), text);
+    }
+    let mut large = vec![0; 9 << 20];
+    rand::rng().fill_bytes(&mut large);
+    fs::write(one.dir.join("large"), &large).unwrap();
+    assert!(fs::read(two.dir.join("large")).unwrap() == large);
+
+    let (unclosed, watcher) = (open(&one, "unclosed"), open(&two, "unclosed"));
+    unclosed.write_all_at(b"soon", 3).unwrap();
+    assert_eq!(read(&one, "unclosed"), "\0\0\0soon");
+    wait_for("the write to show elsewhere", || {
+        holds(watcher.metadata().unwrap().len() == 7, "it is missing")
+    });
+
+    // The leader removes both files after the same reports, so the first shows when the second would be gone.
+    let inodes = || {
+        nix::sys::statvfs::statvfs(&leader.dir)
+            .map(|space| space.files() - space.files_free())
+            .unwrap()
+    };
+    let before = inodes();
+    fs::remove_file(leader.dir.join("unclosed")).unwrap();
+    fs::remove_file(leader.dir.join("note")).unwrap();
+    wait_for("the closed file to be removed", || {
+        holds(inodes() == before - 1, inodes())
+    });
+    unclosed.write_all_at(b"not", 0).unwrap();
+    unclosed.sync_all().unwrap();
+    wait_for("the removed file to show the write", || {
+        let mut text = [0; 7];
+        watcher.read_exact_at(&mut text, 0).unwrap();
+        holds(&text == b"notsoon", text.escape_ascii())
+    });
+    drop((unclosed, watcher));
+    wait_for("the other file to be removed", || {
+        holds(inodes() == before - 2, inodes())
+    });
+
+    shell(&one.dir, "mkdir team && setfacl -d -m u:1234:rw team");
+    shell(&two.dir, "touch team/file");
+    assert!(shell(&leader.dir, "getfacl -n team/file").contains("user:1234:rw-"));
+
+    let dir = one.dir.to_string_lossy();
+    cluster.qsfs(&["snapshot", "create", &dir, "first"]).ok();
+    assert!(fs::read(two.dir.join(".snapshots/first/large")).unwrap() == large);
+    fs::create_dir(one.dir.join("small")).unwrap();
+    cluster
+        .qsfs(&["quota", "set", &format!("{dir}/small"), "100k"])
+        .ok();
+    let fill = |name| open(&two, name).write_all(&large[..80_000]);
+    let mut beyond = open(&two, "small/beyond");
+    fill("small/first").unwrap();
+    let outcome = beyond
+        .write_all(&large[..80_000])
+        .and_then(|()| beyond.sync_all());
+    assert_eq!(errno(outcome), Some(libc::EDQUOT));
+    fs::remove_file(leader.dir.join("small/first")).unwrap();
+    beyond
+        .write_all(&large[..80_000])
+        .and_then(|()| beyond.sync_all())
+        .unwrap();
+    drop(beyond);
+
+    // When the leader is unmounted, the others go on. At the end, a mount that is not shared has everything.
+    for mount in [&leader, &one, &two] {
+        fs::write(two.dir.join("last"), mount.dir.to_string_lossy().as_bytes()).unwrap();
+        cluster.qsfs(&["umount", &mount.dir.to_string_lossy()]).ok();
+    }
+    let alone = ClientMachine::mount(&cluster, 4, &[]);
+    assert!(fs::read(alone.dir.join("large")).unwrap() == large);
+    assert_eq!(read(&alone, "last"), two.dir.to_string_lossy());
+    cluster.run("fsck dev --kit ~/dev/volume.kit").ok();
+}
+
+#[test]
+fn locks_of_all_kinds_hold_across_machines() {
+    let Some((cluster, [leader, one, two])) = start([&[], &[], &[]]) else {
+        return;
+    };
+    let (held, wanted) = (open(&one, "file"), open(&two, "file"));
+    held.lock().unwrap();
+    assert!(is_locked(&wanted) && is_locked(&open(&leader, "file")));
+    // `flock --timeout` ends the wait with a signal that it handles.
+    assert_eq!(
+        shell(&two.dir, "flock --timeout 0.3 file true || echo $?").trim(),
+        "1"
+    );
+    let waiter = thread::spawn(move || wanted.lock().map(|()| wanted));
+    wait_for("the lock to be awaited", || {
+        holds(
+            !report(&cluster, &leader)?.lock_waits.is_empty(),
+            "nobody waits",
+        )
+    });
+    held.write_all_at(b"written under the lock", 0).unwrap();
+    held.unlock().unwrap();
+    let wanted = waiter.join().unwrap().unwrap();
+    assert_eq!(
+        io::read_to_string(&wanted).unwrap(),
+        "written under the lock"
+    );
+
+    let range = |kind: i32, l_start, l_len| libc::flock {
+        l_type: kind.try_into().unwrap(),
+        l_whence: 0,
+        l_start,
+        l_len,
+        l_pid: 0,
+    };
+    // The lock of `flock` that `wanted` holds is of another family, and stands in nobody's way.
+    fcntl(&held, FcntlArg::F_SETLK(&range(libc::F_WRLCK, 10, 10))).unwrap();
+    fcntl(&wanted, FcntlArg::F_OFD_SETLK(&range(libc::F_WRLCK, 20, 5))).unwrap();
+    assert_eq!(
+        fcntl(&wanted, FcntlArg::F_SETLK(&range(libc::F_RDLCK, 0, 11))),
+        Err(Errno::EAGAIN)
+    );
+    let mut found = range(libc::F_RDLCK, 15, 0);
+    fcntl(&held, FcntlArg::F_GETLK(&mut found)).unwrap();
+    assert_eq!((found.l_start, found.l_len), (20, 5));
+    // Closing any descriptor ends the locks of a process, and only the last close ends those of a description.
+    drop(open(&one, "file"));
+    fcntl(
+        &wanted,
+        FcntlArg::F_OFD_SETLK(&range(libc::F_WRLCK, 10, 10)),
+    )
+    .unwrap();
+    drop(open(&two, "file"));
+    assert_eq!(
+        fcntl(&held, FcntlArg::F_SETLK(&range(libc::F_RDLCK, 24, 1))),
+        Err(Errno::EAGAIN)
+    );
+    drop(wanted);
+    fcntl(&held, FcntlArg::F_SETLKW(&range(libc::F_WRLCK, 0, 0))).unwrap();
+    held.lock().unwrap();
+
+    // A machine that is silent loses its locks, and must not write on when it comes back.
+    let taken = open(&two, "file");
+    one.signal(Signal::SIGSTOP);
+    taken.lock().unwrap();
+    taken.write_all_at(b"TAKEN  ", 0).unwrap();
+    taken.sync_all().unwrap();
+    one.signal(Signal::SIGCONT);
+    assert_eq!(errno(held.write_all_at(b"stale", 0)), Some(libc::EIO));
+    assert_eq!(read(&one, "file"), "TAKEN   under the lock");
+    assert!(is_locked(&open(&one, "file")));
+}
+
+#[test]
+fn open_files_and_locks_outlive_a_leader_that_is_paused_or_killed() {
+    let Some((cluster, mounts)) = start([&[], &[], &[]]) else {
+        return;
+    };
+    let [first, ..] = &mounts;
+    let files = [0, 1, 2].map(|index| open(&mounts[index], &format!("locked-{index}")));
+    files.iter().for_each(|file| file.lock().unwrap());
+    let unlocked = open(first, "unlocked");
+    let is_held = |index: usize, seen_from: usize| {
+        is_locked(&open(&mounts[seen_from], &format!("locked-{index}")))
+    };
+
+    first.signal(Signal::SIGSTOP);
+    fs::write(mounts[1].dir.join("meanwhile"), "new").unwrap();
+    assert_eq!(
+        [is_held(0, 1), is_held(1, 2), is_held(2, 1)],
+        [false, true, true]
+    );
+    first.signal(Signal::SIGCONT);
+    assert_eq!(read(first, "meanwhile"), "new");
+    assert_eq!(errno(files[0].write_all_at(b"x", 0)), Some(libc::EIO));
+    unlocked.write_all_at(b"still open", 0).unwrap();
+    unlocked.sync_all().unwrap();
+    assert_eq!(read(&mounts[2], "unlocked"), "still open");
+
+    let (killed, other) = if report(&cluster, &mounts[1]).unwrap().leads {
+        (1, 2)
+    } else {
+        (2, 1)
+    };
+    fs::write(mounts[killed].dir.join("closed"), "last words").unwrap();
+    files[other].write_all_at(b"buffered", 0).unwrap();
+    mounts[killed].signal(Signal::SIGKILL);
+    files[other].sync_all().unwrap();
+    assert_eq!([is_held(killed, 0), is_held(other, 0)], [false, true]);
+    assert_eq!(read(first, "closed"), "last words");
+    assert_eq!(read(first, &format!("locked-{other}")), "buffered");
+}
+
+#[test]
+fn the_machine_that_does_the_work_becomes_the_leader() {
+    let Some((cluster, [idle, busy])) = start([&[], &["--leader-async"]]) else {
+        return;
+    };
+    let held = open(&idle, "locked");
+    held.lock().unwrap();
+    let mut count = 0;
+    let mut work = || {
+        for _ in 0..5 {
+            fs::create_dir(busy.dir.join(count.to_string())).unwrap();
+            count += 1;
+        }
+    };
+    wait_for("the busy mount to lead", || {
+        work();
+        holds(report(&cluster, &busy)?.leads, "it follows")
+    });
+    work();
+    File::open(&busy.dir).unwrap().sync_all().unwrap();
+    assert_eq!(fs::read_dir(&idle.dir).unwrap().count(), count + 1);
+    assert!(is_locked(&open(&busy, "locked")));
+    held.write_all_at(b"x", 0)
+        .and_then(|()| held.sync_all())
+        .unwrap();
+}
+
+#[test]
+fn options_that_contradict_sharing_are_refused() {
+    let Some(cluster) = patient_cluster("--locations 3 --backends 1 --policy 2+1") else {
+        return;
+    };
+    cluster.scratch("second");
+    let mount = |options| {
+        cluster.run(&format!(
+            "mount dev ~/second --kit ~/dev/volume.kit --state-dir ~/state {options}"
+        ))
+    };
+    for (options, cause) in [
+        ("-o shared,ro", "-o ro"),
+        ("--shared --takeover", "--takeover"),
+        ("--shared --tail-rate off", "needs the tail"),
+        ("--shared -o allow_offline", "allow_offline"),
+        ("--leader-async", "add --shared"),
+    ] {
+        mount(options).code_is(2).fails_naming(&[cause]);
+    }
+    mount("--shared")
+        .code_is(11)
+        .fails_naming(&["mounted without --shared"]);
+}
+
+#[test]
+fn after_a_rotation_a_mount_goes_on_only_with_the_new_kit() {
+    let Some((cluster, [leader, other])) = start([&[], &[]]) else {
+        return;
+    };
+    let rotate = |mount: &ClientMachine| {
+        cluster.run(&format!(
+            "key rotate {} --new-kit ~/new.kit --apply",
+            mount.dir.display()
+        ))
+    };
+    rotate(&other).fails_naming(&["another shared mount"]);
+    rotate(&leader).ok();
+    wait_for("the mount with the former key to be shut out", || {
+        let problem = report(&cluster, &other)?.problem;
+        holds(problem.contains("new recovery kit"), problem)
+    });
+    fs::write(leader.dir.join("secret"), "new").unwrap();
+    fs::copy(
+        cluster.base().join("new.kit"),
+        cluster.data().join("volume.kit"),
+    )
+    .unwrap();
+    assert_eq!(read(&other, "secret"), "new");
+    fs::write(other.dir.join("secret"), "newer").unwrap();
+    assert_eq!(read(&leader, "secret"), "newer");
+}
