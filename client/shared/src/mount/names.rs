@@ -146,7 +146,7 @@ impl SharedMount {
                 .create((parent, name), NewFile::Node { mode, rdev: 0 }, caller)
                 .await
             {
-                Ok(file) => return Ok((file, self.open(file.ino, libc::O_RDONLY).await?)),
+                Ok(file) => return Ok((file, self.open_created(file.ino, flags).await?)),
                 Err(error) if error.errno() == libc::EEXIST && flags & libc::O_EXCL == 0 => {}
                 Err(error) => return Err(error),
             }
@@ -174,6 +174,21 @@ impl SharedMount {
                 )
                 .await?;
             return Ok((file, self.open(file.ino, flags).await?));
+        }
+    }
+
+    /// Opens a file that was just created with these flags. If this mount was cut off meanwhile, another machine may
+    /// have removed the file for good.
+    async fn open_created(self: &Arc<Self>, ino: Ino, flags: i32) -> Result<FileHandle> {
+        match self.open(ino, libc::O_RDONLY).await {
+            // After ESTALE the kernel would repeat the call, which would then win its race twice, or lose it as well.
+            Err(SharedError::Local(FsError::NotFound | FsError::Stale))
+                if flags & libc::O_EXCL != 0 =>
+            {
+                let why = "another machine has removed the new file while this mount was cut off";
+                Err(SharedError::Unavailable(why.to_owned()))
+            }
+            opened => opened,
         }
     }
 

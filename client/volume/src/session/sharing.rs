@@ -51,7 +51,8 @@ impl Session {
         let why = if self.mount.gap.is_some() {
             "journals of the volume are missing; mount it without --shared to see which"
         } else if self.context.backends.hosted().is_empty() {
-            "shared mounts reach each other through agents, and no agent hosts a backend; add one with `qsfs agent join`"
+            "shared mounts reach each other through agents, and no agent hosts a backend; add one with \
+             `qsfs agent join`"
         } else {
             return Ok(());
         };
@@ -186,7 +187,10 @@ impl Session {
             return false;
         }
         let applied = receiver.apply_settled(sequence, record);
-        applied.inspect_err(|error| tracing::debug!(%error, sequence, "cannot apply a record of the leading mount")).unwrap_or(false)
+        applied.unwrap_or_else(|error| {
+            tracing::debug!(%error, sequence, "cannot apply a record of the leading mount");
+            false
+        })
     }
 
     pub(crate) fn replicated(&self) -> watch::Receiver<u64> {
