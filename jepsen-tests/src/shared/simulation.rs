@@ -17,7 +17,7 @@ mod store;
 use super::SharedRun;
 use super::history::MountRecorder;
 use anyhow::{bail, ensure};
-use cluster::{LeaseModel, MountWorld};
+use cluster::{LEASE_TTL, LeaseModel, MountWorld};
 use futures::FutureExt;
 use machine::SimulatedMachine;
 use network::TrafficPath;
@@ -34,7 +34,7 @@ use tokio::task::JoinHandle;
 const MACHINES: usize = 3;
 /// For how long a machine runs before the next one does.
 const TURN: Duration = Duration::from_millis(10);
-/// The longest pause that the death of the leader may cause.
+/// The longest pause that the death of the leader alone may cause.
 const FAILOVER_MAX: Duration = Duration::from_secs(15);
 /// The longest wait for anything else.
 const STALL_MAX: Duration = Duration::from_secs(60);
@@ -97,6 +97,7 @@ pub fn simulate_mounts(faults: &[SimulatedMountFault], seed: u64) -> SharedRun {
         last_machine: 0,
         excused: BTreeSet::new(),
         repaired_at: Duration::ZERO,
+        dead_expire_at: Duration::ZERO,
         lease: LeaseModel::default(),
         dir: dir.expect("there is a temporary directory"),
     };
@@ -117,6 +118,8 @@ struct MountSimulation {
     excused: BTreeSet<usize>,
     /// The end of the last pause or partition.
     repaired_at: Duration,
+    /// When the leader will have expired the machine that was killed last.
+    dead_expire_at: Duration,
     /// The lease after the last turn.
     lease: LeaseModel,
     /// It is the last member, so that it is removed after the machines have closed their files.
@@ -139,12 +142,14 @@ impl MountSimulation {
         while let Some(fault) = faults.pop() {
             self.make_busy();
             self.run_for(300..700)?;
+            // A new leader cannot know that another machine is dead too, and waits for its locks.
+            let is_second_death = self.world.now() < self.dead_expire_at;
             self.inject(fault)?;
             if let Some(second) = faults.pop_if(|_| self.rng.random_bool(0.3)) {
                 self.run_into_failover()?;
                 self.inject(second)?;
             } else if fault == SimulatedMountFault::KillLeader {
-                self.probe(FAILOVER_MAX)?;
+                self.probe(FAILOVER_MAX + LEASE_TTL * u32::from(is_second_death))?;
             }
             self.recover()?;
         }
@@ -372,6 +377,7 @@ impl MountSimulation {
 
     fn kill(&mut self, victim: usize) {
         self.recorder.begin_fault(victim, true);
+        self.dead_expire_at = self.world.now() + LEASE_TTL + Duration::from_secs(1);
         self.excused.remove(&victim);
         // A process that dies closes its connections, and a machine that dies does not.
         if self.rng.random() {

@@ -1,7 +1,7 @@
 //! Real programs on three shared mounts at three places, while the machine of the leading mount is lost.
 //!
-//! Every machine runs every [`Program`] in a loop. Each step stores one item with an id of its own. Afterwards the tools
-//! of each program check its data, and list the ids.
+//! Every machine runs every [`Program`] in a loop. Each step stores one item with an id of its own. Afterwards the
+//! tools of each program check its data, and list the ids.
 
 use crate::harness::PROGRAM;
 use qsfs_jepsen_tests::CommandOutput;
