@@ -64,7 +64,7 @@ fn a_repeated_operation_is_caught() {
 #[test]
 fn a_lock_that_is_lost_in_a_failover_is_caught() {
     let faults = [SimulatedMountFault::KillLeader; 3];
-    assert_caught(SeededBug::SkipsGrace, &faults, SharedRule::Locks);
+    assert_caught(SeededBug::ForgetsLocks, &faults, SharedRule::Locks);
 }
 
 #[test]

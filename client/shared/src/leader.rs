@@ -13,7 +13,6 @@ mod workload;
 use crate::host::{SharedHost, StagedData};
 use crate::protocol::{Answer, Reply, ToMount};
 use crate::recent_records::RecentRecords;
-use crate::seeded_bugs::SeededBug;
 use lock_queue::LockQueue;
 use members::Member;
 use parking_lot::Mutex;
@@ -203,9 +202,8 @@ impl Leader {
             *settled > before
         });
         let settled = *self.settled.borrow();
-        let is_grace_over = state.members.values().all(|member| member.link.is_some())
-            && settled >= state.members_changed_at;
-        if (is_grace_over || SeededBug::SkipsGrace.is_seeded()) && self.has_lease() {
+        let is_grace_over = state.members.values().all(|member| member.link.is_some());
+        if is_grace_over && settled >= state.members_changed_at && self.has_lease() {
             state.locks.decide();
         }
         settled

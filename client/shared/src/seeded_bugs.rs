@@ -10,8 +10,8 @@
 pub enum SeededBug {
     /// The leader carries out a call again when the call is repeated.
     RepeatsCalls,
-    /// A new leader grants locks before all mounts have reclaimed theirs.
-    SkipsGrace,
+    /// A new leader ignores the locks that mounts reclaim.
+    ForgetsLocks,
     /// A mount answers reads without a read lease, and without waiting for changes that it has heard of.
     ReadsStale,
 }

@@ -2,6 +2,7 @@
 
 use super::{LOOK_EVERY, Leader, MemberLink};
 use crate::protocol::{Hello, OpenOrphans, Refusal, ToMount, Welcome};
+use crate::seeded_bugs::SeededBug;
 use crate::{MOUNTS_MAX, blocking};
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::FsError;
@@ -112,9 +113,10 @@ impl Leader {
             staged: Mutex::default(),
             closed: self.stopped.child_token(),
         });
+        let reclaims = keeps_locks && !SeededBug::ForgetsLocks.is_seeded();
         state
             .locks
-            .reset(mount, if keeps_locks { hello.locks } else { Vec::new() });
+            .reset(mount, if reclaims { hello.locks } else { Vec::new() });
         let member = state.members.entry(mount).or_default();
         if let Some(former) = member.link.replace(Arc::clone(&link)) {
             former.closed.cancel();
