@@ -363,11 +363,9 @@ impl Session {
             Arc::clone(&context.cluster),
             parts.cache_limit_bytes,
         ));
-        local
-            .catalog()
-            .unverified()
-            .keep_all(&local, inputs.began_anew);
-        cache.compared(inputs.began_anew);
+        let began_anew = inputs.began_anew;
+        local.catalog().unverified().keep_all(&local, began_anew);
+        cache.compared(began_anew);
         cache.open_read_cache(volume.id, inputs.generation);
         fetcher.keep_in(&cache);
         let store = Arc::new(VolumeStore::new(

@@ -13,7 +13,7 @@ use qsfs_proto::api::{
 use qsfs_proto::context::Context;
 use qsfs_proto::status::{FindingKind, VolumeStatus};
 use qsfs_volume::kit::RecoveryKit;
-use qsfs_zstor::id::ClientId;
+use qsfs_zstor::id::{ClientId, VolumeId};
 use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
@@ -123,6 +123,29 @@ fn report_of(host: &str, shared: SharedReport) -> ProcessReport {
     }
 }
 
+/// Returns the report of a shared mount that does not lead, but claims to.
+fn standby_report(volume: VolumeId, host: &str, problem: &str) -> ProcessReport {
+    ProcessReport {
+        follower: Some(FollowerReport {
+            volume_id: volume.to_string(),
+            holder: format!("{host}:7"),
+            standby: true,
+            age_ms: 60_000,
+            problem: "the key was rotated".to_owned(),
+            ..FollowerReport::default()
+        }),
+        ..report_of(
+            host,
+            SharedReport {
+                leads: true,
+                problem: problem.to_owned(),
+                round_trip_ms: 40,
+                ..SharedReport::default()
+            },
+        )
+    }
+}
+
 /// The test plays the mounts itself, because real mounts do not send such reports.
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_of_shared_mounts_are_limited_and_stay_text() {
@@ -155,33 +178,14 @@ async fn reports_of_shared_mounts_are_limited_and_stay_text() {
             ..SharedReport::default()
         },
     );
-    let standby = |host: &str, problem: &str| ProcessReport {
-        follower: Some(FollowerReport {
-            volume_id: volume.to_string(),
-            holder: format!("{host}:7"),
-            standby: true,
-            age_ms: 60_000,
-            problem: "the key was rotated".to_owned(),
-            ..FollowerReport::default()
-        }),
-        ..report_of(
-            host,
-            SharedReport {
-                leads: true,
-                problem: problem.to_owned(),
-                round_trip_ms: 40,
-                ..SharedReport::default()
-            },
-        )
-    };
     let reports = [
         leader,
-        standby("blocked", "no leading mount answers"),
-        standby("outdated", ""),
+        standby_report(volume, "blocked", "no leading mount answers"),
+        standby_report(volume, "outdated", ""),
     ];
     let forged = ProcessReport {
         volume: "work".to_owned(),
-        ..standby("stranger", "forged")
+        ..standby_report(volume, "stranger", "forged")
     };
     let acquire = Mutation::AcquireLease {
         volume,
