@@ -239,7 +239,9 @@ mod tests {
             VolumeId::from_bytes([1; 16]),
             VolumeKey::from_bytes([key; 32]),
         );
-        secure(Box::new(stream), side, key, Epoch(1)).await.unwrap()
+        secure(Box::new(stream), side, key, Epoch(1))
+            .await
+            .expect("it works in memory")
     }
 
     /// Lets a mount with this key send [`SECRET`]. Returns the bytes of the message, the stream on which a relay would
@@ -249,20 +251,39 @@ mod tests {
         let (leader, mut to_leader) = tokio::io::duplex(4_096);
         let pass_greetings = async {
             let mut greeting = [0; GREETING_BYTES];
-            from_mount.read_exact(&mut greeting).await.unwrap();
-            to_leader.write_all(&greeting).await.unwrap();
-            to_leader.read_exact(&mut greeting).await.unwrap();
-            from_mount.write_all(&greeting).await.unwrap();
+            from_mount
+                .read_exact(&mut greeting)
+                .await
+                .expect("it works in memory");
+            to_leader
+                .write_all(&greeting)
+                .await
+                .expect("it works in memory");
+            to_leader
+                .read_exact(&mut greeting)
+                .await
+                .expect("it works in memory");
+            from_mount
+                .write_all(&greeting)
+                .await
+                .expect("it works in memory");
         };
         let (mut mount, leader, ()) = tokio::join!(
             end(mount, Side::Mount, key),
             end(leader, Side::Leader, 1),
             pass_greetings
         );
-        mount.0.send(SECRET.to_owned()).await.unwrap();
+        mount
+            .0
+            .send(SECRET.to_owned())
+            .await
+            .expect("it works in memory");
         drop(mount);
         let mut message = Vec::new();
-        from_mount.read_to_end(&mut message).await.unwrap();
+        from_mount
+            .read_to_end(&mut message)
+            .await
+            .expect("it works in memory");
         (message, to_leader, leader.1)
     }
 
@@ -270,15 +291,18 @@ mod tests {
     async fn a_relay_can_neither_read_nor_repeat_a_message() {
         let (message, mut relay, mut leader) = relayed(1).await;
         assert!(!String::from_utf8_lossy(&message).contains(SECRET));
-        relay.write_all(&message.repeat(2)).await.unwrap();
-        assert_eq!(leader.receive().await.unwrap(), SECRET);
+        relay
+            .write_all(&message.repeat(2))
+            .await
+            .expect("it works in memory");
+        assert_eq!(leader.receive().await.expect("it works in memory"), SECRET);
         assert!(matches!(
             leader.receive().await,
             Err(ConnectionError::WrongKey)
         ));
 
         let (_, mut relay, mut leader) = relayed(1).await;
-        relay.write_all(&message).await.unwrap();
+        relay.write_all(&message).await.expect("it works in memory");
         assert!(matches!(
             leader.receive().await,
             Err(ConnectionError::WrongKey)
@@ -288,7 +312,7 @@ mod tests {
     #[tokio::test]
     async fn a_message_without_the_key_or_with_a_changed_byte_is_refused() {
         let (message, mut relay, mut leader) = relayed(2).await;
-        relay.write_all(&message).await.unwrap();
+        relay.write_all(&message).await.expect("it works in memory");
         assert!(matches!(
             leader.receive().await,
             Err(ConnectionError::WrongKey)
@@ -297,7 +321,7 @@ mod tests {
         for position in 0..message.len() {
             let (mut message, mut relay, mut leader) = relayed(1).await;
             message[position] ^= 1;
-            relay.write_all(&message).await.unwrap();
+            relay.write_all(&message).await.expect("it works in memory");
             drop(relay);
             assert!(leader.receive().await.is_err(), "byte {position}");
         }
@@ -309,10 +333,10 @@ mod tests {
             bytes in prop::collection::vec(prop_oneof![0..8_u8, any::<u8>()], 0..80),
         ) {
             if let Ok(message) = postcard::from_bytes::<ToLeader>(&bytes) {
-                prop_assert!(postcard::to_stdvec(&message).unwrap().len() <= bytes.len());
+                prop_assert!(postcard::to_stdvec(&message).expect("it works in memory").len() <= bytes.len());
             }
             if let Ok(message) = postcard::from_bytes::<ToMount>(&bytes) {
-                prop_assert!(postcard::to_stdvec(&message).unwrap().len() <= bytes.len());
+                prop_assert!(postcard::to_stdvec(&message).expect("it works in memory").len() <= bytes.len());
             }
         }
     }

@@ -267,7 +267,7 @@ mod tests {
                     data: &data,
                     clear_privileges: false,
                     size: replica.len() as u64,
-                    room: Arc::clone(&room).try_acquire_many_owned(bytes.into()).unwrap(),
+                    room: Arc::clone(&room).try_acquire_many_owned(bytes.into()).expect("it fits"),
                 });
                 if seals {
                     buffer.seal();
@@ -275,8 +275,9 @@ mod tests {
                 if let Some(batch) = buffer.sealed.front().filter(|_| settles).cloned() {
                     let mut data = &batch.data[..];
                     for range in &batch.ranges {
-                        let part = data.split_off(..range.bytes as usize).unwrap();
-                        write_to(&mut replica, range.offset.unwrap().try_into().unwrap(), part);
+                        let part = data.split_off(..range.bytes as usize).expect("it fits");
+                        let offset = range.offset.expect("the test makes no appends");
+                        write_to(&mut replica, offset.try_into().expect("it fits"), part);
                     }
                     buffer.finish(None);
                 }
