@@ -33,6 +33,17 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    /// Returns the last line of an answer that reports this refusal.
+    pub(crate) fn into_line(self) -> Line {
+        Line::Error {
+            code: self.code.to_owned(),
+            text: self.text,
+            exit_code: self.exit_code,
+        }
+    }
+}
+
+impl Refusal {
     /// Describes an error for the client, whose exit code follows from `kind`.
     pub(crate) fn new(code: &'static str, kind: ErrorKind, error: impl ToString) -> Self {
         Self {
@@ -133,15 +144,7 @@ async fn answer(stream: UnixStream, handler: Arc<dyn Handler>) -> std::io::Resul
     let line = match last {
         Ok(Answer::Changes { changes }) => return write_changes(&mut write, changes).await,
         Ok(answer) => Line::Done { answer },
-        Err(Refusal {
-            code,
-            text,
-            exit_code,
-        }) => Line::Error {
-            code: code.to_owned(),
-            text,
-            exit_code,
-        },
+        Err(refusal) => refusal.into_line(),
     };
     write_line(&mut write, &line).await
 }

@@ -104,15 +104,7 @@ pub(super) async fn run(handler: &ControlHandler, command: &[u8]) -> Bytes {
     };
     let line = match outcome {
         Ok(answer) => Line::Done { answer },
-        Err(Refusal {
-            code,
-            text,
-            exit_code,
-        }) => Line::Error {
-            code: code.to_owned(),
-            text,
-            exit_code,
-        },
+        Err(refusal) => refusal.into_line(),
     };
     serde_json::to_vec(&line).unwrap_or_default().into()
 }
