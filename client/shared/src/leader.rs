@@ -8,6 +8,7 @@ mod lock_queue;
 mod members;
 mod orphans;
 mod serving;
+mod settlement;
 mod workload;
 
 use crate::host::{SharedHost, StagedData};
@@ -20,6 +21,7 @@ use qsfs_fs::filesystem::{FileSystem, FsError};
 use qsfs_fs::namespace::{Ino, MountId};
 use qsfs_types::api::LockWait;
 use qsfs_zstor::id::Epoch;
+use settlement::Settlement;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +46,7 @@ pub(crate) struct Leader {
     executing: tokio::sync::Mutex<()>,
     state: Mutex<LeaderState>,
     replicated: watch::Receiver<u64>,
-    settled: watch::Sender<u64>,
+    settled: watch::Sender<Settlement>,
     /// Notified when a mount has reported its open files, or is no member any more.
     reported: Notify,
     stopped: CancellationToken,
@@ -81,13 +83,12 @@ impl MemberLink {
 
     /// Sends an answer that depends on no operation.
     fn answer(&self, request: u64, answer: Answer) {
-        self.send(ToMount::Reply(
-            request,
-            Reply {
-                sequence: 0,
-                answer,
-            },
-        ));
+        self.answer_after(0, request, answer);
+    }
+
+    /// Sends an answer that holds once the operation `sequence` is settled.
+    fn answer_after(&self, sequence: u64, request: u64, answer: Answer) {
+        self.send(ToMount::Reply(request, Reply { sequence, answer }));
     }
 }
 
@@ -189,23 +190,19 @@ impl Leader {
     fn advance(&self) -> u64 {
         let mut state = self.state.lock();
         let now = self.host.now();
-        let reading = state
+        let readers = state
             .members
-            .values()
-            .filter(|member| member.reads_until > now);
-        let reached = reading
-            .map(|member| member.received)
-            .fold(*self.replicated.borrow(), u64::min);
-        self.settled.send_if_modified(|settled| {
-            let before = *settled;
-            *settled = before.max(reached);
-            *settled > before
-        });
-        let settled = *self.settled.borrow();
+            .iter()
+            .filter(|(_, member)| member.reads_until > now);
+        let readers = readers.map(|(mount, member)| (*mount, member.received));
+        let in_tail = *self.replicated.borrow();
+        let settled = self.settled.borrow().next(in_tail, readers);
+        self.settled
+            .send_if_modified(|last| std::mem::replace(last, settled) != settled);
         let is_grace_over = state.members.values().all(|member| member.link.is_some());
-        if is_grace_over && settled >= state.members_changed_at && self.has_lease() {
-            state.locks.decide();
+        if is_grace_over && settled.everywhere >= state.members_changed_at && self.has_lease() {
+            state.locks.decide(settled.anywhere);
         }
-        settled
+        settled.everywhere
     }
 }

@@ -62,8 +62,9 @@ impl LockQueue {
         self.has_changed = true;
     }
 
-    /// Answers every request that need not wait any longer.
-    pub(super) fn decide(&mut self) {
+    /// Answers every request that need not wait any longer. The new holder of a lock must see the operations up to
+    /// `settled`.
+    pub(super) fn decide(&mut self, settled: u64) {
         while std::mem::take(&mut self.has_changed) {
             self.waiting.retain(
                 |LockRequest {
@@ -88,7 +89,7 @@ impl LockQueue {
                             Answer::Granted(*lock)
                         }
                     };
-                    link.answer(*number, answer);
+                    link.answer_after(settled, *number, answer);
                     false
                 },
             );

@@ -84,7 +84,8 @@ impl Leader {
         let _close = link.closed.drop_guard_ref();
         let sending = async {
             sender.send(ToMount::Welcome(welcome)).await?;
-            self.send_messages(sender, messages, applied).await
+            self.send_messages(link.mount, sender, messages, applied)
+                .await
         };
         let outcome = tokio::select! {
             biased;
@@ -131,6 +132,7 @@ impl Leader {
     /// that existed before it: a mount that gets a lock or a read lease must know of all earlier operations.
     async fn send_messages(
         &self,
+        mount: MountId,
         mut sender: Sender<ToMount>,
         mut outbox: mpsc::UnboundedReceiver<ToMount>,
         mut sent: u64,
@@ -141,7 +143,7 @@ impl Leader {
         let mut messages = Vec::new();
         loop {
             messages.extend(std::iter::from_fn(|| outbox.try_recv().ok()));
-            let settled_now = *settled.borrow_and_update();
+            let settled_now = settled.borrow_and_update().for_mount(mount);
             let last = *newest.borrow_and_update();
             while sent < last
                 && let Some((first, records)) = self.recent.after(sent)
@@ -149,7 +151,8 @@ impl Leader {
                 sent = first + records.len() as u64 - 1;
                 sender.send(ToMount::Records(first, records)).await?;
             }
-            if settled_now > std::mem::replace(&mut announced, settled_now) {
+            if settled_now > announced {
+                announced = settled_now;
                 sender.send(ToMount::Settled(settled_now)).await?;
             }
             for message in std::mem::take(&mut messages) {
@@ -283,8 +286,7 @@ impl Leader {
 
     /// Sends an answer that holds once all operations so far are settled.
     fn reply(&self, link: &MemberLink, number: u64, answer: Answer) {
-        let sequence = self.applied();
-        link.send(ToMount::Reply(number, Reply { sequence, answer }));
+        link.answer_after(self.applied(), number, answer);
     }
 
     /// Changes the locks unless the link has ended, because the next link has replaced the locks of the mount.

@@ -6,7 +6,7 @@ use super::replica::Subject;
 use super::{Result, SharedMount};
 use crate::error::SharedError;
 use crate::locks::{FileLock, LockFamily};
-use crate::protocol::{Answer, LockMode, Request, ToLeader};
+use crate::protocol::{Answer, LockMode, Reply, Request, ToLeader};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -58,17 +58,17 @@ impl SharedMount {
             _ => {}
         }
         let mode = if waits { LockMode::Wait } else { LockMode::Try };
-        match self.ask_for_lock(handle, lock, mode, interrupted).await? {
+        let reply = self.ask_for_lock(handle, lock, mode, interrupted).await?;
+        match reply.answer {
             // Another thread of the owner may have closed the file during the wait, which forgets the owner.
             Answer::Granted(_) => note_owner(),
             Answer::Conflict(_) => return Err(SharedError::Refused(libc::EAGAIN)),
             other => return Err(failure(&other)),
         }
-        // The lock may guard other files too. What was settled before is known here, but may not be applied yet.
+        // The lock may guard other files too, so wait for all changes that were answered before the grant.
         loop {
             let view = self.view_of(Subject::File(lock.ino)).await?;
-            let settled = self.state.lock().replica.settled;
-            if self.until_visible(&view, settled).await? {
+            if self.until_visible(&view, reply.sequence).await? {
                 break;
             }
         }
@@ -80,6 +80,7 @@ impl SharedMount {
         match self
             .ask_for_lock(handle, lock, LockMode::Test, &CancellationToken::new())
             .await?
+            .answer
         {
             Answer::Conflict(held) => Ok(Some(held)),
             Answer::Done(_) => Ok(None),
@@ -93,7 +94,7 @@ impl SharedMount {
         lock: FileLock,
         mode: LockMode,
         interrupted: &CancellationToken,
-    ) -> Result<Answer> {
+    ) -> Result<Reply> {
         loop {
             let linked = interrupted.run_until_cancelled(self.linked()).await;
             let (_, link) = linked.ok_or(INTERRUPTED)??;
@@ -108,7 +109,7 @@ impl SharedMount {
                 }
             };
             if let Some(reply) = reply {
-                return Ok(reply.answer);
+                return Ok(reply);
             }
         }
     }
