@@ -41,6 +41,8 @@ pub(crate) enum ToLeader {
     Request(u64, Request),
     /// Ends the wait for a lock, or drops staged data. The number is that of the request.
     Cancel(u64),
+    /// The mount has noted this grant, and would reclaim the lock on its next link.
+    Holds(FileLock),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

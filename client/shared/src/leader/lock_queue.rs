@@ -23,6 +23,9 @@ pub(super) struct LockRequest {
 #[derive(Default)]
 pub(super) struct LockQueue {
     held: LockTable,
+    /// The grants that their mounts have not confirmed. Such a grant ends with its link, and then no program has held
+    /// the lock. So it is no reason to refuse another program yet.
+    unconfirmed: LockTable,
     waiting: Vec<LockRequest>,
     /// Whether anything has happened since the waiting requests were last looked at.
     has_changed: bool,
@@ -50,6 +53,12 @@ impl LockQueue {
         }
     }
 
+    /// Notes that a grant has reached its mount.
+    pub(super) fn confirm(&mut self, mount: MountId, lock: FileLock) {
+        self.unconfirmed.unlock(mount, lock);
+        self.has_changed = true;
+    }
+
     pub(super) fn unlock(&mut self, mount: MountId, range: FileLock) {
         self.held.unlock(mount, range);
         self.has_changed = true;
@@ -58,6 +67,7 @@ impl LockQueue {
     /// Replaces the locks of a mount, and drops its requests.
     pub(super) fn reset(&mut self, mount: MountId, locks: Vec<FileLock>) {
         self.held.replace(mount, locks);
+        self.unconfirmed.replace(mount, Vec::new());
         self.waiting.retain(|request| request.link.mount != mount);
         self.has_changed = true;
     }
@@ -79,11 +89,26 @@ impl LockQueue {
                     }
                     let answer = match (self.held.conflict(link.mount, *lock), mode) {
                         (Some(_), LockMode::Wait) => return true,
+                        (Some((mount, held)), _)
+                            if self
+                                .unconfirmed
+                                .held(
+                                    mount,
+                                    FileLock {
+                                        owner: held.owner,
+                                        ..*lock
+                                    },
+                                )
+                                .is_some() =>
+                        {
+                            return true;
+                        }
                         (Some((mount, held)), _) if mount == link.mount => Answer::Conflict(held),
                         (Some((_, held)), _) => Answer::Conflict(FileLock { pid: 0, ..held }),
                         (None, LockMode::Test) => Answer::Done(0),
                         (None, _) => {
                             self.held.set(link.mount, *lock);
+                            self.unconfirmed.set(link.mount, *lock);
                             // A shared lock may have replaced an exclusive lock for which an earlier request waits.
                             self.has_changed |= !lock.exclusive;
                             Answer::Granted(*lock)
@@ -125,5 +150,69 @@ impl LockQueue {
             }
         }
         waits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::locks::LockFamily;
+    use crate::protocol::ToMount;
+    use qsfs_fs::namespace::Ino;
+    use tokio::sync::mpsc::{self, UnboundedReceiver};
+
+    const LOCK: FileLock = FileLock {
+        exclusive: true,
+        ..FileLock::all_of(Ino(2), (LockFamily::Flock, 1))
+    };
+
+    fn try_lock(queue: &mut LockQueue, mount: u64) -> UnboundedReceiver<ToMount> {
+        let (outbox, messages) = mpsc::unbounded_channel();
+        let link = Arc::new(MemberLink {
+            mount: MountId(mount),
+            number: mount,
+            outbox,
+            staged: Default::default(),
+            closed: Default::default(),
+        });
+        queue.add(LockRequest {
+            link,
+            number: 0,
+            lock: LOCK,
+            mode: LockMode::Try,
+            since: Duration::ZERO,
+        });
+        messages
+    }
+
+    fn answer(queue: &mut LockQueue, messages: &mut UnboundedReceiver<ToMount>) -> Option<Answer> {
+        queue.decide(0);
+        match messages.try_recv() {
+            Ok(ToMount::Reply(_, reply)) => Some(reply.answer),
+            _ => None,
+        }
+    }
+
+    /// A grant was lost with its connection. Meanwhile another program got EAGAIN, although nobody held the lock.
+    #[test]
+    fn only_a_grant_that_has_arrived_refuses_others() {
+        let queue = &mut LockQueue::default();
+        let [mut first, mut second, mut third] = [1, 2, 3].map(|mount| try_lock(queue, mount));
+        assert!(matches!(
+            answer(queue, &mut first),
+            Some(Answer::Granted(_))
+        ));
+        assert!(answer(queue, &mut second).is_none());
+        queue.reset(MountId(1), Vec::new());
+        assert!(matches!(
+            answer(queue, &mut second),
+            Some(Answer::Granted(_))
+        ));
+        assert!(answer(queue, &mut third).is_none());
+        queue.confirm(MountId(2), LOCK);
+        assert!(matches!(
+            answer(queue, &mut third),
+            Some(Answer::Conflict(_))
+        ));
     }
 }

@@ -224,6 +224,9 @@ impl Leader {
                     link.staged.lock().remove(&number);
                     self.change_locks(link, |locks| locks.cancel(link, number));
                 }
+                ToLeader::Holds(lock) => {
+                    self.change_locks(link, |locks| locks.confirm(link.mount, lock))
+                }
                 ToLeader::Hello(_) | ToLeader::Attach(..) | ToLeader::Upload(_) => {
                     return Err(ConnectionError::malformed(
                         "it is out of place, or too long",

@@ -284,6 +284,7 @@ impl SharedMount {
                     // The lock is noted here, so that the next link reclaims it even if its program has not run yet.
                     if let Answer::Granted(lock) = reply.answer {
                         self.state.lock().locks.set(self.identity.mount, lock);
+                        link.send(ToLeader::Holds(lock));
                     }
                     link.deliver(number, reply);
                 }

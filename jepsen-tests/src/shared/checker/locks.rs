@@ -1,8 +1,7 @@
 //! The locks on one file, and the reads and writes under them, are linearizable.
 //!
 //! A lock may be taken from its holder once a fault of the holder's machine has begun. What the holder writes after
-//! that must fail and have no effect. A request of such a machine may also get the lock and lose it again before the
-//! program hears of it, and other programs are refused meanwhile.
+//! that must fail and have no effect.
 
 use super::{SharedRule, SharedViolation, linearize, single_record};
 use crate::shared::history::{MountAnswer, MountCall, MountHistory, MountOperation};
@@ -53,26 +52,6 @@ impl LockedFileModel {
     }
 }
 
-const fn requests_conflict(one: MountOperation, other: MountOperation) -> bool {
-    use MountOperation::Lock;
-    matches!(
-        (one, other),
-        (
-            Lock {
-                exclusive: true,
-                ..
-            },
-            Lock { .. }
-        ) | (
-            Lock { .. },
-            Lock {
-                exclusive: true,
-                ..
-            }
-        )
-    )
-}
-
 pub(super) fn check(calls: &[&MountCall], history: &MountHistory) -> Result<(), SharedViolation> {
     // The first fault between each call and the end of the next call of its program, which unlocks.
     let mut revocable_from = vec![usize::MAX; calls.len()];
@@ -84,27 +63,10 @@ pub(super) fn check(calls: &[&MountCall], history: &MountHistory) -> Result<(), 
         let faults = history.faults_between(call.machine, call.asked, until);
         revocable_from[index] = faults.map(|fault| fault.began).min().unwrap_or(usize::MAX);
     }
-    let is_cut_off = |call: &&MountCall| {
-        let mut faults = history.faults_between(call.machine, call.asked, call.ended);
-        faults.next().is_some()
-    };
-    let cut_off: Vec<_> = calls.iter().copied().filter(is_cut_off).collect();
-    let is_refusal_excused = |call: &MountCall| {
-        let stands_in_the_way = |other: &&MountCall| {
-            other.program != call.program
-                && other.asked < call.ended
-                && call.asked < other.ended
-                && requests_conflict(call.operation, other.operation)
-        };
-        matches!(call.known(), Some(MountAnswer::Error(_))) && cut_off.iter().any(stands_in_the_way)
-    };
     linearize(
         SharedRule::Locks,
         calls,
         |model: &LockedFileModel, index| match calls[index].operation {
-            MountOperation::Lock { wait: false, .. } if is_refusal_excused(calls[index]) => {
-                Some(model.clone())
-            }
             MountOperation::Lock { exclusive, .. } => model.after_lock(
                 calls[index],
                 LockTenure {
