@@ -21,6 +21,7 @@ use cluster::{LEASE_TTL, LeaseModel, MountWorld};
 use futures::FutureExt;
 use machine::SimulatedMachine;
 use network::TrafficPath;
+use qsfs_fs::namespace::MemberRole;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -97,7 +98,6 @@ pub fn simulate_mounts(faults: &[SimulatedMountFault], seed: u64) -> SharedRun {
         last_machine: 0,
         excused: BTreeSet::new(),
         repaired_at: Duration::ZERO,
-        dead_expire_at: Duration::ZERO,
         lease: LeaseModel::default(),
         dir: dir.expect("there is a temporary directory"),
     };
@@ -118,8 +118,6 @@ struct MountSimulation {
     excused: BTreeSet<usize>,
     /// The end of the last pause or partition.
     repaired_at: Duration,
-    /// When the leader will have expired the machine that was killed last.
-    dead_expire_at: Duration,
     /// The lease after the last turn.
     lease: LeaseModel,
     /// It is the last member, so that it is removed after the machines have closed their files.
@@ -143,7 +141,7 @@ impl MountSimulation {
             self.make_busy();
             self.run_for(300..700)?;
             // A new leader cannot know that another machine is dead too, and waits for its locks.
-            let is_second_death = self.world.now() < self.dead_expire_at;
+            let is_second_death = self.has_dead_member();
             self.inject(fault)?;
             if let Some(second) = faults.pop_if(|_| self.rng.random_bool(0.3)) {
                 self.run_into_failover()?;
@@ -177,6 +175,23 @@ impl MountSimulation {
     fn start_programs(&mut self, number: usize) {
         let machine = self.machines.get_mut(&number).expect("the machine lives");
         machine.start_programs(&self.recorder, &mut self.rng);
+    }
+
+    /// Whether some replica still lists a machine that was killed. A leader that is paused expires nobody.
+    fn has_dead_member(&self) -> bool {
+        let replicas = self
+            .machines
+            .values()
+            .filter_map(|machine| machine.kernel.mount.filesystem());
+        replicas
+            .flat_map(|replica| {
+                replica
+                    .namespace()
+                    .members()
+                    .expect("a replica can be read")
+            })
+            .filter(|(_, record)| record.role != MemberRole::Expired)
+            .any(|(mount, _)| self.machines.keys().all(|living| *living as u64 != mount.0))
     }
 
     fn make_busy(&self) {
@@ -377,7 +392,6 @@ impl MountSimulation {
 
     fn kill(&mut self, victim: usize) {
         self.recorder.begin_fault(victim, true);
-        self.dead_expire_at = self.world.now() + LEASE_TTL + Duration::from_secs(1);
         self.excused.remove(&victim);
         // A process that dies closes its connections, and a machine that dies does not.
         if self.rng.random() {
