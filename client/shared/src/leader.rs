@@ -47,6 +47,8 @@ pub(crate) struct Leader {
     state: Mutex<LeaderState>,
     replicated: watch::Receiver<u64>,
     settled: watch::Sender<Settlement>,
+    /// Makes all links send the new records.
+    records_due: watch::Sender<()>,
     /// Notified when a mount has reported its open files, or is no member any more.
     reported: Notify,
     stopped: CancellationToken,
@@ -120,6 +122,7 @@ impl Leader {
             executing: tokio::sync::Mutex::default(),
             state: Mutex::default(),
             settled: watch::Sender::default(),
+            records_due: watch::Sender::default(),
             reported: Notify::new(),
             stopped: CancellationToken::new(),
         };
@@ -169,6 +172,12 @@ impl Leader {
         self.ttl / 2
     }
 
+    /// Sends the newest operations to the tail and to all mounts at once, because somebody waits for them.
+    fn settle_now(&self) {
+        self.host.replicate_now();
+        self.records_due.send_replace(());
+    }
+
     async fn settle_operations(&self) {
         let mut replicated = self.replicated.clone();
         loop {
@@ -176,6 +185,8 @@ impl Leader {
             let in_tail = *replicated.borrow_and_update();
             let is_held_up = in_tail > self.advance();
             let pause = if is_held_up {
+                // Operations for which nobody waits are sent only now, many in one message.
+                self.records_due.send_replace(());
                 BUSY_LOOK_EVERY
             } else {
                 LOOK_EVERY

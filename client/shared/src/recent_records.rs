@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
-use tokio::sync::watch;
 
 /// The limit on the memory of the records. A mount that lags further behind reads the tail.
 const BYTES_MAX: usize = 16 << 20;
@@ -25,8 +24,6 @@ struct Records {
 #[derive(Debug, Default)]
 pub(crate) struct RecentRecords {
     records: Mutex<Records>,
-    /// The number of the newest record.
-    pub(crate) newest: watch::Sender<u64>,
 }
 
 impl RecentRecords {
@@ -46,8 +43,12 @@ impl RecentRecords {
             known.first += 1;
             known.bytes -= oldest.len() + OVERHEAD_BYTES;
         }
-        drop(known);
-        self.newest.send_replace(sequence);
+    }
+
+    /// Returns the number of the newest record, or 0.
+    pub(crate) fn newest(&self) -> u64 {
+        let known = self.records.lock();
+        (known.first + known.records.len() as u64).saturating_sub(1)
     }
 
     /// Returns the records for one message, with the number of the first. They begin with the oldest record after

@@ -3,7 +3,7 @@
 use super::{Leader, MemberLink};
 use crate::blocking;
 use crate::host::DatafileState;
-use crate::protocol::{Answer, Call, READ_BYTES_MAX, Write, WriteData};
+use crate::protocol::{Answer, Call, READ_BYTES_MAX, Reply, Write, WriteData};
 use crate::seeded_bugs::SeededBug;
 use qsfs_fs::filesystem::{Caller, FsError};
 use qsfs_fs::namespace::{CallId, Time};
@@ -22,12 +22,28 @@ const SPACE_PATIENCE: Duration = Duration::from_secs(60);
 const BYTES_PER_CHANGE: usize = 64 << 10;
 
 impl Leader {
+    /// Carries out a call of this leader's own mount in the thread of the caller, because waking other threads takes
+    /// longer than most calls. Returns `None` if the link with the number `link` has been replaced.
+    pub(crate) async fn execute_own(
+        &self,
+        link: u64,
+        id: (u8, u64),
+        call: &Call,
+        is_awaited: bool,
+    ) -> Option<Reply> {
+        let link = self.link_of(self.own, link)?;
+        let answer = self.execute(&link, id, call, is_awaited).await;
+        let sequence = self.applied();
+        Some(Reply { sequence, answer })
+    }
+
     /// Carries out a call unless the journal has its result.
     pub(super) async fn execute(
         &self,
         link: &MemberLink,
         (slot, number): (u8, u64),
         call: &Call,
+        is_awaited: bool,
     ) -> Answer {
         let _executing = self.executing.lock().await;
         if !self.has_lease()
@@ -56,6 +72,9 @@ impl Leader {
                 .filter(|(last, _)| *last == number);
             Ok(result.map_or(0, |(_, result)| result))
         });
+        if is_awaited {
+            self.settle_now();
+        }
         // The lease is checked again, because a refusal may be outdated if another leader has taken over.
         match outcome {
             _ if !self.has_lease() => Answer::Again,

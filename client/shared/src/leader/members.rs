@@ -57,14 +57,14 @@ impl Leader {
                 self.state.lock().members.insert(mount, member);
             }
         }
-        self.host.replicate_now();
+        self.settle_now();
         Ok(())
     }
 
     fn record_member(&self, mount: MountId, record: Option<MemberRecord>) -> Result<(), FsError> {
         self.filesystem.set_member(mount, record, Time::now())?;
         self.state.lock().members_changed_at = self.applied();
-        self.host.replicate_now();
+        self.settle_now();
         Ok(())
     }
 
@@ -155,6 +155,12 @@ impl Leader {
         let joined_at = self.applied() + 1;
         self.record_member(mount, Some(MemberRecord { joined_at, role }))?;
         Ok((joined_at, was_known))
+    }
+
+    /// Returns the link with this number, unless the mount has a newer link.
+    pub(super) fn link_of(&self, mount: MountId, number: u64) -> Option<Arc<MemberLink>> {
+        let link = self.state.lock().members.get(&mount)?.link.clone();
+        link.filter(|link| link.number == number)
     }
 
     /// Runs `update` on the member of this link and notes that the mount is alive, unless the link has ended.

@@ -103,15 +103,7 @@ impl Leader {
         number: u64,
         (mut sender, receiver): Connection<ToMount, ToLeader>,
     ) -> Outcome {
-        let link = self
-            .state
-            .lock()
-            .members
-            .get(&mount)
-            .and_then(|member| member.link.clone());
-        let link = link
-            .filter(|link| link.number == number)
-            .ok_or(ConnectionError::Closed)?;
+        let link = self.link_of(mount, number).ok_or(ConnectionError::Closed)?;
         let _close = link.closed.drop_guard_ref();
         let (replies, mut waiting) = mpsc::channel(1);
         let sending = async {
@@ -137,14 +129,14 @@ impl Leader {
         mut outbox: mpsc::UnboundedReceiver<ToMount>,
         mut sent: u64,
     ) -> Outcome {
-        let mut newest = self.recent.newest.subscribe();
+        let mut records_due = self.records_due.subscribe();
         let mut settled = self.settled.subscribe();
         let mut announced = 0;
         let mut messages = Vec::new();
         loop {
             messages.extend(std::iter::from_fn(|| outbox.try_recv().ok()));
             let settled_now = settled.borrow_and_update().for_mount(mount);
-            let last = *newest.borrow_and_update();
+            let last = self.recent.newest();
             while sent < last
                 && let Some((first, records)) = self.recent.after(sent)
             {
@@ -161,7 +153,7 @@ impl Leader {
             tokio::select! {
                 biased;
                 Some(message) = outbox.recv() => messages.push(message),
-                _ = newest.changed() => {}
+                _ = records_due.changed() => {}
                 _ = settled.changed() => {}
             }
         }
@@ -243,13 +235,7 @@ impl Leader {
                 number,
                 call,
                 is_awaited,
-            } => {
-                let answer = self.execute(link, (slot, number), &call).await;
-                if is_awaited {
-                    self.host.replicate_now();
-                }
-                answer
-            }
+            } => self.execute(link, (slot, number), &call, is_awaited).await,
             Request::Lock(lock, mode) => {
                 let request = LockRequest {
                     link: Arc::clone(link),
@@ -265,7 +251,7 @@ impl Leader {
                 return link.answer(number, Answer::Done(0));
             }
             Request::Settle => {
-                self.host.replicate_now();
+                self.settle_now();
                 Answer::Done(0)
             }
             Request::Command(command) => {
@@ -273,7 +259,7 @@ impl Leader {
                 let closed = link.closed.clone();
                 tokio::spawn(closed.run_until_cancelled_owned(async move {
                     let output = leader.host.run_command(command).await;
-                    leader.host.replicate_now();
+                    leader.settle_now();
                     leader.reply(&link, number, Answer::Data(output));
                 }));
                 return;

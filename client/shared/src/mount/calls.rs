@@ -135,13 +135,8 @@ impl SharedMount {
                 continue;
             };
             let _timer = DURATIONS.start_timer();
-            let request = Request::Call {
-                slot: slot.index,
-                number: slot.number,
-                call,
-                is_awaited: !link.answers_early,
-            };
-            let Some(Reply { sequence, answer }) = link.ask(request).await else {
+            let Some(Reply { sequence, answer }) = link.call((slot.index, slot.number), call).await
+            else {
                 continue;
             };
             if is_repeated(&answer, begun).await {

@@ -5,7 +5,8 @@ use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Sid
 use crate::host::Lane;
 use crate::leader::Leader;
 use crate::protocol::{
-    Answer, BULK_KEEPALIVE, Hello, OpenOrphans, Refusal, Reply, Request, ToLeader, ToMount, Welcome,
+    Answer, BULK_KEEPALIVE, Call, Hello, OpenOrphans, Refusal, Reply, Request, ToLeader, ToMount,
+    Welcome,
 };
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::FileSystem;
@@ -13,8 +14,8 @@ use qsfs_fs::namespace::Operation;
 use qsfs_zstor::id::Epoch;
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -49,6 +50,10 @@ enum LinkError {
 
 /// The means to send requests to the leader.
 pub(super) struct Link {
+    /// See [`Welcome::link`].
+    number: u64,
+    /// Set if the leader runs in this mount. A call that waits must not keep the leader and its filesystem alive.
+    pub(super) local: Option<Weak<Leader>>,
     /// Whether the leader runs in this mount, and changes are answered before they are settled.
     pub(super) answers_early: bool,
     /// Each program that waits has at most one message in this queue.
@@ -104,6 +109,28 @@ impl Link {
     /// Sends a request and waits for the reply. Returns `None` if the link has ended.
     pub(super) async fn ask(&self, request: Request) -> Option<Reply> {
         self.begin(request).await.reply().await
+    }
+
+    /// Has the leader carry out the call with this slot and number. Returns `None` if the link has ended.
+    pub(super) async fn call(&self, (slot, number): (u8, u64), call: Call) -> Option<Reply> {
+        let is_awaited = !self.answers_early;
+        match &self.local {
+            Some(leader) => {
+                leader
+                    .upgrade()?
+                    .execute_own(self.number, (slot, number), &call, is_awaited)
+                    .await
+            }
+            None => {
+                self.ask(Request::Call {
+                    slot,
+                    number,
+                    call,
+                    is_awaited,
+                })
+                .await
+            }
+        }
     }
 
     fn deliver(&self, number: u64, reply: Reply) {
@@ -186,6 +213,8 @@ impl SharedMount {
         let (control, mut control_queue) = mpsc::unbounded_channel();
         let (bulk, bulk_queue) = mpsc::channel(1);
         let link = Arc::new(Link {
+            number: welcome.link,
+            local: route.local.map(Arc::downgrade),
             answers_early: route.local.is_some() && self.options.leader_async,
             control,
             bulk,
@@ -208,7 +237,7 @@ impl SharedMount {
             ended = sending => ended,
             ended = self.receive_messages(&link, receiver, (applied, &welcome), pongs) => ended,
             ended = self.ping(&link, filesystem, welcome.ttl, granted) => ended,
-            ended = self.carry_bulk(&link, route, welcome.link, bulk_queue) => ended,
+            ended = self.carry_bulk(&link, route, bulk_queue) => ended,
         };
         Err(error.into())
     }
@@ -347,12 +376,11 @@ impl SharedMount {
         &self,
         link: &Link,
         route: Route<'_>,
-        number: u64,
         queue: mpsc::Receiver<ToLeader>,
     ) -> Ended {
         let (mut sender, mut receiver) = self.connect(route, Lane::Bulk).await?;
         sender
-            .send(ToLeader::Attach(self.identity.mount, number))
+            .send(ToLeader::Attach(self.identity.mount, link.number))
             .await?;
         let receiving = async {
             loop {

@@ -10,6 +10,8 @@ use super::write_buffer::{BufferedWrite, SealedBatch, WriteBuffer};
 use super::{Result, SharedMount};
 use crate::error::SharedError;
 use crate::protocol::{Answer, Call, Request, ToLeader, Write, WriteData};
+use futures::FutureExt;
+use parking_lot::MutexGuard;
 use qsfs_fs::filesystem::{FsError, WriteRange};
 use qsfs_fs::namespace::{FILE_BYTES_MAX, Ino};
 use std::sync::Arc;
@@ -140,7 +142,7 @@ impl SharedMount {
             .acquire_many_owned(bytes)
             .await;
         let room = room.expect("the semaphore is never closed");
-        let (view, _) = self.linked().await?;
+        let (view, link) = self.linked().await?;
         let found = view.filesystem.getattr(file.ino)?;
         drop(view);
         {
@@ -161,8 +163,10 @@ impl SharedMount {
                 size: found.size,
                 room,
             });
-            if buffer.is_batch_complete() {
-                self.seal(file, &mut buffer);
+            // Where a call costs no round trip, writes are collected only while an earlier batch is held up.
+            let goes_at_once = link.answers_early && *file.finished.borrow() == buffer.batches;
+            if goes_at_once || buffer.is_batch_complete() {
+                self.seal(file, buffer);
             } else if is_first {
                 tokio::spawn(Arc::clone(self).seal_soon(Arc::clone(file), buffer.batches));
             }
@@ -197,18 +201,26 @@ impl SharedMount {
     async fn seal_soon(self: Arc<Self>, file: Arc<OpenFile>, batches: u64) {
         tokio::time::sleep(BATCH_DELAY).await;
         file.until_finished(batches).await;
-        let mut buffer = file.buffer.lock();
+        let buffer = file.buffer.lock();
         if buffer.batches == batches {
-            self.seal(&file, &mut buffer);
+            self.seal(&file, buffer);
         }
     }
 
-    /// Sends the open batch on its way.
-    fn seal(self: &Arc<Self>, file: &Arc<OpenFile>, buffer: &mut WriteBuffer) {
+    /// Sends the open batch on its way, in this thread for as long as nothing has to wait. Returns the number of the
+    /// file's batches so far.
+    fn seal(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        mut buffer: MutexGuard<'_, WriteBuffer>,
+    ) -> u64 {
         let earlier = buffer.batches;
-        let Some(batch) = buffer.seal() else { return };
+        let Some(batch) = buffer.seal() else {
+            return earlier;
+        };
         let (mount, file, witness) = (Arc::clone(self), Arc::clone(file), file.witness());
-        tokio::spawn(async move {
+        drop(buffer);
+        let mut sending = Box::pin(async move {
             let outcome = mount.send_batch(&file, batch, earlier, &witness).await;
             let errno = outcome.as_ref().err().map(SharedError::errno);
             if let (Some(libc::EIO), Err(error)) = (errno, outcome) {
@@ -218,6 +230,10 @@ impl SharedMount {
             file.buffer.lock().finish(errno);
             file.finished.send_replace(earlier + 1);
         });
+        if sending.as_mut().now_or_never().is_none() {
+            tokio::spawn(sending);
+        }
+        earlier + 1
     }
 
     /// Has the leader write a batch, after the `earlier` batches of the file.
@@ -258,11 +274,7 @@ impl SharedMount {
 
     /// Waits until the writes to a file so far are settled or have failed.
     pub(super) async fn flush_file(self: &Arc<Self>, file: &Arc<OpenFile>) {
-        let batches = {
-            let mut buffer = file.buffer.lock();
-            self.seal(file, &mut buffer);
-            buffer.batches
-        };
+        let batches = self.seal(file, file.buffer.lock());
         file.until_finished(batches).await;
     }
 
