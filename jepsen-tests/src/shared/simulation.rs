@@ -64,6 +64,8 @@ pub enum SimulatedMountFault {
     LoseReplies,
     /// The leader is asked to hand the volume over.
     HandOver,
+    /// The leader is killed just after such a request.
+    KillInHandover,
 }
 
 impl SimulatedMountFault {
@@ -78,6 +80,7 @@ impl SimulatedMountFault {
         Self::BreakConnections,
         Self::LoseReplies,
         Self::HandOver,
+        Self::KillInHandover,
     ];
 }
 
@@ -146,7 +149,10 @@ impl MountSimulation {
             if let Some(second) = faults.pop_if(|_| self.rng.random_bool(0.3)) {
                 self.run_into_failover()?;
                 self.inject(second)?;
-            } else if fault == SimulatedMountFault::KillLeader {
+            } else if matches!(
+                fault,
+                SimulatedMountFault::KillLeader | SimulatedMountFault::KillInHandover
+            ) {
                 self.probe(FAILOVER_MAX + LEASE_TTL * u32::from(is_second_death))?;
             }
             self.recover()?;
@@ -354,9 +360,11 @@ impl MountSimulation {
         let others = numbers().filter(|number| Some(*number) != leader);
         let other = others.choose(&mut self.rng).expect("there are machines");
         let victim = match fault {
-            Fault::KillLeader | Fault::PauseLeader | Fault::CutLeader | Fault::LoseReplies => {
-                leader.unwrap_or(other)
-            }
+            Fault::KillLeader
+            | Fault::KillInHandover
+            | Fault::PauseLeader
+            | Fault::CutLeader
+            | Fault::LoseReplies => leader.unwrap_or(other),
             _ => other,
         };
         self.recorder.note(&format!("{fault:?}: machine {victim}"));
@@ -380,6 +388,10 @@ impl MountSimulation {
                     self.world.network.lock().break_connections(victim);
                     self.run_for(200..700)?;
                 }
+            }
+            Fault::KillInHandover => {
+                self.world.cluster.lock().lease.successor = Some(other);
+                self.kill(victim);
             }
             Fault::HandOver => {
                 self.make_busy();

@@ -145,10 +145,16 @@ impl SharedMount {
         // Under a writer that is not shared, the mount is an ordinary follower.
         let is_follower = contact.unshared.is_some()
             || (SeededBug::ReadsStale.is_seeded() && contact.joined_at > 0);
+        // The next leader may not wait for this one, even if the lease was released before its time.
+        let leads = contact
+            .link
+            .as_ref()
+            .is_some_and(|link| link.local.is_some());
+        let may_read = contact.reads_until > now && !(leads && self.host.lease_left().is_zero());
         let Some(filesystem) = contact
             .filesystem
             .clone()
-            .filter(|_| is_follower || contact.reads_until > now)
+            .filter(|_| is_follower || may_read)
         else {
             return match now > *contact.trying_since.get_or_insert(now) + LEASE_WAIT_MAX {
                 true => Err(SharedError::Unavailable(

@@ -173,7 +173,8 @@ impl Session {
         let Some(lease) = lease::if_free(acquired)? else {
             return Ok(());
         };
-        let was_handed_over = view.volume.lease.is_none() || view.successor().is_some();
+        // A request for a handover says nothing, because the writer may have died before it stepped down.
+        let was_handed_over = view.volume.lease.is_none();
         self.was_handed_over
             .store(was_handed_over, Ordering::Release);
         let lease = self.hold(lease, view).await?;

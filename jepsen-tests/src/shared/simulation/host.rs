@@ -186,7 +186,7 @@ impl SimulatedHost {
             self.publish(Leadership::Here {
                 epoch,
                 ttl: LEASE_TTL,
-                was_handed_over: former.holder.is_none() || former.successor.is_some(),
+                was_handed_over: former.holder.is_none(),
             });
             tokio::select! {
                 biased;
