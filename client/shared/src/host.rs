@@ -97,6 +97,9 @@ pub trait SharedHost: Send + Sync + 'static {
     /// Accepts the connections of other mounts to this leader, until the stream is dropped.
     fn accept(&self, epoch: Epoch) -> BoxStream<'static, Box<dyn ByteStream>>;
 
+    /// Waits until the upload limit of this mount allows it to send so many bytes to the leader.
+    async fn admit_upload(&self, bytes: usize);
+
     /// Writes these parts to new datafiles, and starts their push. Blocking.
     fn stage(&self, parts: &[&[u8]]) -> Result<StagedData, StoreError>;
 

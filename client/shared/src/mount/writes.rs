@@ -9,6 +9,7 @@ use super::link::Link;
 use super::write_buffer::{BufferedWrite, SealedBatch, WriteBuffer};
 use super::{Result, SharedMount};
 use crate::error::SharedError;
+use crate::host::SharedHost;
 use crate::protocol::{Answer, Call, Request, ToLeader, Write, WriteData};
 use futures::FutureExt;
 use parking_lot::MutexGuard;
@@ -56,13 +57,21 @@ impl Drop for Upload {
 }
 
 /// A batch on its way to the leader.
-struct BatchCall {
+struct BatchCall<'a> {
+    host: &'a dyn SharedHost,
     ino: Ino,
     batch: Arc<SealedBatch>,
     upload: Option<Upload>,
 }
 
-impl BatchCall {
+impl BatchCall<'_> {
+    /// Keeps the upload limit. The leader's own data counts only when it is pushed.
+    async fn admit(&self, link: &Link, data: &[u8]) {
+        if link.local.is_none() {
+            self.host.admit_upload(data.len()).await;
+        }
+    }
+
     /// Uploads a large batch on this link, unless that was done before. Returns `None` if the link has ended.
     async fn data_on(&mut self, link: &Arc<Link>) -> Result<Option<WriteData>> {
         let data = &self.batch.data;
@@ -77,8 +86,10 @@ impl BatchCall {
             let turn = link.uploading.lock().await;
             for start in (0..data.len()).step_by(UPLOAD_PART_BYTES) {
                 let part = data.slice(start..data.len().min(start + UPLOAD_PART_BYTES));
-                // If the link has ended, the request below gets no reply.
-                let _ = link.bulk.send(ToLeader::Upload(part)).await;
+                self.admit(link, &part).await;
+                if link.bulk.send(ToLeader::Upload(part)).await.is_err() {
+                    return Ok(None);
+                }
             }
             let lengths = self.batch.ranges.iter().map(|range| range.bytes).collect();
             let mut request = link.begin(Request::Stage(lengths)).await;
@@ -102,9 +113,12 @@ impl BatchCall {
     }
 }
 
-impl PreparedCall for BatchCall {
+impl PreparedCall for BatchCall<'_> {
     async fn on(&mut self, link: &Arc<Link>) -> Result<Option<Call>> {
         let data = self.data_on(link).await?;
+        if let Some(WriteData::Inline(data)) = &data {
+            self.admit(link, data).await;
+        }
         Ok(data.map(|data| {
             Call::Write(Write {
                 ino: self.ino,
@@ -245,6 +259,7 @@ impl SharedMount {
         witness: &LockWitness,
     ) -> Result<()> {
         let mut call = BatchCall {
+            host: self.host.as_ref(),
             ino: file.ino,
             batch,
             upload: None,

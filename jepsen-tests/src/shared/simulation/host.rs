@@ -352,6 +352,8 @@ impl SharedHost for SimulatedHost {
         UnboundedReceiverStream::new(network.listen(self.access.machine, epoch)).boxed()
     }
 
+    async fn admit_upload(&self, _bytes: usize) {}
+
     fn stage(&self, _parts: &[&[u8]]) -> Result<StagedData, StoreError> {
         unreachable!("the workload has no large writes")
     }

@@ -13,6 +13,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::{Mutex, RwLock};
 use qsfs_fs::store_api::StoreError;
+use qsfs_link::{Class, scheduler};
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_shared::{ByteStream, DatafileState, Lane, Leadership, SharedHost, StagedData};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, VolumeId};
@@ -165,6 +166,10 @@ impl SharedHost for VolumeHost {
             || futures::stream::empty().boxed(),
             |relays| relays.accept(epoch),
         )
+    }
+
+    async fn admit_upload(&self, bytes: usize) {
+        scheduler().upload().admit(Class::Push, bytes as u64).await;
     }
 
     fn stage(&self, parts: &[&[u8]]) -> Result<StagedData, StoreError> {
