@@ -55,8 +55,9 @@ pub struct TcpState {
     pub received_packets: u32,
     /// Retransmission timeouts since the last acknowledgement.
     pub timeouts: u8,
-    /// Bytes that are on their way. Lost packets and packets that have arrived out of order do not count.
-    pub(crate) in_flight_bytes: usize,
+    /// Bytes that are on their way if all packets are full. Lost packets and packets that have arrived out of order do
+    /// not count.
+    in_flight_bytes: usize,
     /// Bytes that the kernel has accepted but not yet sent.
     pub(crate) unsent_bytes: usize,
     /// The size of a full packet's payload.
@@ -102,6 +103,14 @@ impl TcpState {
             unsent_bytes: info.notsent_bytes as usize,
             segment_bytes: info.snd_mss as usize,
         })
+    }
+
+    /// Returns how many of the bytes that were written to the connection are on their way.
+    pub(crate) fn in_flight_of(&self, written_bytes: u64) -> usize {
+        let unacknowledged = written_bytes.saturating_sub(self.acknowledged_bytes);
+        let unacknowledged = usize::try_from(unacknowledged).unwrap_or(usize::MAX);
+        self.in_flight_bytes
+            .min(unacknowledged.saturating_sub(self.unsent_bytes))
     }
 }
 
@@ -164,6 +173,20 @@ mod tests {
         assert_eq!((before.received_packets, after.received_packets), (0, 1));
         assert_eq!((after.in_flight_bytes, after.unsent_bytes), (0, 0));
         assert!(!has_lost_address(client.local_addr().unwrap()));
+    }
+
+    /// Two short urgent messages once filled their window, so that the push gave up most of the link for them.
+    #[test]
+    fn short_messages_do_not_count_as_full_packets() {
+        let state = TcpState {
+            acknowledged_bytes: 1_000,
+            in_flight_bytes: 2 * 1_448,
+            unsent_bytes: 50,
+            ..TcpState::default()
+        };
+        assert_eq!(state.in_flight_of(1_250), 200);
+        // The other bytes are lost, or have arrived out of order.
+        assert_eq!(state.in_flight_of(90_000), 2 * 1_448);
     }
 
     #[test]

@@ -28,6 +28,8 @@ pub struct PacedStream {
     connection: u64,
     allowed_bytes: usize,
     allowed_until: Instant,
+    /// The bytes that the kernel has accepted so far.
+    written_bytes: u64,
     /// The kernel's count of acknowledged bytes at the last decision.
     acknowledged_bytes: Option<u64>,
     pause: Option<Pin<Box<Sleep>>>,
@@ -46,6 +48,7 @@ impl PacedStream {
             connection: CONNECTIONS.fetch_add(1, Ordering::Relaxed),
             allowed_bytes: 0,
             allowed_until: Instant::now(),
+            written_bytes: 0,
             acknowledged_bytes: None,
             pause: None,
             bbr_started_at: Instant::now(),
@@ -53,13 +56,13 @@ impl PacedStream {
     }
 
     /// Waits until `allowed_bytes` is positive.
-    fn poll_allowance(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    fn poll_allowance(&mut self, context: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<()> {
         while self.allowed_bytes == 0 || self.allowed_until < Instant::now() {
             if let Some(pause) = &mut self.pause {
                 ready!(pause.as_mut().poll(context));
                 self.pause = None;
             }
-            match self.decide() {
+            match self.decide(parts.iter().map(|part| part.len()).sum()) {
                 Decision::Send(bytes) => {
                     self.allowed_bytes = bytes;
                     self.allowed_until = Instant::now() + ALLOWANCE_LIFE;
@@ -70,7 +73,7 @@ impl PacedStream {
         Poll::Ready(())
     }
 
-    fn decide(&mut self) -> Decision {
+    fn decide(&mut self, wanted_bytes: usize) -> Decision {
         let Ok(state) = TcpState::of(&self.stream) else {
             // Send without a limit. If the connection is broken, the write reports the error. If the kernel is too old
             // to report the state, only the kernel's congestion control applies.
@@ -92,8 +95,9 @@ impl PacedStream {
         };
         let seen = Observation {
             round_trip: has_new_sample.then_some(state.round_trip),
-            in_flight_bytes: state.in_flight_bytes,
+            in_flight_bytes: state.in_flight_of(self.written_bytes),
             unsent_bytes: state.unsent_bytes,
+            wanted_bytes,
             segment_bytes: state.segment_bytes,
         };
         scheduler().decide(sender, seen)
@@ -124,13 +128,14 @@ impl AsyncWrite for PacedStream {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_allowance(context));
+        ready!(self.poll_allowance(context, parts));
         let (shortened, mut parts) = (first_bytes(parts, self.allowed_bytes), parts);
         if let Some(shortened) = &shortened {
             parts = shortened;
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, parts))?;
         self.allowed_bytes -= written;
+        self.written_bytes += written as u64;
         scheduler().note_sent(self.class.get(), written);
         Poll::Ready(Ok(written))
     }

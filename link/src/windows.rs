@@ -51,6 +51,8 @@ pub(crate) struct Observation {
     pub(crate) round_trip: Option<Duration>,
     pub(crate) in_flight_bytes: usize,
     pub(crate) unsent_bytes: usize,
+    /// The length of the write that waits for the decision.
+    pub(crate) wanted_bytes: usize,
     pub(crate) segment_bytes: usize,
 }
 
@@ -67,6 +69,8 @@ struct Flow {
     window: Window,
     /// The connections that are sending, and when each of them last asked.
     connections: BTreeMap<u64, Duration>,
+    /// When any connection last asked.
+    asked_at: Duration,
 }
 
 /// The windows of all flows of a process.
@@ -111,6 +115,7 @@ impl<Peer: Ord + Copy> Windows<Peer> {
             .or_insert_with(|| Flow {
                 window: Window::new(sender.class),
                 connections: BTreeMap::new(),
+                asked_at: now,
             });
         flow.window.set_yielding(yields);
         if let Some(round_trip) = seen.round_trip {
@@ -121,10 +126,14 @@ impl<Peer: Ord + Copy> Windows<Peer> {
             }
         }
         let linger = flow.window.round_trip() + LINGER;
-        flow.connections.insert(sender.connection, now);
+        flow.asked_at = now;
+        // A connection with only short messages, such as the answers to a push, takes no share from the others.
+        if seen.in_flight_bytes + seen.unsent_bytes + seen.wanted_bytes >= seen.segment_bytes {
+            flow.connections.insert(sender.connection, now);
+        }
         flow.connections.retain(|_, asked| *asked + linger > now);
 
-        let share = flow.window.bytes(now, baseline) / flow.connections.len();
+        let share = flow.window.bytes(now, baseline) / flow.connections.len().max(1);
         let share = share.max(SEGMENTS_MIN * seen.segment_bytes);
         let room = share.saturating_sub(seen.in_flight_bytes + seen.unsent_bytes);
         // Only full packets are sent, because each packet has headers.
@@ -148,8 +157,43 @@ impl<Peer: Ord + Copy> Windows<Peer> {
             return;
         }
         self.swept_at = now;
-        let is_in_use = |flow: &Flow| flow.connections.values().any(|asked| *asked + IDLE > now);
-        self.flows.retain(|_, flow| is_in_use(flow));
+        self.flows.retain(|_, flow| flow.asked_at + IDLE > now);
         self.baselines.retain(|_, baseline| !baseline.is_stale(now));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Asks for a connection of a push that has nothing in flight.
+    fn ask(
+        windows: &mut Windows<()>,
+        now_ms: u64,
+        connection: u64,
+        wanted_bytes: usize,
+    ) -> Decision {
+        let sender = Sender {
+            peer: (),
+            class: Class::Push,
+            connection,
+        };
+        let seen = Observation {
+            round_trip: Some(Duration::from_millis(80)),
+            in_flight_bytes: 0,
+            unsent_bytes: 0,
+            wanted_bytes,
+            segment_bytes: 1_024,
+        };
+        windows.decide(Duration::from_millis(now_ms), sender, seen)
+    }
+
+    /// The answers of an agent to a push once took most of the window in which the agent relayed to the same machine.
+    #[test]
+    fn only_connections_with_full_packets_share_a_window() {
+        let windows = &mut Windows::default();
+        ask(windows, 0, 1, 30);
+        assert_eq!(ask(windows, 1, 2, 50_000), Decision::Send(16_384));
+        assert_eq!(ask(windows, 2, 3, 50_000), Decision::Send(8_192));
     }
 }

@@ -176,6 +176,7 @@ impl World {
             round_trip: round_trip_s.map(Duration::from_secs_f64),
             in_flight_bytes: connection.in_flight.len() * self.segment_bytes,
             unsent_bytes: 0,
+            wanted_bytes: self.segment_bytes,
             segment_bytes: self.segment_bytes,
         };
         let (windows, clock_s) = &mut self.processes[connection.process];
