@@ -117,6 +117,10 @@ impl<Peer: Ord + Copy> Windows<Peer> {
                 connections: BTreeMap::new(),
                 asked_at: now,
             });
+        let pause = now - std::mem::replace(&mut flow.asked_at, now);
+        if sender.class == Class::Push && pause > flow.window.round_trip() / 4 + PAUSE_MAX * 2 {
+            flow.window.resume(now);
+        }
         flow.window.set_yielding(yields);
         if let Some(round_trip) = seen.round_trip {
             baseline.add(now, round_trip);
@@ -126,7 +130,6 @@ impl<Peer: Ord + Copy> Windows<Peer> {
             }
         }
         let linger = flow.window.round_trip() + LINGER;
-        flow.asked_at = now;
         // A connection with only short messages, such as the answers to a push, takes no share from the others.
         if seen.in_flight_bytes + seen.unsent_bytes + seen.wanted_bytes >= seen.segment_bytes {
             flow.connections.insert(sender.connection, now);
@@ -195,5 +198,15 @@ mod tests {
         ask(windows, 0, 1, 30);
         assert_eq!(ask(windows, 1, 2, 50_000), Decision::Send(16_384));
         assert_eq!(ask(windows, 2, 3, 50_000), Decision::Send(8_192));
+    }
+
+    #[test]
+    fn after_a_pause_a_push_spreads_its_window_over_a_round_trip() {
+        let windows = &mut Windows::default();
+        let allowed = [0, 500, 520, 540, 560, 580].map(|now_ms| ask(windows, now_ms, 1, 50_000));
+        assert_eq!(
+            allowed,
+            [16, 6, 6, 10, 14, 16].map(|kib| Decision::Send(kib << 10))
+        );
     }
 }

@@ -35,6 +35,8 @@ const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
 const HELPLESS_TIME: Duration = Duration::from_millis(100);
 /// The part of its window that a flow keeps while it yields.
 const YIELDING_PART: f64 = 0.125;
+/// The part of its window with which a flow resumes after a pause.
+const RESUMING_PART: f64 = 0.125;
 /// During a drain, a flow sends at this part of its rate.
 const DRAIN_PART: f64 = 0.9;
 
@@ -51,6 +53,8 @@ pub(super) struct Window {
     full_at: Option<Duration>,
     /// Since when the queue is too long although the window is the smallest.
     helpless_since: Option<Duration>,
+    /// The end of the last pause.
+    resumed_at: Option<Duration>,
 }
 
 impl Window {
@@ -66,6 +70,7 @@ impl Window {
             adjusted_at: Duration::ZERO,
             full_at: None,
             helpless_since: None,
+            resumed_at: None,
         }
     }
 
@@ -79,6 +84,12 @@ impl Window {
 
     pub(super) fn note_full(&mut self, now: Duration) {
         self.full_at = Some(now);
+    }
+
+    /// Opens the window gradually during the next round trip, because the flow has had nothing to send. A whole window
+    /// at once would overflow the buffer of the link.
+    pub(super) fn resume(&mut self, now: Duration) {
+        self.resumed_at = Some(now);
     }
 
     pub(super) fn set_yielding(&mut self, yields: bool) {
@@ -104,6 +115,10 @@ impl Window {
             // remainder of our own queue that the last drain has left.
             let drained = (baseline.empty() + baseline.without_us() * 3) / 4;
             bytes *= DRAIN_PART * drained.div_duration_f64(self.round_trip).min(1.0);
+        }
+        if let Some(resumed_at) = self.resumed_at {
+            bytes *=
+                (RESUMING_PART + (now - resumed_at).div_duration_f64(self.round_trip())).min(1.0);
         }
         bytes.max(BYTES_MIN) as usize
     }
