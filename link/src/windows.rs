@@ -5,6 +5,9 @@
 //! queue builds up. All flows through a link see the same queue, so together they fill the link and keep its buffer
 //! nearly empty, also when they belong to different processes.
 //!
+//! A push is only as fast as its slowest flow. A flow that meets a second queue at its peer would give way to the other
+//! flows until it starves. So the slower flows of a push tolerate a longer queue than the faster flows.
+//!
 //! Invariants:
 //! - Every connection may always have [`SEGMENTS_MIN`] packets in flight, so no class starves.
 //! - While a more urgent class waits for its window, a flow uses only what that class leaves free, but at least an
@@ -108,6 +111,7 @@ impl<Peer: Ord + Copy> Windows<Peer> {
         self.forget_idle(now);
         let more_urgent = &self.waits_until[..sender.class as usize];
         let yields = more_urgent.iter().any(|until| *until > now);
+        let fair_rate = self.fair_rate(now, sender.class);
         let baseline = self.baselines.entry(sender.peer).or_default();
         let flow = self
             .flows
@@ -124,7 +128,7 @@ impl<Peer: Ord + Copy> Windows<Peer> {
         flow.window.set_yielding(yields);
         if let Some(round_trip) = seen.round_trip {
             baseline.add(now, round_trip);
-            flow.window.adjust(now, round_trip, baseline);
+            flow.window.adjust(now, round_trip, baseline, fair_rate);
             if flow.window.is_helpless(now, baseline) && self.large_window_until <= now {
                 baseline.restart(now, round_trip);
             }
@@ -153,6 +157,24 @@ impl<Peer: Ord + Copy> Windows<Peer> {
             }
         }
         Decision::Wait((flow.window.round_trip() / 8).clamp(PAUSE_MIN, PAUSE_MAX))
+    }
+
+    /// Returns the rate that a flow of this class should have, if any: for a push, the mean rate of its flows that wait
+    /// for their windows.
+    fn fair_rate(&self, now: Duration, class: Class) -> Option<f64> {
+        if class != Class::Push {
+            return None;
+        }
+        let windows = self
+            .flows
+            .iter()
+            .filter(|((_, other), _)| *other == class)
+            .map(|(_, flow)| &flow.window);
+        let full = windows.filter(|window| window.was_full(now));
+        let (sum, count) = full.fold((0.0, 0), |(sum, count), window| {
+            (sum + window.rate(), count + 1)
+        });
+        (count > 1).then(|| sum / f64::from(count))
     }
 
     fn forget_idle(&mut self, now: Duration) {

@@ -231,6 +231,30 @@ fn a_push_to_three_peers_fills_the_link_and_keeps_its_queue_short() {
     }
 }
 
+/// The flow to a site that also relayed an upload once shrank to nothing, and the whole push waited for that flow.
+#[test]
+fn a_flow_of_a_push_keeps_up_although_it_meets_a_second_queue() {
+    let mut world = World::new(1);
+    world.segment_bytes = 1448;
+    world.link = Link {
+        bytes_per_s: 100e6 / 8.0,
+        round_trip_s: 0.08,
+        buffer_s: 0.1,
+        loss: 0.0,
+    };
+    for peer in 0..3 {
+        world.connect(0, peer, Class::Push);
+    }
+    world.settle();
+    world.connections[0].extra_round_trip_s += 0.025;
+    world.run(4.0);
+    let outcome = world.run(4.0);
+    assert!(
+        outcome.used() >= 0.9 && outcome.parts[0] >= 0.27,
+        "{outcome:?}"
+    );
+}
+
 /// Delayed acknowledgements once ended the doubling of a new window, which then needed 20 round trips for 10 Mbit/s.
 #[test]
 fn a_new_window_keeps_doubling_although_its_first_round_trips_vary() {

@@ -39,6 +39,13 @@ const YIELDING_PART: f64 = 0.125;
 const RESUMING_PART: f64 = 0.125;
 /// During a drain, a flow sends at this part of its rate.
 const DRAIN_PART: f64 = 0.9;
+/// A flow of a push that is slower than the others by some part tolerates a queue that is longer by this many times
+/// that part.
+const LAG_GAIN: f64 = 8.0;
+/// The fastest flows of a push keep this part of the queue, so that they still fill the link.
+const QUEUE_FACTOR_MIN: f64 = 0.5;
+/// The slowest flow tolerates two queues, one at each end of its path.
+const QUEUE_FACTOR_MAX: f64 = 2.0;
 
 #[derive(Debug)]
 pub(super) struct Window {
@@ -80,6 +87,23 @@ impl Window {
 
     pub(super) fn is_smallest(&self) -> bool {
         self.bytes <= BYTES_MIN
+    }
+
+    /// True if a connection has waited for this window within the last round trip.
+    pub(super) fn was_full(&self, now: Duration) -> bool {
+        self.full_at.is_some_and(|at| at + self.round_trip() >= now)
+    }
+
+    /// The bytes per second that the window lets through.
+    pub(super) fn rate(&self) -> f64 {
+        self.bytes / self.round_trip().as_secs_f64()
+    }
+
+    /// Returns by which factor the flow may lengthen the queue because it is slower than `fair_rate`, or must shorten
+    /// the queue because it is faster.
+    fn queue_factor(&self, fair_rate: Option<f64>) -> f64 {
+        let lag = fair_rate.map_or(0.0, |fair_rate| 1.0 - self.rate() / fair_rate);
+        (1.0 + LAG_GAIN * lag).clamp(QUEUE_FACTOR_MIN, QUEUE_FACTOR_MAX)
     }
 
     pub(super) fn note_full(&mut self, now: Duration) {
@@ -135,7 +159,13 @@ impl Window {
     }
 
     /// Changes the window by a new sample of the round trip, in proportion to the time since the last sample.
-    pub(super) fn adjust(&mut self, now: Duration, round_trip: Duration, baseline: &Baseline) {
+    pub(super) fn adjust(
+        &mut self,
+        now: Duration,
+        round_trip: Duration,
+        baseline: &Baseline,
+        fair_rate: Option<f64>,
+    ) {
         let elapsed = now - std::mem::replace(&mut self.adjusted_at, now);
         // Ignore samples during a drain and shortly after it: their short round trips do not mean that the link has
         // room.
@@ -146,10 +176,12 @@ impl Window {
         let rounds = elapsed.div_duration_f64(self.round_trip()).min(1.0);
         let allowed_queue = match self.yielding_bytes {
             Some(_) => baseline.allowed_queue() / 2,
-            None => baseline.allowed_queue(),
+            None => baseline
+                .allowed_queue()
+                .mul_f64(self.queue_factor(fair_rate)),
         };
         let goal = baseline.without_us() + allowed_queue;
-        let was_full = self.full_at.is_some_and(|at| at + self.round_trip() >= now);
+        let was_full = self.was_full(now);
         if round_trip <= goal && !was_full {
             // Do not grow a window that was not full, because it has not shown that the link carries more.
             return;
