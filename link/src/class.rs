@@ -1,7 +1,7 @@
 //! The classes of traffic, which determine what is sent first.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The urgency of a transfer. More urgent classes compare as smaller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -48,21 +48,37 @@ impl Class {
 
 /// The class of a connection, which can be changed while the connection is in use. Clones share the value.
 #[derive(Debug, Clone)]
-pub struct SharedClass(Arc<AtomicUsize>);
+pub struct SharedClass {
+    index: Arc<AtomicUsize>,
+    has_reverse_queue: Arc<AtomicBool>,
+}
 
 impl SharedClass {
     /// Creates a shared value that starts as `class`.
     pub fn new(class: Class) -> Self {
-        Self(Arc::new(AtomicUsize::new(class as usize)))
+        Self {
+            index: Arc::new(AtomicUsize::new(class as usize)),
+            has_reverse_queue: Arc::default(),
+        }
     }
 
     /// Returns the class that was set last.
     pub fn get(&self) -> Class {
-        Class::ALL[self.0.load(Ordering::Relaxed)]
+        Class::ALL[self.index.load(Ordering::Relaxed)]
     }
 
     /// Changes the class for all clones.
     pub fn set(&self, class: Class) {
-        self.0.store(class as usize, Ordering::Relaxed);
+        self.index.store(class as usize, Ordering::Relaxed);
+    }
+
+    /// Declares that the peer sends on what it receives. Its acknowledgements then wait in the queue of its uplink,
+    /// which lengthens the round trip but is no reason to send less.
+    pub fn expect_reverse_queue(&self) {
+        self.has_reverse_queue.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_reverse_queue(&self) -> bool {
+        self.has_reverse_queue.load(Ordering::Relaxed)
     }
 }

@@ -92,6 +92,7 @@ impl PacedStream {
             peer: self.peer,
             class: self.class.get(),
             connection: self.connection,
+            has_reverse_queue: self.class.has_reverse_queue(),
         };
         let seen = Observation {
             round_trip: has_new_sample.then_some(state.round_trip),

@@ -45,6 +45,8 @@ pub(crate) struct Sender<Peer> {
     pub(crate) peer: Peer,
     pub(crate) class: Class,
     pub(crate) connection: u64,
+    /// See [`crate::SharedClass::expect_reverse_queue`].
+    pub(crate) has_reverse_queue: bool,
 }
 
 /// What the kernel reports about a connection.
@@ -125,6 +127,7 @@ impl<Peer: Ord + Copy> Windows<Peer> {
         if sender.class == Class::Push && pause > flow.window.round_trip() / 4 + PAUSE_MAX * 2 {
             flow.window.resume(now);
         }
+        flow.window.has_reverse_queue |= sender.has_reverse_queue;
         flow.window.set_yielding(yields);
         if let Some(round_trip) = seen.round_trip {
             baseline.add(now, round_trip);
@@ -202,6 +205,7 @@ mod tests {
             peer: (),
             class: Class::Push,
             connection,
+            has_reverse_queue: false,
         };
         let seen = Observation {
             round_trip: Some(Duration::from_millis(80)),

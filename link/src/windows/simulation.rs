@@ -97,6 +97,21 @@ impl World {
         }
     }
 
+    /// A link of 100 Mbit/s with a round trip of 80 ms.
+    fn continental() -> Self {
+        let link = Link {
+            bytes_per_s: 100e6 / 8.0,
+            round_trip_s: 0.08,
+            buffer_s: 0.1,
+            loss: 0.0,
+        };
+        Self {
+            link,
+            segment_bytes: 1448,
+            ..Self::new(1)
+        }
+    }
+
     fn connect(&mut self, process: usize, peer: u8, class: Class) -> &mut Connection {
         let number = self.connections.len();
         self.connections.push(Connection {
@@ -105,6 +120,7 @@ impl World {
                 peer,
                 class,
                 connection: number as u64,
+                has_reverse_queue: false,
             },
             active_s: self.now_s..f64::MAX,
             extra_round_trip_s: self.link.round_trip_s * 0.1 * f64::from(peer),
@@ -234,14 +250,7 @@ fn a_push_to_three_peers_fills_the_link_and_keeps_its_queue_short() {
 /// The flow to a site that also relayed an upload once shrank to nothing, and the whole push waited for that flow.
 #[test]
 fn a_flow_of_a_push_keeps_up_although_it_meets_a_second_queue() {
-    let mut world = World::new(1);
-    world.segment_bytes = 1448;
-    world.link = Link {
-        bytes_per_s: 100e6 / 8.0,
-        round_trip_s: 0.08,
-        buffer_s: 0.1,
-        loss: 0.0,
-    };
+    let mut world = World::continental();
     for peer in 0..3 {
         world.connect(0, peer, Class::Push);
     }
@@ -253,6 +262,19 @@ fn a_flow_of_a_push_keeps_up_although_it_meets_a_second_queue() {
         outcome.used() >= 0.9 && outcome.parts[0] >= 0.27,
         "{outcome:?}"
     );
+}
+
+#[test]
+fn a_flow_that_expects_a_reverse_queue_does_not_give_way_to_that_queue() {
+    let used = [false, true].map(|is_expected| {
+        let mut world = World::continental();
+        world.connect(0, 0, Class::Push).sender.has_reverse_queue = is_expected;
+        world.settle();
+        world.connections[0].extra_round_trip_s = 0.03;
+        world.run(3.0);
+        world.run(4.0).used()
+    });
+    assert!(used[0] < 0.7 && used[1] > 0.85, "{used:?}");
 }
 
 /// Delayed acknowledgements once ended the doubling of a new window, which then needed 20 round trips for 10 Mbit/s.

@@ -44,7 +44,7 @@ const DRAIN_PART: f64 = 0.9;
 const LAG_GAIN: f64 = 8.0;
 /// The fastest flows of a push keep this part of the queue, so that they still fill the link.
 const QUEUE_FACTOR_MIN: f64 = 0.5;
-/// The slowest flow tolerates two queues, one at each end of its path.
+/// No flow tolerates more than two queues.
 const QUEUE_FACTOR_MAX: f64 = 2.0;
 
 #[derive(Debug)]
@@ -62,6 +62,7 @@ pub(super) struct Window {
     helpless_since: Option<Duration>,
     /// The end of the last pause.
     resumed_at: Option<Duration>,
+    pub(super) has_reverse_queue: bool,
 }
 
 impl Window {
@@ -78,6 +79,7 @@ impl Window {
             full_at: None,
             helpless_since: None,
             resumed_at: None,
+            has_reverse_queue: false,
         }
     }
 
@@ -102,6 +104,9 @@ impl Window {
     /// Returns by which factor the flow may lengthen the queue because it is slower than `fair_rate`, or must shorten
     /// the queue because it is faster.
     fn queue_factor(&self, fair_rate: Option<f64>) -> f64 {
+        if self.has_reverse_queue {
+            return QUEUE_FACTOR_MAX;
+        }
         let lag = fair_rate.map_or(0.0, |fair_rate| 1.0 - self.rate() / fair_rate);
         (1.0 + LAG_GAIN * lag).clamp(QUEUE_FACTOR_MIN, QUEUE_FACTOR_MAX)
     }

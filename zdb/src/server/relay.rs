@@ -127,6 +127,10 @@ async fn park(
         return turn_away(stream, replaced).await;
     };
     class.set(dialer.class);
+    if dialer.class == Class::Push {
+        // The leading mount pushes what it gets here.
+        class.expect_reverse_queue();
+    }
     let splicing = splice(&mut stream, &mut dialer.stream);
     let spliced = dialer.ended.run_until_cancelled(splicing).await;
     spliced.unwrap_or(Ok(()))
