@@ -46,7 +46,7 @@ use worker::PushWorker;
 #[doc(hidden)]
 pub use crate::compat::push::*;
 
-/// Limit on the transfers that run at the same time.
+/// Limit on the transfers that run at the same time, unless their datafiles are small.
 pub const TRANSFERS_MAX: usize = 2;
 /// Deadline of one commit.
 pub const COMMIT_DEADLINE: Duration = Duration::from_secs(20);

@@ -180,6 +180,12 @@ impl Lifecycle {
         entry.is_some_and(|entry| !std::mem::replace(&mut entry.nearly_stored, true))
     }
 
+    /// Changes how many transfers may run at a time. Returns true if the limit has risen; the caller must then send a
+    /// [`PushEvent::Tick`].
+    pub(crate) const fn limit_transfers(&mut self, transfers_max: usize) -> bool {
+        transfers_max > std::mem::replace(&mut self.transfers_max, transfers_max)
+    }
+
     /// The head as last committed by this writer.
     pub const fn head(&self) -> Head {
         self.head

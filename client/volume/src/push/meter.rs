@@ -1,5 +1,6 @@
 //! Counts what each transfer has stored, and tells the backlog of the store how the push goes.
 
+use super::TRANSFERS_MAX;
 use super::transfer::TransferContext;
 use crate::backlog::PushSample;
 use crate::store::layout::Stage;
@@ -19,6 +20,11 @@ const FIRST_SAMPLE_EVERY: Duration = Duration::from_millis(10);
 /// The bytes of a datafile count as progress at most this many times. A datafile may have to be stored again after a
 /// refused commit, but attempts that fail for ever must not look like progress.
 const STORED_TIMES_MAX: u64 = 2;
+/// Limit on the transfers of small datafiles that run at the same time. Such a transfer waits for round trips for much
+/// of its time, so [`TRANSFERS_MAX`] of them would leave the link idle.
+pub(super) const SMALL_TRANSFERS_MAX: usize = 4;
+/// The datafiles that are being transferred count as small while they have at most this many bytes together.
+const SMALL_TRANSFERS_BYTES: u64 = 36 << 20;
 
 /// The progress of one datafile, over all attempts.
 struct DatafileProgress {
@@ -90,6 +96,18 @@ impl PushMeter {
             }
         }
         oldest
+    }
+
+    /// Returns how many transfers may run at a time, given the datafiles that are being transferred.
+    pub(super) fn transfers_max(&self) -> usize {
+        let running = self
+            .datafiles
+            .values()
+            .filter(|progress| progress.left_bytes() > 0);
+        match running.map(|progress| progress.bytes).sum::<u64>() {
+            ..=SMALL_TRANSFERS_BYTES => SMALL_TRANSFERS_MAX,
+            _ => TRANSFERS_MAX,
+        }
     }
 
     /// Returns the datafiles whose transfer is so close to its end that the next transfer should begin.

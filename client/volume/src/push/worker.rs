@@ -3,7 +3,7 @@
 use super::committed_data::CommitListener;
 use super::interrupted::InterruptedUploads;
 use super::lifecycle::{Lifecycle, PushAction, PushEvent, Sealed};
-use super::meter::PushMeter;
+use super::meter::{PushMeter, SMALL_TRANSFERS_MAX};
 use super::transfer::{StoredStripe, TransferContext, TransferError, transfer_or_continue};
 use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release, unfinished};
 use qsfs_proto::api::{Head, MetadError, Mutation};
@@ -19,7 +19,7 @@ use tracing::{Instrument, Span};
 
 /// Capacity of the channel for results: each transfer reports twice, and at most one commit or query to metad is under
 /// way.
-const RESULTS_MAX: usize = 2 * TRANSFERS_MAX + 1;
+const RESULTS_MAX: usize = 2 * SMALL_TRANSFERS_MAX + 1;
 /// Limit on the earlier stripes of a datafile that are remembered. The commit of an even older stripe has long passed
 /// its deadline.
 const FORMER_SALTS_MAX: usize = 16;
@@ -191,7 +191,13 @@ impl PushWorker {
     /// Begins the next transfer when the running transfer is nearly done.
     async fn overlap_transfers(&mut self) {
         loop {
-            let mut changed = false;
+            // Retries run no more at once than can be kept as interrupted uploads.
+            let transfers_max = if self.errors.is_empty() {
+                self.meter.transfers_max()
+            } else {
+                TRANSFERS_MAX
+            };
+            let mut changed = self.core.limit_transfers(transfers_max);
             for id in self.meter.nearly_stored() {
                 changed |= self.core.nearly_stored(id);
             }
