@@ -17,7 +17,7 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -38,6 +38,9 @@ const SILENT_ROUND_TRIPS: u32 = 4;
 const OPEN_DELAY_MAX: Duration = Duration::from_secs(1);
 /// A read lease ends earlier by `1 / DRIFT_PART` of its length, in case the clocks run at different speeds.
 const DRIFT_PART: u32 = 50;
+/// The number of batches that may be uploaded and not pushed yet. With more, the upload would crowd out the push at the
+/// site of the relay, and other files would wait behind the leader's backlog.
+pub(super) const STAGING_MAX: usize = 6;
 
 /// Why there is no link.
 #[derive(Debug, thiserror::Error)]
@@ -59,6 +62,8 @@ pub(super) struct Link {
     /// Each program that waits has at most one message in this queue.
     control: mpsc::UnboundedSender<ToLeader>,
     pub(super) bulk: mpsc::Sender<ToLeader>,
+    /// One permit for each further batch that may be on its way to the backends.
+    pub(super) staging: Semaphore,
     /// Held while the parts of one upload are sent.
     pub(super) uploading: tokio::sync::Mutex<()>,
     waiting: Mutex<HashMap<u64, oneshot::Sender<Reply>>>,
@@ -218,6 +223,7 @@ impl SharedMount {
             answers_early: route.local.is_some() && self.options.leader_async,
             control,
             bulk,
+            staging: Semaphore::new(STAGING_MAX),
             uploading: tokio::sync::Mutex::default(),
             waiting: Mutex::default(),
             last_request: AtomicU64::default(),

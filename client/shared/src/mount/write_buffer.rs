@@ -15,7 +15,7 @@ const BATCH_BYTES_MIN: usize = 2 << 20;
 /// The size at which later batches are complete. Each becomes a datafile, so large batches save records in metad.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 /// A batch is complete when it has `1 / BATCH_PART` of what was written before it, within the limits above.
-const BATCH_PART: usize = 8;
+const BATCH_PART: usize = 24;
 
 /// Writes in the order in which programs made them.
 #[derive(Debug)]

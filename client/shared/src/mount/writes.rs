@@ -5,7 +5,7 @@
 
 use super::calls::{PreparedCall, WRITE_SLOTS, failure, is_repeated};
 use super::files::{FileHandle, LockWitness, OpenFile};
-use super::link::Link;
+use super::link::{Link, STAGING_MAX};
 use super::write_buffer::{BufferedWrite, SealedBatch, WriteBuffer};
 use super::{Result, SharedMount};
 use crate::error::SharedError;
@@ -29,7 +29,9 @@ const BYTES_PER_SLOT: usize = 64 << 10;
 /// The part of the buffers that large writes leave to small ones.
 const RESERVED_BYTES: usize = 16 << 20;
 /// The size of the messages of an upload.
-const UPLOAD_PART_BYTES: usize = 256 << 10;
+const UPLOAD_PART_BYTES: usize = 64 << 10;
+/// A batch is not uploaded while more earlier batches of its file are on their way, so that files take turns.
+const BATCHES_AHEAD_MAX: u64 = 2 * STAGING_MAX as u64;
 /// A batch takes further writes for this long, and for as long as the batch before it is on its way.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 
@@ -83,6 +85,7 @@ impl BatchCall<'_> {
             .take_if(|upload| !Arc::ptr_eq(&upload.link, link));
         let begun = Instant::now();
         while self.upload.is_none() {
+            let _staging = link.staging.acquire().await;
             let turn = link.uploading.lock().await;
             for start in (0..data.len()).step_by(UPLOAD_PART_BYTES) {
                 let part = data.slice(start..data.len().min(start + UPLOAD_PART_BYTES));
@@ -264,6 +267,8 @@ impl SharedMount {
             batch,
             upload: None,
         };
+        file.until_finished(earlier.saturating_sub(BATCHES_AHEAD_MAX))
+            .await;
         let (_, link) = self.linked().await?;
         let inline_bytes = match call.data_on(&link).await? {
             Some(WriteData::Inline(data)) => data.len(),
