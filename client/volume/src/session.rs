@@ -160,6 +160,8 @@ pub struct Session {
     replica: Arc<FollowerReplica>,
     /// Whether the former writer had released the lease that this session has last acquired.
     was_handed_over: AtomicBool,
+    /// Whether a standby has accepted a handover, for which the backlog is being pushed.
+    is_handing_over: AtomicBool,
     /// Whether the session, as the writer, answers changes only when they are in the tail.
     answers_from_tail: bool,
     /// The shared mount that runs on this session, if any.
@@ -428,6 +430,7 @@ impl Session {
             follower: Arc::new(follower.into()),
             replica,
             was_handed_over: AtomicBool::default(),
+            is_handing_over: AtomicBool::default(),
             answers_from_tail: false,
             shared: OnceLock::new(),
             rollbacks,

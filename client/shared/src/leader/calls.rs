@@ -2,7 +2,7 @@
 
 use super::{Leader, MemberLink};
 use crate::blocking;
-use crate::host::DatafileState;
+use crate::host::{DatafileState, StagedData};
 use crate::protocol::{Answer, Call, READ_BYTES_MAX, Reply, Write, WriteData};
 use crate::seeded_bugs::SeededBug;
 use qsfs_fs::filesystem::{Caller, FsError};
@@ -10,12 +10,13 @@ use qsfs_fs::namespace::{CallId, Time};
 use qsfs_fs::store_api::StoreError;
 use qsfs_types::ErrorKind;
 use qsfs_zstor::id::DatafileId;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Time between two checks whether staged data is pushed.
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
+/// Pause before another attempt to stage an upload.
+const STAGE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// For how long a change waits for the local disk or the backends to free space, as on a mount that is not shared.
 const SPACE_PATIENCE: Duration = Duration::from_secs(60);
 /// An upload counts as one change for each this many bytes.
@@ -142,35 +143,43 @@ impl Leader {
         self: &Arc<Self>,
         link: &Arc<MemberLink>,
         number: u64,
-        data: &[u8],
-        lengths: &[u32],
+        data: Vec<u8>,
+        lengths: Vec<u32>,
     ) {
         self.update_member(link, |member| {
-            member.work += (data.len() / BYTES_PER_CHANGE) as u64
+            member.work += (data.len() / BYTES_PER_CHANGE) as u64;
+            member.has_uploaded = true;
         });
-        let staged = split(data, lengths.iter().copied()).and_then(|parts| {
-            blocking(|| self.filesystem.while_writable(|| self.host.stage(&parts)))
-        });
-        let staged = match staged {
-            Ok(staged) => staged,
-            Err(error) => return link.answer(number, self.refusal(&error)),
-        };
-        let datafiles: BTreeSet<_> = staged
-            .extents
-            .iter()
-            .flatten()
-            .map(|extent| extent.datafile)
-            .collect();
-        link.staged.lock().insert(number, staged);
-        let (host, link) = (Arc::clone(&self.host), Arc::clone(link));
+        // The first attempt is made here, so that uploads are pushed in their order.
+        let mut outcome = self.try_stage(&data, &lengths);
+        let (leader, link) = (Arc::clone(self), Arc::clone(link));
         tokio::spawn(link.closed.clone().run_until_cancelled_owned(async move {
-            for datafile in datafiles {
-                while host.datafile_state(datafile) == DatafileState::Unpushed {
+            // The upload waits here, because its repetitions would slow down the push that it waits for.
+            while let Err(Answer::Again) = outcome {
+                tokio::time::sleep(STAGE_RETRY_PAUSE).await;
+                outcome = leader.try_stage(&data, &lengths);
+            }
+            drop(data);
+            let staged = match outcome {
+                Ok(staged) => staged,
+                Err(refusal) => return link.answer(number, refusal),
+            };
+            for extent in staged.extents.iter().flatten() {
+                while leader.host.datafile_state(extent.datafile) == DatafileState::Unpushed {
                     tokio::time::sleep(PUSH_LOOK_EVERY).await;
                 }
             }
+            link.staged.lock().insert(number, staged);
             link.answer(number, Answer::Done(number));
         }));
+    }
+
+    fn try_stage(&self, data: &[u8], lengths: &[u32]) -> Result<StagedData, Answer> {
+        split(data, lengths.iter().copied())
+            .and_then(|parts| {
+                blocking(|| self.filesystem.while_writable(|| self.host.stage(&parts)))
+            })
+            .map_err(|error| self.refusal(&error))
     }
 
     /// Reads bytes for a mount that has the record of a write, but not its data.

@@ -32,6 +32,8 @@ pub(super) struct Member {
     pub(super) orphans: OpenOrphans,
     /// How much the mount has changed lately; see [`super::workload`].
     pub(super) work: u64,
+    /// Whether that work includes a large write.
+    pub(super) has_uploaded: bool,
 }
 
 impl Leader {

@@ -185,7 +185,7 @@ impl Leader {
                     uploaded.extend_from_slice(&data);
                 }
                 ToLeader::Request(number, Request::Stage(lengths)) => {
-                    self.stage(link, number, &std::mem::take(&mut uploaded), &lengths);
+                    self.stage(link, number, std::mem::take(&mut uploaded), lengths);
                 }
                 ToLeader::Request(
                     number,

@@ -8,6 +8,8 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_secs(10);
 /// A mount must be the busiest for this many periods in a row, because a handover pauses the changes of all mounts.
 const PERIODS: u32 = 2;
+/// The same for a mount that uploads. A handover interrupts a large write for some seconds, and may not speed it up.
+const PERIODS_OF_UPLOADS: u32 = 6;
 /// With fewer changes in a period, a handover would save too little.
 const CHANGES_MIN: u64 = 20;
 /// The other mounts together may make `1 / OTHERS_PART` of the changes.
@@ -21,9 +23,20 @@ impl Leader {
         let mut periods = 0;
         loop {
             tokio::time::sleep(PERIOD).await;
+            let has_uploads = self
+                .state
+                .lock()
+                .members
+                .values()
+                .any(|member| member.has_uploaded);
+            let periods_min = if has_uploads {
+                PERIODS_OF_UPLOADS
+            } else {
+                PERIODS
+            };
             let before = std::mem::replace(&mut busiest, self.take_busiest());
             periods = if busiest == before { periods + 1 } else { 1 };
-            if let Some(holder) = busiest.take_if(|_| periods >= PERIODS) {
+            if let Some(holder) = busiest.take_if(|_| periods >= periods_min) {
                 tracing::info!(
                     "another shared mount makes nearly all changes, and is asked to lead"
                 );
@@ -41,6 +54,7 @@ impl Leader {
         let mut busiest = None;
         for (mount, member) in members {
             let work = std::mem::take(&mut member.work);
+            member.has_uploaded = false;
             if *mount != self.own && work >= CHANGES_MIN && (all - work) * OTHERS_PART <= all {
                 busiest = member.holder;
             }

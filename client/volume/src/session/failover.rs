@@ -61,6 +61,7 @@ impl Session {
                 Some(Duty::EndRequest) => self.end_request().await,
                 Some(Duty::HandOver) => {
                     let outcome = self.hand_over(&view, &write_back, cancelled).await;
+                    self.is_handing_over.store(false, Ordering::Release);
                     self.report_handover(&view, outcome).await;
                     not_before = Instant::now();
                     lease_changed_at = Instant::now();

@@ -17,6 +17,7 @@ use crate::push::SettleError;
 use qsfs_proto::api::{FollowerReport, MetadError};
 use qsfs_proto::clock::millis;
 use qsfs_proto::round_trip::allowance_for;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
@@ -71,6 +72,7 @@ impl Session {
             accepted.unwrap_or(Err(HandoverError::MountEnds))
         };
         accepted().await?;
+        self.is_handing_over.store(true, Ordering::Release);
         for _ in 0..EARLY_PUSHES_MAX {
             let begun = Instant::now();
             self.push_for_handover(EARLY_STALL_MAX, cancelled).await?;

@@ -206,6 +206,10 @@ impl Session {
         &self,
         parts: &[&[u8]],
     ) -> Result<(Vec<Vec<DataExtent>>, StagedDatafiles), StoreError> {
+        // Large writes wait for the next leader, because all changes pause during the last push.
+        if self.is_handing_over.load(Ordering::Acquire) {
+            return Err(StoreError::ReadOnly);
+        }
         self.store
             .admit(parts.iter().map(|part| part.len() as u64).sum())?;
         self.local().stage(parts)
