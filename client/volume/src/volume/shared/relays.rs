@@ -20,6 +20,10 @@ use std::time::Duration;
 const RELAYS_MAX: usize = 6;
 /// The number of connections that the leader keeps ready at each relay.
 const WAITING_PER_RELAY: usize = 4;
+/// The same for a new leader, which all mounts dial at once. A relay parks at most 16 connections of a volume.
+const WAITING_PER_RELAY_AT_FIRST: usize = 15;
+/// For how long a leader counts as new.
+const NEW_LEADER_TIME: Duration = Duration::from_secs(10);
 /// Pause before the leader waits at a relay again that has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// A waiting connection ends this soon after its agent has ceased to be one of the relays.
@@ -122,12 +126,18 @@ impl Relays {
 
     /// Waits at all relays, and yields the connections of the mounts that dial this epoch.
     pub(super) fn accept(self: Arc<Self>, epoch: Epoch) -> BoxStream<'static, Box<dyn ByteStream>> {
-        let waiting = (0..RELAYS_MAX * WAITING_PER_RELAY).map(|index| {
+        let waiting = (0..RELAYS_MAX * WAITING_PER_RELAY_AT_FIRST).map(|index| {
             let next = move |relays: Arc<Self>| async move {
                 let stream = relays.accept_at(index % RELAYS_MAX, epoch).await;
                 Some((stream, relays))
             };
-            futures::stream::unfold(Arc::clone(&self), next).boxed()
+            let streams = futures::stream::unfold(Arc::clone(&self), next);
+            match index < RELAYS_MAX * WAITING_PER_RELAY {
+                true => streams.boxed(),
+                false => streams
+                    .take_until(tokio::time::sleep(NEW_LEADER_TIME))
+                    .boxed(),
+            }
         });
         futures::stream::select_all(waiting).boxed()
     }
