@@ -86,6 +86,10 @@ impl Contact {
         self.link.clone()
     }
 
+    fn answers_early(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.answers_early)
+    }
+
     /// Describes why calls wait or fail, if they do.
     pub(super) fn problem(&self, now: Duration) -> Option<String> {
         let unshared = |holder| {
@@ -163,8 +167,7 @@ impl SharedMount {
                 false => Ok(None),
             };
         };
-        let skips_waits =
-            is_follower || contact.link.as_ref().is_some_and(|link| link.answers_early);
+        let skips_waits = is_follower || contact.answers_early();
         let view = View {
             filesystem,
             generation: contact.generation,
@@ -267,6 +270,11 @@ impl SharedMount {
     /// Whether the mount has given up or has left. It must not become the leader then.
     pub fn has_ended(&self) -> bool {
         self.state.lock().contact.ended.is_some()
+    }
+
+    /// Whether this mount leads with [`super::SharedOptions::leader_async`].
+    pub fn answers_early(&self) -> bool {
+        self.state.lock().contact.answers_early()
     }
 
     /// Whether programs were told of changes that are not settled, which happens only with

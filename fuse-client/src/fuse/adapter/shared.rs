@@ -2,7 +2,7 @@
 //!
 //! Other machines change the volume at any time, and the kernel cannot be told in time. So the kernel caches no names,
 //! no attributes of files and no contents, except the pages of mappings. The replica answers instead, without the
-//! network. Locks are passed on too.
+//! network. Locks are passed on too. [`DIRECTORY_NAME_TTL`] is the one exception.
 
 mod requests;
 
@@ -28,6 +28,9 @@ use tracing::Instrument;
 const INVALIDATION_PAUSE: Duration = Duration::from_millis(10);
 /// Time after which the task that invalidates mappings checks whether the filesystem has been replaced.
 const FILESYSTEM_LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How long the kernel of a leader with `leader_async` may cache the name of a directory. That saves a busy program a
+/// request for each component of its paths.
+const DIRECTORY_NAME_TTL: Duration = Duration::from_millis(20);
 /// Files are opened without the page cache.
 const OPEN_FLAGS: FopenFlags = FopenFlags::FOPEN_DIRECT_IO;
 
@@ -203,15 +206,6 @@ fn attribute_ttl(file: &Attributes) -> Duration {
     }
 }
 
-fn reply_entry(reply: ReplyEntry, file: Attributes) {
-    reply.entry_with_ttls(
-        &attribute_ttl(&file),
-        &Duration::ZERO,
-        &file_attr(&file),
-        super::GENERATION,
-    );
-}
-
 impl SharedAdapter {
     pub(in crate::fuse) fn new(
         mount: Arc<SharedMount>,
@@ -296,6 +290,23 @@ impl SharedAdapter {
                 Some(root) => Ok(root),
                 None => mount.getattr(Ino(file.0)).await,
             }
+        }
+    }
+
+    /// Returns the function that answers a request which has found or created a name.
+    fn reply_entry(&self) -> impl FnOnce(ReplyEntry, Attributes) + use<> {
+        let mount = Arc::clone(&self.mount);
+        move |reply, file| {
+            let name_ttl = match file.kind() {
+                libc::S_IFDIR if mount.answers_early() => DIRECTORY_NAME_TTL,
+                _ => Duration::ZERO,
+            };
+            reply.entry_with_ttls(
+                &attribute_ttl(&file),
+                &name_ttl,
+                &file_attr(&file),
+                super::GENERATION,
+            );
         }
     }
 

@@ -1,6 +1,6 @@
 //! Handlers of the kernel's requests on a shared mount.
 
-use super::{OPEN_FLAGS, OnInterrupt, SharedAdapter, attribute_ttl, reply_entry};
+use super::{OPEN_FLAGS, OnInterrupt, SharedAdapter, attribute_ttl};
 use crate::fuse::adapter::answers::{reply_statfs, reply_xattr, reply_xattr_value};
 use crate::fuse::adapter::flags::{self, FlagsRequest};
 use crate::fuse::adapter::{COPY_BYTES_MAX, kernel, setgid};
@@ -84,7 +84,7 @@ impl SharedAdapter {
                     .create((ino(parent), &name), file, creator(owner))
                     .await
             },
-            reply_entry,
+            self.reply_entry(),
         );
     }
 }
@@ -116,7 +116,7 @@ impl Filesystem for SharedAdapter {
                     .await?
                     .ok_or(SharedError::Refused(libc::ENOENT))
             },
-            reply_entry,
+            self.reply_entry(),
         );
     }
 
@@ -323,7 +323,7 @@ impl Filesystem for SharedAdapter {
         let (name, caller) = (bytes(name), caller(request));
         self.serve(request, "link", reply).run(
             async move |mount| mount.link(ino(file), (ino(parent), &name), caller).await,
-            reply_entry,
+            self.reply_entry(),
         );
     }
 
