@@ -13,7 +13,7 @@ use crate::wait::holds;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -29,14 +29,23 @@ const METRICS_ADDRESS: &str = "127.0.0.1:17800";
 const TREE_BYTES: u64 = 16_000_000;
 /// Size of the tree that is unpacked if every change waits for the other mounts: about 15 files.
 const SETTLED_TREE_BYTES: u64 = 250_000;
+/// What a mount that writes alone is timed with.
+const WORKS: [&str; 3] = [
+    "`tar x`, per file",
+    "large write up to `close`",
+    "large write up to `qsfs sync`",
+];
+/// Number of turns that the mounts take at the work that needs no network.
+const TURNS: usize = 7;
+/// Pause after each turn, in which the other mounts catch up.
+const FOLLOWING_TIME: Duration = Duration::from_secs(1);
+/// Size of the file that is written in each turn.
+const TURN_BYTES: u64 = 32_000_000;
 
-/// The speeds of a mount that writes alone.
-struct WriteSpeeds {
-    unpacked_files_per_s: f64,
-    /// Time of a large write up to its `close`.
-    until_closed: Duration,
-    /// Time of the same write up to the end of `qsfs sync`.
-    until_pushed: Duration,
+/// An archive of small files.
+struct TreeArchive {
+    path: PathBuf,
+    files: u64,
 }
 
 /// Returns the index of the leading mount.
@@ -208,70 +217,86 @@ impl Bench<'_> {
         start.elapsed()
     }
 
-    fn write_speeds(&self, mount: &LabMount, tree_bytes: u64, large: &Path) -> WriteSpeeds {
-        let name = format!("tree-{tree_bytes}");
-        let home = self.cluster.home(C2);
-        let files = write_tree(&home.join(&name), tree_bytes).expect("a tree can be written");
-        let tar = |arguments: &[&str], dir: &Path| {
-            let mut command = Command::new("tar");
-            command
-                .current_dir(&home)
-                .arg("-C")
-                .arg(dir)
-                .args(arguments);
-            run_within(&mut command, self.cluster.patience).ok();
-        };
-        tar(&["-cf", "tree.tar", &name], &home);
-        let unpacking = timed(|| tar(&["-xf", "tree.tar"], &mount.path_of("")));
+    fn run_tar(&self, verb: &str, archive: &Path, dir: &Path) {
+        let mut command = Command::new("tar");
+        command.arg(verb).arg(archive).arg("-C").arg(dir).arg(".");
+        run_within(&mut command, self.cluster.patience).ok();
+    }
+
+    fn archive(&self, bytes: u64) -> TreeArchive {
+        let tree = self.cluster.home(C2).join(format!("tree-{bytes}"));
+        let files = write_tree(&tree, bytes).expect("a tree can be written");
+        let path = tree.with_extension("tar");
+        self.run_tar("-cf", &path, &tree);
+        TreeArchive { path, files }
+    }
+
+    /// Returns the time of `tar x` for each file, and that of a large write up to its `close`.
+    fn take_turn(&self, mount: &LabMount, archive: &TreeArchive, data: &[u8]) -> [Duration; 2] {
+        let dir = mount.path_of(format!("turn-{}", rand::random::<u64>()));
+        fs::create_dir(&dir).expect("a directory can be made");
+        let unpacking = timed(|| self.run_tar("-xf", &archive.path, &dir));
+        let writing = timed(|| fs::write(dir.join("large"), data).expect("a file can be written"));
         self.cluster.network.with_wide_links(|| mount.sync());
-        let until_closed = timed(|| mount.copy(large));
-        WriteSpeeds {
-            unpacked_files_per_s: files as f64 / unpacking.as_secs_f64(),
-            until_closed,
-            until_pushed: until_closed + timed(|| mount.sync()),
-        }
+        sleep(FOLLOWING_TIME);
+        [unpacking.div_f64(archive.files as f64), writing]
+    }
+
+    /// Mounts a new volume everywhere, and lets the second mount write until it leads.
+    fn move_leader(&self, volume: &str, options: &str) -> (Vec<LabMount<'_>>, Duration) {
+        self.cluster.create_volume(volume, "");
+        let mounts = self.mount_everywhere(volume, options);
+        let time = self.write_until_leading(&mounts[1]);
+        (mounts, time)
     }
 
     pub(super) fn leading(&self) -> Vec<Figure> {
-        let bytes = self.file_bytes(self.bare.push_limit());
-        let large = self.cluster.noise("file", bytes);
-        let mount = self.cluster.mount(C2, VOLUME, "");
-        let unshared = self.write_speeds(&mount, TREE_BYTES, &large);
-        mount.unmount();
-        let describe = |what: &str, speeds: &WriteSpeeds| {
-            let files_per_s = speeds.unpacked_files_per_s;
-            let part = files_per_s / unshared.unpacked_files_per_s;
-            let write = |until: &str, time: Duration, unshared_time: Duration| {
-                let part = unshared_time.div_duration_f64(time);
-                figure(
-                    &format!("{what}, large write up to {until}: Mbit/s, part of unshared"),
-                    format!("{}, {part:.2}", transfer(bytes, time)),
-                )
-            };
-            [
-                figure(
-                    &format!("{what}, `tar x`: files per second, part of unshared"),
-                    format!("{files_per_s:.1}, {part:.3}"),
-                ),
-                write("`close`", speeds.until_closed, unshared.until_closed),
-                write("`qsfs sync`", speeds.until_pushed, unshared.until_pushed),
-            ]
+        let large = self
+            .cluster
+            .noise("file", self.file_bytes(self.bare.push_limit()));
+        let push = |mount: &LabMount| {
+            timed(|| {
+                mount.copy(&large);
+                mount.sync();
+            })
         };
-        let mut figures = Vec::from(describe("unshared", &unshared));
-        for (what, volume, options, tree_bytes) in [
-            ("leader", "settled", "", SETTLED_TREE_BYTES),
-            ("`--leader-async`", "async", "--leader-async", TREE_BYTES),
+        let data = fs::read(self.cluster.noise("turn", TURN_BYTES)).expect("a file can be read");
+
+        let (mounts, until_leading) = self.move_leader("settled", "");
+        let [unpacking, writing] =
+            self.take_turn(&mounts[1], &self.archive(SETTLED_TREE_BYTES), &data);
+        let settled = [unpacking, writing, push(&mounts[1])];
+        mounts.into_iter().for_each(LabMount::kill);
+
+        // The two mounts take turns, because their speed depends on what else the machine does.
+        let (mounts, _) = self.move_leader("async", "--leader-async");
+        let pair = [&self.cluster.mount(C2, VOLUME, ""), &mounts[1]];
+        let archive = self.archive(TREE_BYTES);
+        let turns = [(); TURNS].map(|()| pair.map(|mount| self.take_turn(mount, &archive, &data)));
+        let [unshared, early] = [0, 1].map(|index| {
+            let median = |work: usize| percentile(&turns.map(|turn| turn[index][work]), 50);
+            [median(0), median(1), push(pair[index])]
+        });
+
+        let mut figures = vec![figure(
+            "time until the only writer leads, s",
+            format!("{:.0}", until_leading.as_secs_f64()),
+        )];
+        for (what, times) in [
+            ("unshared", unshared),
+            ("leader", settled),
+            ("`--leader-async`", early),
         ] {
-            self.cluster.create_volume(volume, "");
-            let mounts = self.mount_everywhere(volume, options);
-            let time = self.write_until_leading(&mounts[1]);
-            figures.push(figure(
-                &format!("{what}, time until the only writer leads, s"),
-                format!("{:.0}", time.as_secs_f64()),
-            ));
-            let speeds = self.write_speeds(&mounts[1], tree_bytes, &large);
-            figures.extend(describe(what, &speeds));
-            mounts.into_iter().for_each(LabMount::kill);
+            for ((work, time), unshared_time) in WORKS.iter().zip(times).zip(unshared) {
+                figures.push(figure(
+                    &format!("{what}, {work}: ms, part of the unshared speed"),
+                    format!(
+                        "{:.2}, {:.3}",
+                        ms(time),
+                        unshared_time.div_duration_f64(time)
+                    ),
+                ));
+            }
         }
         figures
     }
