@@ -15,6 +15,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use std::process::Command;
 use std::sync::Barrier;
 use std::thread;
 
@@ -375,6 +376,40 @@ fn the_machine_that_does_the_work_becomes_the_leader() {
     held.write_all_at(b"x", 0)
         .and_then(|()| held.sync_all())
         .unwrap();
+}
+
+#[test]
+fn a_large_write_waits_for_the_upload_limit_and_survives_a_handover() {
+    let Some((cluster, [leader, writer])) = start([&[], &["--upload-limit", "20KB"]]) else {
+        return;
+    };
+    let mut data = vec![0; 30 << 20];
+    rand::rng().fill_bytes(&mut data);
+    let source = cluster.base().join("source");
+    fs::write(&source, &data).unwrap();
+    drop(open(&writer, "large"));
+    // This process must not have the file open, because every program that it starts would wait while closing it.
+    let mut copying = Command::new("cp")
+        .arg(source)
+        .arg(writer.dir.join("large"))
+        .spawn()
+        .unwrap();
+    // Without the limit, the other file would have arrived by the time that this one is pushed.
+    fs::write(leader.dir.join("own"), &data).unwrap();
+    let arrived_bytes = || fs::metadata(leader.dir.join("large")).unwrap().len();
+    assert!(arrived_bytes() < 4 << 20);
+    cluster
+        .run(&format!(
+            "limit {} --upload-limit 3MB",
+            writer.dir.display()
+        ))
+        .ok();
+    wait_for("the upload to go on", || {
+        holds(arrived_bytes() >= 4 << 20, arrived_bytes())
+    });
+    cluster.run("volume handover dev").ok();
+    assert!(copying.wait().unwrap().success());
+    assert!(fs::read(leader.dir.join("large")).unwrap() == data);
 }
 
 #[test]
