@@ -24,6 +24,8 @@ use tokio::time::Instant;
 const WRITE_BYTES_MAX: usize = 1 << 20;
 /// A batch that is larger is uploaded and pushed, because the tail would hold up the changes of all mounts with it.
 const INLINE_BYTES_MAX: usize = 1 << 20;
+/// The same limit for the rest of a large write, which has to wait for a push anyway.
+const INLINE_REST_BYTES_MAX: usize = 64 << 10;
 /// The data of a call takes one slot for writes for each this many bytes, which limits what waits for the tail.
 const BYTES_PER_SLOT: usize = 64 << 10;
 /// The part of the buffers that large writes leave to small ones.
@@ -63,6 +65,7 @@ struct BatchCall<'a> {
     host: &'a dyn SharedHost,
     ino: Ino,
     batch: Arc<SealedBatch>,
+    inline_bytes_max: usize,
     upload: Option<Upload>,
 }
 
@@ -78,7 +81,7 @@ impl BatchCall<'_> {
     async fn data_on(&mut self, link: &Arc<Link>) -> Result<Option<WriteData>> {
         let data = &self.batch.data;
         // A mount that answers early is as quick as one that is not shared, so it does not wait for a push.
-        if data.len() <= INLINE_BYTES_MAX || link.answers_early {
+        if data.len() <= self.inline_bytes_max || link.answers_early {
             return Ok(Some(WriteData::Inline(data.clone())));
         }
         self.upload
@@ -261,10 +264,18 @@ impl SharedMount {
         earlier: u64,
         witness: &LockWitness,
     ) -> Result<()> {
+        let buffered = file.buffer.lock().summary();
+        let is_rest = buffered
+            .is_some_and(|buffered| buffered.bytes > (batch.data.len() + INLINE_BYTES_MAX) as u64);
         let mut call = BatchCall {
             host: self.host.as_ref(),
             ino: file.ino,
             batch,
+            inline_bytes_max: if is_rest {
+                INLINE_REST_BYTES_MAX
+            } else {
+                INLINE_BYTES_MAX
+            },
             upload: None,
         };
         file.until_finished(earlier.saturating_sub(BATCHES_AHEAD_MAX))
