@@ -412,6 +412,27 @@ fn a_large_write_waits_for_the_upload_limit_and_survives_a_handover() {
     assert!(fs::read(leader.dir.join("large")).unwrap() == data);
 }
 
+/// The tail once grew for a whole push interval, and all mounts waited while the next leader sent it again.
+#[test]
+fn the_leader_pushes_small_files_long_before_the_push_interval_ends() {
+    let Some(cluster) =
+        patient_cluster("--locations 3 --backends 1 --policy 2+1 --push-interval 1h")
+    else {
+        return;
+    };
+    cluster.run("umount ~/mnt").ok();
+    let leader = ClientMachine::mount(&cluster, 1, &["--shared"]);
+    for number in 0..8 {
+        fs::write(leader.dir.join(number.to_string()), vec![number; 200_000]).unwrap();
+    }
+    wait_for("a short tail", || {
+        let unpushed_bytes = leader.status(&cluster)["uncommitted_bytes"]
+            .as_u64()
+            .unwrap();
+        holds(unpushed_bytes < 600_000, unpushed_bytes)
+    });
+}
+
 #[test]
 fn options_that_contradict_sharing_are_refused() {
     let Some(cluster) = patient_cluster("--locations 3 --backends 1 --policy 2+1") else {

@@ -29,6 +29,10 @@ const PUSH_LOOK_EVERY: Duration = Duration::from_millis(20);
 /// A journal is sealed once it has this many bytes in the tail, because only its commit frees these bytes. The size is
 /// a little less than a datafile of the default size, which is sealed with the journal.
 const SEAL_BYTES: u64 = 60 << 20;
+/// The same limit on a shared volume. All its mounts wait while a new leader sends the tail again.
+const SHARED_SEAL_BYTES: u64 = 512 << 10;
+/// The least time between two such seals, which limits the number of small datafiles.
+const SHARED_SEAL_EVERY: Duration = Duration::from_secs(5);
 /// Time after which a segment is dropped if all of it is committed.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
@@ -48,6 +52,8 @@ pub(crate) struct Replicator {
     /// The bytes that the push had stored when the tail last waited for the push.
     pushed_bytes: u64,
     last_entry: Instant,
+    /// On a shared volume, the time from which the tail may be shortened again.
+    shorten_from: Option<Instant>,
 }
 
 impl Replicator {
@@ -59,6 +65,7 @@ impl Replicator {
         progress: &Arc<TailProgress>,
         options: TailOptions,
         log: TailLog,
+        is_shared: bool,
     ) -> Self {
         let journal = context
             .store
@@ -83,6 +90,7 @@ impl Replicator {
             pace: TailPace::default(),
             pushed_bytes: 0,
             last_entry: Instant::now(),
+            shorten_from: is_shared.then(Instant::now),
         }
     }
 
@@ -148,6 +156,7 @@ impl Replicator {
     async fn step(&mut self) -> Result<(), TailError> {
         self.follow_epoch();
         self.tidy().await;
+        self.shorten();
         let remote = self.is_remote();
         let on = remote || !(self.options.off || self.context.backends.hosted().is_empty());
         let begun_ms = now_ms();
@@ -298,8 +307,24 @@ impl Replicator {
                 &self.progress,
                 self.options,
                 log,
+                self.shorten_from.is_some(),
             );
             self.progress.with(|state| state.fenced = false);
+        }
+    }
+
+    /// Starts the push of a shared volume's journal early, unless an older journal is still being pushed.
+    fn shorten(&mut self) {
+        let store = &self.context.store;
+        if let Some(from) = self
+            .shorten_from
+            .as_mut()
+            .filter(|from| **from <= Instant::now())
+            && self.source.journal_bytes >= SHARED_SEAL_BYTES
+            && store.unpushed_journals().first() == Some(&self.source.journal)
+        {
+            store.seal_soon(self.source.journal);
+            *from = Instant::now() + SHARED_SEAL_EVERY;
         }
     }
 

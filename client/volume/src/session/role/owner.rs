@@ -314,6 +314,7 @@ impl Session {
             &self.store.tail,
             self.options,
             log,
+            self.filesystem.is_shared(),
         );
         let records = futures::future::join(
             verification::run(context.clone(), Arc::clone(mount)),
