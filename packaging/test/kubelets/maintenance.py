@@ -161,6 +161,24 @@ def end_mounts_under_writer(volume):
     sh(f"kubectl uncordon {node}")
 
 
+def update_team():
+    """Replaces pods that share a volume, and checks that the log has each of their lines once."""
+    say("pods on two nodes share a volume, and are replaced by a rolling update")
+    sh(f"kubectl apply -f {PACKAGING}/test/kubelets/team.yaml")
+    volume = provision("team")
+    rolled_out = "kubectl rollout status deployment/team --timeout 7m"
+    sh(f"{rolled_out} && kubectl rollout restart deployment/team && {rolled_out}")
+    notes = list(WORK.glob("node-*/log/appended/*"))
+    appended = {line for file in notes for line in file.read_text().split()}
+    pods = running("-l app=team")
+    assert len(notes) == 4 and len(pods) == 2, (notes, pods)
+    for pod in pods:
+        lines = sh(f"kubectl exec {pod['metadata']['name']} -- cat /data/log").split()
+        assert len(lines) == len(set(lines)) and appended <= set(lines), (appended, lines)
+        say(f"  {pod['spec']['nodeName']} has all {len(appended)} appended lines")
+    return volume
+
+
 def main():
     install()
     for node in NODES:
@@ -176,10 +194,12 @@ def main():
     end_mounts_under_writer(volume)
     snapshot = call_controller("CreateSnapshot", source_volume_id=volume, name="last")["snapshot"]
     call_controller("DeleteSnapshot", snapshot_id=snapshot["snapshotId"])
-    sh("kubectl delete deployment writer --cascade=foreground")
-    wait_for("all nodes to forget the volume", lambda: not any(map(files_of_volumes, NODES)))
+    shared_volume = update_team()
+    sh("kubectl delete deployment writer team --cascade=foreground")
+    wait_for("all nodes to forget the volumes", lambda: not any(map(files_of_volumes, NODES)))
     wait_until_healthy()
     call_controller("DeleteVolume", volume_id=volume)
+    call_controller("DeleteVolume", volume_id=shared_volume)
     say("passed")
 
 

@@ -9,6 +9,7 @@ import grpc
 from tools import PACKAGING, apply, get, sh, wait_for
 
 DRIVER = "csi.qsfs"
+ACCESS_MODES = {"ReadWriteOnce": "SINGLE_NODE_MULTI_WRITER", "ReadWriteMany": "MULTI_NODE_MULTI_WRITER"}
 
 
 def run_registrar(node):
@@ -54,7 +55,7 @@ def provision(name):
     """Creates the volume and the PersistentVolume of a claim, and returns their name."""
     claim, storage_class = get(f"pvc {name}"), get("storageclass qsfs")
     volume, parameters = f"pvc-{claim['metadata']['uid']}", storage_class["parameters"]
-    capability = {"mount": {}, "access_mode": {"mode": "SINGLE_NODE_MULTI_WRITER"}}
+    capability = {"mount": {}, "access_mode": {"mode": ACCESS_MODES[claim["spec"]["accessModes"][0]]}}
     call_controller("CreateVolume", name=volume, volume_capabilities=[capability], parameters=parameters)
     secret = {"name": volume, "namespace": parameters["csi.storage.k8s.io/node-stage-secret-namespace"]}
     apply("PersistentVolume", volume, spec={
