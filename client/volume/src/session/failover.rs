@@ -70,7 +70,7 @@ impl Session {
                     let attempt = async {
                         match duty {
                             Duty::Reconnect => Box::pin(self.reconnect(&view)).await,
-                            _ => self.take_over(&view).await,
+                            _ => self.take_over(&view, lease_changed_at).await,
                         }
                     };
                     let outcome = cancelled.run_until_cancelled(attempt).await;
@@ -157,7 +157,11 @@ impl Session {
     }
 
     /// Becomes the writer, unless the lease is still held.
-    async fn take_over(&self, view: &VolumeView) -> Result<(), MountError> {
+    async fn take_over(
+        &self,
+        view: &VolumeView,
+        lease_changed_at: Instant,
+    ) -> Result<(), MountError> {
         // A rollback leaves the volume without a lease, and the follower may not have noticed the rollback yet.
         self.rollbacks.is_abandoned_at(view.volume.epoch).await?;
         self.check_standby(view)?;
@@ -174,8 +178,10 @@ impl Session {
         let Some(lease) = lease::if_free(acquired)? else {
             return Ok(());
         };
-        // A request for a handover says nothing, because the writer may have died before it stepped down.
-        let was_handed_over = view.volume.lease.is_none();
+        // A writer that was asked for a handover may have released its lease since the view was read, or it may have
+        // died. Only a lease that was not renewed for its whole lifetime can have expired.
+        let was_handed_over = view.volume.lease.is_none()
+            || (view.successor().is_some() && lease_changed_at.elapsed() < lease.ttl);
         self.was_handed_over
             .store(was_handed_over, Ordering::Release);
         let lease = self.hold(lease, view).await?;
