@@ -74,7 +74,6 @@ pub(crate) enum Request {
         slot: u8,
         number: u64,
         call: Call,
-        is_awaited: bool,
     },
     /// Stages the uploaded data as parts of these lengths. The answer comes when the data is pushed.
     Stage(Vec<u32>),

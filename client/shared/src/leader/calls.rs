@@ -33,7 +33,10 @@ impl Leader {
         is_awaited: bool,
     ) -> Option<Reply> {
         let link = self.link_of(self.own, link)?;
-        let answer = self.execute(&link, id, call, is_awaited).await;
+        let answer = self.execute(&link, id, call).await;
+        if is_awaited {
+            self.settle_now();
+        }
         let sequence = self.applied();
         Some(Reply { sequence, answer })
     }
@@ -44,7 +47,6 @@ impl Leader {
         link: &MemberLink,
         (slot, number): (u8, u64),
         call: &Call,
-        is_awaited: bool,
     ) -> Answer {
         let _executing = self.executing.lock().await;
         if !self.has_lease()
@@ -73,9 +75,6 @@ impl Leader {
                 .filter(|(last, _)| *last == number);
             Ok(result.map_or(0, |(_, result)| result))
         });
-        if is_awaited {
-            self.settle_now();
-        }
         // The lease is checked again, because a refusal may be outdated if another leader has taken over.
         match outcome {
             _ if !self.has_lease() => Answer::Again,

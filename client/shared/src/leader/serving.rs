@@ -230,12 +230,11 @@ impl Leader {
 
     async fn handle(self: &Arc<Self>, link: &Arc<MemberLink>, number: u64, request: Request) {
         let answer = match request {
-            Request::Call {
-                slot,
-                number,
-                call,
-                is_awaited,
-            } => self.execute(link, (slot, number), &call, is_awaited).await,
+            Request::Call { slot, number, call } => {
+                let answer = self.execute(link, (slot, number), &call).await;
+                self.settle_now();
+                answer
+            }
             Request::Lock(lock, mode) => {
                 let request = LockRequest {
                     link: Arc::clone(link),

@@ -118,23 +118,14 @@ impl Link {
 
     /// Has the leader carry out the call with this slot and number. Returns `None` if the link has ended.
     pub(super) async fn call(&self, (slot, number): (u8, u64), call: Call) -> Option<Reply> {
-        let is_awaited = !self.answers_early;
         match &self.local {
             Some(leader) => {
                 leader
                     .upgrade()?
-                    .execute_own(self.number, (slot, number), &call, is_awaited)
+                    .execute_own(self.number, (slot, number), &call, !self.answers_early)
                     .await
             }
-            None => {
-                self.ask(Request::Call {
-                    slot,
-                    number,
-                    call,
-                    is_awaited,
-                })
-                .await
-            }
+            None => self.ask(Request::Call { slot, number, call }).await,
         }
     }
 
