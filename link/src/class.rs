@@ -72,7 +72,7 @@ impl SharedClass {
         self.index.store(class as usize, Ordering::Relaxed);
     }
 
-    /// Declares that the peer sends on what it receives. Its acknowledgements then wait in the queue of its uplink,
+    /// Declares that the peer forwards what it receives. Its acknowledgements then wait in the queue of its uplink,
     /// which lengthens the round trip but is no reason to send less.
     pub fn expect_reverse_queue(&self) {
         self.has_reverse_queue.store(true, Ordering::Relaxed);

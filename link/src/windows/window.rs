@@ -39,8 +39,7 @@ const YIELDING_PART: f64 = 0.125;
 const RESUMING_PART: f64 = 0.125;
 /// During a drain, a flow sends at this part of its rate.
 const DRAIN_PART: f64 = 0.9;
-/// A flow of a push that is slower than the others by some part tolerates a queue that is longer by this many times
-/// that part.
+/// For each percent by which a flow of a push is slower than the mean, its queue may be this many percent longer.
 const LAG_GAIN: f64 = 8.0;
 /// The fastest flows of a push keep this part of the queue, so that they still fill the link.
 const QUEUE_FACTOR_MIN: f64 = 0.5;

@@ -87,20 +87,13 @@ impl LockQueue {
                     if link.closed.is_cancelled() {
                         return false;
                     }
+                    let is_unconfirmed = |mount, owner| {
+                        let range = FileLock { owner, ..*lock };
+                        self.unconfirmed.held(mount, range).is_some()
+                    };
                     let answer = match (self.held.conflict(link.mount, *lock), mode) {
                         (Some(_), LockMode::Wait) => return true,
-                        (Some((mount, held)), _)
-                            if self
-                                .unconfirmed
-                                .held(
-                                    mount,
-                                    FileLock {
-                                        owner: held.owner,
-                                        ..*lock
-                                    },
-                                )
-                                .is_some() =>
-                        {
+                        (Some((mount, held)), _) if is_unconfirmed(mount, held.owner) => {
                             return true;
                         }
                         (Some((mount, held)), _) if mount == link.mount => Answer::Conflict(held),

@@ -191,7 +191,7 @@ impl PushWorker {
     /// Begins the next transfer when the running transfer is nearly done.
     async fn overlap_transfers(&mut self) {
         loop {
-            // Retries run no more at once than can be kept as interrupted uploads.
+            // After an error the lower limit applies, because only that many interrupted uploads are kept.
             let transfers_max = if self.errors.is_empty() {
                 self.meter.transfers_max()
             } else {

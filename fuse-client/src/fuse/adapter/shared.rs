@@ -2,7 +2,7 @@
 //!
 //! Other machines change the volume at any time, and the kernel cannot be told in time. So the kernel caches no names,
 //! no attributes of files and no contents, except the pages of mappings. The replica answers instead, without the
-//! network. Locks are passed on too. [`DIRECTORY_NAME_TTL`] is the one exception.
+//! network. Locks are passed on too. Only with `leader_async` are some names cached; see [`DIRECTORY_NAME_TTL`].
 
 mod requests;
 
