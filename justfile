@@ -34,6 +34,10 @@ bench *ARGS:
 bench-wan *ARGS:
     cargo build --release && cargo run -p qsfs-jepsen-tests --bin qsfs-bench-wan -- --program target/release/qsfs {{ARGS}}
 
+# Compare the S3 gateway with SeaweedFS and Garage (on PATH, or installed with micromamba); --help lists ARGS
+bench-s3 *ARGS:
+    cargo build --release && set -f && tools/bench-s3 target/release/qsfs {{ARGS}}
+
 # Measure how much space a volume takes, and how much compaction copies
 bench-space *ARGS:
     cargo bench -p qsfs --bench space -- {{ARGS}}
