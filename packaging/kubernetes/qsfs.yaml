@@ -219,7 +219,7 @@ spec:
         - {name: registry, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
       containers:
         - name: driver
-          image: "localhost/qsfs:0.6.0"
+          image: "localhost/qsfs:0.7.0"
           securityContext: {privileged: true}
           env: [{name: QSFS_HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
           volumeMounts:
@@ -252,7 +252,7 @@ spec:
         - {name: registry, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
       containers:
         - name: driver
-          image: "localhost/qsfs:0.6.0"
+          image: "localhost/qsfs:0.7.0"
           securityContext: {privileged: true}
           env: [{name: QSFS_HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
           volumeMounts:
@@ -301,7 +301,7 @@ spec:
         - {name: certificate, secret: {secretName: qsfs-provisioner, defaultMode: 0440}}
       containers:
         - name: driver
-          image: "localhost/qsfs:0.6.0"
+          image: "localhost/qsfs:0.7.0"
           args:
             - csi
             - --controller
@@ -383,7 +383,7 @@ spec:
           secret: {secretName: qsfs-admin, optional: false, defaultMode: 0440}
       initContainers:
         - name: join
-          image: "localhost/qsfs:0.6.0"
+          image: "localhost/qsfs:0.7.0"
           args:
             - kubernetes
             - join
@@ -404,7 +404,7 @@ spec:
           volumeMounts: [{name: data, mountPath: /var/lib/qsfs}, {name: admin, mountPath: /etc/qsfs}]
       containers:
         - name: agent
-          image: "localhost/qsfs:0.6.0"
+          image: "localhost/qsfs:0.7.0"
           args: [agent, serve, --data=/var/lib/qsfs/agent, "--metrics=:9400"]
           startupProbe: {tcpSocket: {port: 7410}, failureThreshold: 180}
           readinessProbe: {tcpSocket: {port: 7410}}
@@ -451,7 +451,7 @@ spec:
           secret: {secretName: qsfs-admin, optional: true, defaultMode: 0440}
       initContainers:
         - name: join
-          image: "localhost/qsfs:0.6.0"
+          image: "localhost/qsfs:0.7.0"
           args:
             - kubernetes
             - join
@@ -471,7 +471,7 @@ spec:
           volumeMounts: [{name: data, mountPath: /var/lib/qsfs}, {name: admin, mountPath: /etc/qsfs}]
       containers:
         - name: metad
-          image: "localhost/qsfs:0.6.0"
+          image: "localhost/qsfs:0.7.0"
           args: [metad, serve, --data=/var/lib/qsfs/metad, "--metrics=:9400"]
           startupProbe: {tcpSocket: {port: 7400}, failureThreshold: 180}
           readinessProbe: {tcpSocket: {port: 7400}}
@@ -482,7 +482,7 @@ spec:
             - {name: data, mountPath: /var/lib/qsfs}
             - {name: admin, mountPath: /etc/qsfs}
         - name: secrets
-          image: "localhost/qsfs:0.6.0"
+          image: "localhost/qsfs:0.7.0"
           args: [kubernetes, secrets, --authority=/var/lib/qsfs/metad, --namespace=qsfs]
           resources: {"limits":{"memory":"512Mi"},"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

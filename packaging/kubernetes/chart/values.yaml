@@ -1,7 +1,7 @@
 # docs/guide/kubernetes.md lists the values that cannot be changed after the installation.
 
 # Built from packaging/Containerfile. The default can never be pulled from a public registry.
-image: localhost/qsfs:0.6.0
+image: localhost/qsfs:0.7.0
 # The label of nodes whose values become locations.
 locationLabel: topology.kubernetes.io/zone
 kubeletDir: /var/lib/kubelet
@@ -32,6 +32,23 @@ mounts:
   stopSeconds: 1500
   # For all volumes of a node. A busy one needs up to 512 MiB; at the limit, all are killed.
   resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 16Gi}}
+
+# S3 gateways. They run in the namespace of the kits.
+s3:
+  # The PersistentVolume of a claim with ReadWriteMany. Without it, there are no gateways.
+  volume: ""
+  replicas: 2
+  service: {type: ClusterIP, port: 9000}
+  # A secret with tls.crt and tls.key, in the namespace of the kits. Without it, the gateways serve plain HTTP.
+  tlsSecret: ""
+  # With s3.example.org, a bucket is also served at BUCKET.s3.example.org.
+  domains: []
+  # For each gateway, on the disk of its node.
+  cache: 10GiB
+  # Further options of `qsfs s3 serve`.
+  options: []
+  nodeSelector: {}
+  resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 4Gi}}
 
 storageClass:
   reclaimPolicy: Delete

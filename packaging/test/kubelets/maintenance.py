@@ -44,6 +44,10 @@ def running(selector):
     return list(filter(is_ready, get(f"pods {selector}")["items"]))
 
 
+def with_port(address, port):
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
 def mounts_pod(node):
     selector = f"-n qsfs -l app=qsfs-mounts --field-selector spec.nodeName={node}"
     return wait_for("qsfs-mounts", lambda: running(selector))[0]
@@ -67,7 +71,7 @@ def install():
     add_local_disks()
     sh("kubectl create namespace qsfs && kubectl label namespace qsfs pod-security.kubernetes.io/enforce=privileged")
     sh(f"helm install {CHART} --set image=localhost/qsfs:old")
-    for file in ["qsfs.yaml", "example.yaml"]:
+    for file in ["qsfs.yaml", "example.yaml", "s3-claim.yaml"]:
         sh(f"kubectl apply --dry-run=server --validate=strict -f {PACKAGING}/kubernetes/{file}")
     for account in ["controller", "node"]:
         sh(f"! kubectl -n qsfs auth can-i get secrets/qsfs-admin --as system:serviceaccount:qsfs:qsfs-{account}")
@@ -152,7 +156,7 @@ def end_mounts_under_writer(volume):
 
     def scrape():
         address = mounts_pod(node)["status"]["podIP"]
-        page = sh(f"curl -sf http://{f'[{address}]' if ':' in address else address}:9400/metrics")
+        page = sh(f"curl -sf http://{with_port(address, 9400)}/metrics")
         return re.search(f'^qsfs_mount_at_risk_age_seconds{{volume="{volume}"}} ', page, re.MULTILINE)
 
     wait_for("the metrics of the new mount", scrape)
@@ -179,6 +183,40 @@ def update_team():
     return volume
 
 
+def serve_objects(volume):
+    """Stores an object through one gateway, and reads it through the other gateway and in a pod of the team."""
+    say("two gateways serve the shared volume")
+    kubectl = "kubectl -n qsfs-kits"
+    service = "qsfs-s3.qsfs-kits.svc"
+    sh("kubectl label namespace qsfs-kits pod-security.kubernetes.io/enforce=restricted")
+    sh("openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=s3 -out tls.crt -keyout tls.key "
+       f"-addext subjectAltName=DNS:{service},DNS:backups.s3.test")
+    sh(f"{kubectl} create secret tls s3-tls --cert tls.crt --key tls.key")
+    sh(f"helm upgrade {CHART} --reset-then-reuse-values "
+       f"--set 's3.volume={volume},s3.tlsSecret=s3-tls,s3.domains={{s3.test}}'")
+
+    def ready_gateways():
+        # There is no kube-proxy, so the test connects to the endpoints of the service.
+        slices = get("endpointslices -n qsfs-kits -l kubernetes.io/service-name=qsfs-s3")["items"]
+        by_node = {endpoint["nodeName"]: with_port(endpoint["addresses"][0], one["ports"][0]["port"])
+                   for one in slices for endpoint in one["endpoints"] or [] if endpoint["conditions"]["ready"]}
+        assert len(by_node) == 2, by_node
+        return by_node.values()
+
+    first, second = wait_for("gateways on two nodes", ready_gateways)
+    create = f"qsfs s3 key create {volume} --bucket backups --state-dir /var/lib/qsfs/s3 --json"
+    key = json.loads(sh(f"{kubectl} exec deployment/qsfs-s3 -- {create}"))["key"]
+    curl = ("curl -sS --fail-with-body --cacert tls.crt --aws-sigv4 aws:amz:us-east-1:s3 "
+            f"--user {key['id']}:{key['secret']} -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD'")
+    text = os.urandom(50_000).hex()
+    sh(f"{curl} --connect-to ::{first} -X PUT https://{service}:9000/backups")
+    sh(f"{curl} --connect-to ::{first} -X PUT https://{service}:9000/backups/note --data-binary @-", text)
+    assert sh(f"{curl} --connect-to ::{second} https://backups.s3.test:9000/note") == text
+    assert sh("kubectl exec deployment/team -- cat /data/backups/note") == text
+    say("  the other gateway and a pod have the object")
+    sh(f"helm upgrade {CHART} --reset-then-reuse-values --set s3.volume=")
+
+
 def main():
     install()
     for node in NODES:
@@ -195,7 +233,9 @@ def main():
     snapshot = call_controller("CreateSnapshot", source_volume_id=volume, name="last")["snapshot"]
     call_controller("DeleteSnapshot", snapshot_id=snapshot["snapshotId"])
     shared_volume = update_team()
+    serve_objects(shared_volume)
     sh("kubectl delete deployment writer team --cascade=foreground")
+    wait_for("the gateways to end", lambda: not get("pods -n qsfs-kits")["items"])
     wait_for("all nodes to forget the volumes", lambda: not any(map(files_of_volumes, NODES)))
     wait_until_healthy()
     call_controller("DeleteVolume", volume_id=volume)
