@@ -38,6 +38,15 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The mount of {{ $labels.volume }} on {{ $labels.instance }} does not answer; see the log of that pod"
+      - alert: QsfsS3ServerErrors
+        # 501 is the answer to clients that try a feature which the gateway does not offer.
+        expr: >-
+          sum without (status) (rate(qsfs_s3_responses_total{status=~"5..",status!="501"}[5m]))
+          / sum without (status) (rate(qsfs_s3_responses_total[5m])) > 0.01
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "S3 gateway {{ $labels.instance }} fails {{ $value | humanizePercentage }} of requests; see its log"
       - alert: QsfsBackendFillsUp
         expr: qsfs_backend_free_bytes / (qsfs_backend_free_bytes + qsfs_backend_used_bytes) < 0.1
         for: 30m

@@ -4,6 +4,7 @@ use crate::filled_cluster::{FilledCluster, assert_has};
 use qsfs_jepsen_tests::binary::tool;
 use qsfs_jepsen_tests::daemons::{Daemons, free_address};
 use qsfs_jepsen_tests::requirements::has_programs;
+use qsfs_jepsen_tests::s3::{GatewayProcess, S3Credentials};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::wait_for;
 use qsfs_proto::api::Mutation;
@@ -32,12 +33,30 @@ fn curl(test: &FilledCluster, arguments: &[&str]) -> String {
     .stdout
 }
 
+/// Starts a gateway that has answered a write, a read and a failing request. It gets a volume of its own, because the
+/// mount of the cluster is not shared.
+fn start_used_gateway(test: &FilledCluster) -> GatewayProcess {
+    test.output("volume create objects --policy 2+2 --kit ~/objects.kit");
+    let mut command = test.cluster.binary().command();
+    command.args(test.cluster.words("s3 serve objects --kit ~/objects.kit"));
+    let gateway = GatewayProcess::spawn(command, &test.cluster.base().join("gateway"));
+    let created =
+        test.run("s3 key create objects --all-buckets --state-dir ~/gateway/state --json");
+    let client = gateway.client(&S3Credentials::from_output(created));
+    client.put("bucket", &[]).ok();
+    client.put("bucket/object", &[7; 5_001]).ok();
+    client.get("bucket/object").ok();
+    assert_eq!(client.get("bucket/missing").status, 404);
+    gateway
+}
+
 #[test]
 fn prometheus_loads_the_rules_and_finds_every_metric() {
     let Some(test) = start_with(&["prometheus", "promtool", "curl"]) else {
         return;
     };
     test.check_file();
+    let _gateway = start_used_gateway(&test);
     let targets = wait_for("the reports of all processes", || {
         let listed = test.json("version --all");
         let addresses = listed["processes"]
@@ -49,7 +68,7 @@ fn prometheus_loads_the_rules_and_finds_every_metric() {
             .filter(|address| address.starts_with("127.0.0.1:"))
             .map(str::to_owned)
             .collect();
-        holds(addresses.len() == 8, &listed).map(|()| addresses)
+        holds(addresses.len() == 9, &listed).map(|()| addresses)
     });
     for target in &targets {
         fs::write(
@@ -102,6 +121,9 @@ fn prometheus_loads_the_rules_and_finds_every_metric() {
     queries.extend([
         r#"ALERTS{alertname="QsfsWarning",name="NODE_DOWN"}"#,
         r#"qsfs_transferred_bytes_total{service="fuse",direction="write"} == 9000001"#,
+        r#"count(qsfs_transferred_bytes_total{service="s3"} == 5001) == 2"#,
+        r#"qsfs_request_duration_seconds_count{service="s3",operation="GetObject"} == 2"#,
+        r#"qsfs_s3_responses_total{status="404"} == 1"#,
     ]);
     for query in queries {
         wait_for(query, || {
@@ -122,6 +144,43 @@ fn prometheus_loads_the_rules_and_finds_every_metric() {
         let healthy = rules.matches(r#""health":"ok""#).count();
         holds(healthy == ALERTS.matches("- alert:").count(), rules)
     });
+}
+
+#[test]
+fn only_frequent_server_errors_of_a_gateway_raise_the_alert() {
+    if !has_programs(&["promtool"]) {
+        return;
+    }
+    let responses_per_minute = [
+        ("failing", 200, 900),
+        ("failing", 503, 100),
+        ("healthy", 200, 900),
+        ("healthy", 404, 100),
+        ("healthy", 501, 100),
+        ("healthy", 500, 1),
+    ];
+    let series = responses_per_minute.map(|(instance, status, count)| {
+        json!({
+            "series": format!(r#"qsfs_s3_responses_total{{instance="{instance}",status="{status}"}}"#),
+            "values": format!("0+{count}x15"),
+        })
+    });
+    let alert = json!({
+        "exp_labels": { "instance": "failing", "severity": "warning" },
+        "exp_annotations": { "summary": "S3 gateway failing fails 10% of requests; see its log" },
+    });
+    let cases = json!({
+        "rule_files": ["alerts.yml"],
+        "tests": [{
+            "interval": "1m",
+            "input_series": series,
+            "alert_rule_test": [{ "eval_time": "15m", "alertname": "QsfsS3ServerErrors", "exp_alerts": [alert] }],
+        }],
+    });
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("alerts.yml"), ALERTS).unwrap();
+    fs::write(dir.path().join("cases.yml"), cases.to_string()).unwrap();
+    tool(dir.path(), "promtool", &["test", "rules", "cases.yml"]).ok();
 }
 
 /// The document as a new Chromium profile has loaded it.
