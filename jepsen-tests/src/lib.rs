@@ -20,6 +20,7 @@
 //! - [`soak`]: a long test of a mounted volume
 //! - [`failover`]: makes writers fail under load, and checks what their standbys have
 //! - [`shared`]: histories of shared mounts under faults, and their checker
+//! - [`s3`]: gateways, their access keys, and a client
 //! - [`lab`]: three sites and two clients behind slow, distant or lossy links
 //! - [`process`]: finds running processes by their pid files
 //! - [`metad`]: histories of metad clients and their checkers
@@ -36,6 +37,7 @@ pub mod metad;
 mod order_search;
 pub mod process;
 pub mod requirements;
+pub mod s3;
 pub mod shared;
 pub mod sim;
 pub mod soak;

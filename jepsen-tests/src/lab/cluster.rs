@@ -3,6 +3,7 @@
 use super::{LabHost, LabNetwork};
 use crate::binary::{Binary, CommandOutput, run_within};
 use crate::process;
+use crate::s3::GatewayProcess;
 use crate::wait::{holds, wait_within};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use parking_lot::Mutex;
@@ -268,6 +269,20 @@ impl LabCluster {
             });
         }
         mounts
+    }
+
+    /// Starts an S3 gateway on a host. Its clients must run on the same host.
+    pub fn serve_s3(&self, host: LabHost, volume: &str) -> GatewayProcess {
+        let command = self.command(host, &format!("s3 serve {volume} --kit ../{volume}.kit"));
+        let home = self.home(host).join(format!("s3-{volume}"));
+        let log = self
+            .base
+            .path()
+            .join(format!("{}-s3-{volume}.log", host.name()));
+        // The link exists already if the gateway has run before.
+        let _ = std::os::unix::fs::symlink(home.join("log"), log);
+        self.network
+            .on(host, || GatewayProcess::spawn(command, &home))
     }
 
     /// Creates a file outside the cluster that does not compress.
