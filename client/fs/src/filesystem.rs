@@ -19,6 +19,7 @@ mod flags;
 mod following;
 mod names;
 mod open_files;
+mod paths;
 mod quota_moves;
 mod quotas;
 mod removed_inodes;
@@ -36,6 +37,7 @@ pub use attributes::{AttributeChange, TimeChange, XATTR_VALUE_BYTES_MAX};
 pub use contents::{ContentsRead, Missing, Seek};
 pub use following::{Following, OutdatedFile, OutdatedFiles};
 pub use names::{DirectoryEntry, NewMode};
+pub use paths::{ExpectedFile, FileVersion, PathContents, PathTarget, PutPath, RemovePath};
 pub use sharing::WriteRange;
 
 use crate::namespace::{

@@ -78,7 +78,7 @@ impl FileSystem {
         self.getattr(ino)
     }
 
-    fn check_xattr(name: &[u8]) -> Result<(), FsError> {
+    pub(super) fn check_xattr(name: &[u8]) -> Result<(), FsError> {
         if name.len() > NAME_BYTES_MAX {
             return Err(FsError::Invalid("name of an extended attribute too long"));
         }

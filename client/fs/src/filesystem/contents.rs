@@ -119,6 +119,15 @@ impl FileSystem {
             Ok(new.saturating_sub(self.data_bytes(ino, offset, bytes)?))
         };
         self.check_directory_quota(ino, added, bytes)?;
+        self.check_volume_quota(added, bytes)
+    }
+
+    /// Refuses a change that would exceed the quota of the volume. `added` returns at most `bytes`.
+    pub(super) fn check_volume_quota(
+        &self,
+        added: impl FnOnce() -> Result<u64, FsError>,
+        bytes: u64,
+    ) -> Result<(), FsError> {
         let Some(quota) = self.store.quota().filter(|quota| bytes > quota.left_bytes) else {
             return Ok(());
         };

@@ -283,7 +283,7 @@ impl FileSystem {
 
     /// Prepares the removal of a name. The first result says whether the inode can be removed together with the name.
     /// The second result is the inode number if the file may be too large to be removed in one operation.
-    fn prepare_removal(
+    pub(super) fn prepare_removal(
         &self,
         plan: &PlanContext<'_, '_>,
         parent: Ino,

@@ -12,7 +12,7 @@ use std::cell::Cell;
 thread_local! {
     /// The call that the next operation of this thread carries out. As a parameter, it would change the signature of
     /// every method that changes something.
-    static CALL: Cell<Option<CallId>> = const { Cell::new(None) };
+    pub(super) static CALL: Cell<Option<CallId>> = const { Cell::new(None) };
 }
 
 /// A part of a file that is written.

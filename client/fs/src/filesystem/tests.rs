@@ -5,6 +5,7 @@
 mod following;
 mod losses;
 mod model;
+mod paths;
 mod quotas;
 mod scenarios;
 mod snapshots;

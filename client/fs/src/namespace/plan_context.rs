@@ -52,9 +52,14 @@ impl<'a, 'd> PlanContext<'a, 'd> {
         Ok(inode.map(|inode| Ino(inode.parent)))
     }
 
+    /// Returns the number of names in a directory, and 0 for any other inode.
+    pub(crate) fn entry_count(&self, ino: Ino) -> Result<u64, ApplyError> {
+        Ok(self.inode(ino)?.map_or(0, |inode| inode.entries))
+    }
+
     /// Whether this is a directory that is not empty.
     pub(crate) fn has_entries(&self, ino: Ino) -> Result<bool, ApplyError> {
-        Ok(self.inode(ino)?.is_some_and(|inode| inode.entries > 0))
+        Ok(self.entry_count(ino)? > 0)
     }
 
     /// Returns the directory whose quota applies to a new entry of `directory`, if any.

@@ -107,6 +107,34 @@ impl Namespace {
         Ok(())
     }
 
+    /// Returns at most `limit` entries of a directory in the order of their names, from the name `first` on.
+    pub fn entries_by_name(
+        &self,
+        directory: Ino,
+        first: &[u8],
+        limit: usize,
+    ) -> Result<Vec<NamespaceEntry>, NamespaceError> {
+        let from = dirent_key(directory.today(), first);
+        let to = dirent_key(Ino(directory.today().0 + 1), b"");
+        let mut entries = Vec::new();
+        self.view_at(directory)?
+            .scan(&from, &to, &mut |key, value| {
+                if entries.len() == limit {
+                    return Ok(ControlFlow::Break(()));
+                }
+                let Dirent { ino, kind, cookie } = rows::decode(key, value)?;
+                let ino = Ino(ino).in_snapshot(directory.snapshot());
+                entries.push(NamespaceEntry {
+                    name: key[9..].to_vec(),
+                    ino,
+                    kind,
+                    cookie,
+                });
+                Ok(ControlFlow::Continue(()))
+            })?;
+        Ok(entries)
+    }
+
     /// Greatest cookie assigned so far.
     pub(crate) fn newest_cookie(&self) -> u64 {
         rows::newest_cookie(self.applied_sequence())
