@@ -11,6 +11,7 @@ mod pins;
 pub mod requests;
 pub mod server;
 
+use crate::access_keys::{AccessKey, AccessKeyAction};
 pub use crate::backlog::{BacklogStatus, MaxAtRisk};
 pub use crate::cache::{CacheStatus, Evicted};
 #[doc(hidden)]
@@ -118,6 +119,11 @@ pub enum Request {
     },
     /// List the pins.
     Pins,
+    /// List the access keys of the S3 gateways, after adding or removing one if asked to.
+    AccessKeys {
+        /// What to change.
+        action: AccessKeyAction,
+    },
 }
 
 /// What the data of a volume is used for.
@@ -487,6 +493,11 @@ pub enum Answer {
     Warmed(Warmed),
     /// Answer to [`Request::Pin`], [`Request::Unpin`] and [`Request::Pins`].
     Pins(PinList),
+    /// Answer to [`Request::AccessKeys`].
+    AccessKeys {
+        /// All keys, without their secrets.
+        keys: Vec<AccessKey>,
+    },
 }
 
 /// One line of an answer.

@@ -6,6 +6,7 @@ use super::{
     Answer, ChangedPath, Evicted, FileInfo, LimitsChange, LocalPart, PinList, QuotaChange,
     QuotaStatus, Request, SnapshotAction, SpaceReport, Synced, Warmed,
 };
+use crate::access_keys::{AccessKey, AccessKeyAction};
 use std::path::PathBuf;
 
 /// A request that has one type of answer.
@@ -94,6 +95,15 @@ request! {
     /// Rewrites all data that is still encrypted with a former key. The answer is the number of rewritten bytes.
     Reencrypt -> u64;
     Answer::Reencrypted { bytes } => bytes
+}
+
+request! {
+    /// Lists the access keys of the S3 gateways, after adding or removing one if asked to.
+    AccessKeys {
+        /// What to change.
+        action: AccessKeyAction,
+    } -> Vec<AccessKey>;
+    Answer::AccessKeys { keys } => keys
 }
 
 request! {

@@ -2,6 +2,7 @@
 
 use super::shared::commands;
 use super::{DetachError, Frontend};
+use crate::access_keys::AccessKeyAction;
 use crate::backlog::WaitLimit;
 use crate::control::server::{Handler, Refusal};
 use crate::control::{Answer, BUSY, Progress, Request};
@@ -109,6 +110,7 @@ impl ControlHandler {
             Request::Pin { path } => Ok(Answer::Pins(self.pins.pin(path).await?)),
             Request::Unpin { path } => Ok(Answer::Pins(self.pins.unpin(path).await?)),
             Request::Pins => Ok(Answer::Pins(self.pins.list().await?)),
+            Request::AccessKeys { action } => self.access_keys(action).await,
             Request::Report => Ok(self.report()),
             Request::Metrics => Ok(Answer::Metrics {
                 text: qsfs_metrics::render(),
@@ -202,6 +204,15 @@ impl ControlHandler {
         };
         let evicted = tokio::task::spawn_blocking(evict).await;
         evicted.map(Answer::Evicted).map_err(failed)
+    }
+
+    async fn access_keys(&self, action: AccessKeyAction) -> Result<Answer, Refusal> {
+        let filesystem = Arc::clone(&self.session.filesystem);
+        let keys = tokio::task::spawn_blocking(move || action.run(&filesystem)).await;
+        let keys = keys
+            .map_err(failed)?
+            .map_err(|error| Refusal::new("FAILED", error.kind(), error))?;
+        Ok(Answer::AccessKeys { keys })
     }
 
     async fn local_parts(&self, path: PathBuf) -> Result<Answer, Refusal> {

@@ -24,7 +24,7 @@ const CODES: [&str; 6] = [
 /// Whether only the leader can carry out this request.
 pub(in crate::volume) fn needs_leader(request: &Request) -> bool {
     match request {
-        Request::Sync { .. } | Request::Reencrypt => true,
+        Request::Sync { .. } | Request::Reencrypt | Request::AccessKeys { .. } => true,
         Request::Snapshots { action } => !matches!(action, SnapshotAction::List),
         Request::Quota { change, .. } => !matches!(change, QuotaChange::Show),
         _ => false,

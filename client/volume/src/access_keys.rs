@@ -1,0 +1,158 @@
+//! The access keys of a volume's S3 gateways.
+//!
+//! Each key is an extended attribute of the root directory, so it is encrypted and replicated like all files. Its name
+//! begins with `trusted.`, so that only root can read or set it through a mount.
+
+use data_encoding::{BASE32_NOPAD, HEXLOWER};
+use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
+use qsfs_fs::namespace::{Ino, XattrMode};
+use qsfs_proto::ErrorKind;
+use serde::{Deserialize, Serialize};
+
+const XATTR_PREFIX: &str = "trusted.qsfs.s3.key.";
+/// The greatest number of access keys of a volume. The list of their attributes must fit into 64 KiB.
+const KEYS_MAX: usize = 1000;
+
+/// An access key with its rights.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AccessKey {
+    /// The public part, which requests name.
+    pub id: String,
+    /// The part with which requests are signed. It is empty in a list of keys.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub secret: String,
+    /// The buckets that the key opens, or `None` for all buckets.
+    pub buckets: Option<Vec<String>>,
+    /// Whether the key may change nothing.
+    pub read_only: bool,
+    /// Tells people what the key is for.
+    pub name: String,
+    /// The time of the creation, in ms since the Unix epoch.
+    pub created_ms: u64,
+}
+
+impl std::fmt::Debug for AccessKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("AccessKey")
+            .field(&self.id)
+            .finish_non_exhaustive()
+    }
+}
+
+/// What to do with the access keys of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum AccessKeyAction {
+    /// Change nothing.
+    List,
+    /// Store this key.
+    Add(AccessKey),
+    /// Remove the key with this id.
+    Remove(String),
+}
+
+/// Why access keys cannot be read or changed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AccessKeyError {
+    /// The volume has no key with the given id. The id is not repeated, because it may be a secret given by mistake.
+    #[error("the volume has no access key with this id; `qsfs s3 key list` shows the ids")]
+    Unknown,
+    /// The volume has the greatest number of keys.
+    #[error(
+        "the volume has {KEYS_MAX} access keys, which is the limit; remove one with `qsfs s3 key rm`"
+    )]
+    TooMany,
+    /// The filesystem has failed.
+    #[error("cannot use the access keys of the volume: {0}")]
+    Filesystem(#[from] FsError),
+}
+
+impl AccessKeyError {
+    /// Returns the kind, from which a command derives its exit code.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Unknown => ErrorKind::NotFound,
+            Self::TooMany => ErrorKind::Other,
+            Self::Filesystem(error) => error.kind(),
+        }
+    }
+}
+
+fn xattr_name(id: &str) -> Vec<u8> {
+    [XATTR_PREFIX, id].concat().into_bytes()
+}
+
+impl AccessKey {
+    /// Makes a random key, whose id and secret have the lengths that programs know from AWS.
+    pub fn generate(name: String, buckets: Option<Vec<String>>, read_only: bool) -> Self {
+        Self {
+            id: format!("QSFS{}", BASE32_NOPAD.encode(&rand::random::<[u8; 10]>())),
+            secret: HEXLOWER.encode(&rand::random::<[u8; 20]>()),
+            buckets,
+            read_only,
+            name,
+            created_ms: qsfs_proto::clock::now_ms(),
+        }
+    }
+
+    /// Reads the key with this id. An attribute that is not a whole key opens nothing.
+    pub fn find(filesystem: &FileSystem, id: &str) -> Result<Option<Self>, FsError> {
+        let value = filesystem.namespace().xattr(Ino::ROOT, &xattr_name(id))?;
+        let key = value.and_then(|value| serde_json::from_slice::<Self>(&value).ok());
+        Ok(key.filter(|key| !key.secret.is_empty()))
+    }
+
+    /// Whether the key may read this bucket.
+    pub fn opens(&self, bucket: &str) -> bool {
+        self.buckets
+            .as_ref()
+            .is_none_or(|buckets| buckets.iter().any(|own| own == bucket))
+    }
+}
+
+impl AccessKeyAction {
+    /// Carries out the action, and returns all keys without their secrets, the oldest first. Blocking.
+    pub fn run(&self, filesystem: &FileSystem) -> Result<Vec<AccessKey>, AccessKeyError> {
+        let caller = Caller::current();
+        let before = list(filesystem)?;
+        match self {
+            Self::List => return Ok(before),
+            Self::Add(_) if before.len() >= KEYS_MAX => return Err(AccessKeyError::TooMany),
+            Self::Add(key) => {
+                let value = serde_json::to_vec(key).expect("a key has only texts and numbers");
+                filesystem.setxattr(
+                    Ino::ROOT,
+                    &xattr_name(&key.id),
+                    &value,
+                    XattrMode::Create,
+                    caller,
+                )?;
+            }
+            Self::Remove(id) if before.iter().all(|key| key.id != *id) => {
+                return Err(AccessKeyError::Unknown);
+            }
+            Self::Remove(id) => filesystem.removexattr(Ino::ROOT, &xattr_name(id), caller)?,
+        }
+        filesystem.sync()?;
+        Ok(list(filesystem)?)
+    }
+}
+
+fn list(filesystem: &FileSystem) -> Result<Vec<AccessKey>, FsError> {
+    let mut keys = Vec::new();
+    for name in filesystem.namespace().xattrs(Ino::ROOT)? {
+        if let Some(id) = String::from_utf8_lossy(&name).strip_prefix(XATTR_PREFIX)
+            && let Some(key) = AccessKey::find(filesystem, id)?
+        {
+            keys.push(AccessKey {
+                secret: String::new(),
+                ..key
+            });
+        }
+    }
+    keys.sort_by_key(|key| key.created_ms);
+    Ok(keys)
+}
