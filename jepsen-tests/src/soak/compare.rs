@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// Bytes that are compared at once.
 const BLOCK_BYTES: usize = 1 << 20;
+/// The directory in the root in which S3 gateways keep their own files. Only a gateway can check its contents.
+pub(super) const GATEWAY_DIRECTORY: &str = ".qsfs-s3";
 
 /// How a tree differs from the model.
 #[derive(Debug, thiserror::Error)]
@@ -89,24 +91,29 @@ fn same<T: PartialEq + Debug>(
     }
 }
 
-fn same_names<T>(path: &Path, expected: &BTreeMap<u8, T>) -> Result<(), Difference> {
+fn same_names<T>(
+    path: &Path,
+    expected: &BTreeMap<u8, T>,
+    ignored: &[&str],
+) -> Result<(), Difference> {
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(path).map_err(unreadable(path))? {
         let entry = entry.map_err(unreadable(path))?;
         found.insert(entry.file_name().to_string_lossy().into_owned());
     }
+    found.retain(|name| !ignored.contains(&name.as_str()));
     let expected = expected.keys().map(|number| name(*number)).collect();
     same(path, "the names are", &found, &expected)
 }
 
 /// Reads everything in a directory and compares it with the tree. Returns the bytes read.
 pub fn compare(root: &Path, tree: &ExpectedTree) -> Result<u64, Difference> {
-    same_names(root, tree.directories())?;
+    same_names(root, tree.directories(), &[GATEWAY_DIRECTORY])?;
     let mut bytes = 0;
     let mut inodes: BTreeMap<FileNumber, u64> = BTreeMap::new();
     for (directory, files) in tree.directories() {
         let directory = root.join(name(*directory));
-        same_names(&directory, files)?;
+        same_names(&directory, files, &[])?;
         for (number, file) in files {
             let path = directory.join(name(*number));
             let status = fs::metadata(&path).map_err(unreadable(&path))?;

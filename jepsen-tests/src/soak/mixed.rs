@@ -17,6 +17,7 @@ mod checks;
 mod clock;
 mod events;
 mod failures;
+mod gateways;
 mod history;
 mod library;
 mod machine;
@@ -40,13 +41,14 @@ use crate::{CommandOutput, DevCluster, DevOptions, process};
 use anyhow::{Context as _, ensure};
 use clock::ClientClock;
 pub use events::SoakEvent;
+use gateways::GatewayLeftovers;
 use history::{StateHistory, StateNumber};
 use machine::{MountMode, SoakMachine, open_log};
 use qsfs_proto::status::Status;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rustix::io::Errno;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -130,6 +132,8 @@ struct MixedSoak {
     name: String,
     kit: String,
     has_had_quota: bool,
+    /// By the number of their event.
+    gateway_leftovers: BTreeMap<u64, GatewayLeftovers>,
     /// Metadata nodes that joined after a restore.
     joined: Vec<Child>,
     /// Errors in the logs that have an explanation.
@@ -193,6 +197,7 @@ impl MixedSoak {
             name: "dev".to_owned(),
             kit: "~/dev/volume.kit".to_owned(),
             has_had_quota: false,
+            gateway_leftovers: BTreeMap::new(),
             joined: Vec::new(),
             known_errors: BTreeSet::new(),
             log: open_log(&cluster.scratch("dev/steps").join("log")),

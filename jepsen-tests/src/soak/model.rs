@@ -16,6 +16,8 @@ pub struct ExpectedTree {
     /// Shared with snapshots until they change.
     contents: BTreeMap<FileNumber, Arc<ExpectedContents>>,
     last: u64,
+    /// The number of the event whose S3 access key and open upload are stored with this tree.
+    pub(super) gateway_event: Option<u64>,
 }
 
 impl ExpectedTree {

@@ -37,7 +37,7 @@ fn mounts_show_only_true_states_through_commands_failures_and_restores() {
     });
     let report = mixed::run(&MixedOptions {
         seed: 1,
-        time: Duration::from_secs(140),
+        time: Duration::from_secs(170),
         events,
         binary: PathBuf::from(PROGRAM),
     });

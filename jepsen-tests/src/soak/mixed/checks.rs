@@ -301,6 +301,7 @@ impl MixedSoak {
         self.machines[EXTRA].wipe();
         self.mount(EXTRA, MountMode::Follower)?;
         compare_state(&self.machines[EXTRA].dir, &self.volume.model)?;
+        self.check_gateway_at_the_end()?;
         self.history.judge_doubts()?;
         self.check_logs()
     }

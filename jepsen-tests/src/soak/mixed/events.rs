@@ -11,6 +11,8 @@ use std::fmt;
 /// What happens between file operations. Most kinds have variants, among which the seed chooses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum SoakEvent {
+    /// Two S3 gateways and a shared mount write while the leading gateway is stopped or killed
+    S3,
     /// Three shared mounts write together while the leading mount hands over or is killed
     Shared,
     /// The volume is handed over to a standby
@@ -81,7 +83,7 @@ impl SoakEvent {
 
     /// Whether all other kinds must cope with what this kind leaves behind, so that it comes before them.
     fn opens_round(self) -> bool {
-        self == Self::Shared
+        matches!(self, Self::S3 | Self::Shared)
     }
 
     /// Whether this kind checks what earlier events have left behind, so that it comes after them.
@@ -106,6 +108,7 @@ impl SoakEvent {
 
     pub(super) fn carry_out(self, soak: &mut MixedSoak) -> anyhow::Result<()> {
         match self {
+            Self::S3 => soak.serve_s3(),
             Self::Shared => soak.share(),
             Self::Handover => soak.hand_over(),
             Self::Rotate => soak.rotate_and_hand_over(),

@@ -54,7 +54,7 @@ impl MixedSoak {
         self.expect_no_loss()
     }
 
-    fn mount_shared(&mut self, at: usize) -> anyhow::Result<()> {
+    pub(super) fn mount_shared(&mut self, at: usize) -> anyhow::Result<()> {
         self.mount(at, MountMode::Shared)?;
         let machine = &self.machines[at];
         wait_for("a shared mount to accept changes", || {
@@ -128,6 +128,11 @@ impl MixedSoak {
     fn snapshot_without_leading(&mut self) -> anyhow::Result<()> {
         let other = self.choose_other();
         self.direct_steps_to(other)?;
+        self.replace_snapshot()
+    }
+
+    /// Makes one of the snapshots anew, changes some files, and pushes.
+    pub(super) fn replace_snapshot(&mut self) -> anyhow::Result<()> {
         let number = self.choose(&[0, 1, 2, 3]);
         if self.volume.model.snapshots.contains_key(&number) {
             self.request(&SoakStep::Snapshot { number })?;
