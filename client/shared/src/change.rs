@@ -1,6 +1,8 @@
 //! The changes that a mount asks the leader for, apart from writes.
 
-use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, FsError, NewMode};
+use qsfs_fs::filesystem::{
+    AttributeChange, Caller, FileSystem, FsError, NewMode, PathContents, PutPath, RemovePath,
+};
 use qsfs_fs::namespace::{Ino, RenameMode, XattrMode};
 use serde::{Deserialize, Serialize};
 
@@ -90,14 +92,26 @@ pub enum Change {
         to: (Ino, u64),
         bytes: u64,
     },
+    PutPath(Box<PutPath>),
+    RemovePath(RemovePath),
 }
 
 impl Change {
+    /// Returns the length of the file contents that travel with this change.
+    pub(crate) fn content_bytes(&self) -> usize {
+        match self {
+            Self::PutPath(put) if let PathContents::Bytes(data) = &put.contents => data.len(),
+            _ => 0,
+        }
+    }
+
     /// Returns the files whose buffered writes must reach the leader before this change. That includes a file that
     /// gets a name, so that the name never shows the file half written.
     pub(crate) fn files(&self, filesystem: &FileSystem) -> Vec<Ino> {
         match self {
             Self::Create { .. } | Self::Unlink { .. } | Self::Rmdir { .. } => Vec::new(),
+            // These name the version of their file, which is known only after a flush.
+            Self::PutPath(_) | Self::RemovePath(_) => Vec::new(),
             Self::Rename {
                 from: (parent, name),
                 ..
@@ -116,7 +130,7 @@ impl Change {
         }
     }
 
-    /// Carries out the change in at most one operation.
+    /// Carries out the change so that at most one operation records its result.
     pub(crate) fn run(&self, filesystem: &FileSystem, caller: Caller) -> Result<(), FsError> {
         let clear_privileges = caller.uid != 0;
         match self {
@@ -179,6 +193,8 @@ impl Change {
                 bytes,
                 mode,
             } => filesystem.fallocate(*ino, *offset, *bytes, *mode, clear_privileges, caller),
+            Self::PutPath(put) => filesystem.put_path(put, caller),
+            Self::RemovePath(remove) => filesystem.remove_path(remove, caller),
             Self::Copy { from, to, bytes } => filesystem
                 .copy_range(*from, *to, *bytes, clear_privileges, caller)
                 .map(drop),

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
 /// The version of this framing and of the messages in [`crate::protocol`].
-const LINK_VERSION: u8 = 2;
+const LINK_VERSION: u8 = 3;
 const KEY_CONTEXT: &str = "qsfs link between shared mounts, version 1";
 const NONCE_BYTES: usize = 32;
 /// The limit on the length of an encrypted message.

@@ -31,7 +31,9 @@ pub use change::{Change, NewFile};
 pub use error::SharedError;
 pub use host::{ByteStream, DatafileState, Lane, Leadership, SharedHost, StagedData};
 pub use locks::{FileLock, LockFamily};
-pub use mount::{FileHandle, MountIdentity, SharedMount, SharedOptions, WriteMode};
+pub use mount::{
+    FileHandle, MountIdentity, SharedMount, SharedOptions, WRITE_BYTES_MAX, WriteMode,
+};
 #[cfg(feature = "seeded-bugs")]
 pub use seeded_bugs::SeededBug;
 

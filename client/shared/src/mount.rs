@@ -11,7 +11,7 @@ mod write_buffer;
 mod writes;
 
 pub use files::FileHandle;
-pub use writes::WriteMode;
+pub use writes::{WRITE_BYTES_MAX, WriteMode};
 
 use crate::error::SharedError;
 use crate::host::{Leadership, SharedHost};

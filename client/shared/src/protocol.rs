@@ -105,6 +105,10 @@ impl Request {
                     }),
                 ..
             } => data.len(),
+            Self::Call {
+                call: Call::Change { change, .. },
+                ..
+            } => change.content_bytes(),
             _ => 0,
         };
         if bytes > CONTROL_BYTES_MAX {

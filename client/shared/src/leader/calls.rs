@@ -5,6 +5,7 @@ use crate::blocking;
 use crate::host::{DatafileState, StagedData};
 use crate::protocol::{Answer, Call, READ_BYTES_MAX, Reply, Write, WriteData};
 use crate::seeded_bugs::SeededBug;
+use bytes::Bytes;
 use qsfs_fs::filesystem::{Caller, FsError};
 use qsfs_fs::namespace::{CallId, Time};
 use qsfs_fs::store_api::StoreError;
@@ -142,7 +143,7 @@ impl Leader {
         self: &Arc<Self>,
         link: &Arc<MemberLink>,
         number: u64,
-        data: Vec<u8>,
+        data: Bytes,
         lengths: Vec<u32>,
     ) {
         self.update_member(link, |member| {

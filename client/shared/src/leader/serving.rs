@@ -6,6 +6,7 @@ use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Sid
 use crate::protocol::{
     Answer, BULK_KEEPALIVE, Hello, Reply, Request, ToLeader, ToMount, UPLOAD_BYTES_MAX,
 };
+use bytes::Bytes;
 use futures::StreamExt;
 use qsfs_fs::namespace::MountId;
 use std::sync::Arc;
@@ -166,7 +167,7 @@ impl Leader {
         mut receiver: Receiver<ToLeader>,
         bulk_replies: Option<&mpsc::Sender<ToMount>>,
     ) -> Outcome {
-        let mut uploaded = Vec::new();
+        let mut uploaded = Bytes::new();
         // The mount itself notices when the control connection fails.
         let silence_max = bulk_replies.map_or(Duration::MAX, |_| BULK_KEEPALIVE + self.ttl);
         loop {
@@ -181,8 +182,12 @@ impl Leader {
                     });
                     self.advance();
                 }
+                ToLeader::Upload(data) if uploaded.is_empty() => uploaded = data,
                 ToLeader::Upload(data) if uploaded.len() + data.len() <= UPLOAD_BYTES_MAX => {
-                    uploaded.extend_from_slice(&data);
+                    // Neither conversion copies bytes that have one owner.
+                    let mut joined = Vec::from(uploaded);
+                    joined.extend_from_slice(&data);
+                    uploaded = joined.into();
                 }
                 ToLeader::Request(number, Request::Stage(lengths)) => {
                     self.stage(link, number, std::mem::take(&mut uploaded), lengths);

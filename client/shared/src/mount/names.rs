@@ -1,5 +1,6 @@
 //! The calls of programs that concern names and attributes.
 
+use super::contact::View;
 use super::files::FileHandle;
 use super::replica::Subject;
 use super::{Result, SharedMount};
@@ -14,15 +15,8 @@ impl SharedMount {
     /// Finds a name. The result is linearizable with the changes of all mounts, and has the size and the times of all
     /// that was closed before.
     pub async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
-        let subject = Subject::Name(parent, name);
         loop {
-            let view = self.view_of(subject).await?;
-            let found = view.filesystem.lookup(parent, name)?;
-            // The replica may have shown a newer operation, which another mount does not know yet.
-            if !self.until_current(&view, subject).await? {
-                continue;
-            }
-            let Some(found) = found else {
+            let (view, Some(found)) = self.find_name(parent, name).await? else {
                 return Ok(None);
             };
             if self.until_current(&view, Subject::File(found.ino)).await? {
@@ -30,6 +24,23 @@ impl SharedMount {
                     self.attributes(&view.filesystem, found.ino)
                         .unwrap_or(found),
                 ));
+            }
+        }
+    }
+
+    /// As [`Self::lookup`], for a directory on the way to a file. It does not wait for changes of the attributes.
+    pub async fn lookup_on_path(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
+        Ok(self.find_name(parent, name).await?.1)
+    }
+
+    async fn find_name(&self, parent: Ino, name: &[u8]) -> Result<(View, Option<Attributes>)> {
+        let subject = Subject::Name(parent, name);
+        loop {
+            let view = self.view_of(subject).await?;
+            let found = view.filesystem.lookup(parent, name)?;
+            // The replica may have shown a newer operation, which another mount does not know yet.
+            if self.until_current(&view, subject).await? {
+                return Ok((view, found));
             }
         }
     }
@@ -58,6 +69,23 @@ impl SharedMount {
         )?)
     }
 
+    /// As [`Self::inspect`], once the replica has every change of this file that was answered anywhere.
+    pub async fn inspect_file<T>(
+        &self,
+        ino: Ino,
+        read: impl FnOnce(&Arc<FileSystem>) -> std::result::Result<T, FsError>,
+    ) -> Result<T> {
+        Ok(read(&self.view_of(Subject::File(ino)).await?.filesystem)?)
+    }
+
+    /// As [`Self::inspect`], once the replica has every change that was answered anywhere.
+    pub async fn inspect_all<T>(
+        &self,
+        read: impl FnOnce(&Arc<FileSystem>) -> std::result::Result<T, FsError>,
+    ) -> Result<T> {
+        Ok(read(&self.view_of(Subject::Everything).await?.filesystem)?)
+    }
+
     /// Has the leader carry out a change, and returns the number of a new inode or of the copied bytes. `through` is
     /// the open file with which the program makes the change, if any.
     pub async fn change(
@@ -70,12 +98,16 @@ impl SharedMount {
         for ino in files {
             self.flush_inode(ino).await;
         }
+        let content_bytes = change.content_bytes();
         let call = Call::Change {
             change,
             uid: caller.uid,
             gid: caller.gid,
         };
-        self.call(call, through.map(|handle| &handle.witness)).await
+        match content_bytes {
+            0 => self.call(call, through.map(|handle| &handle.witness)).await,
+            bytes => self.change_with_contents(call, bytes).await,
+        }
     }
 
     /// Changes attributes, and returns all attributes of the file.

@@ -29,6 +29,8 @@ pub(super) enum Subject<'a> {
     Listing(Ino),
     /// The attributes and the contents of a file.
     File(Ino),
+    /// All names and files.
+    Everything,
 }
 
 impl Subject<'_> {
@@ -151,9 +153,11 @@ impl Replica {
 
     /// Returns the operation that must be visible before the subject may be read.
     pub(super) fn last_change(&self, subject: Subject<'_>) -> u64 {
-        self.subjects
-            .get(&subject.hashed())
-            .map_or(self.floor, |last| self.floor.max(*last))
+        let last = match subject {
+            Subject::Everything => self.subjects.values().max(),
+            _ => self.subjects.get(&subject.hashed()),
+        };
+        last.map_or(self.floor, |last| self.floor.max(*last))
     }
 
     /// Keeps a record of the leader until it is settled.

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The greatest length of one write. A write is never split, so that an append stays in one piece.
-const WRITE_BYTES_MAX: usize = 1 << 20;
+pub const WRITE_BYTES_MAX: usize = 1 << 20;
 /// A batch that is larger is uploaded and pushed, because the tail would hold up the changes of all mounts with it.
 const INLINE_BYTES_MAX: usize = 1 << 20;
 /// The same limit for the rest of a large write, which has to wait for a push anyway.
@@ -90,8 +90,14 @@ impl BatchCall<'_> {
         while self.upload.is_none() {
             let _staging = link.staging.acquire().await;
             let turn = link.uploading.lock().await;
-            for start in (0..data.len()).step_by(UPLOAD_PART_BYTES) {
-                let part = data.slice(start..data.len().min(start + UPLOAD_PART_BYTES));
+            // A leader in this process takes the batch as a whole, which saves a copy.
+            let part_bytes = if link.local.is_some() {
+                data.len()
+            } else {
+                UPLOAD_PART_BYTES
+            };
+            for start in (0..data.len()).step_by(part_bytes) {
+                let part = data.slice(start..data.len().min(start + part_bytes));
                 self.admit(link, &part).await;
                 if link.bulk.send(ToLeader::Upload(part)).await.is_err() {
                     return Ok(None);
@@ -286,13 +292,38 @@ impl SharedMount {
             _ => 0,
         };
         file.until_finished(earlier).await;
+        self.call_with_contents(&link, call, inline_bytes, Some(witness))
+            .await
+            .map(drop)
+    }
+
+    /// Sends a change that carries `bytes` bytes of a file, within the same limits as a write.
+    pub(super) async fn change_with_contents(&self, call: Call, bytes: usize) -> Result<u64> {
+        if bytes > WRITE_BYTES_MAX {
+            return Err(FsError::Invalid("the write is too long").into());
+        }
+        let (_, link) = self.linked().await?;
+        if link.local.is_none() {
+            self.host.admit_upload(bytes).await;
+        }
+        self.call_with_contents(&link, call, bytes, None).await
+    }
+
+    /// Makes a call whose `inline_bytes` go through the tail.
+    async fn call_with_contents(
+        &self,
+        link: &Link,
+        call: impl PreparedCall,
+        inline_bytes: usize,
+        witness: Option<&LockWitness>,
+    ) -> Result<u64> {
         let slots = u32::try_from(inline_bytes.div_ceil(BYTES_PER_SLOT)).unwrap_or(WRITE_SLOTS);
         let _slots = self
             .slots
             .for_writes
             .acquire_many(slots.clamp(1, WRITE_SLOTS))
             .await;
-        self.call(call, Some(witness)).await?;
+        let result = self.call(call, witness).await?;
         // Without the wait for the tail, only this slows down a program that writes faster than the push.
         if let Some(filesystem) = self.filesystem().filter(|_| link.answers_early) {
             let delay = filesystem.store().write_delay(inline_bytes as u64);
@@ -300,7 +331,7 @@ impl SharedMount {
                 filesystem.store().delay_over(delay).await;
             }
         }
-        Ok(())
+        Ok(result)
     }
 
     /// Waits until the writes to a file so far are settled or have failed.
@@ -331,7 +362,7 @@ impl SharedMount {
     }
 
     /// Waits until the writes to the file so far have been carried out, and reports those that have failed.
-    pub(super) async fn flush(self: &Arc<Self>, handle: &FileHandle) -> Result<()> {
+    pub async fn flush(self: &Arc<Self>, handle: &FileHandle) -> Result<()> {
         self.flush_file(&handle.file).await;
         handle.witness.check()?;
         handle.check_failures(&handle.file.buffer.lock())
