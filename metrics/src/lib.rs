@@ -49,6 +49,13 @@ static DISK_ERRORS: LazyLock<IntCounterVec> = LazyLock::new(|| {
         &["direction"],
     )
 });
+static S3_RESPONSES: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    counter(
+        "qsfs_s3_responses_total",
+        "Answers of an S3 gateway, by their HTTP status.",
+        &["status"],
+    )
+});
 
 fn register<C: Collector + Clone + 'static>(metric: prometheus::Result<C>) -> C {
     let metric = metric.expect("names and labels are valid");
@@ -60,13 +67,13 @@ fn counter(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
     register(IntCounterVec::new(Opts::new(name, help), labels))
 }
 
-/// The durations of one kind of request. `service` is `fuse`, `metad` or `zdb`.
+/// The durations of one kind of request. `service` is `fuse`, `s3`, `metad` or `zdb`.
 pub fn requests(service: &str, operation: &str) -> Histogram {
     REQUESTS.with_label_values(&[service, operation])
 }
 
-/// Counts bytes. `service` is `fuse`, `zdb`, or `shards` for what a mount pushes and fetches; `direction` is `read` or
-/// `write`.
+/// Counts bytes. `service` is `fuse`, `s3`, `zdb`, or `shards` for what a mount pushes and fetches; `direction` is
+/// `read` or `write`.
 pub fn transferred(service: &str, direction: &str, bytes: usize) {
     BYTES
         .with_label_values(&[service, direction])
@@ -82,6 +89,11 @@ pub fn cache_read(is_hit: bool) {
 /// Counts failures of a disk. Counting none exports the counter, so that an alert sees its first increase.
 pub fn disk_errors(direction: &str, count: u64) {
     DISK_ERRORS.with_label_values(&[direction]).inc_by(count);
+}
+
+/// Counts answers of an S3 gateway. Counting none exports the counter, so that an alert sees its first increase.
+pub fn s3_responses(status: &str, count: u64) {
+    S3_RESPONSES.with_label_values(&[status]).inc_by(count);
 }
 
 /// Sets several gauges, so that a scrape sees all changes or none.

@@ -6,7 +6,7 @@ use qsfs_proto::api::{Intent, ProcessReport};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// The version with the commit, such as `0.6.0+g1234abc`. It is set by `build.rs`.
+/// The version with the commit, such as `0.7.0+g1234abc`. It is set by `build.rs`.
 pub(crate) const VERSION: &str = env!("QSFS_VERSION");
 
 /// Returns the reports of all processes. Metadata nodes and agents that are silent or too old to report are listed

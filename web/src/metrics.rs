@@ -22,6 +22,8 @@ pub enum DaemonRole {
     Mount,
     /// A standalone 0-db, run by `qsfs zdb`.
     Zdb,
+    /// An S3 gateway, run by `qsfs s3 serve`.
+    S3,
 }
 
 /// Serves the metrics for as long as the process runs.

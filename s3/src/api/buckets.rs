@@ -1,0 +1,162 @@
+//! Lists, creates and deletes buckets.
+
+use super::settings::is_public_acl;
+use super::{S3Answer, answer, done, owner};
+use crate::access::PUBLIC_XATTR;
+use crate::error::from_volume;
+use crate::metadata::{timestamp, xattr};
+use crate::store::{ObjectStore, UMASK, no_such_bucket, owner_of};
+use qsfs_fs::filesystem::{ExpectedFile, PathContents, PathTarget, PutPath};
+use qsfs_fs::namespace::{Ino, Time};
+use qsfs_shared::Change;
+use qsfs_volume::access_keys::AccessKey;
+use s3s::{S3Request, dto, s3_error};
+
+/// The greatest number of buckets on a page, as at AWS.
+const PAGE_BUCKETS_MAX: i32 = 10_000;
+
+pub(super) async fn list_buckets(
+    store: &ObjectStore,
+    request: S3Request<dto::ListBucketsInput>,
+) -> S3Answer<dto::ListBucketsOutput> {
+    let input = request.input;
+    let key = request.extensions.get::<AccessKey>();
+    let count = input
+        .max_buckets
+        .unwrap_or(PAGE_BUCKETS_MAX)
+        .clamp(1, PAGE_BUCKETS_MAX)
+        .unsigned_abs() as usize;
+    let mut buckets = Vec::<dto::Bucket>::new();
+    let mut continuation_token = None;
+    for entry in store.entries(Ino::ROOT).await? {
+        if let Ok(name) = String::from_utf8(entry.name)
+            && crate::is_bucket_name(&name)
+            && key.is_some_and(|key| key.opens(&name))
+            && name.starts_with(input.prefix.as_deref().unwrap_or_default())
+            && Some(&name) > input.continuation_token.as_ref()
+            && let Some(bucket) = store.directory(Ino::ROOT, name.as_bytes()).await?
+        {
+            if let Some(last) = buckets.get(count - 1) {
+                continuation_token.clone_from(&last.name);
+                break;
+            }
+            buckets.push(dto::Bucket {
+                name: Some(name),
+                creation_date: Some(timestamp(bucket.btime)),
+                bucket_region: None,
+            });
+        }
+    }
+    answer(dto::ListBucketsOutput {
+        buckets: Some(buckets),
+        continuation_token,
+        owner: Some(owner()),
+        prefix: input.prefix,
+    })
+}
+
+pub(super) async fn create_bucket(
+    store: &ObjectStore,
+    request: S3Request<dto::CreateBucketInput>,
+) -> S3Answer<dto::CreateBucketOutput> {
+    let name = request.input.bucket;
+    if name.contains(".-") || name.contains("-.") {
+        return Err(s3_error!(
+            InvalidBucketName,
+            "A bucket must be valid as a host name, with no hyphen beside a dot."
+        ));
+    }
+    let is_public = request
+        .input
+        .acl
+        .as_ref()
+        .map_or(Ok(false), is_public_acl)?;
+    let put = PutPath {
+        target: PathTarget {
+            root: Ino::ROOT,
+            names: vec![name.clone().into()],
+            expected: ExpectedFile::Absent,
+        },
+        contents: PathContents::Directory,
+        umask: UMASK,
+        mtime: Time::now(),
+        xattrs: Vec::from_iter(is_public.then(|| xattr(PUBLIC_XATTR, &true))),
+    };
+    let root = store.mount.getattr(Ino::ROOT).await.map_err(from_volume)?;
+    match store
+        .change(Change::PutPath(Box::new(put)), owner_of(&root))
+        .await
+    {
+        // As in the default region of AWS, creating the same bucket again succeeds.
+        Err(error) if error.errno() == libc::ESTALE => {
+            if store.directory(Ino::ROOT, name.as_bytes()).await?.is_none() {
+                return Err(s3_error!(
+                    BucketAlreadyExists,
+                    "The volume has a file with this name."
+                ));
+            }
+            if store.is_public(&name).await? != is_public {
+                return Err(s3_error!(
+                    BucketAlreadyOwnedByYou,
+                    "The bucket exists, and has another ACL."
+                ));
+            }
+        }
+        outcome => outcome.map_err(from_volume)?,
+    }
+    answer(dto::CreateBucketOutput {
+        location: Some(format!("/{name}")),
+    })
+}
+
+pub(super) async fn head_bucket(
+    store: &ObjectStore,
+    request: S3Request<dto::HeadBucketInput>,
+) -> S3Answer<dto::HeadBucketOutput> {
+    store.bucket(&request.input.bucket).await?;
+    done()
+}
+
+pub(super) async fn delete_bucket(
+    store: &ObjectStore,
+    request: S3Request<dto::DeleteBucketInput>,
+) -> S3Answer<dto::DeleteBucketOutput> {
+    let bucket = store.bucket(&request.input.bucket).await?;
+    let rmdir = Change::Rmdir {
+        parent: Ino::ROOT,
+        name: request.input.bucket.into(),
+    };
+    store
+        .change(rmdir, owner_of(&bucket))
+        .await
+        .map_err(|error| match error.errno() {
+            libc::ENOENT => no_such_bucket(),
+            libc::ENOTEMPTY => s3_error!(
+                BucketNotEmpty,
+                "The bucket has objects, or files that only a mount shows, such as symlinks."
+            ),
+            _ => from_volume(error),
+        })?;
+    for upload in store.uploads(bucket.ino).await? {
+        store.end_upload(upload).await?;
+    }
+    done()
+}
+
+/// The empty answer stands for the default region. The gateway accepts signatures for any region.
+pub(super) async fn get_bucket_location(
+    store: &ObjectStore,
+    request: S3Request<dto::GetBucketLocationInput>,
+) -> S3Answer<dto::GetBucketLocationOutput> {
+    store.bucket(&request.input.bucket).await?;
+    done()
+}
+
+/// The empty answer says that versioning was never enabled.
+pub(super) async fn get_bucket_versioning(
+    store: &ObjectStore,
+    request: S3Request<dto::GetBucketVersioningInput>,
+) -> S3Answer<dto::GetBucketVersioningOutput> {
+    store.bucket(&request.input.bucket).await?;
+    done()
+}

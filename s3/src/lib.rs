@@ -1,0 +1,32 @@
+//! The S3 gateway: serves the top directories of a volume as buckets, and the files in them as objects.
+//!
+//! ```text
+//! server -> service (guard, CORS) -> s3s (signature, XML) -> access -> api -> store -> SharedMount
+//! ```
+//!
+//! A gateway is one of the shared mounts of its volume, and has no state of its own. Objects, uploads, settings and
+//! access keys are all in the volume, so any gateway can answer any request. An object gets its name, its contents and
+//! its metadata in one operation of the journal.
+//!
+//! [`Gateway`] is the entry point. `docs/internals/s3.md` explains the mapping.
+
+mod access;
+mod api;
+mod checksum;
+mod conditions;
+mod cors;
+mod error;
+mod guard;
+mod interim;
+mod key;
+mod listing;
+mod metadata;
+mod request_body;
+mod server;
+mod service;
+mod store;
+mod tls;
+
+pub use s3s::path::check_bucket_name as is_bucket_name;
+pub use server::{CONNECTIONS_MAX, Gateway, GatewayOptions};
+pub use tls::{CertificateFileError, CertificateFiles};

@@ -1,0 +1,366 @@
+//! Finds, stores and removes objects through the shared mount.
+
+pub(crate) mod contents;
+mod receive;
+pub(crate) mod uploads;
+
+use crate::conditions::Conditions;
+use crate::error::from_volume;
+use crate::key::ObjectPath;
+use crate::listing::{self, ListQuery};
+use crate::metadata::{
+    OBJECT_XATTR, ObjectMetadata, StoredObject, TAGS_XATTR, TextMap, read_xattr, xattr,
+};
+use contents::NewContents;
+use qsfs_fs::filesystem::{
+    Caller, ExpectedFile, PathContents, PathTarget, PutPath, RemovePath, XATTR_VALUE_BYTES_MAX,
+};
+use qsfs_fs::namespace::{Attributes, Ino, Time, XattrMode};
+use qsfs_shared::{Change, SharedError, SharedMount};
+use s3s::{S3Error, S3Result, s3_error};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+use tokio::task::block_in_place;
+
+pub(crate) const UMASK: u32 = 0o022;
+/// The number of changes that one request has on their way. Other requests get the rest of the mount's slots.
+pub(crate) const CHANGES_AT_ONCE: usize = 32;
+/// How often a conditional change is tried while others change its object.
+const ATTEMPTS_MAX: usize = 4;
+/// The limit on the small objects that are collected in memory. Further ones are written like large objects.
+const COLLECTED_BYTES_MAX: usize = 32 << 20;
+
+#[derive(Clone)]
+pub(crate) struct ObjectStore {
+    pub(crate) mount: Arc<SharedMount>,
+    /// One permit for each byte that may still be collected.
+    room: Arc<Semaphore>,
+}
+
+/// The place of an object or of a part, which may not exist.
+pub(crate) struct ObjectPlace {
+    /// The directory of the bucket or of the upload. New files belong to its owner.
+    pub(crate) root: Attributes,
+    pub(crate) path: ObjectPath,
+}
+
+impl ObjectPlace {
+    fn target(&self, expected: ExpectedFile) -> PathTarget {
+        PathTarget {
+            root: self.root.ino,
+            names: self.path.names.clone(),
+            expected,
+        }
+    }
+}
+
+pub(crate) fn owner_of(file: &Attributes) -> Caller {
+    Caller {
+        uid: file.uid,
+        gid: file.gid,
+        now: Time::now(),
+    }
+}
+
+pub(crate) fn no_such_key() -> S3Error {
+    s3_error!(NoSuchKey, "The bucket has no object with this key.")
+}
+
+pub(crate) fn no_such_bucket() -> S3Error {
+    s3_error!(
+        NoSuchBucket,
+        "The volume has no top directory with the name of this bucket."
+    )
+}
+
+fn keeps_changing() -> S3Error {
+    s3_error!(
+        ConditionalRequestConflict,
+        "Other requests keep changing the object. Repeat the request."
+    )
+}
+
+impl ObjectStore {
+    pub(crate) fn new(mount: Arc<SharedMount>) -> Self {
+        Self {
+            mount,
+            room: Arc::new(Semaphore::new(COLLECTED_BYTES_MAX)),
+        }
+    }
+
+    /// Makes a change, and waits until it is durable.
+    pub(crate) async fn change(&self, change: Change, caller: Caller) -> Result<(), SharedError> {
+        self.mount.change(change, caller, None).await?;
+        if self.mount.answers_early() {
+            self.mount
+                .inspect(|filesystem| block_in_place(|| filesystem.sync()))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Finds a real directory, which is neither a symlink nor the way to the snapshots.
+    pub(crate) async fn directory(&self, parent: Ino, name: &[u8]) -> S3Result<Option<Attributes>> {
+        match self.mount.lookup_on_path(parent, name).await {
+            Ok(found) => Ok(found
+                .filter(|found| found.kind() == libc::S_IFDIR && found.ino == found.ino.today())),
+            // The parent was removed just now.
+            Err(error) if error.errno() == libc::ESTALE => Ok(None),
+            Err(error) => Err(from_volume(error)),
+        }
+    }
+
+    pub(crate) async fn bucket(&self, name: &str) -> S3Result<Attributes> {
+        self.directory(Ino::ROOT, name.as_bytes())
+            .await?
+            .ok_or_else(no_such_bucket)
+    }
+
+    /// Returns the place for a new object, and refuses a key that cannot be stored.
+    pub(crate) async fn place(&self, bucket: &str, key: &str) -> S3Result<ObjectPlace> {
+        let root = self.bucket(bucket).await?;
+        let path = ObjectPath::parse(key)?;
+        for name in path.names.iter().filter(|name| name.starts_with(b".")) {
+            // A file with this name would hide the snapshots from mounts.
+            if self
+                .mount
+                .inspect(|filesystem| filesystem.snapshot_directory())
+                .await
+                .map_err(from_volume)?
+                == *name
+            {
+                let name = String::from_utf8_lossy(name);
+                return Err(s3_error!(
+                    InvalidArgument,
+                    "No part of a key can be `{}`, where mounts show snapshots.",
+                    name
+                ));
+            }
+        }
+        Ok(ObjectPlace { root, path })
+    }
+
+    /// Returns the last directory that exists on the way to a place, and whether it is the parent of the place.
+    async fn nearest_directory(&self, place: &ObjectPlace) -> S3Result<(Ino, bool)> {
+        let mut nearest = place.root.ino;
+        for name in &place.path.names[..place.path.names.len() - 1] {
+            match self.directory(nearest, name).await? {
+                Some(directory) => nearest = directory.ino,
+                None => return Ok((nearest, false)),
+            }
+        }
+        Ok((nearest, true))
+    }
+
+    /// Returns the inode at a place, and the object that this inode is.
+    async fn look_at(
+        &self,
+        place: &ObjectPlace,
+    ) -> S3Result<(Option<Attributes>, Option<StoredObject>)> {
+        let ((parent, true), Some(name)) = (
+            self.nearest_directory(place).await?,
+            place.path.names.last(),
+        ) else {
+            return Ok((None, None));
+        };
+        let found = match self.mount.lookup(parent, name).await {
+            Err(error) if error.errno() == libc::ESTALE => None,
+            found => found
+                .map_err(from_volume)?
+                .filter(|file| file.ino == file.ino.today()),
+        };
+        let Some(file) =
+            found.filter(|file| (file.kind() == libc::S_IFDIR) == place.path.is_directory)
+        else {
+            return Ok((found, None));
+        };
+        let object = self
+            .mount
+            .inspect(|filesystem| StoredObject::read(filesystem, file))
+            .await;
+        Ok((found, object.map_err(from_volume)?))
+    }
+
+    pub(crate) async fn find(&self, place: &ObjectPlace) -> S3Result<Option<StoredObject>> {
+        Ok(self.look_at(place).await?.1)
+    }
+
+    pub(crate) async fn object(&self, bucket: &str, key: &str) -> S3Result<StoredObject> {
+        let root = self.bucket(bucket).await?;
+        let path = ObjectPath::parse(key).map_err(|_| no_such_key())?;
+        self.find(&ObjectPlace { root, path })
+            .await?
+            .ok_or_else(no_such_key)
+    }
+
+    /// See [`listing::list`].
+    pub(crate) async fn list(
+        &self,
+        root: Ino,
+        query: ListQuery<'_>,
+        count: usize,
+    ) -> S3Result<Vec<(String, Option<StoredObject>)>> {
+        let listed = self.mount.inspect_all(|filesystem| {
+            block_in_place(|| listing::list(filesystem, root, query, count))
+        });
+        listed.await.map_err(from_volume)
+    }
+
+    /// Checks the conditions of a change. The leader then makes the change only if it finds the returned state.
+    pub(crate) async fn check(
+        &self,
+        place: &ObjectPlace,
+        conditions: &Conditions,
+    ) -> S3Result<ExpectedFile> {
+        if *conditions == Conditions::default() {
+            return Ok(ExpectedFile::Any);
+        }
+        let (file, object) = self.look_at(place).await?;
+        match object {
+            Some(object) => conditions.check(&object.metadata)?,
+            None if conditions.if_match.is_some() => return Err(no_such_key()),
+            None => {}
+        }
+        Ok(file.map_or(ExpectedFile::Absent, |file| {
+            ExpectedFile::Version((&file).into())
+        }))
+    }
+
+    /// Gives complete contents their name and their metadata, whose time is set here.
+    pub(crate) async fn put(
+        &self,
+        place: &ObjectPlace,
+        contents: &NewContents,
+        metadata: &mut ObjectMetadata,
+        tags: &TextMap,
+        conditions: &Conditions,
+    ) -> S3Result {
+        let contents = match place.path.is_directory {
+            false => contents.finish().await?,
+            true if metadata.size == 0 => PathContents::Directory,
+            true => {
+                return Err(s3_error!(
+                    InvalidArgument,
+                    "A key that ends with `/` is a directory, and has no bytes."
+                ));
+            }
+        };
+        metadata.mtime = Time::now();
+        let mut xattrs = vec![xattr(OBJECT_XATTR, metadata)];
+        // A directory is not replaced, so its former tags must be overwritten.
+        xattrs
+            .extend((!tags.is_empty() || place.path.is_directory).then(|| xattr(TAGS_XATTR, tags)));
+        for _ in 0..ATTEMPTS_MAX {
+            let put = PutPath {
+                target: place.target(self.check(place, conditions).await?),
+                contents: contents.clone(),
+                umask: UMASK,
+                mtime: metadata.mtime,
+                xattrs: xattrs.clone(),
+            };
+            match self
+                .change(Change::PutPath(Box::new(put)), owner_of(&place.root))
+                .await
+            {
+                Err(error) if error.errno() == libc::ESTALE => {}
+                outcome => return outcome.map_err(from_volume),
+            }
+        }
+        Err(keeps_changing())
+    }
+
+    /// Removes an object. As in S3, that succeeds if there is none.
+    pub(crate) async fn remove(
+        &self,
+        bucket: Attributes,
+        key: &str,
+        conditions: &Conditions,
+    ) -> S3Result {
+        let Ok(path) = ObjectPath::parse(key) else {
+            return Ok(());
+        };
+        let place = ObjectPlace { root: bucket, path };
+        for _ in 0..ATTEMPTS_MAX {
+            let expected = match self.check(&place, conditions).await {
+                Err(error) if *error.code() == s3s::S3ErrorCode::NoSuchKey => return Ok(()),
+                checked => checked?,
+            };
+            let remove = RemovePath {
+                target: place.target(expected),
+                is_directory: place.path.is_directory,
+                marker: OBJECT_XATTR.into(),
+            };
+            match self
+                .change(Change::RemovePath(remove), owner_of(&bucket))
+                .await
+            {
+                Err(error) if error.errno() == libc::ESTALE => {}
+                Err(error)
+                    if matches!(error.errno(), libc::ENOENT | libc::ENOTDIR | libc::ENODATA) =>
+                {
+                    return Ok(());
+                }
+                outcome => return outcome.map_err(from_volume),
+            }
+        }
+        Err(keeps_changing())
+    }
+
+    pub(crate) async fn xattr<T: DeserializeOwned>(
+        &self,
+        ino: Ino,
+        name: &str,
+    ) -> S3Result<Option<T>> {
+        self.mount
+            .inspect_file(ino, |filesystem| read_xattr(filesystem, ino, name))
+            .await
+            .map_err(from_volume)
+    }
+
+    pub(crate) async fn tags(&self, ino: Ino) -> S3Result<TextMap> {
+        Ok(self.xattr(ino, TAGS_XATTR).await?.unwrap_or_default())
+    }
+
+    pub(crate) async fn set_xattr(
+        &self,
+        file: &Attributes,
+        name: &str,
+        value: &(impl Serialize + Sync),
+    ) -> S3Result {
+        let (name, value) = xattr(name, value);
+        if value.len() > XATTR_VALUE_BYTES_MAX {
+            return Err(s3_error!(
+                InvalidRequest,
+                "A setting can have at most {} bytes.",
+                XATTR_VALUE_BYTES_MAX
+            ));
+        }
+        let change = Change::SetXattr {
+            ino: file.ino,
+            name,
+            value,
+            mode: XattrMode::Any,
+        };
+        self.change(change, owner_of(file))
+            .await
+            .map_err(from_volume)
+    }
+
+    pub(crate) async fn remove_xattr(&self, file: &Attributes, name: &str) -> S3Result {
+        match self
+            .change(
+                Change::RemoveXattr {
+                    ino: file.ino,
+                    name: name.into(),
+                },
+                owner_of(file),
+            )
+            .await
+        {
+            Err(error) if matches!(error.errno(), libc::ENODATA | libc::ENOENT) => Ok(()),
+            outcome => outcome.map_err(from_volume),
+        }
+    }
+}

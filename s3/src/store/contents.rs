@@ -1,0 +1,205 @@
+//! Reads the bytes of an object, and builds the bytes of a new one.
+
+use super::{ATTEMPTS_MAX, ObjectPlace, ObjectStore, UMASK, owner_of};
+use crate::checksum::{ChecksumKind, ObjectChecksum};
+use crate::error::{changed_meanwhile, from_volume};
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt, stream};
+use qsfs_fs::filesystem::{FileVersion, NewMode, PathContents};
+use qsfs_fs::namespace::Attributes;
+use qsfs_shared::{Change, FileHandle, SharedMount, WRITE_BYTES_MAX, WriteMode};
+use s3s::S3Result;
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// The size of one read. A download holds at most two of them in memory.
+const READ_BYTES: usize = 256 << 10;
+
+/// An open file, which stays even if its object is replaced. It is closed when this is dropped.
+pub(crate) struct ObjectFile {
+    mount: Arc<SharedMount>,
+    handle: Arc<FileHandle>,
+    /// The attributes with which the file was found.
+    found: Attributes,
+}
+
+impl Drop for ObjectFile {
+    fn drop(&mut self) {
+        let mount = Arc::clone(&self.mount);
+        let handle = Arc::clone(&self.handle);
+        tokio::spawn(async move { mount.release(&handle).await });
+    }
+}
+
+/// The bytes of an object that has no name yet.
+pub(crate) enum NewContents {
+    /// A small object, which is stored together with its name.
+    Collected {
+        data: Bytes,
+        _room: OwnedSemaphorePermit,
+    },
+    /// A file without a name. The leader removes it if the request or the gateway ends early.
+    Unnamed(ObjectFile),
+}
+
+impl NewContents {
+    pub(super) async fn finish(&self) -> S3Result<PathContents> {
+        match self {
+            Self::Collected { data, .. } => Ok(PathContents::Bytes(data.clone())),
+            Self::Unnamed(file) => Ok(PathContents::Unnamed((&file.flush().await?).into())),
+        }
+    }
+}
+
+impl ObjectStore {
+    fn object_file(&self, found: Attributes, handle: FileHandle) -> ObjectFile {
+        ObjectFile {
+            mount: Arc::clone(&self.mount),
+            handle: Arc::new(handle),
+            found,
+        }
+    }
+
+    pub(crate) async fn open(&self, found: Attributes) -> S3Result<ObjectFile> {
+        let handle = self
+            .mount
+            .open(found.ino, libc::O_RDONLY)
+            .await
+            .map_err(from_volume)?;
+        Ok(self.object_file(found, handle))
+    }
+
+    /// Creates a file without a name, which inherits the group, the ACL and the quota of its future place.
+    pub(crate) async fn create_unnamed(&self, place: &ObjectPlace) -> S3Result<ObjectFile> {
+        for _ in 0..ATTEMPTS_MAX {
+            let (directory, _) = self.nearest_directory(place).await?;
+            let mode = NewMode {
+                mode: 0o666,
+                umask: UMASK,
+            };
+            match self
+                .mount
+                .create_unnamed(directory, mode, owner_of(&place.root))
+                .await
+            {
+                Ok((found, handle)) => return Ok(self.object_file(found, handle)),
+                // The directory has gone with its last object.
+                Err(error) if error.errno() == libc::ENOENT => {}
+                Err(error) => return Err(from_volume(error)),
+            }
+        }
+        Err(changed_meanwhile())
+    }
+}
+
+impl ObjectFile {
+    /// Fails if a mount has written to the file, because what was read may then be a mix of two versions.
+    async fn check_unchanged(&self) -> S3Result {
+        let now = self
+            .mount
+            .getattr(self.found.ino)
+            .await
+            .map_err(from_volume)?;
+        match FileVersion::from(&now) == FileVersion::from(&self.found) {
+            true => Ok(()),
+            false => Err(changed_meanwhile()),
+        }
+    }
+
+    pub(crate) fn read(
+        self,
+        range: Range<u64>,
+    ) -> impl Stream<Item = S3Result<Bytes>> + Send + Unpin {
+        Box::pin(stream::try_unfold((self, range), async |(file, range)| {
+            if range.is_empty() {
+                return Ok(None);
+            }
+            let bytes = usize::try_from(range.end - range.start)
+                .unwrap_or(usize::MAX)
+                .min(READ_BYTES);
+            let data = file
+                .mount
+                .read(&file.handle, range.start, bytes)
+                .await
+                .map_err(from_volume)?;
+            file.check_unchanged().await?;
+            tokio::task::coop::consume_budget().await;
+            Ok(Some((
+                data.into(),
+                (file, range.start + bytes as u64..range.end),
+            )))
+        }))
+    }
+
+    pub(crate) async fn checksum(
+        self,
+        kind: ChecksumKind,
+        range: Range<u64>,
+    ) -> S3Result<ObjectChecksum> {
+        let mut running = kind.begin();
+        let mut chunks = self.read(range);
+        while let Some(chunk) = chunks.try_next().await? {
+            running.add(&chunk);
+        }
+        Ok(ObjectChecksum {
+            kind,
+            value: running.into_base64(),
+        })
+    }
+
+    pub(super) async fn write(&self, offset: u64, data: &[u8]) -> S3Result {
+        for (part, offset) in data
+            .chunks(WRITE_BYTES_MAX)
+            .zip((offset..).step_by(WRITE_BYTES_MAX))
+        {
+            let mode = WriteMode {
+                offset: Some(offset),
+                clear_privileges: false,
+                is_synchronous: false,
+            };
+            self.mount
+                .write(&self.handle, mode, part)
+                .await
+                .map_err(from_volume)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for all writes, and returns the attributes after them.
+    pub(super) async fn flush(&self) -> S3Result<Attributes> {
+        self.mount.flush(&self.handle).await.map_err(from_volume)?;
+        self.mount
+            .getattr(self.found.ino)
+            .await
+            .map_err(from_volume)
+    }
+
+    /// Makes this file refer to a range of `source` from `offset` on. No bytes are moved.
+    pub(crate) async fn share(
+        &self,
+        mut offset: u64,
+        source: &Self,
+        mut range: Range<u64>,
+    ) -> S3Result {
+        while !range.is_empty() {
+            let copy = Change::Copy {
+                from: (source.found.ino, range.start),
+                to: (self.found.ino, offset),
+                bytes: range.end - range.start,
+            };
+            let copied = self
+                .mount
+                .change(copy, owner_of(&self.found), None)
+                .await
+                .map_err(from_volume)?;
+            source.check_unchanged().await?;
+            if copied == 0 {
+                return Err(changed_meanwhile());
+            }
+            offset += copied;
+            range.start += copied;
+        }
+        Ok(())
+    }
+}
