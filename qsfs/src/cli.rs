@@ -4,6 +4,7 @@ use crate::cache::CacheCommand;
 use crate::client::ClientCommand;
 use crate::kubernetes::KubernetesCommand;
 use crate::mount::helper::HelperArguments;
+use crate::s3::{self, S3Command};
 use crate::umount::helper::UmountHelperArguments;
 use crate::{
     agent, backend, cache, certificate, client, dev, doctor, exit, explain, gc, heal, health, info,
@@ -106,6 +107,9 @@ pub(crate) enum QsfsCommand {
     /// The program runs as the helper of umount(8).
     #[command(skip)]
     UmountHelper(UmountHelperArguments),
+    /// Serve a volume over S3, and manage its access keys
+    #[command(subcommand)]
+    S3(S3Command),
     /// Push now, and wait until everything written before is committed
     Sync(sync::SyncArguments),
     /// Show or change the upload and download limits of a running mount, and how much data may wait to be pushed
@@ -234,6 +238,7 @@ impl QsfsCommand {
             Self::Metad(command) if command.is_daemon() => DAEMON,
             Self::Agent(_)
             | Self::Mount(_)
+            | Self::S3(S3Command::Serve(_))
             | Self::Zdb(_)
             | Self::Kubernetes(KubernetesCommand::Secrets { .. }) => DAEMON,
             // The cluster file of the driver is a read-only secret, which `kubernetes secrets` renews.
@@ -245,6 +250,7 @@ impl QsfsCommand {
             | Self::Token(_)
             | Self::Client(ClientCommand::List { .. } | ClientCommand::Fence { .. })
             | Self::Volume(_)
+            | Self::S3(S3Command::Key(_))
             | Self::Snapshot(_)
             | Self::History(_)
             | Self::Audit(_)
@@ -320,6 +326,7 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::Mount(arguments) => mount::run(*arguments, cluster, log_level).await?,
         QsfsCommand::Umount(arguments) => umount::run(&arguments).await?,
         QsfsCommand::UmountHelper(arguments) => return umount::helper::run(&arguments).await,
+        QsfsCommand::S3(command) => s3::run(command, cluster).await?,
         QsfsCommand::Sync(arguments) => sync::run(&arguments).await?,
         QsfsCommand::Limit(arguments) => limit::run(&arguments).await?,
         QsfsCommand::Snapshot(command) => snapshot::run(&command, cluster).await?,

@@ -110,6 +110,8 @@ pub(crate) fn log_to_stderr(arguments: &Cli) {
                 .ok()
         })
         .unwrap_or_else(|| EnvFilter::new(log_filter::with_libraries(default)));
+    // s3s logs every refused request as an error, and at lower levels the signatures with which requests can be made.
+    let filter = filter.add_directive("s3s=off".parse().expect("the directive is valid"));
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     log_file::find();
     let lines = tracing_subscriber::fmt::layer()

@@ -3,13 +3,14 @@
 //! ```text
 //!   D/dev.toml              layout, fixed at creation: names, addresses, options
 //!   D/cluster.toml          cluster file of the admin    D/volume.kit   recovery kit of the volume `dev`
-//!   D/NAME/{data/,log,pid}  per process: metad-1..3, agent-LOCATION-N, mount
+//!   D/NAME/{data/,log,pid}  per process: metad-1..3, agent-LOCATION-N, mount, s3
 //!   D/links/                with `--link`: the process that emulates the network
 //! ```
 //!
 //! Every process has its own process group, so that Ctrl-C reaches only the foreground `qsfs dev`. It then stops the
 //! others in order: the mount (after pushing its changes), the agents, the metadata nodes.
 
+mod gateway;
 mod layout;
 mod links;
 mod process;
@@ -107,6 +108,9 @@ pub(crate) struct UpArguments {
     /// given]
     #[arg(long, value_name = "D")]
     data_dir: Option<PathBuf>,
+    /// Also serve the volume over S3, and print a command for it; the mount is then a shared mount
+    #[arg(long)]
+    s3: bool,
     /// Keep the temporary data directory at the end
     #[arg(long)]
     keep: bool,
@@ -292,12 +296,13 @@ async fn is_running(layout: &DevLayout, member: &DevMember) -> anyhow::Result<bo
     Ok(false)
 }
 
-/// Sorts processes by start order: metadata nodes, agents, mount.
+/// Sorts processes by start order: metadata nodes, agents, mount, gateway.
 fn in_start_order(mut members: Vec<&DevMember>) -> Vec<&DevMember> {
     members.sort_by_key(|member| match member.kind {
         MemberKind::Metad => 0,
         MemberKind::Agent => 1,
         MemberKind::Mount => 2,
+        MemberKind::Gateway => 3,
     });
     members
 }

@@ -37,6 +37,7 @@ mod parse_error;
 mod progress;
 mod quota;
 mod recover;
+mod s3;
 mod scratch;
 mod scrub;
 mod service_user;

@@ -8,7 +8,7 @@ use qsfs_web::HttpAddress;
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct MetricsArgument {
     /// Address for Prometheus, or off; auto is 127.0.0.1 with the first free port from 17400 (metad), 17600 (agent),
-    /// 17800 (mount) or 18000 (zdb)
+    /// 17800 (mount), 18000 (zdb) or 18200 (s3)
     #[arg(
         long,
         env = "QSFS_METRICS",

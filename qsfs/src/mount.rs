@@ -311,7 +311,7 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
 }
 
 /// Cancels the returned token at the first signal, and `end_at_once`, which stops the last push, at the second.
-fn stop_on_signals(end_at_once: CancellationToken) -> anyhow::Result<CancellationToken> {
+pub(crate) fn stop_on_signals(end_at_once: CancellationToken) -> anyhow::Result<CancellationToken> {
     let shutdown = CancellationToken::new();
     let mut signals = shutdown_signals::ShutdownSignals::listen()?;
     let first = shutdown.clone();

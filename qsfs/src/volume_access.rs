@@ -26,7 +26,7 @@ pub(crate) struct VolumeAccess {
     /// Recovery kit, if the volume is not mounted [default: as for `qsfs mount`]
     #[arg(long, value_name = "FILE")]
     kit: Option<PathBuf>,
-    /// State directory, if the volume is not mounted [default: as for `qsfs mount`]
+    /// State directory of an S3 gateway, or for a volume that is not mounted [default: as for `qsfs mount`]
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
 }
@@ -98,9 +98,29 @@ impl VolumeAccess {
         self.volume.to_string_lossy()
     }
 
-    /// Returns the control socket of the volume's mount on this machine, if there is one.
+    /// Returns the control socket of the volume's mount or S3 gateway on this machine, if there is one.
     pub(crate) async fn mount(&self, cluster: Option<&Path>) -> anyhow::Result<Option<Client>> {
-        mount_of(&self.volume, cluster).await
+        // A gateway can always write, but a mount may be read-only.
+        match self.gateway(cluster).await {
+            None => mount_of(&self.volume, cluster).await,
+            gateway => Ok(gateway),
+        }
+    }
+
+    /// A gateway is not in the mount table, so it is found by its state directory.
+    async fn gateway(&self, cluster: Option<&Path>) -> Option<Client> {
+        let state_dir = self.state_dir.clone().or_else(|| {
+            let files = VolumeFiles {
+                kit: self.kit.as_deref(),
+                state_dir: None,
+                cluster,
+            };
+            let found = local_volume::options(&self.name().parse().ok()?, files).ok()?;
+            crate::s3::default_state_dir(&found.context?, &self.name()).ok()
+        })?;
+        let client = Client::new(StateDir::new(state_dir).control_socket());
+        let report = client.call(requests::Report).await.ok()?;
+        (report.volume == self.name() && report.mountpoint.as_os_str().is_empty()).then_some(client)
     }
 
     /// Opens the volume without a mount.

@@ -25,6 +25,7 @@ pub(super) enum MemberKind {
     Metad,
     Agent,
     Mount,
+    Gateway,
 }
 
 /// One process of a dev cluster.
@@ -160,6 +161,25 @@ impl DevLayout {
             if member.kind == MemberKind::Mount {
                 member.address = mount.display().to_string();
             }
+        }
+        self.save()
+    }
+
+    /// Adds or removes the S3 gateway, which every start may choose.
+    pub(super) fn set_gateway(&mut self, is_wanted: bool) -> anyhow::Result<()> {
+        self.plan
+            .members
+            .retain(|member| member.kind != MemberKind::Gateway);
+        if is_wanted {
+            let listener =
+                TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("looking for a free port")?;
+            self.plan.members.push(DevMember {
+                name: "s3".to_owned(),
+                kind: MemberKind::Gateway,
+                location: CLIENT_LOCATION.to_owned(),
+                address: listener.local_addr()?.to_string(),
+                backends: 0,
+            });
         }
         self.save()
     }

@@ -79,7 +79,9 @@ pub(super) fn command_at(
     member: &DevMember,
     program: &Path,
 ) -> anyhow::Result<Command> {
-    let stays_outside = member.kind == MemberKind::Mount && !is_root();
+    // The clients of the S3 gateway are outside too.
+    let stays_outside =
+        member.kind == MemberKind::Gateway || (member.kind == MemberKind::Mount && !is_root());
     if layout.options().link.is_none() || stays_outside {
         return Ok(Command::new(program));
     }
@@ -138,7 +140,9 @@ fn open_network(dir: &Path) -> anyhow::Result<()> {
     let client = locations.iter().position(|name| name == CLIENT_LOCATION);
     let client = client.context("a dev cluster has a location for its client")?;
     let servers = layout.members().iter();
-    for member in servers.filter(|member| member.kind != MemberKind::Mount) {
+    for member in
+        servers.filter(|member| matches!(member.kind, MemberKind::Metad | MemberKind::Agent))
+    {
         let address = member.address.parse()?;
         let listener = listen(address).with_context(|| format!("listening at {address}"))?;
         tokio::spawn(serve_gateway(listener, Arc::clone(&network), client));

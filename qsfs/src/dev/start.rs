@@ -2,7 +2,7 @@
 
 use super::layout::{DevLayout, DevMember, MemberKind, VOLUME};
 use super::process::{DevProcess, is_running_for, read_pid};
-use super::{UpArguments, links, requirements, stop, table};
+use super::{UpArguments, gateway, links, requirements, stop, table};
 use crate::metad::notify::NotifyArguments;
 use crate::output::print;
 use crate::shutdown_signals::ShutdownSignals;
@@ -49,14 +49,17 @@ pub(super) async fn run(arguments: UpArguments) -> anyhow::Result<()> {
     let mut layout = open_layout(&dir, &mount, &arguments)?;
     layout.notify = notify;
     let _foreground = Foreground::take(layout.dir())?;
+    // A gateway may be left from a start whose foreground process was killed.
+    stop::stop_gateway(&layout, false).await?;
+    layout.set_gateway(arguments.s3)?;
     let mut children = Children::new();
     let started = tokio::select! {
         started = start_all(&mut layout, &mut children) => started,
         () = signals.next() => Err(anyhow::anyhow!("interrupted")),
     };
     let outcome = match started {
-        Ok(()) => {
-            print_usage(&layout)?;
+        Ok(s3_example) => {
+            print_usage(&layout, &s3_example)?;
             report_exits(&layout, children, &mut signals).await;
             tokio::select! {
                 ended = stop::all(&layout, arguments.no_push) => ended,
@@ -160,7 +163,8 @@ pub(super) fn foreground_pid(dir: &Path) -> Option<i32> {
     (pid != me && same && is_running_for(pid, Path::new("dev"))).then_some(pid)
 }
 
-async fn start_all(layout: &mut DevLayout, children: &mut Children) -> anyhow::Result<()> {
+/// Starts all processes, and returns the example for S3.
+async fn start_all(layout: &mut DevLayout, children: &mut Children) -> anyhow::Result<String> {
     if layout.options().link.is_some() && DevProcess::links(layout).pid().is_none() {
         // Processes that are left from an earlier start would be in a network that no longer exists.
         stop::all(layout, true).await?;
@@ -189,7 +193,10 @@ async fn start_all(layout: &mut DevLayout, children: &mut Children) -> anyhow::R
         .context("a plan has a mount")?;
     let child = start_mount(layout, mount).await?;
     children.push((mount.name.clone(), child));
-    Ok(())
+    for member in layout.of_kind(MemberKind::Gateway) {
+        children.push((member.name.clone(), gateway::start(layout, member).await?));
+    }
+    gateway::example(layout).await
 }
 
 async fn start_new(
@@ -277,7 +284,7 @@ where
     }
 }
 
-fn qsfs_command(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Command> {
+pub(super) fn qsfs_command(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Command> {
     let binary = qsfs_admin::program::path().context("finding the qsfs program")?;
     let mut command = links::command_at(layout, member, &binary)?;
     command
@@ -342,7 +349,7 @@ async fn join(
     let process = DevProcess::of(layout, member);
     let (noun, role) = match member.kind {
         MemberKind::Agent => ("agent", Role::Agent),
-        MemberKind::Metad | MemberKind::Mount => ("metad", Role::Metad),
+        MemberKind::Metad | MemberKind::Mount | MemberKind::Gateway => ("metad", Role::Metad),
     };
     let token = crate::token::create(connection, role, TOKEN_TTL).await?;
     let mut command = qsfs_command(layout, member)?;
@@ -398,19 +405,27 @@ fn spawn_existing(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Opti
     process.spawn(command).map(Some)
 }
 
-async fn start_mount(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Child> {
-    let process = DevProcess::of(layout, member);
-    let mut command = qsfs_command(layout, member)?;
+/// Adds the options that the mount and the gateway have in common.
+pub(super) fn add_client_options(command: &mut Command, layout: &DevLayout, process: &DevProcess) {
     command
-        .args(["mount", VOLUME])
-        .arg(layout.mount())
-        .args(["--foreground", "--report-start", "--state-dir"])
+        .args(["--report-start", "--state-dir"])
         .arg(process.data())
         .arg("--kit")
         .arg(layout.kit_file());
     if let Some(bytes) = layout.options().cache_limit {
         command.args(["--cache-limit", &bytes.to_string()]);
     }
+}
+
+async fn start_mount(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Child> {
+    let process = DevProcess::of(layout, member);
+    let mut command = qsfs_command(layout, member)?;
+    command
+        .args(["mount", VOLUME])
+        .arg(layout.mount())
+        .arg("--foreground")
+        .args(layout.of_kind(MemberKind::Gateway).map(|_| "--shared"));
+    add_client_options(&mut command, layout, &process);
     process.spawn_and_hear(command).await?.map_err(|error| {
         anyhow::anyhow!(
             "mounting {VOLUME} at {}: {error}\n{}",
@@ -422,6 +437,9 @@ async fn start_mount(layout: &DevLayout, member: &DevMember) -> anyhow::Result<C
 
 /// Starts one process of an existing cluster, for `dev start NAME`.
 pub(super) async fn start_member(layout: &DevLayout, member: &DevMember) -> anyhow::Result<()> {
+    if member.kind == MemberKind::Gateway {
+        return gateway::start(layout, member).await.map(drop);
+    }
     if member.kind != MemberKind::Mount {
         let mut child = spawn_existing(layout, member)?.context("it is already running")?;
         // A process that cannot start, for example because its port is taken, exits quickly.
@@ -436,7 +454,7 @@ pub(super) async fn start_member(layout: &DevLayout, member: &DevMember) -> anyh
     start_mount(layout, member).await.map(drop)
 }
 
-fn print_usage(layout: &DevLayout) -> anyhow::Result<()> {
+fn print_usage(layout: &DevLayout, s3_example: &str) -> anyhow::Result<()> {
     let binary = qsfs_admin::program::path()?;
     let here = std::env::current_dir().unwrap_or_default();
     let binary = match binary.strip_prefix(&here) {
@@ -459,7 +477,7 @@ fn print_usage(layout: &DevLayout) -> anyhow::Result<()> {
            cp -r /etc/ssl {mount}/ && {binary} sync {mount} && {binary} status\n  \
            {binary} dev kill loc1; {binary} status      # a location fails; all files stay readable\n  \
            {binary} dev start loc1; {binary} status --watch      # watch the repair\n\n\
-         Press Ctrl-C to stop the cluster.\n",
+         {s3_example}Press Ctrl-C to stop the cluster.\n",
         table = table(layout).render(),
         policy = layout.options().policy,
         cluster = layout.cluster_file().display(),

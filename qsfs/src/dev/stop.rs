@@ -1,4 +1,4 @@
-//! Stops a dev cluster: the mount first, after pushing its changes, then the agents, the metadata nodes and the links.
+//! Stops a dev cluster: the clients first, after pushing their changes, then agents, metadata nodes and links.
 
 use super::layout::{DevLayout, MemberKind};
 use super::process::{DevProcess, is_running_for};
@@ -54,6 +54,7 @@ pub(super) async fn run(layout: &DevLayout, no_push: bool) -> anyhow::Result<()>
 
 /// Stops all running processes.
 pub(super) async fn all(layout: &DevLayout, no_push: bool) -> anyhow::Result<()> {
+    stop_gateway(layout, no_push).await?;
     let mount_outcome = stop_mount(layout, no_push).await;
     for kind in [MemberKind::Agent, MemberKind::Metad] {
         let processes: Vec<DevProcess> = layout
@@ -70,6 +71,19 @@ pub(super) async fn all(layout: &DevLayout, no_push: bool) -> anyhow::Result<()>
         links.wait_for_exit(EXIT_TIMEOUT).await?;
     }
     mount_outcome
+}
+
+pub(super) async fn stop_gateway(layout: &DevLayout, no_push: bool) -> anyhow::Result<()> {
+    for member in layout.of_kind(MemberKind::Gateway) {
+        let process = DevProcess::of(layout, member);
+        if no_push {
+            process.kill();
+        } else {
+            process.terminate();
+        }
+        process.wait_for_exit(push_timeout(layout)).await?;
+    }
+    Ok(())
 }
 
 async fn stop_mount(layout: &DevLayout, no_push: bool) -> anyhow::Result<()> {

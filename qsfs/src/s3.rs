@@ -1,0 +1,32 @@
+//! `qsfs s3`: serve a volume over S3, and manage the access keys.
+
+mod key;
+mod serve;
+
+use clap::Subcommand;
+use qsfs_admin::connection;
+use qsfs_proto::context::Context;
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum S3Command {
+    /// Serve the top directories of a volume as buckets, in the foreground
+    Serve(Box<serve::ServeArguments>),
+    /// Create, list and remove access keys
+    #[command(subcommand)]
+    Key(key::AccessKeyCommand),
+}
+
+pub(crate) async fn run(command: S3Command, cluster: Option<&Path>) -> anyhow::Result<()> {
+    match command {
+        S3Command::Serve(arguments) => serve::run(*arguments, cluster).await,
+        S3Command::Key(command) => key::run(command, cluster).await,
+    }
+}
+
+/// The state directory of a gateway that is given none. It is not that of a mount, so that both can run together.
+pub(crate) fn default_state_dir(context: &Context, volume: &str) -> anyhow::Result<PathBuf> {
+    Ok(connection::state_dir(context)?
+        .join("gateways")
+        .join(volume))
+}
