@@ -2,7 +2,9 @@
 
 use super::scenarios::fresh;
 use super::*;
-use crate::namespace::{CallId, MountId};
+use crate::filesystem::{ExpectedFile, PathContents, PathTarget, PutPath, RemovePath};
+use crate::namespace::{Attributes, CallId, MountId};
+use qsfs_types::ErrorKind;
 
 const MARKER: &[u8] = b"user.marker";
 
