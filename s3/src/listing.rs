@@ -1,7 +1,7 @@
 //! Lists the keys of a bucket in the order of their bytes.
 //!
 //! The names of a directory are stored in order, so a page begins with one seek for each level of its first key, and
-//! its cost does not depend on the size of the bucket. The key of a directory ends with a slash, so `a/` comes after
+//! reads the same rows in a bucket of any size. The key of a directory ends with a slash, so `a/` comes after
 //! `a.txt`, although the name `a` comes before it.
 
 use crate::key::KEY_BYTES_MAX;
