@@ -109,8 +109,9 @@ impl HttpService {
         let headers = response.headers_mut();
         headers.extend(cors.unwrap_or_default());
         headers.insert(VARY, ORIGIN.into());
-        // A client that has got no "100 Continue" may be out of step with its connection.
-        if expects_continue && (is_empty || !status.is_success()) {
+        // hyper ends a connection whose body was not read, and the client must know that before its next request. A
+        // client that has waited in vain for "100 Continue" may be out of step with its connection too.
+        if (!is_empty && !status.is_success()) || (is_empty && expects_continue) {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         tracing::debug!(operation, %status, "answered an S3 request");

@@ -48,6 +48,12 @@ class Limits(BucketTest):
         self.assertEqual(reply.code, "RequestHeaderSectionTooLarge")
         self.assertEqual(self.head("a")["Metadata"], {"k": "v" * 8000})
 
+    def test_a_refusal_before_the_body_announces_the_end_of_the_connection(self):
+        """The gateway once closed such a connection silently, so that the next request of the client failed."""
+        with self.assertRaises(s3.exceptions.ClientError) as caught:
+            s3.put_object_tagging(**self.at("a"), Tagging={"TagSet": []}, ExpectedBucketOwner="other")
+        self.assertEqual(caught.exception.response["ResponseMetadata"]["HTTPHeaders"].get("connection"), "close")
+
     def test_xml_bodies_are_limited(self):
         self.put("a")
         for size, code in [(4 * MIB, 200), (4 * MIB + 1, "MaxMessageLengthExceeded")]:
