@@ -5,7 +5,6 @@ use crate::blocking;
 use crate::host::{DatafileState, StagedData};
 use crate::protocol::{Answer, Call, READ_BYTES_MAX, Reply, Write, WriteData};
 use crate::seeded_bugs::SeededBug;
-use bytes::Bytes;
 use qsfs_fs::filesystem::{Caller, FsError};
 use qsfs_fs::namespace::{CallId, Time};
 use qsfs_fs::store_api::StoreError;
@@ -143,7 +142,7 @@ impl Leader {
         self: &Arc<Self>,
         link: &Arc<MemberLink>,
         number: u64,
-        data: Bytes,
+        data: Vec<u8>,
         lengths: Vec<u32>,
     ) {
         self.update_member(link, |member| {

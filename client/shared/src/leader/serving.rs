@@ -6,7 +6,6 @@ use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Sid
 use crate::protocol::{
     Answer, BULK_KEEPALIVE, Hello, Reply, Request, ToLeader, ToMount, UPLOAD_BYTES_MAX,
 };
-use bytes::Bytes;
 use futures::StreamExt;
 use qsfs_fs::namespace::MountId;
 use std::sync::Arc;
@@ -167,7 +166,7 @@ impl Leader {
         mut receiver: Receiver<ToLeader>,
         bulk_replies: Option<&mpsc::Sender<ToMount>>,
     ) -> Outcome {
-        let mut uploaded = Bytes::new();
+        let mut uploaded = Vec::new();
         // The mount itself notices when the control connection fails.
         let silence_max = bulk_replies.map_or(Duration::MAX, |_| BULK_KEEPALIVE + self.ttl);
         loop {
@@ -182,12 +181,8 @@ impl Leader {
                     });
                     self.advance();
                 }
-                ToLeader::Upload(data) if uploaded.is_empty() => uploaded = data,
                 ToLeader::Upload(data) if uploaded.len() + data.len() <= UPLOAD_BYTES_MAX => {
-                    // Neither conversion copies bytes that have one owner.
-                    let mut joined = Vec::from(uploaded);
-                    joined.extend_from_slice(&data);
-                    uploaded = joined.into();
+                    uploaded.extend_from_slice(&data);
                 }
                 ToLeader::Request(number, Request::Stage(lengths)) => {
                     self.stage(link, number, std::mem::take(&mut uploaded), lengths);

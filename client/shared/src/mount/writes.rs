@@ -90,14 +90,8 @@ impl BatchCall<'_> {
         while self.upload.is_none() {
             let _staging = link.staging.acquire().await;
             let turn = link.uploading.lock().await;
-            // A leader in this process takes the batch as a whole, which saves a copy.
-            let part_bytes = if link.local.is_some() {
-                data.len()
-            } else {
-                UPLOAD_PART_BYTES
-            };
-            for start in (0..data.len()).step_by(part_bytes) {
-                let part = data.slice(start..data.len().min(start + part_bytes));
+            for start in (0..data.len()).step_by(UPLOAD_PART_BYTES) {
+                let part = data.slice(start..data.len().min(start + UPLOAD_PART_BYTES));
                 self.admit(link, &part).await;
                 if link.bulk.send(ToLeader::Upload(part)).await.is_err() {
                     return Ok(None);
