@@ -38,7 +38,6 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// How long a mount with `allow_offline` that has found no key waits to hear whether the volume exists.
 const NAME_CHECK_MAX: Duration = Duration::from_secs(5);
@@ -281,7 +280,7 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
         }
     };
     tokio::spawn(crate::drill::schedule::run(options.clone()));
-    let shutdown = stop_on_signals(options.end_at_once.clone())?;
+    let shutdown = shutdown_signals::stop_on_signals(options.end_at_once.clone())?;
     let more = RunOptions {
         cache_max_age: arguments.cache_max_age,
         flags: parsed_options(&arguments).more_flags,
@@ -308,21 +307,6 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
         checked?;
     }
     Err(failure(&error, &advice))
-}
-
-/// Cancels the returned token at the first signal, and `end_at_once`, which stops the last push, at the second.
-pub(crate) fn stop_on_signals(end_at_once: CancellationToken) -> anyhow::Result<CancellationToken> {
-    let shutdown = CancellationToken::new();
-    let mut signals = shutdown_signals::ShutdownSignals::listen()?;
-    let first = shutdown.clone();
-    tokio::spawn(async move {
-        for token in [first, end_at_once] {
-            signals.next().await;
-            tracing::info!("received a signal to stop");
-            token.cancel();
-        }
-    });
-    Ok(shutdown)
 }
 
 /// Warns at every mount about data that an earlier mount could not push, because that data is not in the volume.

@@ -58,3 +58,18 @@ pub(crate) fn token() -> anyhow::Result<CancellationToken> {
     });
     Ok(token)
 }
+
+/// Cancels the returned token at the first signal, and `end_at_once`, which stops the last push, at the second.
+pub(crate) fn stop_on_signals(end_at_once: CancellationToken) -> anyhow::Result<CancellationToken> {
+    let shutdown = CancellationToken::new();
+    let mut signals = ShutdownSignals::listen()?;
+    let first = shutdown.clone();
+    tokio::spawn(async move {
+        for token in [first, end_at_once] {
+            signals.next().await;
+            tracing::info!("received a signal to stop");
+            token.cancel();
+        }
+    });
+    Ok(shutdown)
+}

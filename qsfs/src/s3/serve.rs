@@ -194,7 +194,7 @@ pub(super) async fn run(arguments: ServeArguments, cluster: Option<&Path>) -> an
     local_volume::check_volume(&options).await?;
     arguments.metrics.serve(DaemonRole::S3).await?;
     let closing = CloseOptions::new(WaitLimit::NoProgressFor(SHUTDOWN_TIMEOUT));
-    let shutdown = crate::mount::stop_on_signals(closing.abort.clone())?;
+    let shutdown = crate::shutdown_signals::stop_on_signals(closing.abort.clone())?;
     let mut sharing = SharedOptions::default();
     sharing.leader_async = arguments.durability == GatewayDurability::Local;
     let opening = SharedVolume::open_with(options, sharing, async |mount| {
