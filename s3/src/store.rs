@@ -282,6 +282,10 @@ impl ObjectStore {
             return Ok(());
         };
         let place = ObjectPlace { root: bucket, path };
+        // A missing key takes no round trip, so a batch that has timed out on a slow link gets further when repeated.
+        if self.find(&place).await?.is_none() {
+            return Ok(());
+        }
         for _ in 0..ATTEMPTS_MAX {
             let expected = match self.check(&place, conditions).await {
                 Err(error) if *error.code() == s3s::S3ErrorCode::NoSuchKey => return Ok(()),
