@@ -31,7 +31,8 @@ const BUFFER_BYTES: usize = 128 << 10;
 const HEAD_WAIT_MAX: Duration = Duration::from_secs(60);
 /// For how long the rest of a refused upload is read, so that its client gets the error instead of a reset.
 const LINGER_MAX: Duration = Duration::from_secs(5);
-/// For how long a gateway that stops waits for the requests in progress.
+/// For how long a gateway that stops waits for the requests in progress. It accepts no connections meanwhile, so one
+/// slow download must not hold up a restart.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

@@ -6,7 +6,7 @@ use crate::conditions::Conditions;
 use crate::error::not_offered;
 use crate::guard::check_version;
 use crate::metadata::{
-    ObjectMetadata, StoredObject, TextMap, header, request_tags, stored_headers, version_tag,
+    ObjectMetadata, StoredObject, header, request_tags, stored_headers, version_tag,
 };
 use crate::store::contents::NewContents;
 use crate::store::{ObjectPlace, ObjectStore};
@@ -168,15 +168,7 @@ pub(super) async fn upload_part_copy(
         checksum,
         ..ObjectMetadata::default()
     };
-    store
-        .put(
-            &place,
-            &contents,
-            &mut part,
-            &TextMap::new(),
-            &Conditions::default(),
-        )
-        .await?;
+    store.put_part(&place, &contents, &mut part).await?;
     let result = dto::CopyPartResult {
         e_tag: Some(part.e_tag()),
         last_modified: Some(part.last_modified()),

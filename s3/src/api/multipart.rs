@@ -5,7 +5,7 @@ use crate::checksum::{ChecksumKind, ObjectChecksum, checksum_field, checksum_typ
 use crate::conditions::Conditions;
 use crate::key::url_encode;
 use crate::metadata::{
-    CompletedUpload, ObjectMetadata, StoredObject, TextMap, request_tags, stored_headers,
+    CompletedUpload, ObjectMetadata, StoredObject, request_tags, stored_headers,
 };
 use crate::store::contents::NewContents;
 use crate::store::uploads::{PARTS_MAX, UploadDirectory, UploadRecord};
@@ -81,15 +81,7 @@ pub(super) async fn upload_part(
     let (contents, mut part) = store
         .receive(&place, request.input.body.take(), &request, kind)
         .await?;
-    store
-        .put(
-            &place,
-            &contents,
-            &mut part,
-            &TextMap::new(),
-            &Conditions::default(),
-        )
-        .await?;
+    store.put_part(&place, &contents, &mut part).await?;
     answer(dto::UploadPartOutput {
         e_tag: Some(part.e_tag()),
         ..with_checksum!(dto::UploadPartOutput, part.checksum)

@@ -4,12 +4,14 @@
 //! bucket with the same name has no uploads. Each part is an object in that directory. An upload ends when its
 //! directory loses the record, and its parts are removed afterwards.
 
+use super::contents::NewContents;
 use super::{CHANGES_AT_ONCE, ObjectPlace, ObjectStore, owner_of};
 use crate::checksum::ChecksumKind;
+use crate::conditions::Conditions;
 use crate::error::from_volume;
 use crate::key::ObjectPath;
 use crate::listing::ListQuery;
-use crate::metadata::{StoredObject, TextMap, xattr};
+use crate::metadata::{ObjectMetadata, StoredObject, TextMap, xattr};
 use futures::{StreamExt, TryStreamExt, stream};
 use qsfs_fs::filesystem::{ExpectedFile, PathContents, PathTarget, PutPath, RemovePath};
 use qsfs_fs::namespace::{Attributes, Ino, NamespaceEntry, Time};
@@ -191,6 +193,23 @@ impl ObjectStore {
             }
         }
         Ok(uploads)
+    }
+
+    /// Stores a part, which is an object without tags and conditions.
+    pub(crate) async fn put_part(
+        &self,
+        place: &ObjectPlace,
+        contents: &NewContents,
+        part: &mut ObjectMetadata,
+    ) -> S3Result {
+        self.put(
+            place,
+            contents,
+            part,
+            &TextMap::new(),
+            &Conditions::default(),
+        )
+        .await
     }
 
     /// Returns at most `count` parts with their numbers, which are greater than `after`.
