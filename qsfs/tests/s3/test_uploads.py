@@ -6,7 +6,7 @@ import os
 import zlib
 
 from awscrt import checksums
-from gateway import MIB, SMALLEST_PART, BucketTest, client, complete, s3, upload_files, upload_parts
+from gateway import MIB, SMALLEST_PART, BucketTest, client, complete, s3, upload_files, upload_parts, wait_for
 
 DIGESTS = {
     "CRC32": lambda data: zlib.crc32(data).to_bytes(4, "big"),
@@ -29,6 +29,7 @@ class Multipart(BucketTest):
         upload = self.start_upload("a/b", ContentType="video/mp4", Metadata={"k": "v"})
         upload_parts(upload, [b"replaced", b"replaced", b"left out"])
         parts = upload_parts(upload, BODIES)
+        self.assertEqual(len(upload_files() - before), 3)
         self.assertEqual(self.keys(), [])
         digests = b"".join(hashlib.md5(body).digest() for body in BODIES)
         etag = f'"{hashlib.md5(digests).hexdigest()}-2"'
@@ -36,7 +37,8 @@ class Multipart(BucketTest):
         self.assert_holds("a/b", WHOLE)
         head = self.head("a/b")
         self.assertEqual((head["ETag"], head["ContentType"], head["Metadata"]), (etag, "video/mp4", {"k": "v"}))
-        self.assertEqual((self.uploads(), upload_files()), ([], before))
+        self.assertEqual(self.uploads(), [])
+        wait_for("the parts to be removed", lambda: upload_files() <= before)
 
     def test_uploads_and_parts_are_listed_in_order_until_they_are_aborted(self):
         before = upload_files()
@@ -58,7 +60,8 @@ class Multipart(BucketTest):
             s3.abort_multipart_upload(**upload)
         with self.refused("NoSuchUpload"):
             upload_parts(uploads[0], [b"late"])
-        self.assertEqual((self.uploads(), self.keys(), upload_files()), ([], [], before))
+        self.assertEqual((self.uploads(), self.keys()), ([], []))
+        wait_for("the parts to be removed", lambda: upload_files() <= before)
 
     def test_a_refused_completion_keeps_the_object_and_the_upload(self):
         etag = self.put("a", b"old")["ETag"]
