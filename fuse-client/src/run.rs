@@ -194,6 +194,7 @@ pub async fn run_with(
     volume_options.limits = more.limits.clone();
     volume_options.cache_max_age = more.cache_max_age;
     volume_options.allow_offline = more.allow_offline;
+    volume_options.hide_snapshots |= more.flags.noopen;
     volume_options.stop_serving = shutdown.clone();
     if let Some(number) = more.retained_state {
         volume_options.retained_state = Some(number);
@@ -344,6 +345,9 @@ async fn shut_down(
             mountpoint = %handle.mount_point().display(),
             "programs still have files open; access to them will fail when this process ends"
         );
+        if more.flags.writeback {
+            write_back_open_files(handle, part).await;
+        }
     }
     let push_time = options.shutdown_timeout - part;
     let limit = match more.finish_slow_push {
@@ -357,6 +361,17 @@ async fn shut_down(
     match volume {
         OpenVolume::Alone(volume) => volume.close_with(close).await,
         OpenVolume::Shared(volume) => Box::pin(volume.close_with(close)).await,
+    }
+}
+
+/// Takes the writes that only the kernel has. The kernel writes pages back before it drops them.
+async fn write_back_open_files(handle: &Arc<MountHandle>, limit: Duration) {
+    let handle = Arc::clone(handle);
+    let dropping = tokio::task::spawn_blocking(move || handle.drop_kernel_pages());
+    if !matches!(tokio::time::timeout(limit, dropping).await, Ok(Ok(Ok(_)))) {
+        tracing::warn!(
+            "cannot write back the files that are still open; their last writes may be lost"
+        );
     }
 }
 

@@ -4,6 +4,7 @@ mod answers;
 mod flags;
 mod handles;
 mod kernel;
+mod known_inodes;
 mod setgid;
 mod shared;
 mod writes;
@@ -32,6 +33,7 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
     ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
+use known_inodes::KnownInodes;
 use qsfs_fs::filesystem::{AttributeChange, FileSystem, NewMode, is_acl};
 use qsfs_fs::namespace::Time;
 use qsfs_metrics::{Histogram, HistogramTimer};
@@ -76,6 +78,8 @@ pub(super) struct Adapter {
     /// Whether the kernel checks who may set the flags of `chattr`.
     checks_flags: bool,
     opened: Arc<OpenedInodes>,
+    /// Empty unless the mount has the option `noopen`.
+    known: KnownInodes,
     mappable: MappableFiles,
     remote_reads: Arc<RemoteReads>,
     workers: Arc<Workers>,
@@ -116,6 +120,7 @@ impl Adapter {
             more_flags,
             checks_flags: false,
             opened,
+            known: KnownInodes::default(),
             mappable: MappableFiles::default(),
             remote_reads: Arc::default(),
             workers,
@@ -157,10 +162,13 @@ macro_rules! begin_request {
 }
 
 impl Adapter {
-    /// Drops the state of an inode that the kernel has forgotten. No lookup count is needed, because the kernel always
-    /// forgets all lookups of an inode at once. If the kernel needs the inode again, it opens the inode again.
-    fn forget_inode(&self, file: INodeNo) {
+    /// Drops the state of an inode that the kernel has forgotten. Only `noopen` needs the number of lookups. Without
+    /// that option, the kernel opens the inode again if it needs the inode again.
+    fn forget_inode(&self, file: INodeNo, lookups: u64) {
         let _timed = time_request!(self, "forget", file);
+        if self.more_flags.noopen && !self.known.forget(&self.filesystem, ino(file), lookups) {
+            return;
+        }
         self.opened.forget(file.0);
         self.filesystem.forget(ino(file));
     }
@@ -168,8 +176,7 @@ impl Adapter {
 
 impl Filesystem for Adapter {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        self.negotiate(config);
-        Ok(())
+        self.negotiate(config)
     }
 
     fn destroy(&self) {
@@ -187,7 +194,10 @@ impl Filesystem for Adapter {
             Ok(Some(found)) if found.ino.is_snapshot_list() => {
                 reply.entry(&Duration::ZERO, &self.attr(&found), GENERATION)
             }
-            Ok(Some(found)) => reply.entry(&self.name_ttl(parent), &self.attr(&found), GENERATION),
+            Ok(Some(found)) => match self.count_lookup(found.ino, found.kind()) {
+                Ok(()) => reply.entry(&self.name_ttl(parent), &self.attr(&found), GENERATION),
+                Err(error) => reply.error(answer("lookup", &error)),
+            },
             Ok(None) if self.exclusive && !ino(parent).is_snapshot_list() => {
                 reply.entry(&self.missing_name_ttl(parent, name), &nothing(), GENERATION)
             }
@@ -196,13 +206,15 @@ impl Filesystem for Adapter {
         }
     }
 
-    fn forget(&self, _request: &Request, file: INodeNo, _lookups: u64) {
-        self.forget_inode(file);
+    fn forget(&self, _request: &Request, file: INodeNo, lookups: u64) {
+        self.forget_inode(file, lookups);
         self.workers.poll();
     }
 
     fn batch_forget(&self, _request: &Request, files: &[Forget]) {
-        files.iter().for_each(|file| self.forget_inode(file.ino()));
+        files
+            .iter()
+            .for_each(|file| self.forget_inode(file.ino(), file.nlookup()));
         self.workers.poll();
     }
 
@@ -249,7 +261,7 @@ impl Filesystem for Adapter {
         size: Option<u64>,
         atime: Option<TimeOrNow>,
         mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        ctime: Option<SystemTime>,
         handle: Option<FileHandle>,
         _crtime: Option<SystemTime>,
         _chgtime: Option<SystemTime>,
@@ -270,10 +282,12 @@ impl Filesystem for Adapter {
             atime: atime.map(time_change),
             mtime: mtime.map(time_change),
         };
-        let caller = match size {
+        let mut caller = match size {
             Some(_) => self.resizer(request, file),
             None => caller(request),
         };
+        // With `writeback`, the kernel chooses the ctime. Programs must find the same time after the next mount.
+        caller.now = ctime.map_or(caller.now, Time::from);
         let outcome = self.filesystem.setattr(ino(file), change, caller);
         self.reply_attr("setattr", outcome, reply);
     }
@@ -413,16 +427,21 @@ impl Filesystem for Adapter {
         reply: ReplyOpen,
     ) {
         let _begun = begin_request!(self, request, "open", file);
-        let checked = self.filesystem.check_open(ino(file), flags.0);
-        if let Err(error) = checked.and_then(|()| self.filesystem.open(ino(file))) {
-            return reply.error(answer("open", &error));
+        if self.more_flags.noopen {
+            // The kernel treats ENOSYS as success, and stops sending the request.
+            return reply.error(Errno::ENOSYS);
         }
+        let checked = self.filesystem.check_open(ino(file), flags.0);
+        let found = match checked.and_then(|()| self.filesystem.open(ino(file))) {
+            Ok(found) => found,
+            Err(error) => return reply.error(answer("open", &error)),
+        };
         self.opened.insert(file.0);
         if self.mappable.opened(file.0, flags.0) {
             self.forget_blocks(file);
         }
         self.note_access(file, flags);
-        reply.opened(self.new_handle(flags.0), self.open_flags());
+        reply.opened(self.new_handle(flags.0), self.open_flags(&found, flags.0));
     }
 
     fn create(
@@ -537,14 +556,14 @@ impl Filesystem for Adapter {
             length = data.len()
         );
         let write = WriteRequest {
-            write_period: handles::write_period(handle),
+            write_period: handles::write_period(self.handle(handle)),
             _timer: begun.timer,
             filesystem: Arc::clone(&self.filesystem),
             notifier: Arc::clone(&self.notifier),
             file,
             offset,
             runtime: self.runtime.clone(),
-            from_mapping: write_flags.contains(WriteFlags::FUSE_WRITE_CACHE),
+            is_writeback: write_flags.contains(WriteFlags::FUSE_WRITE_CACHE),
             clear_privileges: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
             caller: caller(request),
         };
@@ -575,6 +594,10 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let _begun = begin_request!(self, request, "release", file);
+        // Some kernels release the files that they have created, although they do not open others.
+        if self.more_flags.noopen {
+            return reply.ok();
+        }
         if self.mappable.released(file.0, flags.0) {
             self.forget_blocks(file);
         }
@@ -596,7 +619,7 @@ impl Filesystem for Adapter {
         let begun = begin_request!(self, request, "fsync", file);
         // An interrupted sync that ends a write fails with EIO. EINTR would tell the program that nothing was written,
         // and the program would append its data once more.
-        let (kind, errno) = match handles::syncs_writes(handle) {
+        let (kind, errno) = match handles::syncs_writes(self.handle(handle)) {
             true => (WaitKind::SyncOfWrite, Errno::EIO),
             false => (WaitKind::Sync, Errno::EINTR),
         };
@@ -608,6 +631,9 @@ impl Filesystem for Adapter {
 
     fn opendir(&self, request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let _begun = begin_request!(self, request, "opendir", file);
+        if self.more_flags.noopen {
+            return reply.error(Errno::ENOSYS);
+        }
         if !self.more_flags.nodiratime {
             self.note_access(file, flags);
         }
@@ -626,22 +652,20 @@ impl Filesystem for Adapter {
         mut reply: ReplyDirectory,
     ) {
         let _begun = begin_request!(self, request, "readdir", file);
-        let outcome = self
-            .filesystem
-            .readdir(ino(file), handle.0, offset, false, &mut |line| {
-                let entry = line.entry;
-                let full = reply.add(
-                    INodeNo(entry.ino.0),
-                    entry.cookie,
-                    file_type(entry.kind),
-                    OsStr::from_bytes(&entry.name),
-                );
-                if full {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
-                }
-            });
+        let outcome = self.list(file, handle, offset, false, &mut |line| {
+            let entry = line.entry;
+            let full = reply.add(
+                INodeNo(entry.ino.0),
+                entry.cookie,
+                file_type(entry.kind),
+                OsStr::from_bytes(&entry.name),
+            );
+            if full {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        });
         match outcome {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(answer("readdir", &error)),
@@ -657,34 +681,35 @@ impl Filesystem for Adapter {
         mut reply: ReplyDirectoryPlus,
     ) {
         let _begun = begin_request!(self, request, "readdirplus", file);
-        let outcome = self
-            .filesystem
-            .readdir(ino(file), handle.0, offset, true, &mut |line| {
-                let entry = line.entry;
-                // Only `.` and `..` come without attributes, and the kernel uses nothing but their number and type.
-                let attributes = match &line.attributes {
-                    Some(attributes) => self.attr(attributes),
-                    None => fuser::FileAttr {
-                        ino: INodeNo(entry.ino.0),
-                        kind: file_type(entry.kind),
-                        ..nothing()
-                    },
-                };
-                let full = reply.add(
-                    attributes.ino,
-                    entry.cookie,
-                    OsStr::from_bytes(&entry.name),
-                    &self.name_ttl(file),
-                    &attributes,
-                    GENERATION,
-                );
-                if full {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
-                }
-            });
-        match outcome {
+        let mut listed = Vec::new();
+        let outcome = self.list(file, handle, offset, true, &mut |line| {
+            let entry = line.entry;
+            // Only `.` and `..` come without attributes, and the kernel uses nothing but their number and type.
+            let attributes = match &line.attributes {
+                Some(attributes) => self.attr(attributes),
+                None => fuser::FileAttr {
+                    ino: INodeNo(entry.ino.0),
+                    kind: file_type(entry.kind),
+                    ..nothing()
+                },
+            };
+            let full = reply.add(
+                attributes.ino,
+                entry.cookie,
+                OsStr::from_bytes(&entry.name),
+                &self.name_ttl(file),
+                &attributes,
+                GENERATION,
+            );
+            if full {
+                ControlFlow::Break(())
+            } else {
+                listed.push((entry.ino, entry.kind));
+                ControlFlow::Continue(())
+            }
+        });
+        let count = |(file, kind)| self.count_lookup(file, kind);
+        match outcome.and_then(|()| listed.into_iter().try_for_each(count)) {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(answer("readdirplus", &error)),
         }
@@ -754,7 +779,10 @@ impl Filesystem for Adapter {
         reply: ReplyXattr,
     ) {
         let _begun = begin_request!(self, request, "getxattr", file);
-        let value = self.filesystem.getxattr(ino(file), name.as_bytes());
+        let value = match file == INodeNo::ROOT && name == MoreMountFlags::CACHE_OPTIONS_XATTR {
+            true => Ok(self.more_flags.cache_options().into_bytes()),
+            false => self.filesystem.getxattr(ino(file), name.as_bytes()),
+        };
         reply_xattr("getxattr", value, size, reply);
     }
 
@@ -855,11 +883,15 @@ impl Filesystem for Adapter {
         reply: ReplyLseek,
     ) {
         let _begun = begin_request!(self, request, "lseek", file);
+        if self.more_flags.writeback {
+            // Only the kernel knows where a file ends. After ENOSYS, the kernel treats all of a file as data.
+            return reply.error(Errno::ENOSYS);
+        }
         let (offset, what) = match seek_target(offset, whence) {
             Ok(target) => target,
             Err(errno) => return reply.error(errno),
         };
-        if !self.mappable.contains(file.0) {
+        if !self.may_be_mapped(ino(file)) {
             return reply_offset(self.filesystem.seek(ino(file), offset, what), reply);
         }
         self.hole_seeker.seek(SeekRequest {

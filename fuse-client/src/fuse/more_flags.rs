@@ -25,9 +25,26 @@ pub struct MoreMountFlags {
     pub nosymfollow: bool,
     /// Maximum size in bytes of one read request of the kernel.
     pub max_read: Option<u32>,
+    /// The kernel merges writes in its cache until the file is closed or synced. Only for the sole writer of a volume.
+    pub writeback: bool,
+    /// The kernel opens files and directories without a request, and caches listings. Only for the sole writer of a
+    /// volume. The filesystem must hide its snapshots, because nothing could refuse to run their set-id programs.
+    pub noopen: bool,
 }
 
 impl MoreMountFlags {
+    /// An unlisted attribute of a mount's root that holds [`Self::cache_options`], which the mount table cannot show.
+    pub const CACHE_OPTIONS_XATTR: &str = "system.qsfs.cache_options";
+
+    /// Returns those of the options `writeback` and `noopen` that are set, separated by a comma.
+    pub fn cache_options(self) -> String {
+        let set = [
+            self.writeback.then_some("writeback"),
+            self.noopen.then_some("noopen"),
+        ];
+        set.into_iter().flatten().collect::<Vec<_>>().join(",")
+    }
+
     /// The flags for mount(2).
     pub fn for_kernel(self) -> MsFlags {
         let mut flags = MsFlags::empty();

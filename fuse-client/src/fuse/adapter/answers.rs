@@ -6,15 +6,15 @@ use crate::fuse::convert::{answer, caller, file_attr, ino};
 use crate::fuse::signals::WaitKind;
 use crate::fuse::waits::{SharedReply, Wait};
 use fuser::{
-    Errno, FileAttr, INodeNo, Notifier, OpenFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty,
-    ReplyEntry, ReplyStatfs, ReplyXattr, Request,
+    Errno, FileAttr, FileHandle, INodeNo, Notifier, OpenFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyXattr, Request,
 };
-use qsfs_fs::filesystem::{Caller, ContentsRead, FsError};
-use qsfs_fs::namespace::Attributes;
-use qsfs_fs::namespace::Time;
+use qsfs_fs::filesystem::{Caller, ContentsRead, DirectoryEntry, FsError};
+use qsfs_fs::namespace::{Attributes, Ino, Time};
 use qsfs_fs::store_api::Capacity;
 use qsfs_metrics::HistogramTimer;
 use std::ffi::OsStr;
+use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -24,16 +24,49 @@ use tracing::Instrument;
 const STATFS_BLOCK_BYTES: u32 = 4096;
 
 impl Adapter {
-    /// Converts attributes for the kernel. A file that may be written through a mapping can have data that only the
-    /// kernel knows, so it is shown with at least one block, as on other filesystems. Otherwise programs such as
+    /// Converts attributes for the kernel. A file that may be written through a mapping or with `writeback` can have
+    /// data that only the kernel knows, so it is shown with at least one block. Otherwise programs such as
     /// `tar --sparse` would take the whole file for a hole and not read it.
     pub(super) fn attr(&self, attributes: &Attributes) -> FileAttr {
         self.filesystem.note_shown(attributes);
         let mut attr = file_attr(attributes);
-        if attr.blocks == 0 && attr.size > 0 && self.mappable.contains(attributes.ino.0) {
+        let may_have_data =
+            || self.more_flags.writeback || (attr.size > 0 && self.may_be_mapped(attributes.ino));
+        if attr.blocks == 0 && attributes.kind() == libc::S_IFREG && may_have_data() {
             attr.blocks = 1;
         }
         attr
+    }
+
+    /// Whether a program may have a writable shared mapping of the file.
+    pub(super) fn may_be_mapped(&self, file: Ino) -> bool {
+        self.more_flags.noopen || self.mappable.contains(file.0)
+    }
+
+    /// Records that the kernel is about to learn of an inode of this kind.
+    pub(super) fn count_lookup(&self, file: Ino, kind: u32) -> Result<(), FsError> {
+        if self.more_flags.noopen && kind == libc::S_IFREG {
+            self.known.looked_up(&self.filesystem, file)?;
+            self.opened.insert(file.0);
+        }
+        Ok(())
+    }
+
+    /// Passes the entries of a directory after `offset` to `visit`.
+    pub(super) fn list(
+        &self,
+        directory: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        with_attributes: bool,
+        visit: &mut dyn FnMut(DirectoryEntry) -> ControlFlow<()>,
+    ) -> Result<(), FsError> {
+        let handle = match self.more_flags.noopen {
+            true => self.known.listing(&self.filesystem, ino(directory))?,
+            false => handle.0,
+        };
+        self.filesystem
+            .readdir(ino(directory), handle, offset, with_attributes, visit)
     }
 
     /// Updates the access time when a file is opened for reading. Opening counts as reading, because the kernel reads
@@ -69,7 +102,7 @@ impl Adapter {
         made: Result<Attributes, FsError>,
         reply: ReplyEntry,
     ) {
-        match made {
+        match made.and_then(|made| self.count_lookup(made.ino, made.kind()).map(|()| made)) {
             Ok(attributes) => reply.entry(&self.ttl, &self.attr(&attributes), GENERATION),
             Err(error) => reply.error(answer(op, &error)),
         }
@@ -95,14 +128,18 @@ impl Adapter {
         match made {
             Ok(made) => {
                 self.opened.insert(made.ino.0);
-                self.mappable.opened(made.ino.0, flags);
+                if self.more_flags.noopen {
+                    self.known.created(made.ino);
+                } else {
+                    self.mappable.opened(made.ino.0, flags);
+                }
                 let handle = self.new_handle(flags);
                 reply.created(
                     &self.ttl,
-                    &file_attr(&made),
+                    &self.attr(&made),
                     GENERATION,
                     handle,
-                    self.open_flags(),
+                    self.open_flags(&made, flags),
                 );
             }
             Err(error) => reply.error(answer(op, &error)),

@@ -5,7 +5,9 @@ use crate::fuse::FOLLOWER_TTL;
 use crate::fuse::convert::ino;
 use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig};
 use qsfs_fs::filesystem::FsError;
+use qsfs_fs::namespace::Attributes;
 use std::ffi::OsStr;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
@@ -13,6 +15,8 @@ use std::time::Duration;
 const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// Maximum number of unanswered background requests, such as read-ahead, that the kernel may have.
 const BACKGROUND_REQUESTS_MAX: u16 = 64;
+/// `FS_APPEND_FL`, the flag of `chattr +a`.
+const APPEND_ONLY: u32 = 0x20;
 
 /// Enables the FUSE capabilities that every mount needs and those in `more`, and sets the limits on requests. Returns
 /// whether the kernel checks who may set the flags of `chattr`.
@@ -43,13 +47,22 @@ pub(super) fn negotiate(config: &mut KernelConfig, allows_idmap: bool, more: Ini
 }
 
 impl Adapter {
-    pub(super) fn negotiate(&mut self, config: &mut KernelConfig) {
+    pub(super) fn negotiate(&mut self, config: &mut KernelConfig) -> io::Result<()> {
         let caching = match self.exclusive {
             true => InitFlags::FUSE_CACHE_SYMLINKS | InitFlags::FUSE_EXPLICIT_INVAL_DATA,
             false => InitFlags::FUSE_AUTO_INVAL_DATA,
         };
-        let more = caching | InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
+        let mut more = caching | InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
+        more.set(InitFlags::FUSE_WRITEBACK_CACHE, self.more_flags.writeback);
         self.checks_flags = negotiate(config, self.allows_idmap, more);
+        // `checks_flags` shows the version of the kernel. Some older kernels write nothing back at `close`.
+        let options = self.more_flags.cache_options();
+        match options.is_empty() || (self.exclusive && self.checks_flags) {
+            true => Ok(()),
+            false => Err(io::Error::other(format!(
+                "-o {options} needs Linux 5.13 and the only writer of the volume"
+            ))),
+        }
     }
 
     /// Returns how long the kernel may cache the names of a directory. The names of snapshots change without the
@@ -83,13 +96,28 @@ impl Adapter {
         handles::new(self.filesystem.write_period().unwrap_or(0), syncs_writes)
     }
 
-    /// Refuses changes through a file that was opened before a handover.
-    pub(super) fn check_handle(&self, handle: FileHandle) -> Result<(), FsError> {
-        self.filesystem.check_period(handles::write_period(handle))
+    /// Returns the handle that applies to a request. With `noopen`, the kernel has no handle to send, and any file may
+    /// have been opened with `O_DSYNC`.
+    pub(super) fn handle(&self, sent: FileHandle) -> FileHandle {
+        match self.more_flags.noopen {
+            true => self.new_handle(libc::O_DSYNC),
+            false => sent,
+        }
     }
 
-    pub(super) fn open_flags(&self) -> FopenFlags {
-        if self.exclusive {
+    /// Refuses changes through a file that was opened before a handover.
+    pub(super) fn check_handle(&self, handle: FileHandle) -> Result<(), FsError> {
+        self.filesystem
+            .check_period(handles::write_period(self.handle(handle)))
+    }
+
+    /// Says how the kernel may cache a file that is opened with these flags.
+    pub(super) fn open_flags(&self, file: &Attributes, flags: i32) -> FopenFlags {
+        if self.more_flags.writeback && file.flags & APPEND_ONLY != 0 && flags & libc::O_APPEND != 0
+        {
+            // The kernel would write back whole pages, and so overwrite the end of an append-only file.
+            FopenFlags::FOPEN_DIRECT_IO
+        } else if self.exclusive {
             FopenFlags::FOPEN_KEEP_CACHE
         } else {
             FopenFlags::empty()

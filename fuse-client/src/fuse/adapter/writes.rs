@@ -77,7 +77,7 @@ impl Adapter {
     }
 
     fn begin_waiting(&self, request: &Request, write: &WriteRequest) -> Wait {
-        let kind = if write.from_mapping {
+        let kind = if write.is_writeback {
             WaitKind::Writeback
         } else {
             WaitKind::Write
@@ -91,8 +91,8 @@ pub(super) struct WriteRequest {
     pub(super) filesystem: Arc<FileSystem>,
     pub(super) notifier: Arc<OnceLock<Notifier>>,
     pub(super) runtime: Handle,
-    /// Whether this write is the kernel's writeback of pages that were changed through a mapping.
-    pub(super) from_mapping: bool,
+    /// Whether this write is the kernel's writeback of pages, which a mapping or the option `writeback` causes.
+    pub(super) is_writeback: bool,
     pub(super) file: INodeNo,
     pub(super) offset: u64,
     /// The write period in which the file was opened.
@@ -149,12 +149,12 @@ impl WriteRequest {
         }
     }
 
-    /// Fails the write with `errno`. Unless the write comes from a mapping, first tells the kernel to drop the affected
+    /// Fails the write with `errno`. Unless the write is a writeback, first tells the kernel to drop the affected
     /// pages: the kernel has already copied the bytes into them, and some kernel versions would go on showing these
     /// bytes to readers.
     fn refuse(&self, bytes: usize, errno: Errno, reply: ReplyWrite) {
         let (false, Ok(offset), Ok(bytes)) = (
-            self.from_mapping,
+            self.is_writeback,
             i64::try_from(self.offset),
             i64::try_from(bytes),
         ) else {
