@@ -19,7 +19,7 @@ use crate::volume::rename;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use nix::unistd::{Pid, setpgid};
-use options::ParsedOptions;
+pub(crate) use options::ParsedOptions;
 use qsfs_admin::local_volume::{self, VolumeFiles};
 use qsfs_admin::{MountSource, endpoints};
 use qsfs_fuse_client::fuse::check_mount_point;
@@ -73,7 +73,8 @@ pub(crate) struct MountArguments {
     limits: LimitOptions,
     /// Mount options as for mount(8): ro (follow the writer), relatime, allow_other, allow_root, nodev, nosuid,
     /// noexec, nosymfollow, sync, nosnapdir (hide .snapshots), allow_offline (mount without the cluster if need be),
-    /// retained (VOLUME@NAME never means a snapshot), shared, leader_async, upload_limit=RATE, remount, …
+    /// retained (VOLUME@NAME never means a snapshot), shared, leader_async, writeback (merge small writes), noopen
+    /// (open files without a request), upload_limit=RATE, remount, …
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',', value_parser = options::check)]
     options: Vec<String>,
     /// Limit on the written and fetched data that is kept on the local disk
@@ -207,6 +208,9 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
         )
         .into());
     }
+    parsed
+        .check_kernel_cache(read_only || arguments.tail.standby)
+        .map_err(|error| CommandError::new(ErrorKind::Usage, error.to_string()))?;
     if parsed.retained && arguments.source.state_name().is_none() {
         let text = format!(
             "-o retained needs a time or the number of a state, as in {0}@2026-12-20T14:00 or {0}@12",

@@ -1,7 +1,7 @@
 //! Finds processes that use a mount, from their entries in `/proc`: open files, working and root directories,
 //! mappings.
 //!
-//! This sends no requests to any filesystem, because a dead mount elsewhere on the machine must not block the search.
+//! This sends no requests to other filesystems, because a dead mount elsewhere must not block the search.
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::BTreeMap;
@@ -83,6 +83,18 @@ pub(crate) fn mapped_files(device: Device) -> BTreeMap<u64, Vec<Mapping>> {
         }
     }
     files
+}
+
+/// Lists the links in `/proc` to the regular files of the filesystem that are open for writing.
+pub(crate) fn written_files(device: Device) -> impl Iterator<Item = PathBuf> {
+    let links = pids().flat_map(|pid| entries(Path::new(&format!("/proc/{pid}/fd"))));
+    links.filter(move |link| {
+        // The permissions of such a link show how the file was opened.
+        let is_written = link
+            .symlink_metadata()
+            .is_ok_and(|link| !link.permissions().readonly());
+        is_written && Device::of(link).is_ok_and(|of| of == device) && link.is_file()
+    })
 }
 
 fn pids() -> impl Iterator<Item = i32> {

@@ -1,18 +1,20 @@
-//! Writes back memory-mapped files. Data stored through shared mappings stays in the page cache until the
-//! kernel writes it to the mount.
+//! Writes back what only the kernel has. Data stored through shared mappings, or written to a mount with the option
+//! `writeback`, stays in the page cache until the kernel writes it to the mount.
 //!
 //! `syncfs` is not enough: for a FUSE filesystem it starts the writeback but does not wait for it (Linux 6.18
 //! returns before the first page is written). `fsync` waits, but only for one file, so it is called for every
-//! file that is mapped now. Files that were unmapped earlier are already written, or being written.
+//! such file. Files that were unmapped and closed earlier are already written, or being written.
 //!
 //! This must run outside of the mount process: a process that waits for its own filesystem cannot even be
 //! killed.
 
-use crate::mount_users::{Device, Mapping, mapped_files};
+use crate::mount::ParsedOptions;
+use crate::mount_users::{Device, Mapping, mapped_files, written_files};
 use anyhow::{Context as _, bail};
 use qsfs_volume::control::{Client, MountLocation, requests};
 use std::fs::File;
 use std::io::ErrorKind;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -122,7 +124,26 @@ fn write_all(root: &Path) -> anyhow::Result<()> {
     for mappings in mapped_files(device).values() {
         write_file(mappings)?;
     }
+    if ParsedOptions::of_kernel_cache(root).more_flags.writeback {
+        written_files(device).try_for_each(|link| write_open_file(&link))?;
+    }
     Ok(())
+}
+
+/// Writes back the file behind a link in `/proc/PID/fd`.
+fn write_open_file(link: &Path) -> anyhow::Result<()> {
+    // The program may have closed the file meanwhile, and the number may now be that of a pipe or a socket.
+    let opened = File::options()
+        .read(true)
+        .custom_flags(nix::libc::O_NONBLOCK)
+        .open(link);
+    match opened.and_then(|file| file.sync_all()) {
+        Err(error) if error.kind() != ErrorKind::NotFound && link.is_file() => {
+            let path = link.read_link().unwrap_or_else(|_| link.to_owned());
+            Err(error).with_context(|| format!("writing back the open file {}", path.display()))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Writes back one file, through the first of its mappings that can be opened.

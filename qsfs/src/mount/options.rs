@@ -3,12 +3,13 @@
 use crate::parse_error::ParseError;
 use nix::unistd::{getgid, getuid};
 use qsfs_fuse_client::fuse::{Access, MoreMountFlags, MountFlags};
+use std::path::Path;
 
 /// The options that have an effect, as the error for an unknown option lists them.
 const KNOWN: &str = "ro, rw, noatime, relatime, strictatime, nodiratime, lazytime, allow_other, allow_root, dev, \
                      nodev, suid, nosuid, exec, noexec, sync, async, dirsync, nosymfollow, nosnapdir, remount, \
-                     allow_offline, retained, shared, leader_async, max_read=BYTES, upload_limit=RATE, \
-                     download_limit=RATE, max_at_risk=LIMIT";
+                     allow_offline, retained, shared, leader_async, writeback, noopen, max_read=BYTES, \
+                     upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT";
 
 /// Options that need no action here: mount(8) or systemd carries them out, or they describe what every mount does.
 const HANDLED_ELSEWHERE: [&str; 11] = [
@@ -92,6 +93,38 @@ impl ParsedOptions {
         self
     }
 
+    /// Reads which of the options `writeback` and `noopen` the mount at `root` has.
+    pub(crate) fn of_kernel_cache(root: &Path) -> Self {
+        let mut value = [0; 64];
+        // Mounts that cannot have these options do not know the attribute.
+        let bytes = rustix::fs::getxattr(root, MoreMountFlags::CACHE_OPTIONS_XATTR, &mut value)
+            .unwrap_or(0);
+        let options: Vec<_> = String::from_utf8_lossy(&value[..bytes])
+            .split(',')
+            .map(str::to_owned)
+            .collect();
+        Self::default().with(&options)
+    }
+
+    /// Refuses `writeback` and `noopen` where they cannot work. `follows` says whether the mount is read-only or a
+    /// standby.
+    pub(super) fn check_kernel_cache(&self, follows: bool) -> Result<(), ParseError> {
+        let options = self.more_flags.cache_options();
+        if !options.is_empty() && (follows || self.shared || self.allow_offline) {
+            return Err(ParseError::new(format!(
+                "-o {options} needs the only writer of a volume, so it cannot be combined with -o ro, a snapshot, \
+                 --standby, --shared or -o allow_offline"
+            )));
+        }
+        if self.more_flags.noopen && self.flags.relatime {
+            return Err(ParseError::new(
+                "with -o noopen, the mount does not learn that a file is read, so it cannot set access times; leave \
+                 out relatime and strictatime",
+            ));
+        }
+        Ok(())
+    }
+
     /// Applies an option, and returns whether it is an option with an effect here.
     fn apply(&mut self, option: &str) -> bool {
         let flags = &mut self.flags;
@@ -104,6 +137,8 @@ impl ParsedOptions {
             ("retained", "") => self.retained = true,
             ("shared", "") => self.shared = true,
             ("leader_async", "") => self.leader_async = true,
+            ("writeback", "") => more.writeback = true,
+            ("noopen", "") => more.noopen = true,
             ("allow_other", "") => flags.access = Access::Everybody,
             ("allow_root", "") => flags.access = Access::OwnerAndRoot,
             ("noatime", "") => (flags.relatime, more.strictatime) = (false, false),
@@ -184,6 +219,8 @@ mod tests {
             "max_read=4096",
             "allow_offline",
             "retained",
+            "writeback",
+            "noopen",
             "users",
             "owner",
         ] {

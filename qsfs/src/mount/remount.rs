@@ -25,7 +25,7 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
                 dir.display()
             )
         })?;
-    let mut present = ParsedOptions::default();
+    let mut present = ParsedOptions::of_kernel_cache(volume.path());
     // The mount table shows `strictatime` by listing neither `noatime` nor `relatime`.
     (present.flags.relatime, present.more_flags.strictatime) = (true, true);
     let shown = volume.options();
@@ -43,12 +43,13 @@ pub(super) async fn run(arguments: &MountArguments, limits: LimitsChange) -> any
             more.strictatime,
             more.nodiratime,
             more.max_read,
+            more.cache_options(),
         )
     };
     if fixed(&wanted) != fixed(&present) {
         bail!(
-            "a remount cannot change max_read or the options of access times, such as relatime or noatime; unmount {} \
-             and mount it again",
+            "a remount cannot change writeback, noopen, max_read or the options of access times, such as relatime \
+             or noatime; unmount {} and mount it again",
             dir.display()
         );
     }
