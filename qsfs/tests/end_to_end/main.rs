@@ -24,6 +24,7 @@ mod full_cluster;
 mod going_back;
 mod hardship;
 mod harness;
+mod kernel_cache;
 mod library;
 mod lifecycle;
 mod link_limits;
