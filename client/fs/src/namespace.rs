@@ -143,7 +143,7 @@ impl NamespaceError {
 }
 
 /// Attributes of an inode, as in `stat(2)`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Attributes {
     /// Inode number.
     pub ino: Ino,

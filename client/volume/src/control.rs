@@ -529,7 +529,7 @@ pub enum Line {
 
 /// Opens the directory of a socket and returns a path to the socket through its descriptor. The socket can be bound or
 /// reached there even if its real path exceeds the 108 bytes of `sun_path`.
-pub(crate) fn short_path(socket: &Path) -> std::io::Result<(std::fs::File, PathBuf)> {
+pub fn short_path(socket: &Path) -> std::io::Result<(std::fs::File, PathBuf)> {
     use std::os::fd::AsRawFd;
     let dir = std::fs::File::open(socket.parent().unwrap_or(Path::new(".")))?;
     let name = socket.file_name().unwrap_or_default();

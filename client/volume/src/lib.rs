@@ -33,8 +33,8 @@ mod volume;
 pub mod volume_store;
 
 pub use volume::{
-    CloseOptions, DetachError, Frontend, SHUTDOWN_TIMEOUT, SharedVolume, Volume, VolumeOptions,
-    WriteRetry,
+    CloseOptions, DetachError, Frontend, InheritedVolume, SHUTDOWN_TIMEOUT, SharedVolume, Volume,
+    VolumeOptions, WriteRetry,
 };
 
 /// Makes `cargo test --doc` compile the program in the guide.

@@ -34,6 +34,7 @@ mod snapshot_schedule;
 mod snapshots;
 mod space_report;
 mod stranded;
+mod suspension;
 mod sync;
 mod task;
 #[cfg(test)]
@@ -87,6 +88,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use stranded::StrandedReporter;
+pub use suspension::{SuspendError, SuspendedSession};
 pub use sync::SyncError;
 use task::SessionTask;
 use tokio::sync::watch;
@@ -224,7 +226,7 @@ impl Session {
 
     /// As [`Self::begin`], with these options. A standby must also run [`Self::change_roles`].
     pub async fn begin_with(parts: SessionParts, options: TailOptions) -> Result<Self, MountError> {
-        Self::begin_online(parts, options, None, |_| {}).await
+        Self::begin_online(parts, options, None, None, |_| {}).await
     }
 
     /// As [`Self::begin_with`], but the cache evicts only for a full disk until [`Self::start_pins`] has found the
@@ -234,7 +236,20 @@ impl Session {
         options: TailOptions,
         sharing: Option<SharedOptions>,
     ) -> Result<Self, MountError> {
-        Self::begin_online(parts, options, sharing, Cache::defer_eviction).await
+        Self::begin_online(parts, options, sharing, None, Cache::defer_eviction).await
+    }
+
+    /// As [`Self::begin_before_pins`], in the role and with the open files of a suspended session.
+    pub(crate) async fn begin_after(
+        parts: SessionParts,
+        options: TailOptions,
+        suspended: &SuspendedSession,
+    ) -> Result<Self, MountError> {
+        let session =
+            Self::begin_online(parts, options, None, Some(suspended), Cache::defer_eviction)
+                .await?;
+        session.catch_up_with(suspended).await?;
+        Ok(session)
     }
 
     /// `prepare_cache` is called before any task can evict.
@@ -242,6 +257,7 @@ impl Session {
         mut parts: SessionParts,
         options: TailOptions,
         sharing: Option<SharedOptions>,
+        suspended: Option<&SuspendedSession>,
         prepare_cache: fn(&Cache),
     ) -> Result<Self, MountError> {
         let id = lease::holder_id(parts.client, &parts.dir);
@@ -252,7 +268,16 @@ impl Session {
         };
         let cluster = Arc::clone(&parts.cluster);
         let volume = parts.volume.id;
-        let lease = if parts.read_only {
+        let lease = if let Some(suspended) = suspended {
+            suspended.check_lease(&parts.volume, id, &parts.dir)?;
+            match suspended.is_writer {
+                true => Some(
+                    lease::acquire_with_key(cluster.as_ref(), volume, id, false, &parts.key)
+                        .await?,
+                ),
+                false => None,
+            }
+        } else if parts.read_only {
             None
         } else if parts.takeover {
             Some(lease::acquire_with_key(cluster.as_ref(), volume, id, true, &parts.key).await?)
@@ -261,11 +286,18 @@ impl Session {
         } else {
             Some(lease::acquire_at_start(cluster.as_ref(), volume, id, &parts.key).await?)
         };
-        let kept = lease.clone().map(|lease| KeptLease::start(&cluster, lease));
+        let mut kept = lease.clone().map(|lease| KeptLease::start(&cluster, lease));
+        if let (Some(kept), Some(_)) = (&mut kept, suspended) {
+            // A failure must not release the lease, because the former process then continues.
+            kept.confirm();
+        }
         let inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
         let view = inputs.view.clone();
         let (mut session, events) = Self::assemble(&parts, options, inputs, id, lease.as_ref())?;
         prepare_cache(session.cache());
+        if let Some(suspended) = suspended {
+            session.adopt(suspended)?;
+        }
         if let Some(sharing) = sharing {
             session.filesystem.set_shared();
             session.stranded.set_awaits_term(true);
@@ -274,7 +306,10 @@ impl Session {
         if let Some(lease) = &lease {
             session.agree_on_key(lease, &view.volume).await?;
         }
+        // A writer that continues has all that is in its tail, so it needs no member of that tail.
+        session.options.discard_unreadable |= suspended.is_some();
         session.take_first_role(kept, &view).await?;
+        session.options = options;
         if !session.recovery.set_aside.is_empty() {
             session.remove_copies();
             session

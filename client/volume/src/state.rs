@@ -215,7 +215,20 @@ pub(crate) fn io(step: &'static str, path: &Path, error: &std::io::Error) -> Mou
 /// Lock of a state directory, held while it is mounted.
 #[derive(Debug)]
 pub struct StateLock {
-    _lock: Flock<File>,
+    lock: Flock<File>,
+}
+
+impl StateLock {
+    /// Returns a descriptor that keeps the directory locked when this process ends.
+    pub(crate) fn share(&self) -> std::io::Result<File> {
+        File::try_clone(&self.lock)
+    }
+
+    /// Takes the lock that another process has shared.
+    pub(crate) fn inherit(dir: &StateDir, shared: &File) -> Result<Self, MountError> {
+        let file = shared.try_clone();
+        lock_file(dir, file.map_err(|error| io("open", &dir.lock(), &error))?)
+    }
 }
 
 /// Creates the directory with mode 0700 if needed, and locks it. Blocks for a few seconds if another process holds the
@@ -234,19 +247,22 @@ pub fn lock(dir: &StateDir) -> Result<StateLock, MountError> {
         .write(true)
         .open(&path);
     let file = file.map_err(|error| io("open", &path, &error))?;
+    lock_file(dir, file)
+}
+
+fn lock_file(dir: &StateDir, mut file: File) -> Result<StateLock, MountError> {
     let deadline = Instant::now() + LOCK_WAIT;
-    let mut file = file;
     loop {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => return Ok(StateLock { _lock: lock }),
+            Ok(lock) => return Ok(StateLock { lock }),
             Err((same, nix::errno::Errno::EWOULDBLOCK)) if Instant::now() < deadline => {
                 file = same;
                 std::thread::sleep(LOCK_LOOK);
             }
             Err((_, nix::errno::Errno::EWOULDBLOCK)) => {
-                return Err(MountError::StateDirBusy(root.to_owned()));
+                return Err(MountError::StateDirBusy(dir.root().to_owned()));
             }
-            Err((_, errno)) => return Err(io("lock", &path, &errno.into())),
+            Err((_, errno)) => return Err(io("lock", &dir.lock(), &errno.into())),
         }
     }
 }

@@ -17,7 +17,7 @@ mod shared;
 mod write_retry;
 
 pub use frontend::{DetachError, Frontend};
-pub use options::{CloseOptions, SHUTDOWN_TIMEOUT, VolumeOptions};
+pub use options::{CloseOptions, InheritedVolume, SHUTDOWN_TIMEOUT, VolumeOptions};
 pub use shared::SharedVolume;
 pub use write_retry::WriteRetry;
 
@@ -56,7 +56,7 @@ pub struct Volume {
     roles: Option<(JoinHandle<()>, DropGuard)>,
     /// Dropping the guards stops the other tasks.
     tasks: Vec<DropGuard>,
-    _lock: StateLock,
+    lock: StateLock,
 }
 
 /// The background tasks that only a long-running volume needs: certificate renewal and reports to metad.
@@ -96,12 +96,20 @@ impl Volume {
         // Errors of closing are ignored below: the session logs a failed push, and the first error is more useful.
         let frontend = match start(Arc::clone(volume.filesystem())).await {
             Ok(frontend) => Arc::new(frontend),
+            // The lease stays, because the former process continues.
+            Err(error) if options.inherited.is_some() => {
+                volume.session.stop().await;
+                return Err(error);
+            }
             Err(error) => {
                 let limit = WaitLimit::Until(Instant::now() + FAILED_START_PUSH);
                 let _ = volume.close_with(CloseOptions::new(limit)).await;
                 return Err(error);
             }
         };
+        if frontend.mount_point().is_some() && volume.filesystem().is_exclusive() {
+            volume.session.local().enable_streaming();
+        }
         if let Err(error) = volume.serve(services, frontend.clone(), &options.stop_serving) {
             drop(frontend);
             let _ = volume.close().await;
@@ -124,6 +132,17 @@ impl Volume {
         Ok(volume)
     }
 
+    /// Checks that the cluster answers, and that the kit, the certificate and the state directory fit the volume. It
+    /// changes nothing, so another process may have the volume open.
+    pub async fn check_options(options: &VolumeOptions) -> Result<(), MountError> {
+        prepare::check(options).await
+    }
+
+    /// Returns a descriptor that keeps the state directory locked when this process ends without closing the volume.
+    pub fn share_lock(&self) -> std::io::Result<std::fs::File> {
+        self.lock.share()
+    }
+
     async fn recover(options: &VolumeOptions) -> Result<(Self, Services), MountError> {
         let (dir, lock) = prepare::lock_state(options).await?;
         // Box the future, because it is large and would make the futures of all callers large too.
@@ -135,7 +154,7 @@ impl Volume {
             shutdown_timeout: options.shutdown_timeout,
             roles: None,
             tasks: Vec::new(),
-            _lock: lock,
+            lock,
         };
         Ok((volume, services))
     }

@@ -241,6 +241,22 @@ impl FileSystem {
         Some(Arc::clone(following))
     }
 
+    /// Whether a program has a file open that another writer has removed, and that only this process still has.
+    pub fn uses_retained_files(&self) -> bool {
+        self.following
+            .get()
+            .is_some_and(|following| !following.retained.in_use(&self.open_files).is_empty())
+    }
+
+    /// Marks the kernel's pages of all open files as outdated, because changes were replayed before
+    /// [`Self::watch_replay`].
+    pub fn outdate_open_files(&self) -> Result<(), FsError> {
+        match self.following.get() {
+            Some(following) => Ok(following.settle(&self.namespace)?),
+            None => Ok(()),
+        }
+    }
+
     /// Copies the retained files that are open to the local disk, and drops the retained files that nobody needs. Runs
     /// until the future is dropped.
     pub async fn keep_retained_files(&self, following: &Following) {

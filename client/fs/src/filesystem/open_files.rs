@@ -1,13 +1,14 @@
 //! State of open files and directories.
 //!
 //! The state consists of the number of handles of each inode, the position of sequential readers, and how far each open
-//! directory is listed. Handles are counted because an unlinked file exists until its last close. Like the kernel's
-//! handles, the state is lost when the process ends.
+//! directory is listed. Handles are counted because an unlinked file exists until its last close. The state is lost
+//! when the process ends, unless another process replaces it.
 
 use crate::namespace::Ino;
 use crate::read_ahead::ReaderPosition;
 use crate::read_ahead::SequentialReads;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,7 +34,63 @@ pub(super) struct OpenFiles {
     next_directory: AtomicU64,
 }
 
+/// [`OpenFiles`] without the positions of readers.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct SavedHandles {
+    files: Vec<SavedOpenFile>,
+    directories: HashMap<u64, (Ino, u64)>,
+    next_directory: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct SavedOpenFile {
+    ino: Ino,
+    count: u64,
+    unnamed: bool,
+    orphan: bool,
+}
+
+impl SavedHandles {
+    /// Returns the inode of each handle, and for a directory also the handle.
+    pub(super) fn each(&self) -> impl Iterator<Item = (Ino, Option<u64>)> {
+        let files = self.files.iter();
+        let files = files.flat_map(|file| (0..file.count).map(|_| (file.ino, None)));
+        let directories = self.directories.iter();
+        files.chain(directories.map(|(handle, (ino, _))| (*ino, Some(*handle))))
+    }
+}
+
 impl OpenFiles {
+    pub(super) fn save(&self) -> SavedHandles {
+        let save = |(ino, file): (&Ino, &OpenFile)| SavedOpenFile {
+            ino: *ino,
+            count: file.count,
+            unnamed: file.unnamed,
+            orphan: file.orphan,
+        };
+        let files = self.files.lock().iter().map(save).collect();
+        SavedHandles {
+            files,
+            directories: self.directories.lock().clone(),
+            next_directory: self.next_directory.load(Ordering::Relaxed),
+        }
+    }
+
+    pub(super) fn restore(&self, saved: &SavedHandles) {
+        for file in &saved.files {
+            let open = OpenFile {
+                unnamed: file.unnamed,
+                count: file.count,
+                orphan: file.orphan,
+                reads: SequentialReads::default(),
+            };
+            self.files.lock().insert(file.ino, open);
+        }
+        self.directories.lock().clone_from(&saved.directories);
+        self.next_directory
+            .store(saved.next_directory, Ordering::Relaxed);
+    }
+
     pub(super) fn open(&self, ino: Ino) {
         self.files.lock().entry(ino).or_default().count += 1;
     }

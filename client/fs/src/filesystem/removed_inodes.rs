@@ -25,6 +25,14 @@ impl RemovedInodes {
         self.0.lock().insert(last.ino, gone);
     }
 
+    pub(super) fn all(&self) -> Vec<Attributes> {
+        self.0.lock().values().copied().collect()
+    }
+
+    pub(super) fn restore(&self, all: &[Attributes]) {
+        *self.0.lock() = all.iter().map(|gone| (gone.ino, *gone)).collect();
+    }
+
     pub(super) fn get(&self, ino: Ino) -> Option<Attributes> {
         self.0.lock().get(&ino).copied()
     }

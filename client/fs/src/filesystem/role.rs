@@ -54,6 +54,14 @@ impl FileSystem {
             .then(|| self.role.periods.load(Ordering::Acquire))
     }
 
+    pub(super) fn past_periods(&self) -> u64 {
+        self.role.periods.load(Ordering::Acquire) - u64::from(self.write_period().is_some())
+    }
+
+    pub(super) fn set_past_periods(&self, periods: u64) {
+        self.role.periods.store(periods, Ordering::Release);
+    }
+
     /// Refuses a write to a file that was opened in an earlier write period. Another client may have written the volume
     /// since, so the program and the kernel have outdated sizes and contents.
     pub fn check_period(&self, opened_in: u64) -> Result<(), FsError> {

@@ -215,7 +215,10 @@ impl FileSystem {
             return Ok(());
         }
         for orphan in self.namespace.orphans()? {
-            self.reap(orphan, now)?;
+            // An open `O_TMPFILE` file must stay linkable. Its last close removes it.
+            if !self.open_files.is_unnamed(orphan) {
+                self.reap(orphan, now)?;
+            }
         }
         Ok(())
     }

@@ -6,6 +6,7 @@
 //! STATE/volume.kit                   the volume's key, 0600
 //! STATE/volume-{key id}.kit          a former kit with a key that a rollback has taken out of use
 //! STATE/control.sock                 control socket of the running mount
+//! STATE/replace.sock                 socket on which the running mount passes itself to a new process
 //! STATE/synced                       how far the journal is durable ([`super::synced_point`])
 //! STATE/followed                     exists if the newest journals were fetched from another writer
 //! STATE/names/                       the namespace store
@@ -140,6 +141,11 @@ impl StateDir {
     /// Control socket of the running mount.
     pub fn control_socket(&self) -> PathBuf {
         self.root.join("control.sock")
+    }
+
+    /// The socket on which the running mount passes itself to a new process.
+    pub fn replace_socket(&self) -> PathBuf {
+        self.root.join("replace.sock")
     }
 
     /// The synced point: how far the journal is durable.

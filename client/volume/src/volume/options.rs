@@ -2,9 +2,11 @@
 
 use crate::backlog::WaitLimit;
 use crate::control::{LimitsChange, Progress};
+use crate::session::SuspendedSession;
 use crate::tail::TailOptions;
 use qsfs_proto::context::Context;
 use qsfs_zstor::id::VolumeName;
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,8 +58,24 @@ pub struct VolumeOptions {
     /// Cancelling this token ends the control socket, the reports and the changes of the role, before the volume is
     /// closed.
     pub stop_serving: CancellationToken,
+    /// The volume of another process, which this volume continues. `takeover` and `allow_offline` have no effect.
+    pub inherited: Option<Arc<InheritedVolume>>,
     /// Set if the volume belongs to a [`super::SharedVolume`].
     pub(super) shared: Option<qsfs_shared::SharedOptions>,
+}
+
+/// A volume that another process has suspended and no longer uses.
+#[derive(Debug)]
+pub struct InheritedVolume {
+    pub(super) session: SuspendedSession,
+    pub(super) lock: File,
+}
+
+impl InheritedVolume {
+    /// Joins the results of [`crate::session::Session::suspend`] and [`super::Volume::share_lock`].
+    pub const fn new(session: SuspendedSession, lock: File) -> Self {
+        Self { session, lock }
+    }
 }
 
 impl std::fmt::Debug for VolumeOptions {
@@ -90,6 +108,7 @@ impl VolumeOptions {
             limits: LimitsChange::default(),
             shutdown_timeout: SHUTDOWN_TIMEOUT,
             stop_serving: CancellationToken::new(),
+            inherited: None,
             shared: None,
         }
     }

@@ -44,7 +44,12 @@ pub(super) async fn lock_state(
         })?;
     let dir = StateDir::new(state_dir);
     let locking = dir.clone();
-    let held = tokio::task::spawn_blocking(move || lock(&locking)).await;
+    let inherited = options.inherited.clone();
+    let held = tokio::task::spawn_blocking(move || match inherited {
+        Some(inherited) => StateLock::inherit(&locking, &inherited.lock),
+        None => lock(&locking),
+    })
+    .await;
     let held = held.map_err(|error| MountError::Task(error.to_string()))??;
     Ok((dir, held))
 }
@@ -56,6 +61,17 @@ pub(super) async fn begin_session(
 ) -> Result<(Session, Services), MountError> {
     if let Some(number) = options.retained_state {
         return begin_retained(options, dir, number).await;
+    }
+    if let Some(inherited) = &options.inherited {
+        let setup = LocalSetup::load(options, dir, false)?;
+        let parts = setup.look_up(Arc::new(setup.metad.clone())).await?;
+        let session = Box::pin(Session::begin_after(
+            parts,
+            options.tail,
+            &inherited.session,
+        ))
+        .await?;
+        return Ok((session, setup.services()));
     }
     // A takeover must happen when the user asks for it, not at some later time.
     let allow_offline = options.allow_offline && !options.takeover;
@@ -79,6 +95,18 @@ pub(super) async fn begin_session(
         Session::begin_before_pins(parts, options.tail, options.shared).await?,
         setup.services(),
     ))
+}
+
+/// Makes the checks of [`begin_session`] that need no lock.
+pub(super) async fn check(options: &VolumeOptions) -> Result<(), MountError> {
+    let dir = StateDir::new(&options.state_dir);
+    let setup = LocalSetup::load(options, &dir, false)?;
+    let volume = setup.metad.volume(&options.volume).await;
+    let volume = volume.map_err(MountError::metad("look up the volume"))?;
+    if let Some(file) = &setup.known {
+        file.check(&dir, setup.context.cluster(), volume.id)?;
+    }
+    setup.kit_for(&volume).map(drop)
 }
 
 /// Begins the session of a retained state. It is a follower of a volume that never changes.
@@ -232,7 +260,11 @@ impl<'a> LocalSetup<'a> {
         let dir = self.dir;
         let cluster = self.context.cluster();
         certificate::check(self.context.identity())?;
-        let volume = metad.volume(&self.options.volume).await;
+        let volume = match self.options.inherited {
+            // The volume may have been renamed since it was mounted.
+            Some(_) => metad.volume_by_id(self.kit.volume_id).await,
+            None => metad.volume(&self.options.volume).await,
+        };
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
         let kit = self.kit_for(&volume)?;
         let mut client_file = match self.known.clone() {
