@@ -63,6 +63,8 @@ struct LeaderState {
     members_changed_at: u64,
     /// The files without a name that some mount had open at the last check.
     open_orphans: BTreeSet<Ino>,
+    /// When files without a name were last removed. It is `Duration::MAX` during a removal.
+    reaped_at: Option<Duration>,
     last_link: u64,
 }
 

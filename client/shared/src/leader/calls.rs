@@ -19,6 +19,9 @@ const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
 const STAGE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// For how long a change waits for the local disk or the backends to free space, as on a mount that is not shared.
 const SPACE_PATIENCE: Duration = Duration::from_secs(60);
+/// A change waits for the space of removed files for this long, plus the time in which a silent mount expires. The
+/// removal can need two rounds of reports.
+const REPORTS_PATIENCE: Duration = Duration::from_secs(10);
 /// An upload counts as one change for each this many bytes.
 const BYTES_PER_CHANGE: usize = 64 << 10;
 
@@ -61,6 +64,7 @@ impl Leader {
             slot,
             number,
         };
+        let begun = self.host.now();
         let outcome = blocking(|| {
             let namespace = self.filesystem.namespace();
             let is_new = namespace
@@ -79,7 +83,7 @@ impl Leader {
         match outcome {
             _ if !self.has_lease() => Answer::Again,
             Ok(result) => Answer::Done(result),
-            Err(error) => self.refusal(&error),
+            Err(error) => self.refusal(&error, begun),
         }
     }
 
@@ -174,11 +178,12 @@ impl Leader {
     }
 
     fn try_stage(&self, data: &[u8], lengths: &[u32]) -> Result<StagedData, Answer> {
+        let begun = self.host.now();
         split(data, lengths.iter().copied())
             .and_then(|parts| {
                 blocking(|| self.filesystem.while_writable(|| self.host.stage(&parts)))
             })
-            .map_err(|error| self.refusal(&error))
+            .map_err(|error| self.refusal(&error, begun))
     }
 
     /// Reads bytes for a mount that has the record of a write, but not its data.
@@ -195,11 +200,12 @@ impl Leader {
         }) {
             Ok(true) => Answer::Data(data.into()),
             Ok(false) => Answer::Committed,
-            Err(error) => self.refusal(&error.into()),
+            Err(error) => self.refusal(&error.into(), self.host.now()),
         }
     }
 
-    fn refusal(&self, error: &FsError) -> Answer {
+    /// Returns the answer for an attempt that began at `begun` and has failed.
+    fn refusal(&self, error: &FsError, begun: Duration) -> Answer {
         let patience = match error {
             // A handover has begun, or another leader has taken over.
             FsError::ReadOnly(_) | FsError::Store(StoreError::ReadOnly | StoreError::Fenced(_)) => {
@@ -211,9 +217,9 @@ impl Leader {
             FsError::Store(StoreError::NoSpace(_) | StoreError::SpaceReturns(_)) => SPACE_PATIENCE,
             // Files that were just removed still count, until every mount has reported whether it has them open.
             _ if matches!(error.kind(), ErrorKind::OverQuota | ErrorKind::NoSpace)
-                && self.has_new_orphans() =>
+                && self.may_free_space(begun) =>
             {
-                self.ttl
+                self.ttl + REPORTS_PATIENCE
             }
             _ => Duration::ZERO,
         };

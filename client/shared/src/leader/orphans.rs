@@ -8,6 +8,7 @@ use crate::blocking;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::{Ino, Time};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// The number of files that are removed before other tasks get a turn.
 const REAPED_AT_ONCE: usize = 64;
@@ -41,11 +42,14 @@ impl Leader {
             if !self.has_lease() {
                 return Err(FsError::ReadOnly("the lease may have ended"));
             }
-            blocking(|| {
+            self.state.lock().reaped_at = Some(Duration::MAX);
+            let reaped = blocking(|| {
                 files
                     .iter()
                     .try_for_each(|ino| self.filesystem.reap(*ino, Time::now()))
-            })?;
+            });
+            self.state.lock().reaped_at = Some(self.host.now());
+            reaped?;
             tokio::task::yield_now().await;
         }
         self.state.lock().open_orphans = kept.into_iter().collect();
@@ -69,10 +73,12 @@ impl Leader {
         }
     }
 
-    /// Whether there are files without a name that are not known to be open, so that their space may return soon.
-    pub(super) fn has_new_orphans(&self) -> bool {
+    /// Whether an attempt that began at `begun` and found no space may succeed later. That is so if files without a
+    /// name are not known to be open, and also if they have been removed since the attempt counted them.
+    pub(super) fn may_free_space(&self, begun: Duration) -> bool {
         let orphans = blocking(|| self.filesystem.namespace().orphans()).unwrap_or_default();
-        let open = &self.state.lock().open_orphans;
-        orphans.iter().any(|ino| !open.contains(ino))
+        let state = self.state.lock();
+        state.reaped_at >= Some(begun)
+            || orphans.iter().any(|ino| !state.open_orphans.contains(ino))
     }
 }
