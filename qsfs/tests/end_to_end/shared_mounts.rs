@@ -238,6 +238,60 @@ fn contents_follow_close_and_an_open_file_survives_its_removal() {
     cluster.run("fsck dev --kit ~/dev/volume.kit").ok();
 }
 
+/// Creates the directory `small` with a quota of this many bytes.
+fn make_small_directory(cluster: &DevCluster, mount: &ClientMachine, bytes: usize) {
+    let dir = mount.dir.join("small");
+    fs::create_dir(&dir).unwrap();
+    cluster
+        .qsfs(&["quota", "set", &dir.to_string_lossy(), &bytes.to_string()])
+        .ok();
+}
+
+/// A child process closed its copy of a descriptor in `exec`, and got the only report of a failed write. The `close` of
+/// the program that had written then succeeded.
+#[test]
+fn a_child_process_does_not_hide_a_failed_write() {
+    let Some((cluster, [mount])) = start([&[]]) else {
+        return;
+    };
+    make_small_directory(&cluster, &mount, 40_960);
+    let [closed, synced] = ["small/closed", "small/synced"].map(|name| open(&mount, name));
+    for file in [&closed, &synced] {
+        file.write_all_at(&vec![1; 50_000], 0).unwrap();
+    }
+    shell(cluster.base(), "true");
+    assert_eq!(nix::unistd::close(closed), Err(nix::errno::Errno::EDQUOT));
+    assert_eq!(errno(synced.sync_all()), Some(libc::EDQUOT));
+    assert_eq!(nix::unistd::close(synced), Ok(()));
+}
+
+/// The leader refused a write for good if it removed the file just after it had found the quota exceeded. Many writes
+/// that wait make this moment likely.
+#[test]
+fn writes_wait_for_the_space_of_a_removed_file() {
+    const WRITERS: usize = 40;
+    const BYTES: usize = 1024;
+    let Some((cluster, [leader, other])) = start([&[], &[]]) else {
+        return;
+    };
+    make_small_directory(&cluster, &leader, WRITERS * BYTES);
+    let files: Vec<_> = (0..WRITERS)
+        .map(|number| open(&other, &format!("small/{number}")))
+        .collect();
+    let large = leader.dir.join("small/large");
+    for _ in 0..3 {
+        fs::write(&large, vec![1; WRITERS * BYTES]).unwrap();
+        fs::remove_file(&large).unwrap();
+        for file in &files {
+            file.write_all_at(&[2; BYTES], 0).unwrap();
+        }
+        for file in &files {
+            file.sync_all().unwrap();
+            file.set_len(0).unwrap();
+        }
+    }
+}
+
 #[test]
 fn locks_of_all_kinds_hold_across_machines() {
     let Some((cluster, [leader, one, two])) = start([&[], &[], &[]]) else {

@@ -114,11 +114,13 @@ impl SharedMount {
         }
     }
 
-    /// Waits until the writes to the file are settled. A write that has failed is left for `close` or `fsync` to
-    /// report, because programs do not expect such an error here.
+    /// Waits until the writes to the file are settled. Fails if they are given up with EIO, as on a mount that is cut
+    /// off. Only `close` and `fsync` report other failures, because programs do not expect such an errno here.
     async fn publish_writes(self: &Arc<Self>, handle: &FileHandle) -> Result<()> {
-        self.flush_file(&handle.file).await;
-        self.settle_answered().await
+        match self.failure_of_flush(&handle.file).await {
+            Some(libc::EIO) => Err(SharedError::Refused(libc::EIO)),
+            _ => self.settle_answered().await,
+        }
     }
 
     /// Gives up what the owner of `range` holds in that range, after the writes to the file are settled.
@@ -169,7 +171,7 @@ impl SharedMount {
             owners
         };
         let flushed = match handle.has_written.load(Ordering::Acquire) {
-            true => self.flush(handle).await,
+            true => self.flush_for_close(handle).await,
             false => Ok(()),
         };
         for (owner, _) in &owners {

@@ -334,6 +334,14 @@ impl SharedMount {
         file.until_finished(batches).await;
     }
 
+    /// As [`Self::flush_file`], and returns the errno if writes fail meanwhile.
+    pub(super) async fn failure_of_flush(self: &Arc<Self>, file: &Arc<OpenFile>) -> Option<i32> {
+        let before = file.buffer.lock().failures;
+        self.flush_file(file).await;
+        let buffer = file.buffer.lock();
+        (buffer.failures > before).then_some(buffer.errno)
+    }
+
     pub(super) async fn flush_inode(self: &Arc<Self>, ino: Ino) {
         if let Some(file) = self.open_file(ino) {
             self.flush_file(&file).await;
@@ -342,12 +350,7 @@ impl SharedMount {
 
     /// Waits until all writes so far are settled. Fails if some of them fail meanwhile.
     pub async fn flush_all(self: &Arc<Self>) -> Result<()> {
-        let flush = async |file: Arc<OpenFile>| {
-            let before = file.buffer.lock().failures;
-            self.flush_file(&file).await;
-            let buffer = file.buffer.lock();
-            (buffer.failures > before).then_some(buffer.errno)
-        };
+        let flush = async |file: Arc<OpenFile>| self.failure_of_flush(&file).await;
         let outcomes = futures::future::join_all(self.open_files().into_iter().map(flush)).await;
         match outcomes.into_iter().flatten().next() {
             Some(errno) => Err(SharedError::Refused(errno)),
@@ -360,6 +363,18 @@ impl SharedMount {
         self.flush_file(&handle.file).await;
         handle.witness.check()?;
         handle.check_failures(&handle.file.buffer.lock())
+    }
+
+    /// As [`Self::flush`], but a failure does not count as reported. Each copy of a descriptor is closed, for example
+    /// by a child process in `exec`, and such a `close` must not hide the failure from the program that has written.
+    pub(super) async fn flush_for_close(self: &Arc<Self>, handle: &FileHandle) -> Result<()> {
+        self.flush_file(&handle.file).await;
+        handle.witness.check()?;
+        let buffer = handle.file.buffer.lock();
+        match handle.failures_seen.load(Ordering::Acquire) < buffer.failures {
+            true => Err(SharedError::Refused(buffer.errno)),
+            false => Ok(()),
+        }
     }
 
     /// Implements `fsync`: waits until the writes to the file so far are settled, and reports those that have failed.
