@@ -36,6 +36,8 @@ pub(super) type SealedBatch = Batch<Bytes>;
 pub(super) struct WriteBuffer {
     open: Option<Batch<Vec<u8>>>,
     sealed: VecDeque<Arc<SealedBatch>>,
+    /// The number of the oldest batches in `sealed` that were discarded, and that reads must not show.
+    discarded: usize,
     /// The number of batches that were sealed.
     pub(super) batches: u64,
     /// The bytes of these batches.
@@ -166,6 +168,7 @@ impl WriteBuffer {
     /// Drops the oldest sealed batch, which is settled or has failed with this errno.
     pub(super) fn finish(&mut self, errno: Option<i32>) {
         self.sealed.pop_front();
+        self.discarded = self.discarded.saturating_sub(1);
         if let Some(errno) = errno {
             self.failures += 1;
             self.errno = errno;
@@ -173,14 +176,15 @@ impl WriteBuffer {
         self.forget_end_if_empty();
     }
 
-    /// Drops the writes that are not sealed.
+    /// Drops the writes that are not sealed, and hides the sealed batches until their tasks have given them up.
     pub(super) fn discard(&mut self) {
         self.open = None;
+        self.discarded = self.sealed.len();
         self.forget_end_if_empty();
     }
 
     fn forget_end_if_empty(&mut self) {
-        if self.open.is_none() && self.sealed.is_empty() {
+        if self.open.is_none() && self.sealed.len() == self.discarded {
             self.end = 0;
         }
     }
@@ -189,7 +193,7 @@ impl WriteBuffer {
     fn contents(&self) -> impl Iterator<Item = (&[WriteRange], &[u8])> {
         let sealed = self
             .sealed
-            .iter()
+            .range(self.discarded..)
             .map(|batch| (&batch.ranges[..], &batch.data[..]));
         sealed.chain(
             self.open
@@ -206,10 +210,11 @@ impl WriteBuffer {
     /// Returns `None` if nothing is buffered.
     pub(super) fn summary(&self) -> Option<BufferSummary> {
         let open = self.open.as_ref().map(|batch| batch.written_at);
+        let sealed = self.sealed.range(self.discarded..).next_back();
         Some(BufferSummary {
             end: self.end,
             bytes: self.contents().map(|(_, data)| data.len() as u64).sum(),
-            written_at: open.or(self.sealed.back().map(|batch| batch.written_at))?,
+            written_at: open.or(sealed.map(|batch| batch.written_at))?,
         })
     }
 
@@ -249,6 +254,38 @@ mod tests {
     fn write_to(file: &mut Vec<u8>, offset: usize, data: &[u8]) {
         file.resize(file.len().max(offset + data.len()), 0);
         file[offset..][..data.len()].copy_from_slice(data);
+    }
+
+    /// The next holder of a lock could read what a program had written under a lock that the mount had lost.
+    #[test]
+    fn reads_do_not_show_a_sealed_batch_that_is_discarded() {
+        let room = Arc::new(Semaphore::new(2));
+        let write_and_seal = |buffer: &mut WriteBuffer, offset| {
+            buffer.add(BufferedWrite {
+                range: WriteRange {
+                    offset: Some(offset),
+                    bytes: 1,
+                },
+                data: b"x",
+                clear_privileges: false,
+                size: 2,
+                room: Arc::clone(&room).try_acquire_owned().expect("it fits"),
+            });
+            buffer.seal();
+        };
+        let read = |buffer: &WriteBuffer| {
+            let mut data = b"ab".to_vec();
+            buffer.overlay(0, 2).apply(&mut data);
+            data
+        };
+        let mut buffer = WriteBuffer::default();
+        write_and_seal(&mut buffer, 0);
+        buffer.discard();
+        assert!(buffer.summary().is_none());
+        write_and_seal(&mut buffer, 1);
+        assert_eq!(read(&buffer), b"ax");
+        buffer.finish(Some(libc::EIO));
+        assert_eq!(read(&buffer), b"ax");
     }
 
     proptest! {
