@@ -26,9 +26,10 @@ test-upgrade *ARGS:
 pjdfstest SUITE *ARGS:
     cargo build -p qsfs && tools/test-pjdfstest target/debug/qsfs {{SUITE}} {{ARGS}}
 
-# Run the benchmarks, and update the table in docs/reference/benchmarks.md
+# Compare with a plain directory and, as root, MooseFS, and update docs/reference/benchmarks.md; --help lists ARGS
 bench *ARGS:
-    cargo bench -p qsfs --bench whole -- {{ARGS}} --write "{{justfile_directory()}}/docs/reference/benchmarks.md"
+    -tools/bench-moosefs target/moosefs
+    cargo bench -p qsfs --bench whole -- {{ARGS}} --moosefs "{{justfile_directory()}}/target/moosefs" --write "{{justfile_directory()}}/docs/reference/benchmarks.md"
 
 # Measure pushes, reads and repairs over emulated links, such as `just bench-wan home push`; needs root; --help lists ARGS
 bench-wan *ARGS:

@@ -6,8 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The binary under measurement.
-pub(crate) const QSFS: &str = env!("CARGO_BIN_EXE_qsfs");
 /// Arguments for the intervals that a real cluster has. Those of `qsfs dev` are shorter, to show failures quickly.
 pub(crate) const USUAL_INTERVALS: &[&str] = &[
     "--heartbeat",
@@ -18,6 +16,11 @@ pub(crate) const USUAL_INTERVALS: &[&str] = &[
     "10m",
 ];
 const START_DEADLINE: Duration = Duration::from_secs(90);
+
+/// The program under measurement: `$QSFS_BENCH_PROGRAM`, or else the one that was built with this benchmark.
+pub(crate) fn program() -> PathBuf {
+    std::env::var_os("QSFS_BENCH_PROGRAM").map_or(env!("CARGO_BIN_EXE_qsfs").into(), PathBuf::from)
+}
 
 /// A running cluster.
 pub(crate) struct Cluster {
@@ -33,7 +36,7 @@ impl Cluster {
         };
         fs::create_dir_all(cluster.mount())?;
         let log = fs::File::create(root.join("dev.log"))?;
-        let mut child = Command::new(QSFS)
+        let mut child = Command::new(program())
             .args(["dev", "up"])
             .arg(cluster.mount())
             .arg("--data-dir")
@@ -75,7 +78,7 @@ impl Cluster {
 
     /// Runs `qsfs` with the cluster file of this cluster.
     pub(crate) fn qsfs(&self, arguments: &[&str]) -> Result<String> {
-        let output = Command::new(QSFS)
+        let output = Command::new(program())
             .env("QSFS_CLUSTER", self.data().join("cluster.toml"))
             .args(arguments)
             .stdin(Stdio::null())
@@ -180,7 +183,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let down = Command::new(QSFS)
+        let down = Command::new(program())
             .args(["dev", "down", "--data-dir"])
             .arg(self.data())
             .output();

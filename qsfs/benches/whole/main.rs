@@ -1,103 +1,125 @@
-//! `just bench`: measures the machine and QSFS in one run and compares them. No result makes the run fail.
-//!
-//! Usage: `cargo bench -p qsfs --bench whole -- [mount|tail|memory|shards ...] [--mib N] [--write FILE]`. FILE is a
-//! page with two marks, between which the table is written.
+//! `just bench`: compares QSFS with a plain directory and MooseFS in one run. No result makes the run fail.
 
 #[expect(dead_code, reason = "other benchmarks use more of it")]
 mod cluster;
+mod compare;
 mod everyday;
 mod files;
-mod memory_fs;
-mod mount;
+mod memory;
+mod moosefs;
 mod report;
 mod shards;
+mod system;
+mod table;
 mod tail;
+#[path = "../../src/bench/workloads.rs"]
+mod workloads;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use clap::builder::RangedU64ValueParser;
+use clap::{Parser, ValueEnum, value_parser};
+use compare::RowGroup;
 use report::Report;
 use std::path::{Path, PathBuf};
-
-const PARTS: [&str; 4] = ["mount", "tail", "shards", "memory"];
-/// Runs of the parts whose single results vary too much.
-const TURNS: usize = 3;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// `--write` replaces the text between these two lines.
 const BEGIN: &str = "<!-- measured: begin -->";
 const END: &str = "<!-- measured: end -->";
 
-struct Wanted {
-    parts: Vec<String>,
-    mib: u64,
-    write: Option<PathBuf>,
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum BenchPart {
+    /// The comparison with a plain directory and MooseFS
+    Mount,
+    /// The cost of the tail and of remote fsync
+    Tail,
+    /// Push, fetch and rebuild at several geometries
+    Shards,
+    /// Peak memory
+    Memory,
 }
 
-fn wanted() -> Result<Wanted> {
-    let mut wanted = Wanted {
-        parts: Vec::new(),
-        mib: 1024,
-        write: None,
-    };
-    let mut words = std::env::args().skip(1);
-    while let Some(word) = words.next() {
-        match word.as_str() {
-            "--bench" => {}
-            "--mib" => wanted.mib = words.next().context("--mib N")?.parse()?,
-            "--write" => wanted.write = Some(words.next().context("--write FILE")?.into()),
-            part if PARTS.contains(&part) => wanted.parts.push(part.to_owned()),
-            other => bail!("{other:?} is none of {PARTS:?}, --mib N, --write FILE"),
-        }
-    }
-    if wanted.parts.is_empty() {
-        wanted.parts = PARTS.map(String::from).to_vec();
-    }
-    Ok(wanted)
+/// Measures the program $QSFS_BENCH_PROGRAM, or else the one of this build, in $TMPDIR. The defaults need 25 GB there.
+#[derive(Parser)]
+struct Wanted {
+    /// Each part prints a table of its own
+    #[arg(default_value = "mount")]
+    parts: Vec<BenchPart>,
+    /// Size of the large file
+    #[arg(long, default_value_t = 512, value_parser = value_parser!(u64).range(1..=1 << 20))]
+    mib: u64,
+    /// Number of files in a tree; the numbers of other small operations follow from it
+    #[arg(long, default_value_t = 3_000, value_parser = RangedU64ValueParser::<usize>::new().range(6..=100_000))]
+    files: usize,
+    /// Number of results of which `mount` and `shards` show the median
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Rows of the comparison [default: all]
+    #[arg(long, value_delimiter = ',')]
+    rows: Vec<RowGroup>,
+    /// Directory into which MooseFS is installed or unpacked
+    #[arg(long, value_name = "DIR", default_value = "/")]
+    moosefs: PathBuf,
+    /// Page whose table is replaced by the comparison, unless --rows is given
+    #[arg(long, value_name = "FILE")]
+    write: Option<PathBuf>,
+    /// Cargo passes this option.
+    #[arg(long = "bench", hide = true)]
+    _bench: bool,
 }
 
 fn main() -> Result<()> {
-    let wanted = wanted()?;
-    let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
-    let mut report = Report::default();
+    let wanted = Wanted::parse();
+    // Ctrl-C ends the clusters. This process outlives them, fails at its next step, and so removes their data.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
+    let _interrupts = runtime.block_on(async { signal(SignalKind::interrupt()) })?;
     let bytes = wanted.mib << 20;
     for part in &wanted.parts {
-        eprintln!("== {part}");
-        match part.as_str() {
-            "mount" => in_turns(root.path(), bytes, &mut report, mount::run)?,
-            "tail" => tail::run(root.path(), bytes, &mut report)?,
-            "shards" => in_turns(root.path(), bytes, &mut report, shards::run)?,
-            _ => mount::memory(root.path(), 4 << 30, &mut report)?,
+        let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
+        let mut report = Report::default();
+        match part {
+            BenchPart::Mount => {
+                publish(&compare::run(root.path(), &wanted)?, &wanted)?;
+                continue;
+            }
+            BenchPart::Tail => tail::run(root.path(), bytes, &mut report)?,
+            BenchPart::Shards => {
+                let mut rounds: Vec<_> = (0..wanted.rounds).map(|_| Report::default()).collect();
+                for round in &mut rounds {
+                    shards::run(tempfile::tempdir_in(&root)?.path(), bytes, round)?;
+                }
+                report.add_medians(&rounds);
+            }
+            BenchPart::Memory => memory::run(root.path(), 8 * bytes, &mut report)?,
         }
-    }
-    let table = report.markdown();
-    println!("{table}");
-    if let Some(path) = wanted.write {
-        let command = format!(
-            "cargo bench -p qsfs --bench whole -- {} --mib {}",
-            wanted.parts.join(" "),
-            wanted.mib
-        );
-        let measured = format!("Made by `{command}` on {}.\n\n{table}", machine());
-        let page =
-            std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
-        let text = with_measured(&page, &measured)
-            .with_context(|| format!("{} has no lines {BEGIN} and {END}", path.display()))?;
-        std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
+        println!("{}", report.markdown());
     }
     Ok(())
 }
 
-/// Runs a part several times, each in an empty directory, and reports the medians.
-fn in_turns(
-    root: &Path,
-    bytes: u64,
-    report: &mut Report,
-    part: fn(&Path, u64, &mut Report) -> Result<()>,
-) -> Result<()> {
-    let mut turns: [Report; TURNS] = Default::default();
-    for turn in &mut turns {
-        part(tempfile::tempdir_in(root)?.path(), bytes, turn)?;
+/// Prints the comparison, and writes it to the page if it is complete.
+fn publish(table: &str, wanted: &Wanted) -> Result<()> {
+    let Wanted {
+        mib, files, rounds, ..
+    } = wanted;
+    let measured = format!(
+        "Made by `just bench --mib {mib} --files {files} --rounds {rounds}`\non {}.\n\n{table}",
+        machine()
+    );
+    println!("{measured}");
+    match &wanted.write {
+        Some(path) if wanted.rows.is_empty() => write_page(path, &measured),
+        _ => Ok(()),
     }
-    report.add_medians(&turns);
-    Ok(())
+}
+
+fn write_page(path: &Path, measured: &str) -> Result<()> {
+    let page = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+    let text = with_measured(&page, measured)
+        .with_context(|| format!("{} has no lines {BEGIN} and {END}", path.display()))?;
+    std::fs::write(path, text).with_context(|| format!("write {}", path.display()))
 }
 
 /// Replaces the text between the two marks of a page.

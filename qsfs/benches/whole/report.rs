@@ -1,4 +1,4 @@
-//! A table with one row per measurement, which compares the mount with the machine.
+//! A table with one row per measurement, for the parts that measure only QSFS.
 
 use std::fmt::Write as _;
 
@@ -8,25 +8,18 @@ pub(crate) struct Row {
     pub(crate) what: String,
     /// Unit of the results.
     pub(crate) unit: &'static str,
-    /// Result in a plain directory.
-    pub(crate) plain: Option<f64>,
-    /// Result in the memory filesystem, which uses the same FUSE crate.
-    pub(crate) memory: Option<f64>,
     /// Result of QSFS.
     pub(crate) ours: f64,
-    /// CPU-seconds per GiB (or per 10,000 operations, according to `what`) of all QSFS processes and the
-    /// caller.
+    /// CPU-seconds per GiB of all QSFS processes and the caller.
     pub(crate) cpu: Option<f64>,
 }
 
 impl Row {
-    /// A result without comparisons.
+    /// A result without CPU time.
     pub(crate) fn new(what: &str, unit: &'static str, ours: f64) -> Self {
         Self {
             what: what.to_owned(),
             unit,
-            plain: None,
-            memory: None,
             ours,
             cpu: None,
         }
@@ -51,14 +44,10 @@ impl Report {
         for (index, first) in turns[0].rows.iter().enumerate() {
             let median = |result: fn(&Row) -> Option<f64>| {
                 let all = turns.iter().filter_map(|turn| result(&turn.rows[index]));
-                let mut all: Vec<f64> = all.collect();
-                all.sort_by(f64::total_cmp);
-                all.get(all.len() / 2).copied()
+                median(all.collect())
             };
             self.rows.push(Row {
                 what: first.what.clone(),
-                plain: median(|row| row.plain),
-                memory: median(|row| row.memory),
                 ours: median(|row| Some(row.ours)).unwrap_or(first.ours),
                 cpu: median(|row| row.cpu),
                 ..*first
@@ -68,36 +57,32 @@ impl Report {
 
     /// Formats the table as Markdown.
     pub(crate) fn markdown(&self) -> String {
-        let mut text = String::from(
-            "| what | unit | plain directory | memory FUSE | QSFS | of plain | of memory FUSE | CPU-s |\n\
-             | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n",
-        );
+        let mut text =
+            String::from("| what | unit | QSFS | CPU-s/GiB |\n| --- | --- | ---: | ---: |\n");
         for row in &self.rows {
-            let ratio = |base: Option<f64>| {
-                base.map_or(String::from("-"), |base| format!("{:.2}", row.ours / base))
-            };
-            let shown = |value: Option<f64>| value.map_or(String::from("-"), number);
+            let cpu = row.cpu.map_or(String::from("-"), number);
             let _infallible = writeln!(
                 text,
-                "| {} | {} | {} | {} | {} | {} | {} | {} |",
+                "| {} | {} | {} | {cpu} |",
                 row.what,
                 row.unit,
-                shown(row.plain),
-                shown(row.memory),
-                number(row.ours),
-                ratio(row.plain),
-                ratio(row.memory),
-                row.cpu.map_or(String::from("-"), |cpu| format!("{cpu:.2}")),
+                number(row.ours)
             );
         }
         text
     }
 }
 
-fn number(value: f64) -> String {
+pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
+    values.sort_by(f64::total_cmp);
+    let upper = values.get(values.len() / 2)?;
+    Some(upper.midpoint(values[(values.len() - 1) / 2]))
+}
+
+pub(crate) fn number(value: f64) -> String {
     match value {
         v if v >= 100.0 => format!("{v:.0}"),
         v if v >= 1.0 => format!("{v:.1}"),
-        v => format!("{v:.3}"),
+        v => format!("{v:.2}"),
     }
 }

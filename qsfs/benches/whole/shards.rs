@@ -58,8 +58,6 @@ fn one(
         report.row(Row {
             what,
             unit: "MB/s",
-            plain: None,
-            memory: None,
             ours,
             cpu,
         });
@@ -67,7 +65,7 @@ fn one(
 
     let before = all()?;
     let began = Instant::now();
-    files::write_sequential(&file, bytes, 21)?;
+    files::write_sequential(&file, bytes)?;
     cluster.sync()?;
     row(
         format!("write and push {geometry}"),

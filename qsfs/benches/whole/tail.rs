@@ -3,13 +3,11 @@
 //! The speed of a write depends on what ran before it, so each option comes first equally often.
 
 use crate::cluster::{Cluster, USUAL_INTERVALS};
-use crate::files;
 use crate::report::{Report, Row};
+use crate::{files, workloads};
 use anyhow::Result;
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::path::Path;
-use std::time::Instant;
 
 const OPTIONS: [&str; 3] = ["--tail-rate=off", "--fsync=local", "--fsync=remote"];
 const WORK: [(&str, &str); 3] = [
@@ -18,7 +16,8 @@ const WORK: [(&str, &str); 3] = [
     ("append 4 KiB and fsync", "calls/s"),
 ];
 const TURNS: usize = 15;
-const APPENDS: u32 = 500;
+const APPENDS: usize = 500;
+const SMALL_FILES: usize = 10_000;
 
 pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
     let mut results = OPTIONS.map(|_| Vec::new());
@@ -27,7 +26,7 @@ pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
         let cluster = Cluster::start(&dir, USUAL_INTERVALS)?;
         cluster.qsfs(&["umount", &cluster.mount().display().to_string()])?;
         for index in (turn..turn + OPTIONS.len()).map(|index| index % OPTIONS.len()) {
-            results[index].push(measure(&cluster, OPTIONS[index], bytes / 2)?);
+            results[index].push(measure(&cluster, OPTIONS[index], bytes)?);
         }
         drop(cluster);
         fs::remove_dir_all(dir)?;
@@ -68,16 +67,10 @@ fn measure(cluster: &Cluster, option: &str, bytes: u64) -> Result<[f64; 3]> {
 
 fn work(dir: &Path, bytes: u64) -> Result<[f64; 3]> {
     fs::create_dir(dir)?;
-    let mut file = File::create(dir.join("log"))?;
-    let begun = Instant::now();
-    for _ in 0..APPENDS {
-        file.write_all(&[1; 4096])?;
-        file.sync_all()?;
-    }
-    let appends = f64::from(APPENDS) / begun.elapsed().as_secs_f64();
-    let creates = files::small_files(dir)?.create;
+    let appends = workloads::append_and_sync(&dir.join("log"), APPENDS, files::NEVER)?.per_second();
+    let creates = files::small_files(dir, SMALL_FILES)?.create;
     Ok([
-        files::write_sequential(&dir.join("sequential"), bytes, 11)?,
+        files::write_sequential(&dir.join("sequential"), bytes)?,
         creates,
         appends,
     ])
