@@ -19,7 +19,9 @@
 
 mod adapter;
 mod caller_identity;
+mod connection;
 mod convert;
+mod gate;
 mod holes;
 mod invalidator;
 mod more_flags;
@@ -43,9 +45,14 @@ pub use mounted::MountedVolume;
 pub use mountpoint::{MountPoint, check_mount_point, detach_dead_mount, is_mount_point};
 pub use qsfs_volume::error::FuseError;
 
-use adapter::{Adapter, SharedAdapter};
+pub(crate) use connection::SavedConnection;
+
+use crate::replace::InheritedMount;
+use adapter::{Adapter, KnownInodes, SharedAdapter};
+use connection::KernelOffer;
 use fuser::{Config, Filesystem, INodeNo, MountOption, Notifier, SessionACL};
 use futures::future::{BoxFuture, FutureExt};
+use holes::MappableFiles;
 use invalidator::{Invalidator, RemoteReads};
 use opened::OpenedInodes;
 use qsfs_fs::filesystem::FileSystem;
@@ -133,7 +140,7 @@ pub struct MountHandle {
     /// `None` if the volume was unmounted before it could be found in the mount table.
     volume: Option<MountedVolume>,
     notifier: Notifier,
-    opened: Arc<OpenedInodes>,
+    parts: AdapterParts,
     /// The filesystem at the time of mounting. A shared mount may replace it.
     filesystem: Weak<FileSystem>,
     ended: watch::Receiver<bool>,
@@ -155,7 +162,18 @@ pub fn mount_with(
     filesystem: Arc<FileSystem>,
     runtime: Handle,
 ) -> Result<MountHandle, FuseError> {
-    let starting = StartingMount::new(options, more, filesystem.is_read_only())?;
+    mount_or_resume(options, more, filesystem, runtime, None)
+}
+
+/// Like [`mount_with`], but continues the mount of another process if there is one.
+pub(crate) fn mount_or_resume(
+    options: &FuseOptions,
+    more: MoreMountFlags,
+    filesystem: Arc<FileSystem>,
+    runtime: Handle,
+    inherited: Option<Arc<InheritedMount>>,
+) -> Result<MountHandle, FuseError> {
+    let starting = StartingMount::new(options, more, filesystem.is_read_only(), inherited)?;
     let ttl = if filesystem.is_exclusive() {
         WRITER_TTL
     } else {
@@ -170,9 +188,9 @@ pub fn mount_with(
     )
     .map_err(starting.io("start the threads for"))?;
     let remote_reads = adapter.remote_reads();
-    let ended = starting.parts.ended.subscribe();
+    let parts = starting.parts.clone();
     starting.finish(adapter, Arc::downgrade(&filesystem), |kernel| {
-        follow_writer(&filesystem, kernel, remote_reads, &runtime, ended);
+        follow_writer(&filesystem, kernel, remote_reads, &runtime, &parts);
     })
 }
 
@@ -183,7 +201,7 @@ pub fn mount_shared(
     mount: Arc<SharedMount>,
     runtime: Handle,
 ) -> Result<MountHandle, FuseError> {
-    let starting = StartingMount::new(options, more, false)?;
+    let starting = StartingMount::new(options, more, false, None)?;
     let filesystem = mount
         .filesystem()
         .as_ref()
@@ -203,12 +221,15 @@ pub fn mount_shared(
 }
 
 /// What an adapter shares with the handle of its mount.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 struct AdapterParts {
     /// Whether id-mapped mounts of this filesystem are allowed. If so, most requests do not contain the caller's user
     /// and group.
     allows_idmap: bool,
     opened: Arc<OpenedInodes>,
+    known: Arc<KnownInodes>,
+    mappable: Arc<MappableFiles>,
+    offer: Arc<OnceLock<KernelOffer>>,
     workers: Arc<Workers>,
     /// Set before the first request is handled.
     notifier: Arc<OnceLock<Notifier>>,
@@ -222,6 +243,7 @@ struct StartingMount {
     config: Config,
     more: MoreMountFlags,
     parts: AdapterParts,
+    inherited: Option<Arc<InheritedMount>>,
 }
 
 impl StartingMount {
@@ -229,8 +251,12 @@ impl StartingMount {
         options: &FuseOptions,
         more: MoreMountFlags,
         read_only: bool,
+        inherited: Option<Arc<InheritedMount>>,
     ) -> Result<Self, FuseError> {
-        let mount_point = check_mount_point(&options.mount_point)?.path;
+        let mount_point = match inherited {
+            Some(_) => options.mount_point.clone(),
+            None => check_mount_point(&options.mount_point)?.path,
+        };
         let mut config = config(options, read_only);
         let read_limit = more.max_read.map(|bytes| format!("max_read={bytes}"));
         config
@@ -239,6 +265,9 @@ impl StartingMount {
         let parts = AdapterParts {
             allows_idmap: config.acl == SessionACL::All,
             opened: Arc::default(),
+            known: Arc::default(),
+            mappable: Arc::default(),
+            offer: Arc::default(),
             workers: Arc::default(),
             notifier: Arc::default(),
             ended: watch::Sender::default(),
@@ -248,6 +277,7 @@ impl StartingMount {
             config,
             more,
             parts,
+            inherited,
         })
     }
 
@@ -264,9 +294,15 @@ impl StartingMount {
         filesystem: Weak<FileSystem>,
         mounted: impl FnOnce(&Notifier),
     ) -> Result<MountHandle, FuseError> {
-        let session =
-            more_flags::start_session(adapter, &self.mount_point, self.config.clone(), self.more)
-                .map_err(|source| explain(&self.mount_point, source))?;
+        let config = self.config.clone();
+        let session = match &self.inherited {
+            Some(mount) => mount
+                .connection
+                .resume(&mount.device, adapter, &self.parts, config)
+                .map_err(self.io("continue the mount at"))?,
+            None => more_flags::start_session(adapter, &self.mount_point, config, self.more)
+                .map_err(|source| explain(&self.mount_point, source))?,
+        };
         let notifier = session.notifier();
         let _ = self.parts.notifier.set(notifier.clone());
         mounted(&notifier);
@@ -274,6 +310,11 @@ impl StartingMount {
         self.parts
             .workers
             .set_device(device.map_err(self.io("duplicate the FUSE descriptor of"))?);
+        if let Some(inherited) = &self.inherited {
+            inherited
+                .begin_serving()
+                .map_err(self.io("dismiss the former process of"))?;
+        }
         let session = session.spawn().map_err(self.io("start the workers for"))?;
         // Leak fuser's session: when dropped, it would unmount by path and wait until the last file is closed. The leak
         // costs one descriptor until the process ends. `MountedVolume` does the unmounting instead, and never unmounts
@@ -285,9 +326,9 @@ impl StartingMount {
             mount_point: self.mount_point,
             volume,
             notifier,
-            opened: self.parts.opened,
             filesystem,
             ended: self.parts.ended.subscribe(),
+            parts: self.parts,
         })
     }
 }
@@ -312,21 +353,26 @@ fn follow_writer(
     kernel: &Notifier,
     remote_reads: Arc<RemoteReads>,
     runtime: &Handle,
-    ended: watch::Receiver<bool>,
+    parts: &AdapterParts,
 ) {
     let Some(following) = filesystem.watch_replay(FOLLOWER_TTL) else {
         return;
     };
+    // Files are open already if this process has replaced another.
+    if let Err(error) = filesystem.outdate_open_files() {
+        tracing::warn!(%error, "mappings may not show what was written while the process was replaced");
+    }
     let invalidator = Invalidator {
         filesystem: Arc::clone(filesystem),
         following: Arc::clone(&following),
         remote_reads,
         kernel: kernel.clone(),
+        gate: Arc::clone(&parts.workers.gate),
     };
     let filesystem = Arc::clone(filesystem);
     let keeping = async move { filesystem.keep_retained_files(&following).await };
     for task in [invalidator.run().boxed(), keeping.boxed()] {
-        spawn_until_ended(runtime, task, ended.clone());
+        spawn_until_ended(runtime, task, parts.ended.subscribe());
     }
 }
 
@@ -453,7 +499,7 @@ impl MountHandle {
     /// Completes when the filesystem was unmounted, by anyone, and all requests are answered.
     pub async fn ended(&self) {
         let mut ended = self.ended.clone();
-        // The session owns the sender, so an error means that the session has ended.
+        // This cannot fail, because the handle has a sender.
         let _ = ended.wait_for(|&ended| ended).await;
     }
 
@@ -469,13 +515,14 @@ impl MountHandle {
     /// Drops the kernel's cached pages of all files and returns the number of files. May wait for reads in progress, so
     /// it must not be called by a worker thread.
     pub fn drop_kernel_pages(&self) -> Result<usize, FuseError> {
+        let _unfinished = self.parts.workers.gate.wait_to_drop_pages();
         let mut dropped = 0;
         let mut failed = None;
         let mut drop_pages = |ino: u64| match self.notifier.inval_inode(INodeNo(ino), 0, 0) {
             Ok(()) => dropped += 1,
             Err(error) => failed = Some(error),
         };
-        match (self.opened.all(), self.filesystem.upgrade()) {
+        match (self.parts.opened.all(), self.filesystem.upgrade()) {
             (Some(inodes), _) => inodes.into_iter().for_each(&mut drop_pages),
             (None, None) => {}
             (None, Some(filesystem)) => {

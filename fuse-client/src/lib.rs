@@ -5,6 +5,7 @@
 
 mod compat;
 pub mod fuse;
+pub mod replace;
 pub mod run;
 
 #[doc(hidden)]

@@ -6,6 +6,7 @@
 //! ```
 
 use crate::fuse::{self, FuseError, MoreMountFlags, MountFlags, MountHandle};
+use crate::replace::{InheritedMount, ReplaceListener};
 use qsfs_proto::context::Context;
 use qsfs_shared::SharedOptions;
 use qsfs_volume::backlog::WaitLimit;
@@ -142,6 +143,11 @@ pub struct RunOptions {
     pub retained_state: Option<u64>,
     /// Mount for writing together with other machines; see [`SharedVolume`].
     pub shared: Option<SharedOptions>,
+    /// Let another process replace this one, unless the mount is shared or shows an earlier state. The program is then
+    /// executed again; see [`crate::replace::wait_for_successor`].
+    pub replaceable: bool,
+    /// Continue this mount instead of mounting.
+    pub inherited: Option<Arc<InheritedMount>>,
 }
 
 /// Description of a mount that is ready.
@@ -189,8 +195,13 @@ pub async fn run_with(
     ready: oneshot::Sender<Mounted>,
     shutdown: CancellationToken,
 ) -> Result<(), MountError> {
-    let mountpoint = fuse::check_mount_point(&options.mountpoint)?.path;
+    let inherited = more.inherited.clone();
+    let mountpoint = match &inherited {
+        Some(mount) => mount.mount_point.clone(),
+        None => fuse::check_mount_point(&options.mountpoint)?.path,
+    };
     let mut volume_options = options.volume_options();
+    volume_options.inherited = inherited.as_ref().map(|mount| Arc::clone(&mount.volume));
     volume_options.limits = more.limits.clone();
     volume_options.cache_max_age = more.cache_max_age;
     volume_options.allow_offline = more.allow_offline;
@@ -204,12 +215,18 @@ pub async fn run_with(
     let fuse_options = fuse_options(&options, mountpoint);
     let flags = more.flags;
     let is_recovered = AtomicBool::new(false);
+    let mut listener = None;
     let opening = async {
         let Some(sharing) = more.shared else {
             let opened = Volume::open_with(volume_options, async |filesystem| {
                 is_recovered.store(true, Ordering::Relaxed);
-                mount(move |runtime| fuse::mount_with(&fuse_options, flags, filesystem, runtime))
-                    .await
+                if more.replaceable && options.snapshot.is_none() {
+                    listener = ReplaceListener::bind(&fuse_options.mount_point, &options, flags);
+                }
+                mount(move |runtime| {
+                    fuse::mount_or_resume(&fuse_options, flags, filesystem, runtime, inherited)
+                })
+                .await
             });
             return opened
                 .await
@@ -244,12 +261,32 @@ pub async fn run_with(
             set_aside: session.recovery.set_aside.clone(),
         });
     }
-    let served = tokio::select! {
-        _ = shutdown.run_until_cancelled(handle.ended()) => Ok(()),
-        error = volume.failed() => Err(error),
-    };
+    let served = serve(&mut volume, &handle, listener, &shutdown).await;
     let closed = shut_down(&options, &more, volume, &handle).await;
     served.and(closed)
+}
+
+/// Returns when the mount must end. Does not return if another process takes the mount.
+async fn serve(
+    volume: &mut OpenVolume,
+    handle: &MountHandle,
+    listener: Option<ReplaceListener>,
+    shutdown: &CancellationToken,
+) -> Result<(), MountError> {
+    loop {
+        let asked = async {
+            let listener = listener.as_ref()?;
+            Some((listener, listener.accept().await))
+        };
+        let (listener, stream) = tokio::select! {
+            _ = shutdown.run_until_cancelled(handle.ended()) => return Ok(()),
+            error = volume.failed() => return Err(error),
+            Some(asked) = asked => asked,
+        };
+        if let OpenVolume::Alone(volume) = volume {
+            listener.answer(stream, volume, handle, shutdown).await;
+        }
+    }
 }
 
 /// The volume of a mount.

@@ -4,6 +4,7 @@
 pub(crate) mod helper;
 mod options;
 mod remount;
+mod replace;
 mod retained;
 
 pub(crate) mod tail;
@@ -23,6 +24,7 @@ pub(crate) use options::ParsedOptions;
 use qsfs_admin::local_volume::{self, VolumeFiles};
 use qsfs_admin::{MountSource, endpoints};
 use qsfs_fuse_client::fuse::check_mount_point;
+use qsfs_fuse_client::replace::{InheritedMount, SuccessorOutcome, wait_for_successor};
 use qsfs_fuse_client::run::{MountOptions, RunOptions, SHUTDOWN_TIMEOUT};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::context::Context;
@@ -37,6 +39,7 @@ use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a mount with `allow_offline` that has found no key waits to hear whether the volume exists.
@@ -60,6 +63,9 @@ pub(crate) struct MountArguments {
     /// Become the writer even if another client holds the volume
     #[arg(long)]
     takeover: bool,
+    /// Replace the process of the running mount with this program, without unmounting; give the options of that mount
+    #[arg(long)]
+    replace: bool,
     /// Mount for writing together with other machines that give this option
     #[arg(long)]
     shared: bool,
@@ -102,10 +108,20 @@ pub(crate) struct MountArguments {
 
 /// Runs `qsfs mount`. A mount in the background gets the global options `cluster` and `log_level` too.
 pub(crate) async fn run(
-    arguments: MountArguments,
+    mut arguments: MountArguments,
     cluster: Option<&Path>,
     log_level: Option<&str>,
 ) -> anyhow::Result<()> {
+    match tokio::task::block_in_place(wait_for_successor)
+        .context("passing the mount to a new process")?
+    {
+        Some(SuccessorOutcome::Serves) => return Ok(()),
+        Some(SuccessorOutcome::Failed(mount)) => {
+            return replace::take_back(arguments, cluster, mount).await;
+        }
+        None if arguments.replace => replace::prepare(&mut arguments)?,
+        None => {}
+    }
     let limits = limits(&arguments)?;
     if parsed_options(&arguments).remount {
         return remount::run(&arguments, limits).await;
@@ -132,7 +148,7 @@ async fn start(
     }
     if arguments.foreground {
         let report = arguments.report_start;
-        return match foreground(arguments, cluster).await {
+        return match foreground(arguments, cluster, None).await {
             Err(error) if report => {
                 StartReport::Failed {
                     code: crate::exit::code_of(&error),
@@ -253,18 +269,28 @@ fn mount_options(found: VolumeOptions, mount_point: &Path) -> MountOptions {
     }
 }
 
-async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+/// Serves the mount. `taken_back` is the mount that this process had paused for a new process that has failed.
+async fn foreground(
+    arguments: MountArguments,
+    cluster: Option<&Path>,
+    taken_back: Option<Arc<InheritedMount>>,
+) -> anyhow::Result<()> {
     let options = options(&arguments, cluster)?;
     let allow_offline = parsed_options(&arguments).allow_offline;
     let volume_options = options.volume_options();
     let check = async move { local_volume::check_volume(&volume_options).await };
     let mut running_check = None;
-    if allow_offline {
+    if allow_offline || taken_back.is_some() {
         // The check also refreshes the addresses of metad, but the mount must not wait for that.
         running_check = Some(tokio::spawn(check));
     } else {
         check.await?;
     }
+    // This comes before the metrics, because the old process has their address until it stops.
+    let inherited = match taken_back {
+        None if arguments.replace => Some(replace::take(&arguments, &options).await?),
+        other => other,
+    };
     arguments.metrics.serve(DaemonRole::Mount).await?;
     let message = format!(
         "{} is mounted at {}",
@@ -283,7 +309,7 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
             report_fenced_data(&state_dir);
         }
     };
-    tokio::spawn(crate::drill::schedule::run(options.clone()));
+    let drills = tokio::spawn(crate::drill::schedule::run(options.clone()));
     let shutdown = shutdown_signals::stop_on_signals(options.end_at_once.clone())?;
     let more = RunOptions {
         cache_max_age: arguments.cache_max_age,
@@ -293,6 +319,8 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
         finish_slow_push: arguments.shutdown_timeout.is_none(),
         retained_state: None,
         shared: sharing(&arguments)?,
+        replaceable: true,
+        inherited,
     };
     let mount = SourceMount {
         source: &arguments.source,
@@ -304,6 +332,7 @@ async fn foreground(arguments: MountArguments, cluster: Option<&Path>) -> anyhow
     let Err(error) = mount.serve(only_retained, on_ready).await else {
         return Ok(());
     };
+    drills.abort();
     // A mistyped name of a volume has no key either.
     if let (Some(MountError::NoKey { .. }), Some(check)) = (error.downcast_ref(), running_check)
         && let Ok(Ok(checked)) = tokio::time::timeout(NAME_CHECK_MAX, check).await
@@ -369,7 +398,10 @@ async fn background(
 ) -> anyhow::Result<()> {
     // Check the options here, so that their errors are reported before the background process is started.
     let options = options(&arguments, cluster)?;
-    let mount_point = check_mount_point(&arguments.dir)?.path;
+    let mount_point = match arguments.replace {
+        true => arguments.dir.clone(),
+        false => check_mount_point(&arguments.dir)?.path,
+    };
     std::fs::create_dir_all(&options.state_dir)
         .with_context(|| format!("creating {}", options.state_dir.display()))?;
     let log_path = options.state_dir.join("mount.log");
@@ -391,10 +423,14 @@ async fn background(
     if !arguments.as_helper {
         command.process_group(0);
     }
+    let messages = match arguments.replace && replace::logs_to_journal() {
+        true => Stdio::inherit(),
+        false => Stdio::from(log.try_clone()?),
+    };
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
-        .stderr(Stdio::from(log.try_clone()?))
+        .stderr(messages)
         .spawn()
         .context("starting the mount")?;
     let output = child.stdout.take().context("its output is piped")?;
@@ -463,6 +499,7 @@ fn foreground_command(
     command.args(arguments.tail.command_line());
     command.args(arguments.limits.command_line());
     command.args(arguments.takeover.then_some("--takeover"));
+    command.args(arguments.replace.then_some("--replace"));
     command.args(arguments.shared.then_some("--shared"));
     command.args(arguments.leader_async.then_some("--leader-async"));
     if !arguments.options.is_empty() {

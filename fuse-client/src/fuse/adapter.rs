@@ -9,9 +9,11 @@ mod setgid;
 mod shared;
 mod writes;
 
+pub(super) use known_inodes::{KnownInodes, SavedKnownInodes};
 pub(super) use shared::SharedAdapter;
 
 use super::caller_identity::readable_xattrs;
+use super::connection::KernelOffer;
 use super::convert::{
     answer, birth_time, caller, creator, file_type, ino, nothing, rename_mode, seek_target,
     time_change, xattr_mode,
@@ -33,7 +35,6 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
     ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
-use known_inodes::KnownInodes;
 use qsfs_fs::filesystem::{AttributeChange, FileSystem, NewMode, is_acl};
 use qsfs_fs::namespace::Time;
 use qsfs_metrics::{Histogram, HistogramTimer};
@@ -79,8 +80,9 @@ pub(super) struct Adapter {
     checks_flags: bool,
     opened: Arc<OpenedInodes>,
     /// Empty unless the mount has the option `noopen`.
-    known: KnownInodes,
-    mappable: MappableFiles,
+    known: Arc<KnownInodes>,
+    mappable: Arc<MappableFiles>,
+    offer: Arc<OnceLock<KernelOffer>>,
     remote_reads: Arc<RemoteReads>,
     workers: Arc<Workers>,
     waits: Arc<Waits>,
@@ -102,6 +104,9 @@ impl Adapter {
         let AdapterParts {
             allows_idmap,
             opened,
+            known,
+            mappable,
+            offer,
             workers,
             notifier,
             ended,
@@ -120,8 +125,9 @@ impl Adapter {
             more_flags,
             checks_flags: false,
             opened,
-            known: KnownInodes::default(),
-            mappable: MappableFiles::default(),
+            known,
+            mappable,
+            offer,
             remote_reads: Arc::default(),
             workers,
             notifier,
@@ -176,6 +182,7 @@ impl Adapter {
 
 impl Filesystem for Adapter {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
+        let _ = self.offer.set(KernelOffer::of(config));
         self.negotiate(config)
     }
 
@@ -558,6 +565,7 @@ impl Filesystem for Adapter {
         let write = WriteRequest {
             write_period: handles::write_period(self.handle(handle)),
             _timer: begun.timer,
+            gate: Arc::clone(&self.workers.gate),
             filesystem: Arc::clone(&self.filesystem),
             notifier: Arc::clone(&self.notifier),
             file,
@@ -843,7 +851,9 @@ impl Filesystem for Adapter {
         let notifier = Arc::clone(&self.notifier);
         let span = Span::current();
         let reply = self.interruptible(request, reply, ReplyIoctl::error);
+        let unfinished = self.workers.gate.drop_pages_later();
         self.runtime.spawn_blocking(move || {
+            let _unfinished = unfinished;
             let _span = span.entered();
             if let Some(Err(error)) = notifier.get().map(|kernel| kernel.inval_inode(file, 0, 0)) {
                 tracing::debug!(%error, "cannot write back the kernel's pages before protecting a file");
@@ -900,6 +910,7 @@ impl Filesystem for Adapter {
             what,
             reply: self.interruptible(request, reply, ReplyLseek::error),
             span: Span::current(),
+            _unfinished: self.workers.gate.drop_pages_later(),
         });
     }
 

@@ -7,6 +7,7 @@
 //! repeated. The worker threads must handle these writes, so a separate thread waits for them.
 
 use super::convert::answer;
+use super::gate::UnfinishedWork;
 use super::waits::SharedReply;
 use fuser::{Errno, INodeNo, Notifier, ReplyLseek};
 use parking_lot::Mutex;
@@ -24,6 +25,14 @@ use tracing::Span;
 pub(super) struct MappableFiles(Mutex<HashMap<u64, u64>>);
 
 impl MappableFiles {
+    pub(super) fn save(&self) -> HashMap<u64, u64> {
+        self.0.lock().clone()
+    }
+
+    pub(super) fn restore(&self, saved: &HashMap<u64, u64>) {
+        self.0.lock().clone_from(saved);
+    }
+
     const fn allows_mapping(flags: i32) -> bool {
         flags & libc::O_ACCMODE == libc::O_RDWR
     }
@@ -69,6 +78,7 @@ pub(super) struct SeekRequest {
     pub(super) reply: SharedReply<ReplyLseek>,
     /// Span of the request, entered by the thread that answers it.
     pub(super) span: Span,
+    pub(super) _unfinished: UnfinishedWork,
 }
 
 pub(super) fn reply_offset(found: Result<u64, FsError>, reply: ReplyLseek) {

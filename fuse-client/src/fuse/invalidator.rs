@@ -6,6 +6,7 @@
 //! Dropping a page waits for a read of that page, and no signal ends this wait. So pages that are being fetched from
 //! the backends are dropped when they have arrived, and a slow fetch holds up nothing else.
 
+use super::gate::RequestGate;
 use fuser::{INodeNo, Notifier};
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
@@ -70,6 +71,7 @@ pub(super) struct Invalidator {
     pub(super) following: Arc<Following>,
     pub(super) remote_reads: Arc<RemoteReads>,
     pub(super) kernel: Notifier,
+    pub(super) gate: Arc<RequestGate>,
 }
 
 impl Invalidator {
@@ -102,6 +104,7 @@ impl Invalidator {
     /// Makes the kernel drop the outdated pages and attributes of these files. Returns the files that may have grown
     /// and have no outdated page left, with their sizes.
     fn invalidate_all(&self, files: HashMap<Ino, OutdatedFile>) -> Vec<(Ino, u64)> {
+        let _unfinished = self.gate.wait_to_drop_pages();
         let mut grown = Vec::new();
         for (ino, mut file) in files {
             self.defer_remote_reads(ino, &mut file);
@@ -136,6 +139,7 @@ impl Invalidator {
     /// Tells the kernel that a file has grown, by storing the file's last byte in the page cache. There is no other way
     /// to set the size, and `sendfile` and `splice` never ask for a new size.
     fn raise_size(&self, ino: Ino, size: u64, last_byte: u8) -> io::Result<()> {
+        let _unfinished = self.gate.wait_to_drop_pages();
         let last = size - 1..size;
         if self
             .remote_reads

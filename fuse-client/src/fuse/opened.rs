@@ -33,6 +33,12 @@ impl OpenedInodes {
         self.inodes.lock().remove(&ino);
     }
 
+    /// Takes what [`Self::all`] has returned in another process.
+    pub(super) fn restore(&self, all: Option<&[u64]>) {
+        self.overflowed.store(all.is_none(), Ordering::Release);
+        self.inodes.lock().extend(all.unwrap_or_default());
+    }
+
     /// Returns all opened inodes, or `None` if there were too many.
     pub(super) fn all(&self) -> Option<Vec<u64>> {
         if self.overflowed.load(Ordering::Acquire) {

@@ -8,9 +8,11 @@
 //! Workers that have stepped aside return when a second program or a long request arrives, and when no request begins
 //! for a few milliseconds. That is the case if the mount is idle, or if the last worker is held up.
 
+use super::gate::RequestGate;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use parking_lot::{Condvar, Mutex};
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Number of threads that handle requests.
@@ -39,6 +41,7 @@ struct Activity {
 pub struct Workers {
     activity: Mutex<Activity>,
     needed: Condvar,
+    pub(super) gate: Arc<RequestGate>,
     /// The FUSE device, once it is known. The worker that polls holds the lock.
     device: Mutex<Option<OwnedFd>>,
 }
@@ -51,6 +54,14 @@ impl Workers {
     /// Sets the FUSE device. No worker polls until it is set.
     pub fn set_device(&self, device: OwnedFd) {
         *self.device.lock() = Some(device);
+    }
+
+    pub(super) fn duplicate_device(&self) -> std::io::Result<OwnedFd> {
+        let device = self.device.lock();
+        device
+            .as_ref()
+            .ok_or(std::io::ErrorKind::NotConnected)?
+            .try_clone()
     }
 
     /// Counts a request and marks its worker as busy. `caller` is the id of the thread that sent the request. It is 0
@@ -99,6 +110,7 @@ impl Drop for BusyWorker<'_> {
         }
         activity.occupied -= 1;
         drop(activity);
+        self.0.gate.pass();
         if !steps_aside {
             self.0.poll();
         }
@@ -128,7 +140,7 @@ mod tests {
 
     #[test]
     fn workers_return_while_the_last_one_is_held_up() {
-        let (workers, (returned, returns)) = (std::sync::Arc::new(with_lone_caller()), channel());
+        let (workers, (returned, returns)) = (Arc::new(with_lone_caller()), channel());
         let _held_up = workers.begin(7);
         for _ in 1..WORKER_THREADS {
             let workers = workers.clone();

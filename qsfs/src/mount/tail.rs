@@ -23,7 +23,7 @@ pub(super) struct TailArguments {
     tail_rate: Option<TailRate>,
     /// Take over even if the tail of the former writer cannot be read; what that writer had not pushed is lost
     #[arg(long, conflicts_with = "standby")]
-    discard_tail: bool,
+    pub(super) discard_tail: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -185,8 +185,9 @@ impl Adapter {
             (!self.exclusive).then(|| self.remote_reads.begin(ino(file), offset, read.bytes));
         let completion = filesystem.complete_read(ino(file), offset, buffer, read);
         let begun = Instant::now();
+        let unfinished = self.workers.gate.answer_later();
         let answering = async move {
-            let _until_answered = (timer, listed);
+            let _until_answered = (timer, listed, unfinished);
             match wait.unless_interrupted(completion).await {
                 Some(Ok(buffer)) => {
                     reply.data(&buffer);

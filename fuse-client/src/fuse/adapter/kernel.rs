@@ -1,4 +1,7 @@
 //! What the kernel is told about this filesystem: its capabilities, and what may be cached for how long.
+//!
+//! The capabilities last as long as the mount, even if its process is replaced. So a change on which the adapter relies
+//! needs a new `REPLACE_VERSION`.
 
 use super::{Adapter, handles};
 use crate::fuse::FOLLOWER_TTL;

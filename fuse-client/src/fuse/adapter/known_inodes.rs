@@ -6,12 +6,13 @@
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{FileSystem, FsError};
 use qsfs_fs::namespace::{Ino, Time};
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 /// There are at most as many entries as the kernel has inodes in memory.
 #[derive(Debug, Default)]
-pub(super) struct KnownInodes {
+pub(in crate::fuse) struct KnownInodes {
     /// The lookups of each regular file that the kernel has not forgotten. They are counted because a new lookup can
     /// overtake the request that forgets the earlier lookups.
     lookups: Mutex<HashMap<Ino, u64>>,
@@ -20,7 +21,26 @@ pub(super) struct KnownInodes {
     listings: Mutex<HashMap<Ino, u64>>,
 }
 
+/// The contents of [`KnownInodes`], for the process that replaces this one.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::fuse) struct SavedKnownInodes {
+    lookups: HashMap<Ino, u64>,
+    listings: HashMap<Ino, u64>,
+}
+
 impl KnownInodes {
+    pub(in crate::fuse) fn save(&self) -> SavedKnownInodes {
+        SavedKnownInodes {
+            lookups: self.lookups.lock().clone(),
+            listings: self.listings.lock().clone(),
+        }
+    }
+
+    pub(in crate::fuse) fn restore(&self, saved: &SavedKnownInodes) {
+        self.lookups.lock().clone_from(&saved.lookups);
+        self.listings.lock().clone_from(&saved.listings);
+    }
+
     /// Counts the first lookup of a file that was opened when it was created.
     pub(super) fn created(&self, file: Ino) {
         *self.lookups.lock().entry(file).or_default() += 1;

@@ -4,6 +4,7 @@
 use super::Adapter;
 use super::answers::forget_attributes;
 use crate::fuse::convert::{answer, ino};
+use crate::fuse::gate::RequestGate;
 use crate::fuse::signals::WaitKind;
 use crate::fuse::waits::Wait;
 use fuser::{Errno, INodeNo, Notifier, ReplyWrite, Request};
@@ -38,7 +39,9 @@ impl Adapter {
             return write.answer(bytes, outcome, reply);
         }
         let wait = self.begin_waiting(request, &write);
+        let unfinished = write.gate.answer_later();
         let answering = async move {
+            let _unfinished = unfinished;
             write.slow_down(delay, &wait).await;
             write.answer(bytes, outcome, reply);
         };
@@ -58,7 +61,9 @@ impl Adapter {
         let write = Arc::new(write);
         let bytes = data.len();
         let again = Arc::clone(&write);
+        let unfinished = write.gate.answer_later();
         let repeating = async move {
+            let _unfinished = unfinished;
             let Some(outcome) = retry
                 .repeat(
                     refusal,
@@ -91,6 +96,7 @@ pub(super) struct WriteRequest {
     pub(super) filesystem: Arc<FileSystem>,
     pub(super) notifier: Arc<OnceLock<Notifier>>,
     pub(super) runtime: Handle,
+    pub(super) gate: Arc<RequestGate>,
     /// Whether this write is the kernel's writeback of pages, which a mapping or the option `writeback` causes.
     pub(super) is_writeback: bool,
     pub(super) file: INodeNo,
@@ -128,11 +134,14 @@ impl WriteRequest {
     }
 
     /// Waits for `delay` before the write is answered. The data is already written, so an interruption only ends the
-    /// delay.
+    /// delay. So does a pause of the mount.
     async fn slow_down(&self, delay: Duration, wait: &Wait) {
         if !delay.is_zero() {
             let over = self.filesystem.store().delay_over(delay);
-            wait.unless_interrupted(over).await;
+            tokio::select! {
+                _ = wait.unless_interrupted(over) => {}
+                () = self.gate.until_closed() => {}
+            }
         }
     }
 
@@ -162,7 +171,9 @@ impl WriteRequest {
         };
         let notifier = Arc::clone(&self.notifier);
         let file = self.file;
+        let unfinished = self.gate.drop_pages_later();
         let dropping = self.runtime.spawn_blocking(move || {
+            let _unfinished = unfinished;
             if let Some(Err(error)) = notifier
                 .get()
                 .map(|kernel| kernel.inval_inode(file, offset, bytes))
@@ -170,7 +181,9 @@ impl WriteRequest {
                 tracing::debug!(%error, "cannot drop the kernel's pages of a refused write");
             }
         });
+        let unfinished = self.gate.answer_later();
         self.runtime.spawn(async move {
+            let _unfinished = unfinished;
             let _ = tokio::time::timeout(DROP_PAGES_WAIT, dropping).await;
             reply.error(errno);
         });

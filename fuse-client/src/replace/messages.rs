@@ -1,0 +1,106 @@
+//! What the old and the new process tell each other, as JSON.
+
+use super::{ReplaceError, systemd};
+use crate::fuse::{Access, MoreMountFlags, SavedConnection};
+use crate::run::MountOptions;
+use qsfs_volume::session::SuspendedSession;
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
+use std::path::Path;
+
+/// Covers the messages with all their parts, the meaning of inode numbers and handles, and the FUSE capabilities. Every
+/// version must understand `Request` and `Refused`.
+const REPLACE_VERSION: u32 = 1;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ReplaceMessage {
+    Request(MountTerms),
+    /// The old process goes on.
+    Refused(String),
+    /// Comes with the FUSE device and the lock of the state directory.
+    State(Box<HandedState>),
+    /// The old process no longer uses the state directory.
+    Stopped,
+    /// The new process is about to read requests.
+    Serving,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct HandedState {
+    pub(super) mount_point: OsString,
+    pub(super) state_dir: OsString,
+    pub(super) session: SuspendedSession,
+    pub(super) connection: SavedConnection,
+}
+
+/// What must be equal in both processes.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct MountTerms {
+    version: u32,
+    is_service: bool,
+    user: String,
+    mount_point: String,
+    options: String,
+}
+
+impl MountTerms {
+    pub(super) fn new(mount_point: &Path, options: &MountOptions, more: MoreMountFlags) -> Self {
+        let user = nix::unistd::geteuid();
+        let flags = options.flags;
+        let allows_others =
+            flags.access == Access::Everybody || (flags.access == Access::Usual && user.is_root());
+        let max_read = format!("max_read={}", more.max_read.unwrap_or(0));
+        let all = [
+            (true, if options.read_only { "ro" } else { "rw" }),
+            (options.tail.standby, "standby"),
+            (options.hide_snapshots, "nosnapdir"),
+            (allows_others, "allow_other"),
+            (flags.access == Access::OwnerAndRoot, "allow_root"),
+            (flags.relatime, "relatime"),
+            (!flags.dev, "nodev"),
+            (!flags.suid, "nosuid"),
+            (!flags.exec, "noexec"),
+            (flags.sync, "sync"),
+            (flags.dirsync, "dirsync"),
+            (more.strictatime, "strictatime"),
+            (more.nodiratime, "nodiratime"),
+            (more.nosymfollow, "nosymfollow"),
+            (more.max_read.is_some(), &max_read),
+            (more.writeback, "writeback"),
+            (more.noopen, "noopen"),
+        ];
+        let set = all.into_iter().filter(|(is_set, _)| *is_set);
+        Self {
+            version: REPLACE_VERSION,
+            is_service: systemd::is_service(),
+            user: user.to_string(),
+            mount_point: mount_point.display().to_string(),
+            options: set.map(|(_, name)| name).collect::<Vec<_>>().join(","),
+        }
+    }
+
+    /// Checks that a process with the terms `wanted` can continue this mount.
+    pub(super) fn check(&self, wanted: &Self) -> Result<(), ReplaceError> {
+        if self.version != wanted.version {
+            return Err(ReplaceError::Version(self.version, wanted.version));
+        }
+        if self.is_service && !wanted.is_service {
+            return Err(ReplaceError::Service);
+        }
+        for (what, running, wanted) in [
+            ("user", &self.user, &wanted.user),
+            ("mount point", &self.mount_point, &wanted.mount_point),
+            ("options", &self.options, &wanted.options),
+        ] {
+            if running != wanted {
+                return Err(ReplaceError::Differs {
+                    what,
+                    running: running.clone(),
+                    wanted: wanted.clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+}
