@@ -24,7 +24,7 @@
 //!   [`Datafile::resume`] can recover it.
 //! - A frame is returned only if its checksums are correct.
 
-mod buffers;
+pub(crate) mod buffers;
 mod frame;
 mod layout;
 mod reader;

@@ -12,7 +12,7 @@ const POOLED_MAX: usize = 16;
 static POOL: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
 /// Get a buffer of this length with arbitrary content.
-pub(super) fn take(bytes: usize) -> PooledBuffer {
+pub(crate) fn take(bytes: usize) -> PooledBuffer {
     let mut buffer = Vec::new();
     if POOLED_BYTES.contains(&bytes)
         && let Some(used) = POOL.lock().pop()
@@ -27,10 +27,10 @@ pub(super) fn take(bytes: usize) -> PooledBuffer {
     PooledBuffer(buffer)
 }
 
-pub(super) struct PooledBuffer(Vec<u8>);
+pub(crate) struct PooledBuffer(Vec<u8>);
 
 impl PooledBuffer {
-    pub(super) fn bytes_mut(&mut self) -> &mut [u8] {
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.0
     }
 

@@ -1,6 +1,7 @@
 //! The operating system's filesystem.
 
-use super::{FileIdentity, Media, MediaFile, MediaLock, OpenMode, Space};
+use super::{FileIdentity, Media, MediaFile, MediaLock, OpenMode, PAGE_BYTES, Space};
+use crate::datafile::buffers;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
@@ -9,6 +10,8 @@ use std::path::Path;
 
 /// Maximum number of parts for `pwritev`; Linux allows 1024.
 const VECTORED_PARTS_MAX: usize = 1024;
+/// `RWF_DONTCACHE` of Linux 6.14, for which rustix has no name.
+const DONT_CACHE: rustix::io::ReadWriteFlags = rustix::io::ReadWriteFlags::from_bits_retain(0x80);
 
 /// The operating system's filesystem.
 #[derive(Debug, Clone, Copy, Default)]
@@ -125,6 +128,27 @@ impl Media for DiskMedia {
 }
 
 impl DiskFile {
+    fn open_direct(&self, options: &mut OpenOptions) -> Option<File> {
+        // Open the file through its descriptor, because another file may have its name by now.
+        let same = format!("/proc/self/fd/{}", self.0.as_raw_fd());
+        options.custom_flags(libc::O_DIRECT).open(same).ok()
+    }
+
+    /// Fills the buffer with one direct read of whole pages. Returns `None` if that fails for any reason.
+    fn read_direct(&self, buffer: &mut [u8], offset: u64) -> Option<()> {
+        let file = self.open_direct(OpenOptions::new().read(true))?;
+        let skip = usize::try_from(offset % PAGE_BYTES as u64).ok()?;
+        let end = skip + buffer.len();
+        let length = end.next_multiple_of(PAGE_BYTES);
+        let mut scratch = buffers::take(length + PAGE_BYTES);
+        let scratch = scratch.bytes_mut();
+        let padding = scratch.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
+        let pages = &mut scratch[padding..][..length];
+        let read = file.read_at(pages, offset - skip as u64).ok()?;
+        buffer.copy_from_slice(pages[..read].get(skip..end)?);
+        Some(())
+    }
+
     fn sync_range(&self, offset: i64, length: i64, flags: u32) -> io::Result<()> {
         #[expect(
             unsafe_code,
@@ -157,16 +181,33 @@ impl MediaFile for DiskFile {
         }
     }
 
+    fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        match self.read_direct(buffer, offset) {
+            Some(()) => Ok(()),
+            // The filesystem may lack direct I/O. Any other error comes again.
+            None => self.read_exact_at(buffer, offset),
+        }
+    }
+
+    fn write_uncached_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        // The kernel or the filesystem may not know the flag. Any other error comes again.
+        let written =
+            rustix::io::pwritev2(&self.0, &[IoSlice::new(bytes)], offset, DONT_CACHE).unwrap_or(0);
+        self.0
+            .write_all_at(&bytes[written..], offset + written as u64)
+    }
+
+    fn drop_cached(&self) {
+        // After a failure the pages only stay longer.
+        let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
+    }
+
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.0.write_all_at(bytes, offset)
     }
 
     fn past_cache(&self) -> Option<Box<dyn MediaFile>> {
-        // Open the file through its descriptor, because another file may have its name by now.
-        let same = format!("/proc/self/fd/{}", self.0.as_raw_fd());
-        let mut options = OpenOptions::new();
-        options.write(true).custom_flags(libc::O_DIRECT);
-        let opened = options.open(same).ok()?;
+        let opened = self.open_direct(OpenOptions::new().write(true))?;
         Some(Box::new(DiskFile(opened)))
     }
 
@@ -234,7 +275,25 @@ impl MediaFile for DiskFile {
 
 #[cfg(test)]
 mod tests {
-    use super::{DiskMedia, Media, Path, Space};
+    use super::{DiskMedia, Media, OpenMode, Path, Space, io};
+
+    #[test]
+    fn uncached_reads_and_writes_need_no_alignment() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let file = DiskMedia.open(&dir.path().join("file"), OpenMode::CreateNew)?;
+        let data: Vec<u8> = (0..75_000_u32).flat_map(u32::to_le_bytes).collect();
+        file.write_all_at(&data[..5], 0)?;
+        file.write_uncached_at(&data[5..], 5)?;
+        file.drop_cached();
+        for range in [0..300_000, 1..299_999, 4095..4097, 4096..8192, 7..7] {
+            let mut read = vec![0; range.len()];
+            file.read_uncached_at(&mut read, range.start as u64)?;
+            assert!(read == data[range]);
+        }
+        let past_end = file.read_uncached_at(&mut [0; 2], 299_999);
+        assert!(past_end.is_err_and(|error| error.kind() == io::ErrorKind::UnexpectedEof));
+        Ok(())
+    }
 
     #[test]
     fn a_filesystem_without_a_size_is_not_full() {
