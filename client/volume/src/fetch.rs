@@ -517,7 +517,7 @@ impl Fetcher {
 
 async fn open_chunks(object: &Arc<Object>, chunks: Chunks, cipher: Vec<u8>) -> ChunkResult {
     let object = Arc::clone(object);
-    let open = move || object.open_chunks(chunks, &cipher);
+    let open = move || object.open_chunks(chunks, cipher);
     let opened = tokio::task::spawn_blocking(open)
         .await
         .map_err(|_| FetchError::Lost)?;

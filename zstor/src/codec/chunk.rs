@@ -230,6 +230,23 @@ impl ChunkOpener {
         plain_bytes: usize,
         mut cipher: Vec<u8>,
     ) -> Result<Vec<u8>, ChunkError> {
+        let opened = self.decrypt(chunk, entry, plain_bytes, &mut cipher)?;
+        cipher.truncate(opened);
+        match entry.compressed {
+            true => self.decompress(chunk, &cipher, plain_bytes),
+            false => Ok(cipher),
+        }
+    }
+
+    /// Authenticates and decrypts a chunk in place, without decompressing it. Returns the length of the result, which
+    /// is at the start of `cipher`.
+    pub fn decrypt(
+        &self,
+        chunk: u32,
+        entry: ChunkEntry,
+        plain_bytes: usize,
+        cipher: &mut [u8],
+    ) -> Result<usize, ChunkError> {
         if plain_bytes == 0 || plain_bytes > CHUNK_BYTES_MAX as usize {
             let max = CHUNK_BYTES_MAX as usize;
             return Err(ChunkError::PlainBytes {
@@ -253,14 +270,9 @@ impl ChunkOpener {
         let aad = additional_data(chunk, plain_bytes, entry.compressed);
         let opened = self
             .aead
-            .open_in_place(nonce(chunk), aad, &mut cipher)
-            .map_err(|_| ChunkError::Unauthentic { chunk })?
-            .len();
-        cipher.truncate(opened);
-        if !entry.compressed {
-            return Ok(cipher);
-        }
-        self.decompress(chunk, &cipher, plain_bytes)
+            .open_in_place(nonce(chunk), aad, cipher)
+            .map_err(|_| ChunkError::Unauthentic { chunk })?;
+        Ok(opened.len())
     }
 
     fn decompress(

@@ -129,6 +129,13 @@ impl ReadPlan {
 
     /// Returns the bytes of the range. Panics while pieces are still [needed](ReadPlan::needed).
     pub fn assemble(&self) -> Vec<u8> {
+        let present = self
+            .slices
+            .iter()
+            .map(|slice| Some(&self.payload(slice.shard, slice.piece)?[slice.range.clone()]));
+        if let Some(parts) = present.collect::<Option<Vec<_>>>() {
+            return parts.concat();
+        }
         let bytes =
             usize::try_from(self.range.end - self.range.start).expect("a range that was asked for");
         let mut out = vec![0; bytes];

@@ -164,9 +164,13 @@ impl Object {
     pub(super) fn open_chunks(
         &self,
         chunks: Chunks,
-        mut cipher: &[u8],
+        cipher: Vec<u8>,
     ) -> Result<Vec<u8>, ChunkError> {
         let OpenedHeader { header, opener, .. } = self.opened();
+        if chunks.clone().all(|chunk| !header.entry(chunk).compressed) {
+            return self.open_in_place(chunks, cipher);
+        }
+        let mut cipher = &cipher[..];
         let mut plain = Vec::with_capacity(
             chunks
                 .clone()
@@ -186,6 +190,24 @@ impl Object {
             )?);
         }
         Ok(plain)
+    }
+
+    /// Decrypts chunks that are not compressed, and closes the gaps of their tags. That needs no second buffer.
+    fn open_in_place(&self, chunks: Chunks, mut bytes: Vec<u8>) -> Result<Vec<u8>, ChunkError> {
+        let OpenedHeader { header, opener, .. } = self.opened();
+        let mut start = 0;
+        let mut plain_end = 0;
+        for chunk in chunks {
+            let entry = header.entry(chunk);
+            let end = start + entry.cipher_bytes as usize;
+            let sealed = bytes.get_mut(start..end).unwrap_or_default();
+            let opened = opener.decrypt(chunk, entry, header.plain_bytes_of(chunk), sealed)?;
+            bytes.copy_within(start..start + opened, plain_end);
+            plain_end += opened;
+            start = end;
+        }
+        bytes.truncate(plain_end);
+        Ok(bytes)
     }
 
     /// Returns the state that recognises sequential reads of the object.
