@@ -12,7 +12,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinHandle;
 use tokio_util::io::{InspectReader, InspectWriter};
@@ -266,7 +266,10 @@ async fn start_tls<S: AsyncStream + 'static>(
     let name = rustls::pki_types::ServerName::try_from(tls.server_name.clone())
         .map_err(|error| unreachable(config, error.to_string()))?;
     let stream = tokio_rustls::TlsConnector::from(tls.config.clone())
-        .connect(name, stream)
+        .connect(
+            name,
+            BufReader::with_capacity(crate::TLS_READ_BYTES, stream),
+        )
         .await
         .map_err(|error| unreachable(config, format!("TLS handshake: {error}")))?;
     Ok(Box::new(stream))

@@ -17,7 +17,7 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
@@ -104,6 +104,7 @@ async fn serve_tls<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: S,
     (client, class): (u64, SharedClass),
 ) -> io::Result<()> {
+    let stream = BufReader::with_capacity(crate::TLS_READ_BYTES, stream);
     let accepting = accept_tls(tls, stream, server.config.gatekeeper.is_some());
     let deadline = server.config.handshake_timeout;
     let stream = tokio::select! {
