@@ -163,6 +163,11 @@ impl Backlog {
         self.throttle.lock().datafile_bytes_max()
     }
 
+    /// Whether the backlog allows the push to wait a moment for a program that writes.
+    pub(crate) fn may_give_way(&self) -> bool {
+        self.throttle.lock().may_give_way()
+    }
+
     /// Whether a journal of this age must be sealed now to be committed in time.
     pub(crate) fn seal_is_due(&self, age: Duration, push_interval: Duration) -> bool {
         self.throttle.lock().seal_is_due(age, push_interval)

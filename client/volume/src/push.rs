@@ -253,6 +253,7 @@ pub(crate) async fn seal_open_datafiles(
         store.sync()?;
         store.rotate();
         let target = store.last_id();
+        store.hurry_push();
         match store.wait_sealed(deadline)? {
             true => Ok(target),
             false => Err(SealError::Deadline),

@@ -18,6 +18,7 @@
 //! - After a crash the store holds a prefix of the operations that were done ([`open`]).
 
 pub mod append;
+mod bursts;
 pub mod catalog;
 pub mod copies;
 mod disk_space;
@@ -32,6 +33,7 @@ pub(crate) mod received;
 mod resume;
 mod sealer;
 pub(crate) mod staging;
+mod streaming;
 mod sync;
 pub mod synced_point;
 #[cfg(test)]
@@ -126,6 +128,7 @@ pub struct LocalStore {
     fenced: Mutex<Option<Epoch>>,
     space: disk_space::DiskSpace,
     backlog: Backlog,
+    streaming: streaming::Streaming,
     events: EventSender,
     /// Sealed datafiles that the push queue has not taken yet.
     newly_sealed: Mutex<Vec<Arc<LocalFile>>>,
@@ -176,6 +179,7 @@ impl LocalStore {
             fenced: Mutex::new(None),
             space: disk_space::DiskSpace::default(),
             backlog: Backlog::default(),
+            streaming: streaming::Streaming::default(),
             events,
             newly_sealed: Mutex::default(),
             dead: Mutex::default(),
@@ -223,7 +227,14 @@ impl LocalStore {
     /// backlog must stay small.
     pub(crate) fn datafile_bytes(&self) -> u64 {
         let setting = self.settings().datafile_bytes;
-        setting.min(self.backlog.datafile_bytes_max())
+        let most = self.backlog.datafile_bytes_max();
+        // With whole groups, the large reads of a file that continues in the next datafile each touch one group.
+        let group = u64::from(qsfs_zstor::codec::CHUNK_BYTES);
+        setting.min(if most >= 8 * group {
+            most - most % group
+        } else {
+            most
+        })
     }
 
     /// Asks for a seal if the open journal would otherwise be committed too late, behind the backlog.
@@ -419,7 +430,12 @@ impl LocalStore {
             let read = self
                 .handles
                 .get(&self.dir, id, &self.path_of(&file))
-                .and_then(|handle| handle.read(offset, buf));
+                .and_then(
+                    |handle| match self.streaming.reads_uncached(id, buf.len()) {
+                        true => handle.read_uncached(offset, buf),
+                        false => handle.read(offset, buf),
+                    },
+                );
             match read {
                 Ok(()) => return Ok(true),
                 Err(LocalReadError::Io { source, .. })

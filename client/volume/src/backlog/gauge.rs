@@ -64,6 +64,8 @@ pub(crate) struct PushSample {
     pub(crate) sent_bytes: u64,
     /// Whether an attempt has failed and nothing was stored since.
     pub(crate) blocked: bool,
+    /// Whether transfers may be waiting for a burst of writes. Such time says nothing about the link.
+    pub(crate) gives_way: bool,
     /// The upload limit, in bytes per second on the wire.
     pub(crate) upload_limit: Option<u64>,
     /// `k` of the volume's geometry.
@@ -113,7 +115,9 @@ impl PushGauge {
         if before.sealed_bytes == 0 {
             self.idle_at = now;
         }
-        if before.sealed_bytes >= before.uncommitted_stored_bytes + BUSY_BYTES_MIN {
+        if !before.gives_way
+            && before.sealed_bytes >= before.uncommitted_stored_bytes + BUSY_BYTES_MIN
+        {
             self.busy_at = now;
             self.waited += elapsed;
             if stored > 0 {

@@ -95,6 +95,7 @@ impl World {
             stored_bytes: self.stored,
             sent_bytes: self.sent,
             blocked: false,
+            gives_way: false,
             upload_limit: self.upload_limit,
             data_shards: 4,
             total_shards: 6,

@@ -34,6 +34,8 @@ const DELAY_MIN: Duration = Duration::from_millis(2);
 const DELAY_MAX: Duration = AT_RISK_TIME;
 /// Behind a long backlog, journals are sealed at most this many times within the allowed time.
 const SEALS_MAX: u32 = 20;
+/// A slower push takes too little processor time to hold up a program.
+const GIVE_WAY_BYTES_PER_S_MIN: u64 = 8 << 20;
 
 /// Computes the limit of the backlog and the delay of each write. Times are counted from an arbitrary fixed moment.
 #[derive(Debug, Default)]
@@ -97,6 +99,12 @@ impl WriteThrottle {
         let used = self.left_bytes() + sample.uncommitted_stored_bytes.max(reserved);
         let start = limit / 2 + reserved / 2;
         (used > start).then(|| (used - start, limit.saturating_sub(used)))
+    }
+
+    /// Whether the push is fast, and the backlog is far from the point at which writers are slowed down.
+    pub(super) fn may_give_way(&self) -> bool {
+        self.gauge.rate() >= Some(GIVE_WAY_BYTES_PER_S_MIN)
+            && self.left_bytes() < self.limit_bytes() / 4
     }
 
     fn left_bytes(&self) -> u64 {

@@ -161,6 +161,7 @@ pub(crate) fn encode_paced(
         drop(odd);
         Ok::<_, EncodeError>(entries)
     })?;
+    store.drop_second_copy(file);
     let header = ObjectHeader::new(*ids, chunk_bytes, file.bytes, entries)?;
     spool
         .write_at(&header.encode(key), 0)

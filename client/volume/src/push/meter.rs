@@ -128,6 +128,7 @@ impl PushMeter {
             stored_bytes: self.context.stored_bytes.load(Ordering::Relaxed),
             sent_bytes: scheduler().sent_bytes(Class::Push),
             blocked,
+            gives_way: store.push_may_give_way(),
             upload_limit: scheduler().upload().limit().bytes_per_s_now(),
             data_shards: geometry.data() as u64,
             total_shards: geometry.total() as u64,

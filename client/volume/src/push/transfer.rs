@@ -32,6 +32,8 @@ use tracing::Span;
 pub const ROW_BYTES_MAX: usize = 24 << 20;
 /// Limit on the placements that one transfer tries.
 pub const PLACEMENTS_MAX: usize = 4;
+/// Time between two checks whether a transfer still gives way to a program that writes.
+const GIVE_WAY_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// Why a transfer failed. The transfer is retried later.
 #[derive(Debug, thiserror::Error)]
@@ -127,6 +129,9 @@ pub(super) async fn transfer_or_continue(
     interrupted: &InterruptedUploads,
     encoded: impl FnOnce() + Send,
 ) -> Result<StoredStripe, TransferError> {
+    while context.store.push_gives_way(file) {
+        tokio::time::sleep(GIVE_WAY_LOOK_EVERY).await;
+    }
     let id = file.name.id;
     let mut upload = match interrupted
         .take(id)

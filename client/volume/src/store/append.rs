@@ -325,6 +325,7 @@ impl LocalStore {
     fn append_whole(&self, data: &[u8]) -> Result<Vec<DataExtent>, StoreError> {
         self.check_writable()?;
         self.check_room(data.len() as u64)?;
+        self.streaming.note_write(data.len());
         let mut extents = Vec::new();
         let mut rest = data;
         while !rest.is_empty() {
@@ -362,6 +363,7 @@ impl LocalStore {
         open.append(now)?;
         if offset + taken as u64 >= limit {
             *active = None;
+            self.streaming.note_full(open.id);
             self.sealer.close(Close::Data(Arc::clone(&open)));
         }
         let bytes = u32::try_from(taken).unwrap_or(u32::MAX);
@@ -385,6 +387,7 @@ impl LocalStore {
             stage: Stage::Open,
         });
         let open = OpenData::create(self.media.as_ref(), id, path, copies)?;
+        self.streaming.note_created(id);
         self.open_data.write().insert(id, Arc::clone(&open));
         self.sealer.wake();
         Ok(open)

@@ -100,6 +100,7 @@ impl LocalStore {
 
     /// Asks the event loop to free space, at most a few times a second.
     pub fn ask_for_room(&self) {
+        self.hurry_push();
         let mut asked = self.space.asked.lock();
         if asked.is_none_or(|at| at.elapsed() >= ASK_EVERY) {
             *asked = Some(Instant::now());

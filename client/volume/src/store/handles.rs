@@ -100,6 +100,24 @@ impl Handle {
         self.bytes
     }
 
+    /// Like [`Self::read`], but bypasses the page cache.
+    pub(super) fn read_uncached(&self, offset: u64, buf: &mut [u8]) -> Result<(), LocalReadError> {
+        let sums = |pages: std::ops::Range<usize>| self.sums.get(pages).map(<[u32]>::to_vec);
+        let read = |target: &mut [u8], at| self.file.read_uncached_at(target, at);
+        let page = PAGE_BYTES as u64;
+        let end = offset.saturating_add(buf.len() as u64);
+        if end > self.bytes || (offset.is_multiple_of(page) && end.is_multiple_of(page)) {
+            return read_pages(&self.path, &read, self.bytes, &sums, offset, buf);
+        }
+        // Read the partial pages together with the others, because each read waits for the disk.
+        let from = offset - offset % page;
+        let index = |at: u64| usize::try_from(at - from).expect("within two pages of the buffer");
+        let mut pages = vec![0; index(end.next_multiple_of(page).min(self.bytes))];
+        read_pages(&self.path, &read, self.bytes, &sums, from, &mut pages)?;
+        buf.copy_from_slice(&pages[index(offset)..index(end)]);
+        Ok(())
+    }
+
     /// Reads `buf` at `offset` and verifies all pages touched.
     pub fn read(&self, offset: u64, buf: &mut [u8]) -> Result<(), LocalReadError> {
         let sums = |pages: std::ops::Range<usize>| self.sums.get(pages).map(<[u32]>::to_vec);
@@ -119,6 +137,25 @@ impl Handle {
 pub fn read_verified(
     path: &Path,
     file: &dyn MediaFile,
+    bytes: u64,
+    sums: &dyn Fn(std::ops::Range<usize>) -> Option<Vec<u32>>,
+    offset: u64,
+    buf: &mut [u8],
+) -> Result<(), LocalReadError> {
+    read_pages(
+        path,
+        &|target, at| file.read_exact_at(target, at),
+        bytes,
+        sums,
+        offset,
+        buf,
+    )
+}
+
+/// Implements [`read_verified`] with any way to read the file.
+fn read_pages(
+    path: &Path,
+    read_exact_at: &impl Fn(&mut [u8], u64) -> io::Result<()>,
     bytes: u64,
     sums: &dyn Fn(std::ops::Range<usize>) -> Option<Vec<u32>>,
     offset: u64,
@@ -152,18 +189,17 @@ pub fn read_verified(
         });
     }
     let read = |target: &mut [u8], at: u64, sums: &[u32]| -> Result<(), LocalReadError> {
-        file.read_exact_at(target, at)
-            .map_err(|source| match source.kind() {
-                io::ErrorKind::UnexpectedEof => LocalReadError::Damaged {
-                    path: path.to_owned(),
-                    offset: at,
-                    what: format!("its end is missing, {bytes} bytes were written"),
-                },
-                _ => LocalReadError::Io {
-                    path: path.to_owned(),
-                    source,
-                },
-            })?;
+        read_exact_at(target, at).map_err(|source| match source.kind() {
+            io::ErrorKind::UnexpectedEof => LocalReadError::Damaged {
+                path: path.to_owned(),
+                offset: at,
+                what: format!("its end is missing, {bytes} bytes were written"),
+            },
+            _ => LocalReadError::Io {
+                path: path.to_owned(),
+                source,
+            },
+        })?;
         pages::first_bad_page(target, sums).map_or(Ok(()), |bad| {
             let what = "a page does not match its checksum".to_owned();
             Err(LocalReadError::Damaged {
@@ -311,9 +347,14 @@ mod tests {
             let mut buf = vec![0; to - from];
             handle.read(from as u64, &mut buf).unwrap();
             assert!(buf == data[from..to], "{from}..{to}");
+            buf.fill(0);
+            handle.read_uncached(from as u64, &mut buf).unwrap();
+            assert!(buf == data[from..to], "{from}..{to}");
         }
         assert!(handle.read(299_999, &mut [0; 2]).is_err(), "past the end");
+        assert!(handle.read_uncached(299_999, &mut [0; 2]).is_err());
         sim.flip(&path, 150_000, 4);
+        assert!(handle.read_uncached(149_000, &mut [0; 2]).is_err());
         let damaged = |from: u64, bytes: usize| handle.read(from, &mut vec![0; bytes]).is_err();
         assert!(damaged(0, 300_000) && damaged(149_000, 2_000) && !damaged(0, 4_096));
     }

@@ -322,6 +322,10 @@ impl LocalStore {
             usage: Mutex::default(),
         });
         self.open_data.write().remove(&open.id);
+        // The burst can then reuse the pages. Otherwise they stay until the push has read them.
+        if self.push_gives_way(&file) {
+            self.drop_second_copy(&file);
+        }
         Ok(Some(file))
     }
 

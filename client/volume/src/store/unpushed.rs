@@ -101,6 +101,7 @@ impl LocalStore {
 
     /// Asks for a seal if this journal is still appended to.
     pub(crate) fn seal_soon(&self, journal: DatafileId) {
+        self.hurry_push();
         if self
             .active
             .journal_reader()

@@ -68,6 +68,7 @@ impl TailProgress {
         if state.mode == FsyncMode::Local {
             return Ok(());
         }
+        store.hurry_push();
         self.wanted.notify_one();
         let begun = Instant::now();
         let mut progressed = begun;
