@@ -11,7 +11,7 @@ use crate::{
     key, location, metad, mount, output, quota, scrub, snapshot, status, support_bundle, sync,
     token, top, umount, version, volume, web, zdb,
 };
-use crate::{audit, csi, drill, fsck, history, kubernetes, limit, local_admin, recover};
+use crate::{audit, bench, csi, drill, fsck, history, kubernetes, limit, local_admin, recover};
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use std::ffi::OsString;
@@ -155,6 +155,8 @@ pub(crate) enum QsfsCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Measure a mount and its links beside the local disk, in under a minute
+    Bench(bench::BenchArguments),
     /// Collect logs and state, without secrets, in an archive for a bug report
     SupportBundle(support_bundle::BundleArguments),
     /// Explain a finding of `qsfs status` and how to fix it
@@ -278,6 +280,8 @@ impl QsfsCommand {
                 KubernetesCommand::Certificate { .. } | KubernetesCommand::Join(_),
             )
             | Self::Dev(_) => NOTHING,
+            // A renewal could wait for the cluster beyond the time limit, and the mount renews the certificate anyway.
+            Self::Bench(_) => NOTHING,
             // These commands talk to a mount, or to no other process.
             Self::Umount(_)
             | Self::UmountHelper(_)
@@ -358,6 +362,7 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::Top(arguments) => top::run(&arguments, cluster).await?,
         QsfsCommand::Web { json } => web::run(json, cluster).await?,
         QsfsCommand::Doctor { json } => return doctor::run(json, cluster).await,
+        QsfsCommand::Bench(arguments) => return bench::run(&arguments, cluster).await,
         QsfsCommand::SupportBundle(arguments) => support_bundle::run(&arguments, cluster).await?,
         QsfsCommand::ManPages { dir } => {
             clap_mangen::generate_to(Cli::command(), &dir)?;

@@ -1,6 +1,6 @@
 //! `qsfs doctor`: check this machine and its connections to the cluster.
 
-mod links;
+pub(crate) mod links;
 
 use crate::output::{print, print_value, printable};
 use crate::{exit, units};

@@ -5,6 +5,7 @@ mod agent;
 mod allocator;
 mod audit;
 mod backend;
+mod bench;
 mod cache;
 mod certificate;
 mod cli;

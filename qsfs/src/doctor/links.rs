@@ -113,7 +113,8 @@ async fn connect(address: &str, tls: &Arc<ClientConfig>) -> io::Result<TlsStream
         .await
 }
 
-async fn round_trip(address: &str, tls: &Arc<ClientConfig>) -> io::Result<Duration> {
+/// Measures the round trip to an agent.
+pub(crate) async fn round_trip(address: &str, tls: &Arc<ClientConfig>) -> io::Result<Duration> {
     let mut stream = connect(address, tls).await?;
     let mut shortest = Duration::MAX;
     for _ in 0..PINGS {

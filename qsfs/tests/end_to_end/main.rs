@@ -8,6 +8,7 @@
 
 mod access;
 mod agents;
+mod bench;
 mod busy_mount;
 mod certificates;
 mod cluster_changes;
