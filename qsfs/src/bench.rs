@@ -208,7 +208,7 @@ async fn snapshot_notes(mount: &BenchMount, began_ms: u64, deadline: Instant) ->
         action: SnapshotAction::List,
     });
     let Ok(Ok(listed)) = timeout_at(deadline, list).await else {
-        return vec!["If a snapshot was made during the run, it holds the test data; see `qsfs snapshot list`.".to_owned()];
+        return vec!["If a snapshot was made during the run, it may hold test data.".to_owned()];
     };
     let new = listed
         .snapshots

@@ -1,6 +1,6 @@
 //! A MooseFS for comparison: a master, two chunkservers and a mount, which are stopped on drop.
 //!
-//! It keeps two copies, which take as much space as 4+4 shards. Its settings are the defaults, except that its processes
+//! It keeps two copies, which take as much space as 4+4 shards. It has default settings, except that its processes
 //! get no priority over others. MooseFS refuses loopback addresses, so it runs in a network namespace of its own.
 
 use crate::everyday::run;
