@@ -6,6 +6,7 @@
 mod checker;
 mod history;
 mod mounts;
+mod partition;
 mod simulation;
 mod syscalls;
 mod workload;
@@ -55,17 +56,16 @@ impl SharedRun {
 
 impl fmt::Display for SharedRun {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A summary of a failed test keeps only the first and the last lines.
+        for violation in &self.violations {
+            writeln!(f, "{violation}")?;
+        }
         writeln!(
             f,
             "{} calls, {} with an unknown outcome",
             self.calls.len(),
             self.unknown_outcomes
         )?;
-        self.notes
-            .iter()
-            .try_for_each(|note| writeln!(f, "{note}"))?;
-        self.violations
-            .iter()
-            .try_for_each(|violation| writeln!(f, "{violation}"))
+        self.notes.iter().try_for_each(|note| writeln!(f, "{note}"))
     }
 }

@@ -2,13 +2,13 @@
 
 use super::SharedRun;
 use super::history::{MountAnswer, MountOperation, MountRecorder};
+use super::partition::MountPartition;
 use super::syscalls::MountProgram;
 use super::workload::{OBJECTS, ProgramWorkload, directory_name, file_names, final_reads};
 use crate::DevCluster;
-use crate::binary::tool;
 use crate::failover::ClientMachine;
 use crate::wait::{PATIENCE, holds, poll};
-use anyhow::{anyhow, ensure};
+use anyhow::anyhow;
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
 use std::fs;
@@ -181,14 +181,18 @@ impl MountsUnderLoad<'_> {
         self.recorder.note(&format!("{fault:?}: machine {victim}"));
         self.recorder.begin_fault(victim, is_kill);
         let own = format!("meta skgid {}", mount.group);
+        let mut partition = None;
         match fault {
             KillLeader | KillOther => {
                 mount.signal(Signal::SIGKILL);
                 stop.store(true, Ordering::SeqCst);
             }
             PauseLeader => mount.signal(Signal::SIGSTOP),
-            DeafenLeader => self.filter(&format!("{own} ct mark set 1 accept; ct mark 1 drop"))?,
-            MuteOther => self.filter(&format!("{own} drop"))?,
+            DeafenLeader => {
+                let rules = format!("{own} ct mark set 1 accept; ct mark 1 drop");
+                partition = Some(MountPartition::begin(&rules)?);
+            }
+            MuteOther => partition = Some(MountPartition::begin(&format!("{own} drop"))?),
         }
         // The others cannot go on before the leases and the locks of the victim have ended.
         self.wait_for_calls(Some(victim))?;
@@ -212,22 +216,11 @@ impl MountsUnderLoad<'_> {
                 return Ok(());
             }
             PauseLeader => mount.signal(Signal::SIGCONT),
-            DeafenLeader | MuteOther => self.firewall("delete table inet shared")?,
+            DeafenLeader | MuteOther => partition.map_or(Ok(()), MountPartition::end)?,
         }
         self.wait_for_calls(None)?;
         self.recorder.end_fault(victim);
         self.recorder.note(&format!("machine {victim} works again"));
-        Ok(())
-    }
-
-    fn filter(&self, rules: &str) -> anyhow::Result<()> {
-        let chain = format!("chain out {{ type filter hook output priority 0; {rules}; }}");
-        self.firewall(&format!("add table inet shared {{ {chain}; }}"))
-    }
-
-    fn firewall(&self, command: &str) -> anyhow::Result<()> {
-        ensure!(std::process::id() == 1, "partitions need a sandbox");
-        tool(self.cluster.base(), "nft", &[command]).ok();
         Ok(())
     }
 }
