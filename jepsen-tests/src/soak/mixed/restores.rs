@@ -37,6 +37,15 @@ struct ListedProcess {
     address: String,
 }
 
+/// Whether the plan of `qsfs recover` has a complete state, and lacks only journals that follow this state.
+fn lacks_only_newer_journals(plan: &str) -> bool {
+    let mut missing = plan
+        .lines()
+        .filter(|line| line.contains("MISSING: "))
+        .peekable();
+    missing.peek().is_some() && missing.all(|line| line.contains("MISSING: the newer journal "))
+}
+
 impl MixedSoak {
     fn set_grace(&self, grace: &str) {
         self.qsfs(format_args!("metad settings --tombstone-grace {grace}"))
@@ -231,7 +240,14 @@ impl MixedSoak {
             fs::remove_dir_all(self.path(&format!("~/dev/{name}/data")))?;
         }
         let options = self.metad_options(METADS[0])?;
-        self.qsfs(format_args!("{command} {options} --apply")).ok();
+        let mut output = self.qsfs(format_args!("{command} {options} --apply"));
+        // Without metad, a push that was cut short looks like a commit that has lost its data, so `recover` asks. The
+        // checks after the restore still fail if a state is gone that the writer had synced.
+        if output.code == 3 && lacks_only_newer_journals(&output.stdout) {
+            self.say("  a push was cut short, and its journal is left out");
+            output = self.qsfs(format_args!("{command} {options} --apply --accept-loss"));
+        }
+        output.ok();
         self.cluster().start_again(&METADS[..1]);
         self.excuse_all("a restore");
         self.name = self.status().volumes.remove(0).name;
