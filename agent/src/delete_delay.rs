@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::api::MetadError;
 use qsfs_proto::clock::now_ms;
+use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use qsfs_zstor::piece::PieceKey;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
@@ -179,7 +180,7 @@ impl DeleteDelay {
         loop {
             match self.delete_due(cluster.as_ref(), now_ms()).await {
                 Ok(ROUND_PIECES_MAX) => {}
-                Ok(_) => tokio::time::sleep(LOOK_EVERY).await,
+                Ok(_) => next_tick(LOOK_EVERY).await,
                 Err(error) => {
                     tracing::info!(%error, "delayed deletions wait longer");
                     tokio::time::sleep(RETRY_PAUSE).await;

@@ -23,6 +23,7 @@ use qsfs_disk::media::DiskMedia;
 use qsfs_proto::api::Secret;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::clock;
+use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::ClusterId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -278,7 +279,7 @@ pub(crate) async fn run(
     loop {
         tell(state.clone(), disk_room(&data));
         tokio::select! {
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = next_tick(POLL_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
         let request = folder(&data).join(REQUEST);

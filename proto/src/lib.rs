@@ -37,6 +37,7 @@ pub mod round_trip;
 pub mod server;
 pub mod text;
 pub mod ticket;
+pub mod ticks;
 pub mod tls;
 pub mod token;
 

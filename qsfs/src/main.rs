@@ -65,6 +65,7 @@ fn main() -> ExitCode {
     qsfs_proto::process::set_version(version::VERSION);
     let arguments = cli::Cli::from_environment();
     daemon::log_to_stderr(&arguments);
+    qsfs_proto::ticks::start();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

@@ -9,13 +9,14 @@ use crate::backends::store::BackendStores;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use qsfs_proto::api::{AddressCheck, Backend, ClusterSettings, Intent};
+use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::AgentId;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Number of agents that check one address.
@@ -183,7 +184,7 @@ impl ReachabilityChecker {
                 })
             });
             *self.found.lock() = known.collect();
-            sleep(Duration::from_millis(settings.heartbeat_ms.max(50))).await;
+            next_tick(Duration::from_millis(settings.heartbeat_ms.max(50))).await;
         }
     }
 }

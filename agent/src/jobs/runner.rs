@@ -5,6 +5,7 @@ use crate::jobs::reencode::ObjectReencoder;
 use crate::jobs::{JobAction, JobEvent, JobId, JobLimits, JobOutcome, JobQueue, ShardJob};
 use crate::metad::session::SessionEvent;
 use qsfs_proto::api::{AgentOrder, AgentReport, ClusterSettings};
+use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::BackendId;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -167,7 +168,7 @@ impl JobRunner {
 /// Periodically removes fetched data that is no longer needed. Runs until it is dropped.
 async fn tidy_up(rebuilder: Arc<Rebuilder>, reencoder: Arc<ObjectReencoder>) {
     loop {
-        tokio::time::sleep(TIDY_EVERY).await;
+        next_tick(TIDY_EVERY).await;
         rebuilder.tidy_up().await;
         reencoder.tidy_up();
     }

@@ -7,6 +7,7 @@ use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::api::ProcessReport;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::process::{self, AGENT_REPORT_INTERVAL};
+use qsfs_proto::ticks::next_tick;
 use qsfs_zdb::server::Revocation;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -70,7 +71,7 @@ impl FencedClients {
                     continue;
                 }
             }
-            tokio::time::sleep(AGENT_REPORT_INTERVAL).await;
+            next_tick(AGENT_REPORT_INTERVAL).await;
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::join::{register_agent, register_backends};
 use crate::{AgentError, AgentServeOptions};
 use qsfs_proto::api::{Backend, Mutation};
 use qsfs_proto::client::MetadClient;
+use qsfs_proto::ticks::next_tick;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -54,7 +55,7 @@ pub(crate) async fn keep_registered(
                 Ok(true) => return,
                 Ok(false) => {
                     while client.began_anew() == began_anew {
-                        tokio::time::sleep(CHECK_INTERVAL).await;
+                        next_tick(CHECK_INTERVAL).await;
                     }
                 }
                 Err(error) => {

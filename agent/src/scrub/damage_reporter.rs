@@ -9,6 +9,7 @@ use crate::jobs::source_shards::verify_value;
 use crate::metad::MetadApi;
 use crate::scrub::orphans::{ShardClaim, claim};
 use qsfs_proto::api::{ClusterSettings, MetadError, ShardReport};
+use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::piece::PieceKey;
@@ -44,7 +45,7 @@ impl DamageReporter {
                 .map_or(1_000, |settings| settings.heartbeat_ms.max(50));
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(Duration::from_millis(pause_ms)) => {}
+                () = next_tick(Duration::from_millis(pause_ms)) => {}
             }
             for (backend, store) in &self.stores {
                 let mut news: Vec<DamagedPiece> = store.damaged().await;

@@ -13,6 +13,7 @@ use crate::metad::registration::keep_registered;
 use qsfs_proto::api::Intent;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::process;
+use qsfs_proto::ticks::next_tick;
 use qsfs_zdb::engine::Engine;
 use qsfs_zstor::id::{AgentId, BackendId};
 use std::sync::Arc;
@@ -142,7 +143,7 @@ impl Supervisor {
                     return backend.id;
                 }
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            next_tick(LOOK_EVERY).await;
         }
     }
 

@@ -6,6 +6,7 @@ use qsfs_metrics::gauges;
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::MetadService as _;
 use qsfs_proto::status::Status;
+use qsfs_proto::ticks::next_tick;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ pub(super) async fn run(service: Arc<Service>, network: Network, own: PeerIdenti
             gauges::METAD_BACKUP_TIMESTAMP_SECONDS.set([], info.backup.newest_ms / 1_000);
             set_cluster(status.as_ref());
         });
-        tokio::time::sleep(REFRESH_EVERY).await;
+        next_tick(REFRESH_EVERY).await;
     }
 }
 

@@ -6,6 +6,7 @@
 
 use super::mount::Mount;
 use crate::push::transfer::TransferContext;
+use qsfs_proto::ticks::next_tick;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::block_in_place;
@@ -24,7 +25,7 @@ pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
         || !mount.cache.may_evict() || mount.store.catalog().unverified().is_pending();
     let mut pause = PAUSE_MIN;
     loop {
-        tokio::time::sleep(pause).await;
+        next_tick(pause).await;
         let geometry = context.policy().geometry;
         let outdated =
             block_in_place(|| context.saved_records.with_other_geometry(geometry, BATCH));

@@ -12,6 +12,7 @@ use crate::stranded::{self, describe, is_exported};
 use qsfs_fs::namespace::WriterTerm;
 use qsfs_proto::api::{MetadError, StrandedData};
 use qsfs_proto::clock::now_ms;
+use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::ClientId;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -92,7 +93,7 @@ impl StrandedReporter {
     pub(super) async fn run(self: Arc<Self>) {
         loop {
             self.update(USUAL_WINDOW).await;
-            tokio::time::sleep(LOOK_EVERY).await;
+            next_tick(LOOK_EVERY).await;
         }
     }
 

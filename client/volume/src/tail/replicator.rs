@@ -11,6 +11,7 @@ use crate::push::transfer::TransferContext;
 use qsfs_fs::namespace::Namespace;
 use qsfs_proto::api::{FsyncMode, TailLog};
 use qsfs_proto::clock::now_ms;
+use qsfs_proto::ticks::next_tick;
 use qsfs_tail::TailError;
 use qsfs_tail::writer::{TailDemand, TailWriter};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch};
@@ -144,7 +145,15 @@ impl Replicator {
         } else if outcome.is_err() {
             tokio::time::sleep(ROUND_EVERY).await;
         } else if self.round.is_none() {
-            let _ = tokio::time::timeout(ROUND_EVERY, self.progress.wanted.notified()).await;
+            let pause = match self.last_entry.elapsed() < IDLE_MAX {
+                true => tokio::time::sleep(ROUND_EVERY),
+                false => next_tick(ROUND_EVERY),
+            };
+            tokio::select! {
+                biased;
+                () = self.progress.wanted.notified() => {}
+                () = pause => {}
+            }
         }
     }
 

@@ -12,11 +12,12 @@ use crate::node::Core;
 use crate::node::elections::election::LeaderContact;
 use parking_lot::Mutex;
 use qsfs_proto::raft::RaftCallError;
+use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::MetadId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// How often the node checks for its removal.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,7 +62,7 @@ impl RemovalNotices {
 /// Returns when this node is certain to have been removed.
 pub(crate) async fn wait_until_removed(core: &Core, leader_contact: &LeaderContact, own: MetadId) {
     loop {
-        sleep(POLL_INTERVAL).await;
+        next_tick(POLL_INTERVAL).await;
         if leader_contact.silence() < LEADER_SILENCE {
             continue;
         }

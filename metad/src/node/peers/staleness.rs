@@ -13,11 +13,12 @@ use super::node_info::{NodeInfo, cluster_level};
 use crate::node::consensus::Consensus;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::MetadId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Time between two requests while nothing changes. Each costs the leader a round of heartbeats.
@@ -108,7 +109,7 @@ pub(crate) async fn run(
             }
         }
         tokio::select! {
-            () = sleep(CHECK_INTERVAL) => {}
+            () = next_tick(CHECK_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
     }

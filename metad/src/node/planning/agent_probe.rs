@@ -7,11 +7,11 @@ use futures::{StreamExt, stream};
 use qsfs_proto::agent_probe::AgentProbe;
 use qsfs_proto::api::Backend;
 use qsfs_proto::identity::LiveIdentity;
+use qsfs_proto::ticks::next_tick;
 use qsfs_proto::tls::client_config;
 use qsfs_zdb::client::{ClientConfig, Password, ZdbClient};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// Time between two rounds.
@@ -34,7 +34,7 @@ pub(crate) async fn run(
     };
     loop {
         tokio::select! {
-            () = sleep(INTERVAL) => {}
+            () = next_tick(INTERVAL) => {}
             () = stop.cancelled() => return,
         }
         let Some(accused) = memory.with_term(accused) else {
