@@ -2,6 +2,7 @@
 //! with the id of the cluster as its volume id. The records of the parts are in the [label](crate::label), not in the
 //! replicated state. Damaged parts are not repaired: the leader writes a new backup instead.
 
+mod fingerprint;
 pub(crate) mod writer;
 
 use crate::label::{ClusterLabel, LabelError, StoredBackup};

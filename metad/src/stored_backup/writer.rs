@@ -1,5 +1,6 @@
 //! The task of the leader that keeps the label current and stores backups.
 
+use super::fingerprint::fingerprint;
 use crate::backup::INTERVAL;
 use crate::label::{ClusterLabel, LabelError, StoredBackup, one_per_agent, other};
 use crate::node::planning::leader_memory::LeaderMemory;
@@ -9,6 +10,7 @@ use crate::state_machine::{StateMachine, StateMachineError};
 use futures::future::join_all;
 use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, Secret, Verdict};
+use qsfs_proto::ticks::next_tick;
 use qsfs_shards::{NewObject, ShardClients};
 use qsfs_zstor::codec::ObjectIds;
 use qsfs_zstor::id::{DatafileId, Epoch, Salt, Stream, VolumeId};
@@ -27,6 +29,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Delay of the next backup after a failure, or after a change of the cluster's setup. Such changes often come in
 /// groups, and one backup then covers the whole group.
 const BACKUP_DELAY: Duration = Duration::from_secs(60);
+/// Age at which a backup is repeated although nothing has changed, because backups are neither scrubbed nor repaired.
+const REPEAT_AFTER: Duration = Duration::from_secs(24 * 3_600);
+/// Time for which a backup is kept after the next one was made.
+const KEPT_MS: u64 = 24 * 3_600_000;
 const PART_BYTES: u64 = 32 << 20;
 /// Maximum number of stored backups. At most one is kept per hour.
 const KEPT: usize = 24;
@@ -100,9 +106,11 @@ impl BackupWriter {
     /// Rewrites the label when the setup changes, and stores a backup when one is due. Runs until it is dropped.
     pub(crate) async fn run(self) {
         let mut written = None;
+        // The fingerprint and the time of the last backup, unless the label has changed since.
+        let mut stored: Option<(blake3::Hash, Instant)> = None;
         let mut due = Instant::now() + BACKUP_DELAY;
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            next_tick(LOOK_EVERY).await;
             let backends = self.connected_backends();
             if one_per_agent(&backends).is_empty() {
                 (written, due) = (None, Instant::now() + BACKUP_DELAY);
@@ -118,7 +126,20 @@ impl BackupWriter {
             if present == written && !with_backup {
                 continue;
             }
+            let content = match with_backup {
+                true => self.fingerprint().await,
+                false => None,
+            };
+            let is_stored = stored
+                .is_some_and(|(hash, at)| Some(hash) == content && at.elapsed() < REPEAT_AFTER);
+            if is_stored && present == written {
+                due = Instant::now() + INTERVAL;
+                continue;
+            }
             let outcome = self.update(&backends, with_backup).await;
+            stored = content
+                .filter(|_| outcome.is_ok())
+                .map(|hash| (hash, Instant::now()));
             let soon = Instant::now() + BACKUP_DELAY;
             due = match (with_backup, &outcome) {
                 (false, _) => due.min(soon),
@@ -134,6 +155,15 @@ impl BackupWriter {
                 }
             });
         }
+    }
+
+    /// Returns `None` if the state cannot be read. The backup is then tried, and reports the reason.
+    async fn fingerprint(&self) -> Option<blake3::Hash> {
+        let machine = self.machine.clone();
+        spawn_blocking(move || fingerprint(&machine))
+            .await
+            .ok()?
+            .ok()
     }
 
     /// Returns the healthy backends of the agents that are connected to this leader. A cluster that was restored as a
@@ -322,12 +352,17 @@ async fn delete_garbage(
     Ok(())
 }
 
-/// Keeps the last backup of each hour, up to [`KEPT`] backups. Removes the other backups from the list and returns
-/// them.
+/// Keeps the last backup of each hour, up to [`KEPT`] backups and for [`KEPT_MS`]. Removes the other backups from the
+/// list and returns them.
 fn surplus(backups: &mut Vec<StoredBackup>) -> Vec<StoredBackup> {
     let mut hours = BTreeSet::new();
+    let newest_ms = backups.last().map_or(0, |backup| backup.time_ms);
+    let mut next_ms = newest_ms;
     let is_kept = |backup: &StoredBackup| {
-        hours.insert(u128::from(backup.time_ms) / INTERVAL.as_millis()) && hours.len() <= KEPT
+        let replaced_ms = std::mem::replace(&mut next_ms, backup.time_ms);
+        newest_ms.saturating_sub(replaced_ms) < KEPT_MS
+            && hours.insert(u128::from(backup.time_ms) / INTERVAL.as_millis())
+            && hours.len() <= KEPT
     };
     let (kept, surplus): (Vec<_>, _) = backups.drain(..).rev().partition(is_kept);
     backups.extend(kept.into_iter().rev());
@@ -337,6 +372,17 @@ fn surplus(backups: &mut Vec<StoredBackup>) -> Vec<StoredBackup> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_idle_cluster_keeps_two_daily_backups() {
+        let daily = |day| StoredBackup {
+            time_ms: day * KEPT_MS,
+            parts: Vec::new(),
+        };
+        let mut backups: Vec<_> = (0..5).map(daily).collect();
+        assert_eq!(surplus(&mut backups).len(), 3);
+        assert_eq!(backups[0].time_ms, 3 * KEPT_MS);
+    }
 
     #[test]
     fn many_changes_within_an_hour_do_not_push_out_older_backups() {
