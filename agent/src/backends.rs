@@ -21,6 +21,7 @@ pub(crate) mod local_socket;
 mod problem;
 pub(crate) mod reachability;
 pub(crate) mod remote;
+pub(crate) mod spin_up;
 pub mod store;
 
 /// Time after which a backend that does not report its usage counts as unhealthy.
@@ -36,6 +37,8 @@ pub(crate) struct BackendUsage {
     pub(crate) pieces: u64,
     /// The 0-db may acknowledge a piece before it is durable.
     pub(crate) unsynced: bool,
+    /// Age of the figures when the probe began. It is zero unless the disk is spinning up.
+    pub(crate) age: Duration,
 }
 
 /// Checks the health of a backend.
@@ -105,7 +108,7 @@ impl OwnBackend {
             last_scrub_ms: progress.last_scrub_ms,
             scrub_percent: progress.pass_bytes.map(percent),
             scrub_found: progress.found,
-            age_ms: Some(0),
+            age_ms: Some(qsfs_proto::clock::millis(usage.age)),
             unsynced: usage.unsynced,
             orphaned_bytes: progress.orphaned_bytes + waiting_bytes,
             // Only metad knows how many bytes wait for deletion.

@@ -11,6 +11,7 @@ use crate::backends::authorization::BackendGatekeeper;
 use crate::backends::hosted::{HostedBackend, HostedProbe};
 use crate::backends::reachability::{CheckResults, ReachabilityChecker};
 use crate::backends::remote::{self, RemoteBackend, connect_plain};
+use crate::backends::spin_up::SpinUpProbe;
 use crate::backends::store::{AddressProbe, BackendStore, BackendStores};
 use crate::backends::{attached, authorization, local_socket};
 use crate::certificate;
@@ -254,7 +255,7 @@ fn open_backends(
         // Heartbeats check the backend again: they report a problem, and open the backend when it is solved.
         drop(hosted.check());
         stores.handler.add(&backend.namespace, id, &hosted);
-        let probe = HostedProbe(Arc::clone(&hosted));
+        let probe = SpinUpProbe::new(HostedProbe(Arc::clone(&hosted)));
         backends.push(OwnBackend::new(id, hosted, Box::new(probe), &stores.delay));
     }
     for attached in &config.attached {

@@ -150,6 +150,7 @@ impl HealthProbe for AttachedProbe {
             free_bytes: left.min(info.free_bytes()),
             pieces: info.entries,
             unsynced: !self.synced && !syncs(&self.client).await,
+            ..BackendUsage::default()
         })
     }
 }

@@ -7,8 +7,11 @@
 //! DIR/tails/                copies of the tails of volumes
 //! DIR/qsfs-label            the label of the cluster, encrypted
 //! DIR/qsfs-label.until-*    labels that were replaced within the delay of deletions
-//! DIR/qsfs-probe            written periodically to test whether the disk accepts writes
+//! DIR/qsfs-probe            tests whether the disk accepts writes
 //! ```
+//!
+//! The usual health check only opens files, which the kernel answers from memory, so that an idle disk can spin down.
+//! That fails if the filesystem is unmounted, read-only or shut down. Only a rare write tests the disk itself.
 //!
 //! Invariant: only `join` and `backend attach` create directories and namespaces. If the directory of a registered
 //! backend is missing, the backend is unhealthy. It is never created again: an empty backend would answer that its
@@ -36,8 +39,10 @@ use qsfs_zstor::id::{ClusterId, LocationName, NodeName};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const MARKER_FILE: &str = "qsfs-backend.toml";
@@ -50,6 +55,8 @@ const REOPEN_PAUSE_MIN: Duration = Duration::from_secs(1);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time between two write tests of a healthy disk.
 const WRITE_PAUSE: Duration = Duration::from_secs(30);
+/// Time without changes of a backend after which a write test goes to the disk itself, and wakes it.
+const REST_MAX: Duration = Duration::from_secs(6 * 3_600);
 /// File for write tests in the directory of the backend.
 const PROBE_FILE: &str = "qsfs-probe";
 
@@ -78,6 +85,26 @@ impl BackendMarker {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             text => Ok(Some(toml::from_str(&text?)?)),
         }
+    }
+}
+
+/// Identifies a version of the marker file without reading it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct MarkerStamp {
+    device: u64,
+    inode: u64,
+    changed: (i64, i64),
+}
+
+impl MarkerStamp {
+    fn of(dir: &Path) -> io::Result<Self> {
+        // On a filesystem that has shut down, `open` fails, whereas `stat` may succeed.
+        let file = fs::File::open(dir.join(MARKER_FILE))?.metadata()?;
+        Ok(Self {
+            device: file.dev(),
+            inode: file.ino(),
+            changed: (file.ctime(), file.ctime_nsec()),
+        })
     }
 }
 
@@ -173,6 +200,10 @@ pub(crate) struct HostedBackend {
     /// Locked during a check. A failing disk may block the check forever; the lock keeps further heartbeats from
     /// blocking more threads.
     disk: Mutex<DiskChecks>,
+    /// The marker file when it last had the right content.
+    verified_marker: Mutex<Option<MarkerStamp>>,
+    /// Whether the next write test must write: at the start, and after a failed read.
+    is_in_doubt: AtomicBool,
 }
 
 /// Schedule of the attempts to reopen the namespace and of the write tests.
@@ -185,6 +216,10 @@ struct DiskChecks {
     write_at: Instant,
     /// Error of the last write test.
     write_error: Option<BackendProblem>,
+    /// The used bytes at the last check. They change only after a durable write.
+    used_bytes: u64,
+    /// When the disk itself last accepted a write.
+    synced_at: Instant,
 }
 
 impl HostedBackend {
@@ -201,7 +236,11 @@ impl HostedBackend {
                 backoff: Backoff::new(REOPEN_PAUSE_MIN, REOPEN_PAUSE_MAX),
                 write_at: Instant::now(),
                 write_error: None,
+                used_bytes: 0,
+                synced_at: Instant::now(),
             }),
+            verified_marker: Mutex::new(None),
+            is_in_doubt: AtomicBool::new(true),
         }
     }
 
@@ -221,7 +260,7 @@ impl HostedBackend {
             }
             (Ok(()), Err(closed)) => closed.clone(),
             (Ok(()), Ok(namespace)) => match usage(namespace) {
-                Ok(usage) => return self.check_writes(&mut disk).map(|()| usage),
+                Ok(usage) => return self.check_writes(&mut disk, usage).map(|()| usage),
                 // The agent is shutting down.
                 Err(EngineError::Closed) => return Err(EngineError::Closed.into()),
                 Err(error) => error.into(),
@@ -256,9 +295,16 @@ impl HostedBackend {
 
     /// Tests periodically whether the disk accepts writes. A disk may become read-only after an error, and the engine
     /// notices only when it has something to write.
-    fn check_writes(&self, disk: &mut DiskChecks) -> Result<(), BackendProblem> {
+    fn check_writes(
+        &self,
+        disk: &mut DiskChecks,
+        usage: BackendUsage,
+    ) -> Result<(), BackendProblem> {
+        if std::mem::replace(&mut disk.used_bytes, usage.used_bytes) != usage.used_bytes {
+            disk.synced_at = Instant::now();
+        }
         if Instant::now() >= disk.write_at {
-            disk.write_error = self.try_write(false).err();
+            disk.write_error = self.test_write(disk).err();
             let pause = match disk.write_error {
                 Some(_) => REOPEN_PAUSE_MIN,
                 None => WRITE_PAUSE,
@@ -270,6 +316,23 @@ impl HostedBackend {
         }
         if disk.reopen_at.elapsed() > REOPEN_PAUSE_MAX {
             disk.backoff.reset();
+        }
+        Ok(())
+    }
+
+    /// Opens the probe file for writing, and writes it only if there is a reason to wake the disk.
+    fn test_write(&self, disk: &mut DiskChecks) -> Result<(), BackendProblem> {
+        if disk.synced_at.elapsed() >= REST_MAX {
+            self.try_write(true)?;
+            disk.synced_at = Instant::now();
+        } else if self.is_in_doubt.swap(false, Ordering::Relaxed)
+            || disk.write_error.is_some()
+            || fs::File::options()
+                .write(true)
+                .open(self.dir.join(PROBE_FILE))
+                .is_err()
+        {
+            self.try_write(false)?;
         }
         Ok(())
     }
@@ -316,6 +379,16 @@ impl HostedBackend {
     /// Checks that the directory exists and has the marker of this backend. When its disk is not mounted, the mount
     /// point is usually an empty directory.
     fn check_marker(&self) -> Result<(), BackendProblem> {
+        let stamp = MarkerStamp::of(&self.dir).ok();
+        if stamp.is_some() && stamp == *self.verified_marker.lock() {
+            return Ok(());
+        }
+        let checked = self.read_marker();
+        *self.verified_marker.lock() = stamp.filter(|_| checked.is_ok());
+        checked
+    }
+
+    fn read_marker(&self) -> Result<(), BackendProblem> {
         let dir = self.dir.clone();
         if !dir.is_dir() {
             return Err(BackendProblem::DirectoryGone(dir));
@@ -371,7 +444,7 @@ fn usage(namespace: &Namespace) -> Result<BackendUsage, EngineError> {
         used_bytes: usage.used_bytes,
         free_bytes: usage.free_bytes,
         pieces: usage.keys,
-        unsynced: false,
+        ..BackendUsage::default()
     })
 }
 
@@ -394,6 +467,7 @@ impl BackendStore for HostedBackend {
             Err(error @ (EngineError::Io { .. } | EngineError::Datafile(_)))
                 if namespace.is_alive().is_ok() =>
             {
+                self.is_in_doubt.store(true, Ordering::Relaxed);
                 return Err(BackendStoreError::Corrupt(format!(
                     "cannot be read: {error}"
                 )));

@@ -178,7 +178,7 @@ impl SessionTask {
         // All facts are sent together, so each may be as old as the slowest probe.
         let age_ms = clock::millis(began.elapsed());
         for facts in &mut all {
-            facts.age_ms = Some(age_ms);
+            facts.age_ms = Some(facts.age_ms.unwrap_or(0) + age_ms);
         }
         all
     }
