@@ -50,6 +50,7 @@ use planning::reencode::Reencoder;
 use qsfs_proto::api::ProcessReport;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::{Identity, LiveIdentity};
+use qsfs_proto::ticks::next_tick;
 use service::watch::{WatchLimits, Watchers};
 use service::{Service, certificates};
 use std::path::PathBuf;
@@ -59,8 +60,8 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// How often the node checks whether Raft has stopped.
-const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the watch for corruption is renewed, in case a snapshot has replaced the state.
+const ROT_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the report of the node takes over what the rest of the process says about itself.
 const PROCESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -189,7 +190,7 @@ fn own_process() -> ProcessReport {
 /// Passes on changes of the report of this process, such as a failing webhook. Runs until it is dropped.
 async fn report_process(network: Network) {
     loop {
-        tokio::time::sleep(PROCESS_REPORT_INTERVAL).await;
+        next_tick(PROCESS_REPORT_INTERVAL).await;
         network.update_own_info(|info| info.process = own_process());
     }
 }
@@ -261,6 +262,9 @@ impl NodeTasks {
         );
         // The task ends when `stop` is cancelled, and nothing has to wait for it.
         tokio::spawn(inbound.elections().clone().run(stop.clone()));
+        let heartbeats = peers::heartbeat_timer::run(core.raft.clone(), network.clone());
+        // Heartbeats go on while the node finishes its requests, so this task ends only with Raft.
+        tokio::spawn(heartbeats);
         Self {
             leader: tokio::spawn(leader_task),
             compaction: tokio::spawn(log_compaction::run(
@@ -361,21 +365,20 @@ async fn wait_until_corrupt(machine: &StateMachine) -> String {
         if let Some(reason) = machine.rot() {
             return reason;
         }
-        tokio::time::sleep(STOPPED_POLL_INTERVAL).await;
+        let mut has_rot = machine.watch_rot();
+        tokio::select! {
+            biased;
+            _ = has_rot.wait_for(|has_rot| *has_rot) => {}
+            () = next_tick(ROT_WATCH_INTERVAL) => {}
+        }
     }
 }
 
-/// Returns when Raft has stopped, for example after a disk failure. Polls, because the metrics change with every
-/// message.
+/// Returns when Raft has stopped, for example after a disk failure.
 async fn wait_until_raft_stops(raft: &Raft) -> String {
-    let metrics = raft.metrics();
-    loop {
-        if let Err(fatal) = &metrics.borrow().running_state {
-            return fatal.to_string();
-        }
-        if metrics.has_changed().is_err() {
-            return "its task ended".into();
-        }
-        tokio::time::sleep(STOPPED_POLL_INTERVAL).await;
-    }
+    // The full metrics change with every message. This channel rarely changes, and closes when Raft's task ends.
+    let mut server = raft.server_metrics();
+    while server.changed().await.is_ok() {}
+    let state = raft.metrics().borrow().running_state.clone();
+    state.map_or_else(|fatal| fatal.to_string(), |()| "its task ended".into())
 }

@@ -1,11 +1,13 @@
 //! Communication between the metads of a cluster.
 //!
 //! - [`network`]: outgoing calls; `commit_notices` and `heartbeats` save some of them
+//! - `heartbeat_timer`: wakes the leader when a follower needs a message
 //! - [`inbound`]: answers the calls of peers; [`install_snapshot`] receives snapshots
 //! - [`node_info`]: what every node reports about itself to the leader
 //! - [`staleness`]: sends that report every few seconds, and learns from the answer how old the local state may be
 
 mod commit_notices;
+pub(crate) mod heartbeat_timer;
 pub(crate) mod heartbeats;
 pub mod inbound;
 pub mod install_snapshot;

@@ -122,7 +122,7 @@ pub(crate) async fn start_with(
     log.spawn_durable_end_task();
     let raft = Raft::new(
         id.0,
-        crate::raft::config(),
+        super::peers::heartbeat_timer::raft_config(),
         Outbound::new(network.clone(), log.clone(), machine.clone()),
         log.clone(),
         ApplyAfterSync::new(machine.clone(), log.clone()),

@@ -295,6 +295,11 @@ impl StateMachine {
         self.shared.current.read().kv.rot()
     }
 
+    /// Tells whether [`Self::rot`] has a value. A snapshot that replaces the state needs a new receiver.
+    pub fn watch_rot(&self) -> tokio::sync::watch::Receiver<bool> {
+        self.shared.current.read().kv.watch_rot()
+    }
+
     /// The last applied entry and the newest membership.
     pub fn raft_row(&self) -> RaftRow {
         self.shared.current.read().raft.clone()

@@ -26,6 +26,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use qsfs_proto::round_trip::{RecentPeak, allowance_for};
+use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::MetadId;
 use rand::Rng as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,8 +35,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// How often the leader is checked.
+/// Time between two checks on a leader or a learner. A change of the role ends the pause.
+const REST: Duration = Duration::from_secs(1);
+/// How often a silent leader is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// openraft announces a change just before it updates the metrics that a check reads.
+const CHANGE_DELAY: Duration = Duration::from_millis(10);
 /// Silence after which a connection to the leader's address is tried: a heartbeat is missing.
 const PROBE_AFTER: Duration = Duration::from_millis(400);
 /// A longer gap between two messages of the leader was an outage, and says nothing about the link.
@@ -303,15 +308,24 @@ impl Elections {
             // Whether a refused connection shortens the wait. It does not after a denied pre-vote, because the other
             // voters still hear the leader.
             let mut refusal_counts = true;
+            let mut server = self.raft.server_metrics();
+            let mut pause = sleep(POLL_INTERVAL);
             loop {
-                sleep(POLL_INTERVAL).await;
+                tokio::select! {
+                    biased;
+                    () = pause => {}
+                    // Silence counts from the moment at which a new vote is noticed.
+                    Ok(()) = server.changed() => sleep(CHANGE_DELAY).await,
+                }
                 let silent = self.silence();
                 let Some(voter_view) = self.voter_view() else {
                     failed = 0;
+                    pause = next_tick(REST);
                     continue;
                 };
                 if !voter_view.others.is_empty() && silent < PROBE_AFTER {
                     (prevote_after, refusal_counts) = (random_between(PREVOTE_AFTER), true);
+                    pause = sleep(PROBE_AFTER.saturating_sub(silent));
                     continue;
                 }
                 let due = silent >= prevote_after + self.allowance()
@@ -333,6 +347,7 @@ impl Elections {
                     (prevote_after, refusal_counts) =
                         (waited + random_between(PREVOTE_RETRY), false);
                 }
+                pause = sleep(POLL_INTERVAL);
             }
         })
         .await;

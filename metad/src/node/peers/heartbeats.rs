@@ -10,8 +10,13 @@
 use bytes::Bytes;
 use std::time::Duration;
 
-/// Silence after which the leader sends a beat. openraft offers a heartbeat every 100 ms, so a beat usually follows the
-/// previous message after 300 ms.
+/// Time between two messages to an idle follower.
+pub(super) const BEAT_EVERY: Duration = Duration::from_millis(300);
+/// Time between two offers of a heartbeat while a follower is behind, does not answer, or does not know beats.
+const OFFER_EVERY: Duration = Duration::from_millis(100);
+/// Time that openraft gets to pass an offer on to the network. An offer that had no effect is then repeated.
+pub(super) const OFFER_TIME: Duration = Duration::from_millis(20);
+/// Silence after which an offer becomes a beat. It is less than [`BEAT_EVERY`], so that one offer serves all followers.
 pub(super) const BEAT_AFTER: Duration = Duration::from_millis(240);
 /// Longest time between two messages of a leader that runs, on a fast network.
 pub(crate) const GAP_MAX: Duration = Duration::from_millis(350);
@@ -73,13 +78,22 @@ pub(super) fn choose(
     }
 }
 
+/// Returns the time until the next offer of a heartbeat, when [`OFFER_TIME`] has passed since the last offer.
+pub(super) fn next_offer_in(follower: Option<FollowerState>, since_sent: Duration) -> Duration {
+    match follower {
+        Some(FollowerState::Current) if since_sent <= GAP_MAX => {
+            BEAT_EVERY.saturating_sub(since_sent)
+        }
+        _ => OFFER_EVERY.saturating_sub(OFFER_TIME),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// Counts the beats and heartbeats of an idle minute, and returns the longest gap between two of them.
     fn idle_minute(follower: Option<FollowerState>) -> (u32, u32, Duration) {
-        let tick = Duration::from_millis(crate::raft::config().heartbeat_interval * 3 / 2);
         let mut now = Duration::ZERO;
         let mut sent = Duration::ZERO;
         let mut replied = Duration::ZERO;
@@ -87,7 +101,8 @@ mod tests {
         let mut heartbeats = 0;
         let mut longest = Duration::ZERO;
         while now < Duration::from_secs(60) {
-            now += tick;
+            now += OFFER_TIME;
+            now += next_offer_in(follower, now - sent);
             match choose(follower, now - sent, now - replied) {
                 HeartbeatAction::Skip => continue,
                 HeartbeatAction::Beat => beats += 1,
@@ -95,7 +110,7 @@ mod tests {
             }
             (longest, sent) = (longest.max(now - sent), now);
         }
-        assert!(BEAT_AFTER + tick <= GAP_MAX);
+        assert!(BEAT_AFTER + OFFER_EVERY <= GAP_MAX);
         (beats, heartbeats, longest)
     }
 

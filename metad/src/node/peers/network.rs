@@ -302,6 +302,15 @@ impl Network {
         allowances.max().unwrap_or_default()
     }
 
+    /// Returns the time until a follower should be offered the next heartbeat.
+    pub(super) fn next_offer_in(&self, follower: u64) -> Duration {
+        let contact = self.follower(follower, |contact| *contact);
+        heartbeats::next_offer_in(
+            contact.state.filter(|_| contact.agrees),
+            contact.sent.elapsed(),
+        )
+    }
+
     /// Reads or changes the contact with a follower.
     fn follower<T>(&self, id: u64, with: impl FnOnce(&mut FollowerContact) -> T) -> T {
         let mut followers = self.followers.lock();

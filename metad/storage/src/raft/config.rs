@@ -5,8 +5,8 @@ use qsfs_proto::clock::millis;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// openraft offers a heartbeat after one and a half times this interval, so every 100 ms. The network layer decides
-/// which to send.
+/// openraft offers a heartbeat after one and a half times this interval, so every 100 ms. The service replaces this
+/// timer with its own.
 const HEARTBEAT_MS: u64 = 67;
 /// Range of openraft's election timeout. The upper value is also its leader lease. Its own elections, after the lease
 /// and a random part of the range, happen only in tests: the service decides itself when to ask for votes.

@@ -28,6 +28,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use tokio::sync::watch;
 
 #[doc(hidden)]
 pub use crate::compat::rows::*;
@@ -70,6 +71,8 @@ struct Inner {
     views: AtomicUsize,
     /// The first damage that was found.
     rot: OnceLock<String>,
+    /// Becomes true when `rot` is set.
+    has_rot: watch::Sender<bool>,
 }
 
 impl Inner {
@@ -89,6 +92,7 @@ impl Inner {
             && error.is_rot()
         {
             self.rot.get_or_init(|| error.to_string());
+            self.has_rot.send_replace(true);
         }
         result
     }
@@ -179,6 +183,7 @@ impl Rows {
             read_cache: Mutex::default(),
             views: AtomicUsize::new(0),
             rot: OnceLock::new(),
+            has_rot: watch::Sender::new(false),
         };
         Ok(Self {
             inner: Arc::new(inner),
@@ -254,6 +259,10 @@ impl Rows {
     /// The first damage that a read or a move found. The store must then be replaced.
     pub fn rot(&self) -> Option<String> {
         self.inner.rot.get().cloned()
+    }
+
+    pub(super) fn watch_rot(&self) -> watch::Receiver<bool> {
+        self.inner.has_rot.subscribe()
     }
 
     /// The number of blocks in the store.
