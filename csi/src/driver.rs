@@ -4,6 +4,7 @@ use crate::calls::Calls;
 use crate::kit_files::create_private_dir;
 use crate::kubernetes::KubernetesApi;
 use crate::requests::ParseParameters;
+use crate::succession::MountSuccession;
 use crate::v1::{
     controller_server::ControllerServer, identity_server::IdentityServer, node_server::NodeServer,
 };
@@ -34,6 +35,9 @@ pub struct DriverOptions {
     pub node_id: Option<String>,
     /// The socket of another driver with the same state directory, which starts the mounts for this driver.
     pub mounter: Option<PathBuf>,
+    /// Take the mounts and the socket from a running driver with the same state directory. The metrics are served only
+    /// when that driver has no mounts left.
+    pub replace: bool,
     /// The directory for keys, caches, and data that is not pushed yet.
     pub state_dir: PathBuf,
     /// The size of the cache of each mount, in bytes.
@@ -50,9 +54,9 @@ pub struct DriverOptions {
     pub parse_parameters: ParseParameters,
 }
 
-async fn listen(socket: &Path) -> anyhow::Result<UnixListener> {
+async fn listen(socket: &Path, replace: bool) -> anyhow::Result<UnixListener> {
     ensure!(
-        UnixStream::connect(socket).await.is_err(),
+        replace || UnixStream::connect(socket).await.is_err(),
         "another process serves there; stop it first"
     );
     if socket
@@ -74,7 +78,20 @@ pub async fn serve(options: DriverOptions, shutdown: CancellationToken) -> anyho
     if options.controller {
         qsfs_proto::context::Context::find(options.cluster.as_deref())?;
     }
-    let listener = listen(socket)
+    let mounts = mounts::Mounts {
+        dir: dir.clone(),
+        cache_bytes: options.cache_limit,
+    };
+    let mut succession = MountSuccession::default();
+    if options.replace
+        && shutdown
+            .run_until_cancelled(succession.complete(&mounts))
+            .await
+            .is_none()
+    {
+        return upkeep::push_all(&mounts).await;
+    }
+    let listener = listen(socket, options.replace)
         .await
         .with_context(|| format!("listening on {}", socket.display()))?;
     let controller = controller::Provisioner {
@@ -92,29 +109,33 @@ pub async fn serve(options: DriverOptions, shutdown: CancellationToken) -> anyho
             .node_id
             .unwrap_or_else(qsfs_admin::address::host_name),
         mounter: options.mounter,
-        mounts: mounts::Mounts {
-            dir,
-            cache_bytes: options.cache_limit,
-        },
+        mounts,
     }));
 
-    if runs_mounts {
-        tokio::spawn(
-            shutdown
-                .clone()
-                .run_until_cancelled_owned(upkeep::run(Arc::clone(&node))),
-        );
-    }
     if options.events {
         tokio::spawn(events::run(Arc::clone(&node), options.api));
     }
-    if let Some(listener) = options.metrics.bind(DEFAULT_METRICS, "--metrics").await? {
-        let driver = Arc::clone(&node.service);
-        tokio::spawn(qsfs_web::answer_scrapes(listener, move || {
-            let driver = Arc::clone(&driver);
-            async move { mount_metrics::render(&driver.mounts).await }
-        }));
-    }
+    let announcing = async {
+        if options.replace {
+            // The old driver may have staged more volumes before it lost the socket.
+            succession.complete(&node.service.mounts).await;
+        }
+        if runs_mounts {
+            tokio::spawn(
+                shutdown
+                    .clone()
+                    .run_until_cancelled_owned(upkeep::run(Arc::clone(&node))),
+            );
+        }
+        if let Some(listener) = options.metrics.bind(DEFAULT_METRICS, "--metrics").await? {
+            let driver = Arc::clone(&node.service);
+            tokio::spawn(qsfs_web::answer_scrapes(listener, move || {
+                let driver = Arc::clone(&driver);
+                async move { mount_metrics::render(&driver.mounts).await }
+            }));
+        }
+        anyhow::Ok(())
+    };
     let serving = tonic::transport::Server::builder()
         .add_service(IdentityServer::new(services::PluginIdentity))
         .add_optional_service(
@@ -128,6 +149,7 @@ pub async fn serve(options: DriverOptions, shutdown: CancellationToken) -> anyho
                 .then(|| NodeServer::from_arc(Arc::clone(&node))),
         )
         .serve_with_incoming(tokio_stream::wrappers::UnixListenerStream::new(listener));
+    let serving = async { tokio::try_join!(announcing, async { Ok(serving.await?) }) };
     shutdown.run_until_cancelled(serving).await.transpose()?;
     if runs_mounts {
         upkeep::push_all(&node.service.mounts).await?;

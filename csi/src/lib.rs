@@ -19,6 +19,7 @@ mod problems;
 mod requests;
 mod services;
 mod snapshots;
+mod succession;
 mod upkeep;
 pub mod v1;
 mod volume_dir;

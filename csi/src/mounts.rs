@@ -160,9 +160,14 @@ impl Mounts {
                 .any(|pod| is_mounted(&pod.target_path))
     }
 
+    /// Replaces the process of a running mount with a process that this driver starts.
+    pub(crate) async fn replace(&self, volume: &StagedVolume) -> Result<()> {
+        self.mount(volume, &["--replace"]).await
+    }
+
     /// Starts the mount, always without `--takeover`: the lease of a dead node expires by itself, and a living writer
     /// must keep the volume.
-    async fn mount(&self, volume: &StagedVolume) -> Result<()> {
+    async fn mount(&self, volume: &StagedVolume, arguments: &[&str]) -> Result<()> {
         let capability = volume.request.volume_capability.clone().unwrap_or_default();
         let mut options = capability.mount.clone().unwrap_or_default().mount_flags;
         options.push("allow_other".into());
@@ -190,6 +195,7 @@ impl Mounts {
         command
             .arg(format!("-o={}", options.join(",")))
             .arg(format!("--cache-limit={}", self.cache_bytes))
+            .args(arguments)
             .arg("--kit")
             .arg(kit)
             .arg("--state-dir")
@@ -231,7 +237,7 @@ impl Mounts {
         let is_new = !volume.dir.0.exists();
         create_private_dir(&self.dir.join("staged"))?;
         atomic_file::replace(&file, &request.encode_to_vec(), FileMode::Private)?;
-        let mounted = self.mount(&volume).await;
+        let mounted = self.mount(&volume, &[]).await;
         // Clean up after a failed first mount. Kubernetes does not unstage after a refusal, so the key would otherwise
         // stay on this node.
         if mounted.is_err() && is_new && !is_mounted(&request.staging_target_path) {

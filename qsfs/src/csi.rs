@@ -30,6 +30,9 @@ pub(crate) struct CsiArguments {
     /// this container
     #[arg(long, value_name = "SOCKET", value_parser = socket_path)]
     mounter: Option<PathBuf>,
+    /// Take the mounts and the socket from a running driver, without unmounting; --metrics answers when that is done
+    #[arg(long, requires = "node", conflicts_with = "mounter")]
+    replace: bool,
     /// Directory for keys, caches, and data that is not pushed yet
     #[arg(long, value_name = "DIR", default_value = "/var/lib/qsfs-csi")]
     state_dir: PathBuf,
@@ -88,6 +91,7 @@ pub(crate) async fn run(arguments: CsiArguments, cluster: Option<&Path>) -> anyh
         endpoint: arguments.endpoint,
         node_id: arguments.node_id,
         mounter: arguments.mounter,
+        replace: arguments.replace,
         state_dir: arguments.state_dir,
         cache_limit: arguments.cache_limit,
         events: arguments.events,

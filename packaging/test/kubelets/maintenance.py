@@ -145,6 +145,19 @@ def upgrade():
     compare()
 
 
+def replace_mounts():
+    say("qsfs-mounts is upgraded under the writer, without a drain")
+    pod = writer()
+    name, node = pod["metadata"]["name"], pod["spec"]["nodeName"]
+    old = mounts_pod(node)["metadata"]["name"]
+    sh(f"helm upgrade {CHART} --reset-then-reuse-values --set mounts.replace=true")
+    sh("kubectl -n qsfs rollout status daemonset/qsfs-mounts --timeout 10m")
+    wait_for("the old pod to end", lambda: old not in sh("kubectl -n qsfs get pods"))
+    sh(f"kubectl exec {name} -- dd of=/data/replaced conv=fsync", "text")
+    assert writer()["status"]["containerStatuses"] == pod["status"]["containerStatuses"]
+    compare()
+
+
 def end_mounts_under_writer(volume):
     pod = writer()
     name, node = pod["metadata"]["name"], pod["spec"]["nodeName"]
@@ -229,6 +242,7 @@ def main():
         replace_node(node)
     if not IS_QUICK:
         upgrade()
+        replace_mounts()
     end_mounts_under_writer(volume)
     snapshot = call_controller("CreateSnapshot", source_volume_id=volume, name="last")["snapshot"]
     call_controller("DeleteSnapshot", snapshot_id=snapshot["snapshotId"])

@@ -5,7 +5,10 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: qsfs-{{ $name }}, namespace: {{ $.Release.Namespace }}}
 spec:
-  {{- if eq $name "mounts" }}
+  {{- if and (eq $name "mounts") $.Values.mounts.replace }}
+  # The old pod stays until the new pod has taken all its mounts.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+  {{- else if eq $name "mounts" }}
   # The mounts of a node end with this pod, so it is never replaced by itself and has no liveness probe.
   updateStrategy: {type: OnDelete}
   {{- end }}
@@ -44,7 +47,11 @@ spec:
             - {name: socket, mountPath: /run/csi}
         {{- if eq $name "mounts" }}
           args: [csi, --node, --endpoint=/run/csi/mounts.sock, "--metrics=:9400",
-                 --cache-limit={{ $.Values.mounts.cache }}]
+                 --cache-limit={{ $.Values.mounts.cache }}{{ if $.Values.mounts.replace }}, --replace{{ end }}]
+          {{- if $.Values.mounts.replace }}
+          # This probe never gives up. There is no other probe, because an upgrade deletes an unready old pod at once.
+          startupProbe: {tcpSocket: {port: metrics}, periodSeconds: 2, failureThreshold: 2000000000}
+          {{- end }}
           ports: [{name: metrics, containerPort: 9400}]
           resources: {{ toJson $.Values.mounts.resources }}
         {{- else }}
