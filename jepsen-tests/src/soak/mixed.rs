@@ -26,6 +26,7 @@ mod offline;
 mod read_cache;
 mod reader;
 mod rebalance;
+mod replace;
 mod requests;
 mod restores;
 mod retention;

@@ -5,6 +5,7 @@ mod orchestrator;
 mod orderly_stop;
 mod secrets;
 mod shared;
+mod upgrade;
 
 use crate::filled_cluster::assert_has;
 use nix::sys::signal::Signal;

@@ -69,6 +69,8 @@ pub enum SoakEvent {
     Rebalance,
     /// The writer or the follower mounts while no metadata node runs, and joins the cluster later
     Offline,
+    /// The processes of a writer with `-o noopen`, of standbys and of the follower are replaced without unmounting
+    Replace,
 }
 
 impl SoakEvent {
@@ -90,7 +92,12 @@ impl SoakEvent {
     fn closes_round(self) -> bool {
         matches!(
             self,
-            Self::Retention | Self::Library | Self::ReadCache | Self::Rebalance | Self::Offline
+            Self::Retention
+                | Self::Library
+                | Self::ReadCache
+                | Self::Rebalance
+                | Self::Offline
+                | Self::Replace
         )
     }
 
@@ -137,6 +144,7 @@ impl SoakEvent {
             Self::ReadCache => soak.damage_read_cache(),
             Self::Rebalance => soak.rebalance(),
             Self::Offline => soak.mount_offline(),
+            Self::Replace => soak.replace_processes(),
         }
     }
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MountMode {
     Plain,
+    NoOpen,
     Takeover,
     Standby,
     Shared,
@@ -92,16 +93,7 @@ impl SoakMachine {
         mut command: Command,
         mode: MountMode,
     ) -> Result<(), ExitStatus> {
-        command.arg(&self.dir).arg("--state-dir").arg(&self.state);
-        command.args(match mode {
-            MountMode::Plain | MountMode::Snapshot | MountMode::Retained(_) => &["-f"][..],
-            MountMode::Takeover => &["-f", "--takeover"],
-            MountMode::Standby => &["-f", "--standby"],
-            MountMode::Shared => &["-f", "--shared"],
-            MountMode::Follower => &["-f", "-o", "ro"],
-            MountMode::OfflineWriter => &["-f", "-o", "allow_offline"],
-            MountMode::OfflineFollower => &["-f", "-o", "ro,allow_offline"],
-        });
+        self.add_arguments(&mut command, mode);
         if self.excuse.is_some() {
             self.excused_log = self.read_log();
         }
@@ -122,6 +114,39 @@ impl SoakMachine {
         }
         self.start_reader();
         Ok(())
+    }
+
+    fn add_arguments(&self, command: &mut Command, mode: MountMode) {
+        command.arg(&self.dir).arg("--state-dir").arg(&self.state);
+        command.args(match mode {
+            MountMode::Plain | MountMode::Snapshot | MountMode::Retained(_) => &["-f"][..],
+            MountMode::NoOpen => &["-f", "-o", "noopen"],
+            MountMode::Takeover => &["-f", "--takeover"],
+            MountMode::Standby => &["-f", "--standby"],
+            MountMode::Shared => &["-f", "--shared"],
+            MountMode::Follower => &["-f", "-o", "ro"],
+            MountMode::OfflineWriter => &["-f", "-o", "allow_offline"],
+            MountMode::OfflineFollower => &["-f", "-o", "ro,allow_offline"],
+        });
+    }
+
+    /// Completes and runs a command `qsfs mount VOLUME` that replaces the process, while the reader goes on.
+    pub(super) fn replace(&mut self, mut command: Command) -> Result<(), String> {
+        self.add_arguments(&mut command, self.mode);
+        command.arg("--replace").stderr(open_log(&self.log));
+        let mut new = command.spawn().expect("qsfs can be started");
+        let is_replaced = wait_for("one of the two processes to end", || {
+            let has_failed = !matches!(new.try_wait(), Ok(None));
+            holds(
+                has_failed || self.exit_status().is_some(),
+                self.last_words(),
+            )
+            .map(|()| !has_failed)
+        });
+        if is_replaced && let Some(old) = self.child.replace(new) {
+            clean_up_after(old.id());
+        }
+        holds(is_replaced, self.last_words())
     }
 
     fn start_reader(&mut self) {

@@ -9,7 +9,7 @@ use crate::soak::volume::snapshot_name;
 use crate::wait::wait_for;
 use anyhow::anyhow;
 use std::fs;
-use std::process::ExitStatus;
+use std::process::{Command, ExitStatus};
 
 /// The number of the snapshot that is mounted. Steps use other numbers.
 pub(super) const MOUNTED_SNAPSHOT: u8 = 9;
@@ -22,6 +22,11 @@ impl MixedSoak {
             "  {} mounts: {mode:?}",
             self.machines[at].name
         ));
+        let command = self.mount_command(mode);
+        self.machines[at].mount(command, mode)
+    }
+
+    pub(super) fn mount_command(&self, mode: MountMode) -> Command {
         let source = match mode {
             MountMode::Snapshot => format!("{}@{}", self.name, snapshot_name(MOUNTED_SNAPSHOT)),
             MountMode::Retained(number) => format!("{}@{number}", self.name),
@@ -31,7 +36,7 @@ impl MixedSoak {
         command.env("QSFS_METRICS", "off");
         command.args(self.words(format_args!("mount {source} --kit {}", self.kit)));
         self.clock.apply_to(&mut command);
-        self.machines[at].mount(command, mode)
+        command
     }
 
     /// The same for a mount that must not be refused.
