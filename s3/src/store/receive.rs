@@ -1,7 +1,7 @@
 //! Receives the body of an upload, and verifies its length and its checksums.
 
-use super::contents::NewContents;
-use super::{ObjectPlace, ObjectStore};
+use super::contents::{NewContents, ObjectFile};
+use super::{COLLECTED_BYTES_MAX, ObjectPlace, ObjectStore};
 use crate::checksum::{ChecksumKind, ObjectChecksum, RunningChecksum};
 use crate::error::{changed_meanwhile, custom};
 use crate::metadata::{ObjectMetadata, header};
@@ -14,6 +14,9 @@ use s3s::crypto::{Checksum, Md5};
 use s3s::dto::StreamingBlob;
 use s3s::{Body, S3Error, S3Request, S3Result, StdError, TrailingHeaders, s3_error};
 use std::sync::Arc;
+
+/// The chunks of a large upload are joined to writes of up to this size.
+const JOINED_BYTES: u32 = 1 << 20;
 
 /// The body of an upload, with what is known of the bytes so far.
 struct UploadBody {
@@ -121,6 +124,29 @@ impl UploadBody {
 }
 
 impl ObjectStore {
+    /// Writes a body to a file. Each write costs a journal record, so chunks are joined while there is memory for that.
+    async fn write_body(&self, body: &mut UploadBody, file: &ObjectFile) -> S3Result {
+        // Half of the room is left to small objects, which gain more from it.
+        let is_plenty = self.room.available_permits() > COLLECTED_BYTES_MAX / 2;
+        let room = is_plenty
+            .then(|| self.room.try_acquire_many(JOINED_BYTES).ok())
+            .flatten();
+        let limit = room.as_ref().map_or(0, |room| room.num_permits());
+        let mut joined = Vec::with_capacity(limit);
+        while let Some(chunk) = body.next().await? {
+            let offset = body.bytes - chunk.len() as u64;
+            if joined.len() + chunk.len() > limit {
+                file.write(offset - joined.len() as u64, &joined).await?;
+                joined.clear();
+            }
+            match chunk.len() > limit {
+                true => file.write(offset, &chunk).await?,
+                false => joined.extend_from_slice(&chunk),
+            }
+        }
+        file.write(body.bytes - joined.len() as u64, &joined).await
+    }
+
     /// Receives the body of a request for a place. Returns the bytes with their size, ETag and checksum of this kind.
     pub(crate) async fn receive<T: Sync>(
         &self,
@@ -149,9 +175,7 @@ impl ObjectStore {
             }
         } else {
             let file = self.create_unnamed(place).await?;
-            while let Some(chunk) = body.next().await? {
-                file.write(body.bytes - chunk.len() as u64, &chunk).await?;
-            }
+            self.write_body(&mut body, &file).await?;
             // The leader begins to free the file if this gateway is cut off for long.
             if file.flush().await?.allocated != body.bytes {
                 return Err(changed_meanwhile());
