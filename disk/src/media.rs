@@ -107,11 +107,6 @@ pub trait MediaFile: Send + Sync + std::fmt::Debug {
     fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.read_exact_at(buffer, offset)
     }
-    /// Like [`MediaFile::write_all_at`], but the pages may leave the cache as soon as the kernel has
-    /// tried to write them. Use this only for data that may be lost.
-    fn write_uncached_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.write_all_at(bytes, offset)
-    }
     /// Ask the kernel to drop the synced pages of the file from its cache.
     fn drop_cached(&self) {}
     /// Write all bytes at an offset.

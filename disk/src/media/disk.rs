@@ -10,8 +10,6 @@ use std::path::Path;
 
 /// Maximum number of parts for `pwritev`; Linux allows 1024.
 const VECTORED_PARTS_MAX: usize = 1024;
-/// `RWF_DONTCACHE` of Linux 6.14, for which rustix has no name.
-const DONT_CACHE: rustix::io::ReadWriteFlags = rustix::io::ReadWriteFlags::from_bits_retain(0x80);
 
 /// The operating system's filesystem.
 #[derive(Debug, Clone, Copy, Default)]
@@ -189,14 +187,6 @@ impl MediaFile for DiskFile {
         }
     }
 
-    fn write_uncached_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        // The kernel or the filesystem may not know the flag. Any other error comes again.
-        let written =
-            rustix::io::pwritev2(&self.0, &[IoSlice::new(bytes)], offset, DONT_CACHE).unwrap_or(0);
-        self.0
-            .write_all_at(&bytes[written..], offset + written as u64)
-    }
-
     fn drop_cached(&self) {
         // After a failure the pages only stay longer.
         let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
@@ -278,12 +268,11 @@ mod tests {
     use super::{DiskMedia, Media, OpenMode, Path, Space, io};
 
     #[test]
-    fn uncached_reads_and_writes_need_no_alignment() -> io::Result<()> {
+    fn uncached_reads_need_no_alignment() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let file = DiskMedia.open(&dir.path().join("file"), OpenMode::CreateNew)?;
         let data: Vec<u8> = (0..75_000_u32).flat_map(u32::to_le_bytes).collect();
-        file.write_all_at(&data[..5], 0)?;
-        file.write_uncached_at(&data[5..], 5)?;
+        file.write_all_at(&data, 0)?;
         file.drop_cached();
         for range in [0..300_000, 1..299_999, 4095..4097, 4096..8192, 7..7] {
             let mut read = vec![0; range.len()];

@@ -23,8 +23,6 @@ pub(super) const HEADER_BYTES: usize = 4096;
 const USAGE_AT: usize = 8;
 const ENTRIES_AT: usize = 2048;
 const ENTRY_BYTES: usize = 8;
-/// Writes of this size do not stay in the page cache, because the fetcher and the reader have the bytes in memory.
-const UNCACHED_BYTES_MIN: usize = 512 << 10;
 
 /// Identifies the contents that a segment file must have.
 pub(super) type Tag = [u8; 8];
@@ -157,11 +155,8 @@ impl SegmentFile {
             joined = [&before, bytes, &after].concat();
             &joined
         };
-        let at = HEADER_BYTES as u64 + range.start;
-        match bytes.len() >= UNCACHED_BYTES_MIN {
-            true => self.file.write_uncached_at(bytes, at)?,
-            false => self.file.write_all_at(bytes, at)?,
-        }
+        self.file
+            .write_all_at(bytes, HEADER_BYTES as u64 + range.start)?;
         for block in blocks {
             let part = within(block, &range);
             let data = &bytes[index(part.start - range.start)..index(part.end - range.start)];
