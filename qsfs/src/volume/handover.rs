@@ -3,7 +3,7 @@
 use crate::output::print;
 use anyhow::{Context as _, bail};
 use qsfs_admin::connection::ClusterConnection;
-use qsfs_proto::api::{FollowerReport, Handover, Mutation, Volume};
+use qsfs_proto::api::{FollowerReport, Handover, Lease, Mutation, Volume};
 use qsfs_proto::status::VolumeStatus;
 use qsfs_zstor::id::VolumeName;
 use std::time::Duration;
@@ -33,10 +33,10 @@ pub(super) async fn run(
         })
     };
     request(Some(handover)).await?;
-    let writer = loop {
+    let lease = loop {
         let wait = timeout.unwrap_or(NO_PROGRESS_MAX);
-        if let Ok(writer) = tokio::time::timeout(wait, next_writer(connection, &volume)).await {
-            break writer?;
+        if let Ok(lease) = tokio::time::timeout(wait, next_writer(connection, &volume)).await {
+            break lease?;
         }
         if timeout.is_none()
             && let Ok(now) = volume_status(connection, name).await
@@ -58,13 +58,16 @@ pub(super) async fn run(
              --timeout"
         );
     };
-    let is_new =
-        |writer: &String| *writer == standby.holder || Some(writer) != status.writer.as_ref();
-    let Some(writer) = writer.filter(is_new) else {
+    // The standby is known by its id, because `mount --replace` changes its pid.
+    let is_new = |lease: &Lease| {
+        lease.client == handover.to || Some(&lease.holder) != status.writer.as_ref()
+    };
+    let Some(lease) = lease.filter(is_new) else {
         let why = refusal(connection, name, &standby).await;
         bail!("{name} was not handed over, and its writer keeps it: {why}");
     };
-    if writer != standby.holder {
+    let writer = lease.holder;
+    if lease.client != handover.to {
         bail!(
             "{writer} has become the writer of {name} instead of {0}; see the log of {0}",
             standby.holder
@@ -148,11 +151,11 @@ fn choose(
     Ok(best)
 }
 
-/// Waits until a new writer accepts changes, and returns its `host:pid`; `None` if the writer keeps the volume.
+/// Waits until a new writer accepts changes, and returns its lease; `None` if the writer keeps the volume.
 async fn next_writer(
     connection: &ClusterConnection,
     before: &Volume,
-) -> anyhow::Result<Option<String>> {
+) -> anyhow::Result<Option<Lease>> {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let tail = connection
@@ -163,8 +166,7 @@ async fn next_writer(
         // A request that is gone means that either the writer has given up, or its successor is ready.
         if tail.handover.is_none() {
             let volume = connection.client().volume_by_id(before.id).await?;
-            let lease = volume.lease.filter(|_| volume.epoch > before.epoch);
-            return Ok(lease.map(|lease| lease.holder));
+            return Ok(volume.lease.filter(|_| volume.epoch > before.epoch));
         }
     }
 }

@@ -15,15 +15,23 @@ const FOLLOWER_AGE_MAX_MS: u64 = 30_000;
 /// Time without a report after which a follower counts as gone.
 pub(super) const SILENCE_MAX_MS: u64 = 6_000;
 
-/// The followers among these processes that still report.
+/// The followers among these processes that still report. A mount that was replaced or restarted has reports from
+/// several processes, of which only the newest counts.
 pub(super) fn followers<'a>(
     processes: impl Iterator<Item = &'a ProcessReport>,
     now_ms: u64,
 ) -> Vec<FollowerReport> {
-    processes
+    let mut recent: Vec<_> = processes
         .filter(|process| process.received_ms + SILENCE_MAX_MS > now_ms)
-        .filter_map(|process| process.follower.clone())
-        .collect()
+        .collect();
+    recent.sort_by_key(|process| process.received_ms);
+    let mut newest = BTreeMap::new();
+    for process in recent {
+        if let Some(follower) = &process.follower {
+            newest.insert((&process.name, &process.host, &follower.client), follower);
+        }
+    }
+    newest.into_values().cloned().collect()
 }
 
 pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
@@ -103,5 +111,32 @@ pub(super) fn find_blocked_drains(
                 text,
             ));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FollowerReport, ProcessReport, followers};
+
+    #[test]
+    fn a_replaced_follower_is_listed_once_with_its_new_process() {
+        let report = |(client, holder, received_ms): (&str, &str, u64)| ProcessReport {
+            received_ms,
+            follower: Some(FollowerReport {
+                client: client.to_owned(),
+                holder: holder.to_owned(),
+                ..FollowerReport::default()
+            }),
+            ..ProcessReport::default()
+        };
+        let reports = [
+            ("a", "new", 2_000),
+            ("a", "old", 1_000),
+            ("b", "other", 500),
+        ]
+        .map(report);
+        let listed = followers(reports.iter(), 3_000);
+        let holders: Vec<_> = listed.iter().map(|follower| &follower.holder).collect();
+        assert_eq!(holders, ["new", "other"]);
     }
 }
