@@ -539,3 +539,26 @@ fn after_a_rotation_a_mount_goes_on_only_with_the_new_kit() {
     fs::write(other.dir.join("secret"), "newer").unwrap();
     assert_eq!(read(&leader, "secret"), "newer");
 }
+
+#[test]
+fn more_large_files_than_there_are_turns_arrive_whole() {
+    let Some((_cluster, [leader, other])) = start([&[], &[]]) else {
+        return;
+    };
+    let mut block = vec![0; 1_003];
+    rand::rng().fill_bytes(&mut block);
+    let contents = block.repeat(18_000);
+    thread::scope(|scope| {
+        for skipped in 0..8 {
+            let name = skipped.to_string();
+            let mut file = open(&leader, &name);
+            let elsewhere = other.dir.join(name);
+            let own = &contents[skipped..];
+            scope.spawn(move || {
+                file.write_all(own).unwrap();
+                file.sync_all().unwrap();
+                assert!(fs::read(elsewhere).unwrap() == own);
+            });
+        }
+    });
+}

@@ -94,6 +94,13 @@ impl ObjectStore {
 }
 
 impl ObjectFile {
+    /// Makes compaction give way, as it does to the programs of a mount.
+    fn note_request(&self) {
+        if let Some(filesystem) = self.mount.filesystem() {
+            filesystem.store().note_request();
+        }
+    }
+
     /// Fails if a mount has written to the file, because what was read may then be a mix of two versions.
     async fn check_unchanged(&self) -> S3Result {
         let now = self
@@ -118,6 +125,7 @@ impl ObjectFile {
             let bytes = usize::try_from(range.end - range.start)
                 .unwrap_or(usize::MAX)
                 .min(READ_BYTES);
+            file.note_request();
             let data = file
                 .mount
                 .read(&file.handle, range.start, bytes)
@@ -149,6 +157,7 @@ impl ObjectFile {
     }
 
     pub(super) async fn write(&self, offset: u64, data: &[u8]) -> S3Result {
+        self.note_request();
         for (part, offset) in data
             .chunks(WRITE_BYTES_MAX)
             .zip((offset..).step_by(WRITE_BYTES_MAX))

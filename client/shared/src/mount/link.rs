@@ -59,6 +59,8 @@ pub(super) struct Link {
     pub(super) local: Option<Weak<Leader>>,
     /// Whether the leader runs in this mount, and changes are answered before they are settled.
     pub(super) answers_early: bool,
+    /// One permit for each batch of the leader's large writes that may be filled or on its way.
+    pub(super) turns: Arc<Semaphore>,
     /// Each program that waits has at most one message in this queue.
     control: mpsc::UnboundedSender<ToLeader>,
     pub(super) bulk: mpsc::Sender<ToLeader>,
@@ -90,6 +92,11 @@ impl PendingRequest<'_> {
 }
 
 impl Link {
+    /// Whether large batches become datafiles on this machine.
+    pub(super) const fn stages_here(&self) -> bool {
+        self.local.is_some() && !self.answers_early
+    }
+
     /// Sends a message on the control connection. It is lost if the link has ended.
     pub(super) fn send(&self, message: ToLeader) {
         let _ = self.control.send(message);
@@ -211,6 +218,7 @@ impl SharedMount {
         let link = Arc::new(Link {
             number: welcome.link,
             local: route.local.map(Arc::downgrade),
+            turns: Arc::new(Semaphore::new(STAGING_MAX)),
             answers_early: route.local.is_some() && self.options.leader_async,
             control,
             bulk,

@@ -16,6 +16,9 @@ const BATCH_BYTES_MIN: usize = 2 << 20;
 const BATCH_BYTES_MAX: usize = 16 << 20;
 /// A batch is complete when it has `1 / BATCH_PART` of what was written before it, within the limits above.
 const BATCH_PART: usize = 24;
+/// The size at which all batches of the leading mount are complete. Compaction would merge smaller datafiles, and so
+/// push their bytes a second time. Larger batches would take too much memory, because the push holds them too.
+pub(super) const LEADER_BATCH_BYTES: usize = 8 << 20;
 
 /// Writes in the order in which programs made them.
 #[derive(Debug)]
@@ -27,6 +30,8 @@ pub(super) struct Batch<Data> {
     pub(super) written_at: Time,
     /// The room that the data takes in the buffers of the mount.
     room: OwnedSemaphorePermit,
+    /// See [`WriteBuffer::needs_turn`].
+    turn: Option<OwnedSemaphorePermit>,
 }
 
 /// A batch that takes no more writes.
@@ -42,6 +47,8 @@ pub(super) struct WriteBuffer {
     pub(super) batches: u64,
     /// The bytes of these batches.
     sealed_bytes: usize,
+    /// The bytes of the last of these batches.
+    last_batch_bytes: usize,
     /// The size that the file has at least once the buffered writes are settled.
     end: u64,
     /// The number of batches that have failed, and the errno of the last one.
@@ -118,6 +125,7 @@ impl WriteBuffer {
                 clear_privileges,
                 written_at,
                 room,
+                turn: None,
             });
             return true;
         };
@@ -136,9 +144,25 @@ impl WriteBuffer {
         false
     }
 
+    /// Whether the next write begins another batch of a large write. On the leading mount, such batches take turns,
+    /// because many files that share the buffers would otherwise each fill only small batches.
+    pub(super) const fn needs_turn(&self) -> bool {
+        self.open.is_none() && self.last_batch_bytes > super::writes::INLINE_BYTES_MAX
+    }
+
+    /// Keeps a turn until the open batch is settled.
+    pub(super) fn keep_turn(&mut self, turn: OwnedSemaphorePermit) {
+        if let Some(batch) = &mut self.open {
+            batch.turn = Some(turn);
+        }
+    }
+
     /// Whether the open batch must be sealed before the next write.
-    pub(super) fn is_batch_complete(&self) -> bool {
-        let bytes_max = (self.sealed_bytes / BATCH_PART).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
+    pub(super) fn is_batch_complete(&self, stages_here: bool) -> bool {
+        let bytes_max = match stages_here {
+            true => LEADER_BATCH_BYTES,
+            false => (self.sealed_bytes / BATCH_PART).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX),
+        };
         let open = self.open.as_ref();
         open.is_some_and(|batch| batch.data.len() >= bytes_max || batch.ranges.len() >= RANGES_MAX)
     }
@@ -151,7 +175,9 @@ impl WriteBuffer {
             clear_privileges,
             written_at,
             room,
+            turn,
         } = self.open.take()?;
+        self.last_batch_bytes = data.len();
         self.batches += 1;
         self.sealed_bytes = self.sealed_bytes.saturating_add(data.len());
         let batch = Arc::new(Batch {
@@ -160,6 +186,7 @@ impl WriteBuffer {
             clear_privileges,
             written_at,
             room,
+            turn,
         });
         self.sealed.push_back(Arc::clone(&batch));
         Some(batch)
@@ -286,6 +313,42 @@ mod tests {
         assert_eq!(read(&buffer), b"ax");
         buffer.finish(Some(libc::EIO));
         assert_eq!(read(&buffer), b"ax");
+    }
+
+    #[test]
+    fn a_large_write_of_the_leader_fills_large_batches_in_turns() {
+        let room = Arc::new(Semaphore::new(16 << 20));
+        let turns = Arc::new(Semaphore::new(1));
+        let append = |buffer: &mut WriteBuffer, bytes| {
+            buffer.add(BufferedWrite {
+                range: WriteRange {
+                    offset: None,
+                    bytes,
+                },
+                data: &vec![0; bytes as usize],
+                clear_privileges: false,
+                size: 0,
+                room: Arc::clone(&room)
+                    .try_acquire_many_owned(bytes)
+                    .expect("it fits"),
+            });
+        };
+        let mut buffer = WriteBuffer::default();
+        append(&mut buffer, 7 << 20);
+        assert!(buffer.is_batch_complete(false) && !buffer.is_batch_complete(true));
+        append(&mut buffer, 1 << 20);
+        assert!(buffer.is_batch_complete(true) && !buffer.needs_turn());
+        buffer.seal();
+        assert!(buffer.needs_turn());
+
+        append(&mut buffer, 100);
+        buffer.keep_turn(Arc::clone(&turns).try_acquire_owned().expect("it is free"));
+        buffer.seal();
+        assert!(!buffer.needs_turn(), "the large write has ended");
+        for free in [0, 1] {
+            buffer.finish(None);
+            assert_eq!(turns.available_permits(), free);
+        }
     }
 
     proptest! {

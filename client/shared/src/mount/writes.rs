@@ -6,7 +6,7 @@
 use super::calls::{PreparedCall, WRITE_SLOTS, failure, is_repeated};
 use super::files::{FileHandle, LockWitness, OpenFile};
 use super::link::{Link, STAGING_MAX};
-use super::write_buffer::{BufferedWrite, SealedBatch, WriteBuffer};
+use super::write_buffer::{BufferedWrite, LEADER_BATCH_BYTES, SealedBatch, WriteBuffer};
 use super::{Result, SharedMount};
 use crate::error::SharedError;
 use crate::host::SharedHost;
@@ -18,12 +18,13 @@ use qsfs_fs::namespace::{FILE_BYTES_MAX, Ino};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 /// The greatest length of one write. A write is never split, so that an append stays in one piece.
 pub const WRITE_BYTES_MAX: usize = 1 << 20;
 /// A batch that is larger is uploaded and pushed, because the tail would hold up the changes of all mounts with it.
-const INLINE_BYTES_MAX: usize = 1 << 20;
+pub(super) const INLINE_BYTES_MAX: usize = 1 << 20;
 /// The same limit for the rest of a large write, which has to wait for a push anyway.
 const INLINE_REST_BYTES_MAX: usize = 64 << 10;
 /// The data of a call takes one slot for writes for each this many bytes, which limits what waits for the tail.
@@ -36,6 +37,8 @@ const UPLOAD_PART_BYTES: usize = 64 << 10;
 const BATCHES_AHEAD_MAX: u64 = 2 * STAGING_MAX as u64;
 /// A batch takes further writes for this long, and for as long as the batch before it is on its way.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// After this time a batch begins without a turn, so that every file keeps moving on a slow link.
+const TURN_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Where a write goes, and what else it does.
 #[derive(Debug, Clone, Copy)]
@@ -88,7 +91,9 @@ impl BatchCall<'_> {
             .take_if(|upload| !Arc::ptr_eq(&upload.link, link));
         let begun = Instant::now();
         while self.upload.is_none() {
-            let _staging = link.staging.acquire().await;
+            // The leader's large batches count twice, to keep the backlog short in front of other mounts' uploads.
+            let counts_twice = link.stages_here() && data.len() >= LEADER_BATCH_BYTES;
+            let _staging = link.staging.acquire_many(1 + u32::from(counts_twice)).await;
             let turn = link.uploading.lock().await;
             for start in (0..data.len()).step_by(UPLOAD_PART_BYTES) {
                 let part = data.slice(start..data.len().min(start + UPLOAD_PART_BYTES));
@@ -157,6 +162,7 @@ impl SharedMount {
         {
             return Err(FsError::TooBig.into());
         }
+        let turn = self.wait_for_turn(file).await?;
         self.leave_room_for_small_writes(file).await;
         let room = Arc::clone(&self.buffer_room)
             .acquire_many_owned(bytes)
@@ -183,9 +189,12 @@ impl SharedMount {
                 size: found.size,
                 room,
             });
+            if let Some(turn) = turn {
+                buffer.keep_turn(turn);
+            }
             // Where a call costs no round trip, writes are collected only while an earlier batch is held up.
             let goes_at_once = link.answers_early && *file.finished.borrow() == buffer.batches;
-            if goes_at_once || buffer.is_batch_complete() {
+            if goes_at_once || buffer.is_batch_complete(link.stages_here()) {
                 self.seal(file, buffer);
             } else if is_first {
                 tokio::spawn(Arc::clone(self).seal_soon(Arc::clone(file), buffer.batches));
@@ -198,6 +207,19 @@ impl SharedMount {
             true => self.sync(handle).await,
             false => Ok(()),
         }
+    }
+
+    /// See [`WriteBuffer::needs_turn`].
+    async fn wait_for_turn(&self, file: &OpenFile) -> Result<Option<OwnedSemaphorePermit>> {
+        if !file.buffer.lock().needs_turn() {
+            return Ok(None);
+        }
+        let (_, link) = self.linked().await?;
+        if !link.stages_here() {
+            return Ok(None);
+        }
+        let turn = tokio::time::timeout(TURN_WAIT_MAX, Arc::clone(&link.turns).acquire_owned());
+        Ok(turn.await.ok().and_then(std::result::Result::ok))
     }
 
     /// Lets a file with much buffered data wait while the buffers are nearly full.
