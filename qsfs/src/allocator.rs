@@ -4,23 +4,28 @@
 //! would cost a page fault per 4 KiB. That is a fifth of the CPU time of a push at 4+4. So the allocator keeps freed
 //! memory, up to a limit.
 
+use crate::cli::QsfsCommand;
+
 /// Free memory at the top of an arena that is kept instead of being returned to the kernel.
 #[cfg(target_env = "gnu")]
 const KEPT_BYTES: i32 = 64 << 20;
 /// Size from which an allocation has its own pages, which are returned to the kernel when it is freed.
 #[cfg(target_env = "gnu")]
 const OWN_PAGES_BYTES: i32 = 16 << 20;
-/// The number of arenas is limited, because each arena keeps free memory.
-#[cfg(target_env = "gnu")]
-const ARENAS: i32 = 2;
 
-/// Configures the allocator. Must be called before a second thread exists. The settings affect only speed.
+/// Configures the allocator. Must be called before a second thread exists. The settings affect only speed and
+/// the use of memory.
 #[cfg(target_env = "gnu")]
-pub(crate) fn tune() {
+pub(crate) fn tune(command: &QsfsCommand) {
+    // Each arena keeps free memory, and can grow to the peak of the whole process. A gateway has the highest peak.
+    let arenas = match command {
+        QsfsCommand::S3(_) => 1,
+        _ => 2,
+    };
     for (option, value) in [
         (libc::M_TRIM_THRESHOLD, KEPT_BYTES),
         (libc::M_MMAP_THRESHOLD, OWN_PAGES_BYTES),
-        (libc::M_ARENA_MAX, ARENAS),
+        (libc::M_ARENA_MAX, arenas),
     ] {
         #[expect(unsafe_code, reason = "mallopt has no safe wrapper")]
         // SAFETY: called once, before any other thread exists.
@@ -31,4 +36,4 @@ pub(crate) fn tune() {
 
 /// Other C libraries are not configured.
 #[cfg(not(target_env = "gnu"))]
-pub(crate) fn tune() {}
+pub(crate) fn tune(_: &QsfsCommand) {}

@@ -61,9 +61,9 @@ mod zdb;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    allocator::tune();
     qsfs_proto::process::set_version(version::VERSION);
     let arguments = cli::Cli::from_environment();
+    allocator::tune(&arguments.command);
     daemon::log_to_stderr(&arguments);
     qsfs_proto::ticks::start();
     let runtime = match tokio::runtime::Builder::new_multi_thread()

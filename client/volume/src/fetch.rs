@@ -63,6 +63,8 @@ pub use crate::compat::fetch::*;
 pub(crate) const GROUP_BYTES: u32 = qsfs_zstor::codec::CHUNK_BYTES;
 /// Size of the cache of plaintext chunks.
 pub const CHUNK_CACHE_BYTES: usize = 96 << 20;
+/// The same size on a shared mount, which needs the difference for its write buffers.
+const SHARED_CHUNK_CACHE_BYTES: usize = 32 << 20;
 /// Limit on the bytes of pieces in memory. This covers pieces that were read ahead, and pieces that are kept to
 /// reconstruct the rest of their row.
 const PIECE_MEMORY_BYTES: usize = 104 << 20;
@@ -236,6 +238,11 @@ impl Fetcher {
     /// Replaces the volume's key after a key rotation.
     pub(crate) fn set_key(&self, key: VolumeKey) {
         *self.key.lock() = key;
+    }
+
+    /// Replaces the cache of chunks with the smaller cache of a shared mount.
+    pub(crate) fn set_shared(&self) {
+        *self.chunks.lock() = ByteCache::new(SHARED_CHUNK_CACHE_BYTES);
     }
 
     /// Returns the counters of fetched pieces, reconstructions and reported shards.

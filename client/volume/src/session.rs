@@ -300,6 +300,7 @@ impl Session {
         }
         if let Some(sharing) = sharing {
             session.filesystem.set_shared();
+            session.fetcher().set_shared();
             session.stranded.set_awaits_term(true);
             session.answers_from_tail = !sharing.leader_async;
         }
