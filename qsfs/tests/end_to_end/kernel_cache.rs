@@ -260,7 +260,8 @@ fn noopen_keeps_unlinked_files_until_their_last_close_and_listings_current() {
     assert_eq!(shell(&dir, "ls | wc -l; ls | wc -l"), "2000\n2000\n");
 
     let mapped = "import mmap, os\nfile = open('sparse', 'w+b')\nfile.truncate(1 << 20)\n\
-        memory = mmap.mmap(file.fileno(), 0)\nmemory[65536] = 1\nprint(os.lseek(file.fileno(), 0, os.SEEK_DATA) <= 65536)";
+        memory = mmap.mmap(file.fileno(), 0)\nmemory[65536] = 1\n\
+        print(os.lseek(file.fileno(), 0, os.SEEK_DATA) <= 65536)";
     assert_eq!(shell(&dir, &format!("python3 -c \"{mapped}\"")), "True\n");
     if is_root_to("make a file immutable") {
         assert_eq!(
