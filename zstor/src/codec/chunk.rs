@@ -206,10 +206,12 @@ impl ChunkSealer {
     }
 }
 
+/// All openers share these contexts, because a reader keeps the openers of hundreds of datafiles.
+static DECOMPRESSORS: ContextPool<Decompressor<'static>> = ContextPool::new();
+
 /// Decrypts and decompresses the chunks of one encoding attempt. Threads can share it.
 pub struct ChunkOpener {
     aead: LessSafeKey,
-    contexts: ContextPool<Decompressor<'static>>,
 }
 
 impl ChunkOpener {
@@ -217,7 +219,6 @@ impl ChunkOpener {
     pub fn new(key: &VolumeKey, ids: &ObjectIds) -> Self {
         Self {
             aead: aead_key(key, ids),
-            contexts: ContextPool::new(),
         }
     }
 
@@ -285,13 +286,13 @@ impl ChunkOpener {
             chunk,
             reason: error.to_string(),
         };
-        let mut context = match self.contexts.take() {
+        let mut context = match DECOMPRESSORS.take() {
             Some(context) => context,
             None => Decompressor::new().map_err(failed)?,
         };
         let mut plain = vec![0; plain_bytes];
         let result = context.decompress_to_buffer(packed, &mut plain[..]);
-        self.contexts.put_back(context);
+        DECOMPRESSORS.put_back(context);
         let got = result.map_err(failed)?;
         if got != plain_bytes {
             return Err(ChunkError::PlainBytes {
