@@ -97,8 +97,20 @@ impl Outbox {
         let is_same =
             |one: &Finding, other: &Finding| one.name == other.name && one.subject == other.subject;
         let mut news = Vec::new();
+        let has_quorum = !findings
+            .iter()
+            .any(|finding| finding.is(FindingKind::NoQuorum));
+        // Without a quorum, the findings of the last status count as lasting. A lost node may have announced one of
+        // them a moment before this node would have, and this node must then announce its end.
+        let presumed: Vec<_> = self
+            .tracked
+            .iter()
+            .filter(|tracked| !has_quorum && tracked.absent_since_ms.is_none())
+            .map(|tracked| tracked.finding.clone())
+            .collect();
         for finding in findings
             .iter()
+            .chain(&presumed)
             .filter(|finding| !finding.is(FindingKind::StillCounting))
         {
             let at = self
@@ -127,9 +139,6 @@ impl Outbox {
             news.push(Notice::of_finding(event, finding, now_ms));
         }
         // An incomplete status proves only that there is a quorum.
-        let has_quorum = !findings
-            .iter()
-            .any(|finding| finding.is(FindingKind::NoQuorum));
         let is_complete = has_quorum
             && !findings
                 .iter()
@@ -325,6 +334,16 @@ mod tests {
         assert_eq!(look(outbox, 200, &[warning(StillCounting)]), []);
         assert_eq!(look(outbox, 300, &[warning(StillCounting)]), [Ended]);
         assert_eq!(look(outbox, 400, &[warning(UnusualChange)]), []);
+    }
+
+    #[test]
+    fn a_finding_from_just_before_the_loss_of_the_quorum_gets_its_end() {
+        let outbox = &mut Outbox::default();
+        assert_eq!(look(outbox, 0, &[warning(BackendDown)]), []);
+        assert_eq!(look(outbox, 50, &[warning(NoQuorum)]), []);
+        assert_eq!(look(outbox, 110, &[warning(NoQuorum)]), [Began, Began]);
+        assert_eq!(look(outbox, 120, &[]), []);
+        assert_eq!(look(outbox, 180, &[]), [Ended, Ended]);
     }
 
     #[test]
