@@ -63,7 +63,7 @@ pub use crate::compat::fetch::*;
 pub(crate) const GROUP_BYTES: u32 = qsfs_zstor::codec::CHUNK_BYTES;
 /// Size of the cache of plaintext chunks.
 pub const CHUNK_CACHE_BYTES: usize = 96 << 20;
-/// The same size on a shared mount, which needs the difference for its write buffers.
+/// Size of the cache of chunks on a shared mount. It is smaller, because such a mount also has write buffers.
 const SHARED_CHUNK_CACHE_BYTES: usize = 32 << 20;
 /// Limit on the bytes of pieces in memory. This covers pieces that were read ahead, and pieces that are kept to
 /// reconstruct the rest of their row.

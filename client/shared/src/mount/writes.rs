@@ -94,7 +94,7 @@ impl BatchCall<'_> {
             // The leader's large batches count twice, to keep the backlog short in front of other mounts' uploads.
             let counts_twice = link.stages_here() && data.len() >= LEADER_BATCH_BYTES;
             let _staging = link.staging.acquire_many(1 + u32::from(counts_twice)).await;
-            let turn = link.uploading.lock().await;
+            let uploading = link.uploading.lock().await;
             for start in (0..data.len()).step_by(UPLOAD_PART_BYTES) {
                 let part = data.slice(start..data.len().min(start + UPLOAD_PART_BYTES));
                 self.admit(link, &part).await;
@@ -104,7 +104,7 @@ impl BatchCall<'_> {
             }
             let lengths = self.batch.ranges.iter().map(|range| range.bytes).collect();
             let mut request = link.begin(Request::Stage(lengths)).await;
-            drop(turn);
+            drop(uploading);
             match request.reply().await.map(|reply| reply.answer) {
                 None => return Ok(None),
                 Some(Answer::Done(number)) => {
@@ -209,7 +209,7 @@ impl SharedMount {
         }
     }
 
-    /// See [`WriteBuffer::needs_turn`].
+    /// Waits until a large write may begin its next batch. Returns `None` if no turn is needed, or none comes in time.
     async fn wait_for_turn(&self, file: &OpenFile) -> Result<Option<OwnedSemaphorePermit>> {
         if !file.buffer.lock().needs_turn() {
             return Ok(None);
