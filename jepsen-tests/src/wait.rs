@@ -5,8 +5,14 @@ use std::fmt::Display;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Interval at which the condition is checked.
+/// Interval at which the condition is checked at first.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A long wait checks less often, because most checks start a process: it pauses for this part of the time so far.
+const PAUSE_DIVISOR: u32 = 20;
+
+/// The longest pause of a long wait.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Deadline of [`wait_for`]: far above what any condition needs, so that a slow machine does not fail a test.
 pub const PATIENCE: Duration = Duration::from_secs(90);
@@ -24,7 +30,8 @@ pub fn wait_within<T, E: Display>(
     what: &str,
     look: impl FnMut() -> Result<T, E>,
 ) -> T {
-    match poll(patience, POLL_INTERVAL, look) {
+    let pause = |waited: Duration| (waited / PAUSE_DIVISOR).clamp(POLL_INTERVAL, PAUSE_MAX);
+    match poll_with(patience, pause, look) {
         Ok(found) => found,
         Err(complaint) => panic!("waited {patience:?} for {what}; last seen: {complaint}"),
     }
@@ -43,12 +50,21 @@ pub fn wait_for_success(what: &str, mut run: impl FnMut() -> CommandOutput) -> C
 pub fn poll<T, E>(
     patience: Duration,
     interval: Duration,
+    look: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
+    poll_with(patience, |_| interval, look)
+}
+
+/// Like [`poll`]. `pause` gets the time that has passed, and returns the time until the next call.
+fn poll_with<T, E>(
+    patience: Duration,
+    pause: impl Fn(Duration) -> Duration,
     mut look: impl FnMut() -> Result<T, E>,
 ) -> Result<T, E> {
-    let deadline = Instant::now() + patience;
+    let began = Instant::now();
     loop {
         match look() {
-            Err(_) if Instant::now() < deadline => sleep(interval),
+            Err(_) if began.elapsed() < patience => sleep(pause(began.elapsed())),
             outcome => return outcome,
         }
     }

@@ -7,11 +7,10 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Seeds that always run, including those that once found a bug.
-const FIXED: [u64; 25] = [
-    1,
-    2,
-    3,
+/// Seeds of the quick tier.
+const FIRST: [u64; 3] = [1, 2, 3];
+/// Seeds of the slow tier, including those that once found a bug.
+const FIXED: [u64; 22] = [
     4,
     5,
     6,
@@ -96,6 +95,12 @@ fn run_seeds(next: impl FnMut() -> Option<u64> + Send) -> usize {
         failed[0]
     );
     ran.into_inner().unwrap()
+}
+
+#[test]
+fn first_seeds_cause_no_violation() {
+    let mut seeds = FIRST.into_iter();
+    run_seeds(move || seeds.next());
 }
 
 #[test]

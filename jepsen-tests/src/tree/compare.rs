@@ -174,10 +174,11 @@ fn same_contents(expected: &Path, actual: &Path) -> io::Result<(u64, Option<u64>
     loop {
         let length = fill(&mut ours, &mut our)?;
         let other = fill(&mut theirs, &mut their)?;
-        if let Some(place) = our[..length]
-            .iter()
-            .zip(&their[..other])
-            .position(|(a, b)| a != b)
+        let our = &our[..length];
+        let their = &their[..other];
+        // Comparing whole slices is fast even without optimization, unlike the search for the place.
+        if our != their
+            && let Some(place) = our.iter().zip(their).position(|(a, b)| a != b)
         {
             return Ok((at, Some(at + place as u64)));
         }
