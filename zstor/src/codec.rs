@@ -12,6 +12,7 @@
 //! `(k + m) * piece_bytes` of memory, and several threads can encode rows at once.
 
 mod chunk;
+mod galois;
 mod layout;
 mod message;
 mod object;
@@ -30,9 +31,12 @@ pub use message::MessagePlace;
 pub use object::{CHUNKS_MAX, OBJECT_VERSION, ObjectError, ObjectHeader};
 pub use read_plan::{PieceRef, ReadPlan, TooFewShards};
 pub use recover::{RecoverError, RecoveredStripe, record_from_pieces};
-pub use reed_solomon::{CoderError, StripeCoder, UnsupportedCpu, check_cpu};
+pub use reed_solomon::{CoderError, StripeCoder};
 pub use stripe::{
     EncodedPiece, RebuildError, ShardHashes, ShardRebuilder, Stripe, StripeEncoder, StripeError,
 };
 
 pub use crate::key::ObjectIds;
+
+#[doc(hidden)]
+pub use crate::compat::codec::*;

@@ -1,5 +1,24 @@
 //! Names of earlier releases, kept for programs that use them. Each module here is re-exported at its former path.
 
+pub(crate) mod codec {
+    #![expect(
+        deprecated,
+        reason = "the deprecated function names its deprecated error"
+    )]
+
+    /// The error of [`check_cpu`], which no longer occurs.
+    #[deprecated = "the erasure code runs on every processor"]
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+    #[error("this processor cannot run the erasure code")]
+    pub struct UnsupportedCpu;
+
+    /// Always succeeds, because the erasure code chooses its instructions at run time.
+    #[deprecated = "the erasure code runs on every processor"]
+    pub fn check_cpu() -> Result<(), UnsupportedCpu> {
+        Ok(())
+    }
+}
+
 pub(crate) mod placement {
     use crate::placement::{
         Candidate, RequiredSurvival, Survival, capacity_per_shard, exact_policy, meets_policy,

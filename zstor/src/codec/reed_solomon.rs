@@ -7,6 +7,7 @@
 //! Source: J. S. Plank, "A Tutorial on Reed-Solomon Coding for Fault-Tolerance in RAID-like Systems", with its 2003
 //! correction.
 
+use super::galois::Kernel;
 use crate::policy::Geometry;
 use reed_solomon_erasure::galois_8::{self, ReedSolomon};
 
@@ -37,25 +38,6 @@ pub enum CoderError {
         /// Length of the first shard.
         want: usize,
     },
-}
-
-/// The processor lacks instructions for which the Reed-Solomon code was compiled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "this processor has no AVX2, which the erasure code of this build needs; build with \
-     RUST_REED_SOLOMON_ERASURE_ARCH=x86-64"
-)]
-pub struct UnsupportedCpu;
-
-/// Checks that the processor can run the erasure code. A program that encodes or rebuilds should call this when it
-/// starts, because otherwise an illegal instruction would end the program later.
-pub fn check_cpu() -> Result<(), UnsupportedCpu> {
-    #[cfg(target_arch = "x86_64")]
-    if !(std::arch::is_x86_feature_detected!("avx2") && std::arch::is_x86_feature_detected!("bmi2"))
-    {
-        return Err(UnsupportedCpu);
-    }
-    Ok(())
 }
 
 /// The erasure code of one geometry. Threads can share it.
@@ -194,6 +176,7 @@ fn copies<'a>(present: &[(usize, &'a [u8])], wanted: &[usize]) -> Option<Vec<&'a
 /// `outputs[r] = sum over i of rows[r][i] * inputs[i]`, strip by strip.
 fn multiply(rows: &[&[u8]], inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     let bytes = inputs.first().map_or(0, |input| input.len());
+    let kernel = Kernel::fastest();
     let mut start = 0;
     while start < bytes {
         let strip = start..bytes.min(start + STRIP_BYTES);
@@ -202,9 +185,9 @@ fn multiply(rows: &[&[u8]], inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
             for (row, output) in rows.iter().zip(outputs.iter_mut()) {
                 let output = &mut output[strip.clone()];
                 if column == 0 {
-                    galois_8::mul_slice(row[column], input, output);
+                    kernel.multiply(row[column], input, output);
                 } else {
-                    galois_8::mul_slice_xor(row[column], input, output);
+                    kernel.multiply_add(row[column], input, output);
                 }
             }
         }
