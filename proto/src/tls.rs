@@ -4,6 +4,9 @@
 //! Every configuration gets its crypto provider (aws-lc-rs) explicitly. The process default may be another one, because
 //! dependencies bring other providers. Session tickets are disabled, so that every connection does a full hybrid key
 //! exchange.
+//!
+//! A connection uses ChaCha20 if one of its ends has no AES instructions. [`compatible_provider`] and
+//! [`with_cipher_preference`] give the same rule to connections with other programs.
 
 use crate::api::Role;
 use crate::identity::{Identity, IdentityError, LiveIdentity, PeerIdentity, Validity};
@@ -14,8 +17,8 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{
-    CertificateError, ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName,
-    NamedGroup, RootCertStore, ServerConfig, SignatureScheme,
+    CertificateError, CipherSuite, ClientConfig, CommonState, DigitallySignedStruct,
+    DistinguishedName, NamedGroup, RootCertStore, ServerConfig, SignatureScheme,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use std::sync::Arc;
@@ -58,8 +61,60 @@ pub enum ClientAuth {
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         kx_groups: vec![aws_lc_rs::kx_group::X25519MLKEM768],
-        ..aws_lc_rs::default_provider()
+        ..CipherPreference::of_this_processor().provider()
     })
+}
+
+/// The crypto provider for connections with other programs, such as browsers: aws-lc-rs with all its key exchanges. On
+/// a processor without AES instructions, it lists ChaCha20 first.
+pub fn compatible_provider() -> Arc<CryptoProvider> {
+    Arc::new(CipherPreference::of_this_processor().provider())
+}
+
+/// Makes a server without AES instructions choose ChaCha20, even if the client lists AES first. The configuration must
+/// have one of the providers of this module.
+pub fn with_cipher_preference(config: ServerConfig) -> ServerConfig {
+    CipherPreference::of_this_processor().apply_to_server(config)
+}
+
+/// The cipher that a processor computes faster. Without instructions for it, AES-GCM is several times slower than
+/// ChaCha20.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CipherPreference {
+    Aes,
+    ChaCha20,
+}
+
+impl CipherPreference {
+    fn of_this_processor() -> Self {
+        // GCM also needs carry-less multiplication. On Arm, the feature `aes` includes it.
+        let has_aes = cfg_select! {
+            target_arch = "x86_64" => is_x86_feature_detected!("aes") && is_x86_feature_detected!("pclmulqdq"),
+            target_arch = "aarch64" => std::arch::is_aarch64_feature_detected!("aes"),
+            _ => false,
+        };
+        if has_aes { Self::Aes } else { Self::ChaCha20 }
+    }
+
+    pub(crate) fn provider(self) -> CryptoProvider {
+        const CHACHA20: [CipherSuite; 3] = [
+            CipherSuite::TLS13_CHACHA20_POLY1305_SHA256,
+            CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+            CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+        ];
+        let mut provider = aws_lc_rs::default_provider();
+        if self == Self::ChaCha20 {
+            let suites = &mut provider.cipher_suites;
+            suites.sort_by_key(|suite| !CHACHA20.contains(&suite.suite()));
+        }
+        provider
+    }
+
+    /// A server with AES instructions follows the order of the client, which may have none.
+    pub(crate) fn apply_to_server(self, mut config: ServerConfig) -> ServerConfig {
+        config.ignore_client_order = self == Self::ChaCha20;
+        config
+    }
 }
 
 /// Configuration of a server, without ALPN. New connections use the newest certificate of `identity`.
@@ -157,7 +212,7 @@ fn plain_server_config(
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(identity.clone()));
     config.send_tls13_tickets = 0;
-    Ok(config)
+    Ok(with_cipher_preference(config))
 }
 
 fn plain_client_config(identity: &LiveIdentity) -> Result<ClientConfig, TlsError> {

@@ -262,12 +262,12 @@ fn tls(cert: &Path, key: &Path) -> anyhow::Result<rustls::ServerConfig> {
     }
     let key_der = PrivateKeyDer::from_pem_file(key)
         .with_context(|| format!("reading the private key {}", key.display()))?;
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    rustls::ServerConfig::builder_with_provider(provider)
+    rustls::ServerConfig::builder_with_provider(qsfs_proto::tls::compatible_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .context("choosing TLS 1.3")?
         .with_no_client_auth()
         .with_single_cert(chain, key_der)
+        .map(qsfs_proto::tls::with_cipher_preference)
         .with_context(|| {
             format!(
                 "the certificate {} and the private key {} do not match",

@@ -2,6 +2,7 @@
 
 use parking_lot::Mutex;
 use qsfs_proto::text;
+use qsfs_proto::tls::{compatible_provider, with_cipher_preference};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -76,9 +77,10 @@ fn server_config(
 ) -> Result<Arc<ServerConfig>, CertificateFileError> {
     let chain = read_pem::<CertificateDer<'_>>(chain_path, "certificate")?;
     let key = read_pem::<PrivateKeyDer<'_>>(key_path, "private key without a password")?.remove(0);
-    ServerConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+    ServerConfig::builder_with_provider(compatible_provider())
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+        .map(with_cipher_preference)
         .map(Arc::new)
         .map_err(|error| CertificateFileError::Unusable(chain_path.clone(), error))
 }

@@ -112,7 +112,7 @@ fn acceptor(
     roots.add(CertificateDer::from_pem_slice(
         authority.ca_pem().as_bytes(),
     )?)?;
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let provider = qsfs_proto::tls::compatible_provider();
     let clients =
         WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
             .allow_unauthenticated()
@@ -124,7 +124,7 @@ fn acceptor(
     // Disable session resumption, because a resumed session would outlive the certificate of its client.
     config.send_tls13_tickets = 0;
     Ok((
-        Arc::new(config).into(),
+        Arc::new(qsfs_proto::tls::with_cipher_preference(config)).into(),
         data_encoding::HEXLOWER.encode(hash.as_ref()),
     ))
 }

@@ -128,7 +128,8 @@ impl KubernetesApi {
             CertificateDer::pem_slice_iter(read("ca.crt")?.as_bytes()).flatten(),
         );
         let tls = Arc::new(
-            rustls::ClientConfig::builder()
+            rustls::ClientConfig::builder_with_provider(qsfs_proto::tls::compatible_provider())
+                .with_safe_default_protocol_versions()?
                 .with_root_certificates(roots)
                 .with_no_client_auth(),
         );

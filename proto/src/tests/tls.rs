@@ -5,12 +5,14 @@ use crate::ca::CertificateAuthority;
 use crate::dial::TlsDial;
 use crate::identity::Identity;
 use crate::tls::{
-    AGENT_SERVER_NAME, ClientAuth, METAD_SERVER_NAME, client_config, negotiated_group,
-    peer_identity, provider, server_config,
+    AGENT_SERVER_NAME, CipherPreference, ClientAuth, METAD_SERVER_NAME, client_config,
+    negotiated_group, peer_identity, provider, server_config,
 };
 use qsfs_zstor::id::ClusterId;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::{ClientConfig, NamedGroup, ProtocolVersion, RootCertStore, SupportedProtocolVersion};
+use rustls::{
+    CipherSuite, ClientConfig, NamedGroup, ProtocolVersion, RootCertStore, SupportedProtocolVersion,
+};
 use rustls_pki_types::ServerName;
 use std::io;
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 struct Seen {
+    suite: Option<CipherSuite>,
     group: Option<NamedGroup>,
     version: Option<ProtocolVersion>,
     subject: Option<String>,
@@ -37,6 +40,7 @@ async fn shake(
         stream.flush().await?;
         let (_, state) = stream.get_ref();
         Ok(Seen {
+            suite: state.negotiated_cipher_suite().map(|suite| suite.suite()),
             group: negotiated_group(state),
             version: state.protocol_version(),
             subject: peer_identity(state).map(|peer| peer.unwrap().to_string()),
@@ -48,6 +52,7 @@ async fn shake(
         stream.read_u8().await?;
         let (_, state) = stream.get_ref();
         Ok(Seen {
+            suite: state.negotiated_cipher_suite().map(|suite| suite.suite()),
             group: negotiated_group(state),
             version: state.protocol_version(),
             subject: peer_identity(state).map(|peer| peer.unwrap().to_string()),
@@ -91,6 +96,34 @@ async fn the_hybrid_group_and_tls_13_are_negotiated_and_both_names_seen() {
         assert_eq!(seen.group, Some(NamedGroup::X25519MLKEM768));
         assert_eq!(seen.version, Some(ProtocolVersion::TLSv1_3));
         assert_eq!(seen.subject, Some(other.peer().to_string()));
+    }
+}
+
+#[tokio::test]
+async fn chacha20_is_used_if_either_end_lacks_aes_instructions() {
+    use CipherPreference::{Aes, ChaCha20};
+    let metad = ca().issue(Role::Metad, "1").unwrap();
+    let aes = CipherSuite::TLS13_AES_256_GCM_SHA384;
+    let chacha20 = CipherSuite::TLS13_CHACHA20_POLY1305_SHA256;
+    for (server, client, expected) in [
+        (Aes, Aes, aes),
+        (Aes, ChaCha20, chacha20),
+        (ChaCha20, Aes, chacha20),
+        (ChaCha20, ChaCha20, chacha20),
+    ] {
+        let config = rustls::ServerConfig::builder_with_provider(server.provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(metad.chain().unwrap(), metad.key_der().unwrap())
+            .unwrap();
+        let (_, seen) = shake(
+            server.apply_to_server(config).into(),
+            bare_client(&metad, client.provider(), &[&rustls::version::TLS13]),
+            METAD_SERVER_NAME,
+        )
+        .await;
+        assert_eq!(seen.unwrap().suite, Some(expected), "{server:?} {client:?}");
     }
 }
 
