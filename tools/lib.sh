@@ -23,8 +23,60 @@ install_packages() {
     return 0
   fi
   echo "== install ${missing[*]}"
-  # A machine that has just started often runs its automatic updates, which hold the lock.
-  local apt=("${root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=600)
+  # Two of our scripts may install at once, and a machine that has just started often runs its automatic updates.
+  local apt=("${root[@]}" flock --close /etc/apt env DEBIAN_FRONTEND=noninteractive
+    apt-get -qq -o DPkg::Lock::Timeout=600)
   "${apt[@]}" update
   "${apt[@]}" install -y --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+# Tools that Debian lacks are installed below the target directory. The PATH of a user has no sbin on Debian.
+export PATH=$target/tools/bin:$PATH:/usr/sbin:/sbin
+
+# Asks for the password now, and keeps sudo from asking again in the middle of a long run.
+keep_sudo() {
+  [ ${#root[@]} -gt 0 ] || return 0
+  sudo true
+  (while sleep 60 && kill -0 $$ && sudo -n -v; do :; done) &>/dev/null &
+}
+
+# Installs what `cargo build` needs, and selects the settings with which a first build is quickest.
+prepare_build() {
+  local wanted have
+  wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+  have=$(rustc --version 2>/dev/null | cut -d ' ' -f 2) || true
+  if ! printf '%s\n' "$wanted" "$have" | sort --check=quiet --version-sort; then
+    echo "QSFS needs Rust $wanted or newer, but this machine has ${have:-none}." \
+      "Install it from https://rustup.rs, or run: rustup update" >&2
+    return 1
+  fi
+  install_packages ca-certificates gcc libc6-dev make fuse3
+  # Debug information costs time to compile and to link. Panics name their line without it.
+  export CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}
+  # Incremental compilation slows down the first build. CARGO_INCREMENTAL=1 pays off if you edit the source.
+  export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+}
+
+# install_cargo_tool NAME VERSION: conda-forge has it built; compiling it takes minutes.
+install_cargo_tool() {
+  if command -v "$1" >/dev/null &&
+    printf '%s\n' "$2" "$("$1" --version | head -n 1 | cut -d ' ' -f 2)" | sort --check=quiet --version-sort; then
+    return 0
+  fi
+  echo "== install $1 $2"
+  mkdir -p "$target/tools/bin"
+  if command -v micromamba >/dev/null && micromamba create -q -y -p "$target/tools/$1" -c conda-forge "$1=$2"; then
+    ln -sf "../$1/bin/$1" "$target/tools/bin/"
+  else
+    cargo install --locked --debug --force --root "$target/tools" "$1@$2"
+  fi
+  hash -r
+}
+
+# install_from_pypi DIRECTORY PACKAGE...: installs the packages into a virtual environment.
+install_from_pypi() {
+  python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv
+  python3 -m venv "$1"
+  "$1/bin/pip" install -q --disable-pip-version-check "${@:2}"
 }
