@@ -1,14 +1,12 @@
-# Check formatting, lints and docs
+# Check formatting, scripts, dependencies, lints and docs
 check:
-    cargo fmt --all --check && tools/check-width && cargo clippy --workspace --all-targets -- -D warnings && RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+    tools/lint
 
-# Run all tests
-test:
-    cargo test --workspace
+# Run the quick tier of the tests; ARGS select tests by name, and --slow selects the slow tier
+test *ARGS:
+    tools/test {{ARGS}}
 
-# Run the tests as CI does: each in its own process, with a time limit. Needs cargo-nextest; ARGS select tests by name
-nextest *ARGS:
-    .ci/test {{ARGS}}
+alias nextest := test
 
 # Look for known vulnerabilities in the dependencies; needs cargo-deny and the internet
 audit:
@@ -57,7 +55,7 @@ bench-metad *ARGS:
 
 # Start a local cluster and mount a volume at ./mnt, until Ctrl-C
 demo:
-    mkdir -p mnt && cargo run --release -- dev ./mnt
+    cargo run -- dev ./mnt
 
 # Fuzz the 0-db, SECONDS per target
 fuzz SECONDS="5" *TARGETS:
