@@ -21,6 +21,7 @@ mod adapter;
 mod caller_identity;
 mod connection;
 mod convert;
+mod device;
 mod gate;
 mod holes;
 mod invalidator;
@@ -410,7 +411,7 @@ fn config(options: &FuseOptions, read_only: bool) -> Config {
         Access::Everybody => SessionACL::All,
     };
     config.n_threads = Some(workers::WORKER_THREADS);
-    config.clone_fd = true;
+    config.clone_fd = device::can_be_cloned();
     config
 }
 
