@@ -75,11 +75,11 @@ fn copy_contents(
 ) -> Result<(), FsError> {
     let mut end = 0;
     loop {
-        let mut at = match from.seek(file.ino, end, Seek::Data) {
+        let mut at = match from.seek_exact(file.ino, end, Seek::Data) {
             Err(FsError::NoDataThere) => return Ok(()),
             found => found?,
         };
-        end = from.seek(file.ino, at, Seek::Hole)?;
+        end = from.seek_exact(file.ino, at, Seek::Hole)?;
         while at < end {
             let mut buffer = vec![0; (end - at).min(PART_BYTES) as usize];
             let read = from.read(file.ino, at, &mut buffer)?;

@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod following;
+mod holes;
 mod interrupts;
 mod unnamed;
 
@@ -160,6 +161,14 @@ fn can_mount() -> bool {
         skip("a mount needs /dev/fuse, and root or fusermount3");
     }
     has_device && may_mount
+}
+
+/// Whether the kernel is older than this version of Linux. An older kernel may have a later feature all the same.
+fn kernel_is_before(version: [u32; 2]) -> bool {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let numbers = release.split(|letter: char| !letter.is_ascii_digit());
+    let numbers = numbers.take(2).map(|number| number.parse::<u32>().unwrap());
+    numbers.lt(version)
 }
 
 /// Runs a Python script in the mount, if Python is installed.
@@ -390,7 +399,7 @@ fcntl.flock(f, fcntl.LOCK_EX)
 fcntl.lockf(f, fcntl.LOCK_EX, 10, 0)
 os.truncate(p, 20000)
 fd = os.open(p, os.O_RDWR)
-assert os.lseek(fd, 0, os.SEEK_HOLE) == 10000
+assert os.lseek(fd, 0, os.SEEK_HOLE) == min(10000 + -10000 % mmap.PAGESIZE, 20000)
 assert os.pread(fd, 5, 9998) == b'xx\0\0\0'
 os.posix_fallocate(fd, 0, 30000)
 assert os.fstat(fd).st_size == 30000
@@ -458,7 +467,7 @@ fn what_is_stored_through_a_mapping_is_no_hole() {
     python(
         r"
 import mmap, os, subprocess, sys
-root, P = sys.argv[1], 4096
+root, P = sys.argv[1], mmap.PAGESIZE
 path = os.path.join(root, 'data')
 open(path, 'w').close()
 os.truncate(path, 64 * P)

@@ -4,6 +4,7 @@ use crate::harness::patient_cluster;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, FcntlArg, RenameFlags, fcntl, renameat2};
 use nix::sys::signal::Signal;
+use nix::unistd::{SysconfVar, Whence, lseek, sysconf};
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::wait::holds;
@@ -152,6 +153,21 @@ fn one_machine_wins_each_race_for_a_name_and_appends_stay_whole() {
     }
 }
 
+/// `bmaptool copy` loses the data in a block in which a hole begins.
+fn holes_are_whole_blocks(writer: &ClientMachine, readers: [&ClientMachine; 2]) {
+    let sparse = open(writer, "sparse");
+    sparse.set_len(1 << 20).unwrap();
+    sparse.write_all_at(b"x", (1 << 16) + 9).unwrap();
+    drop(sparse);
+    let page_bytes = sysconf(SysconfVar::PAGE_SIZE).unwrap().unwrap();
+    for reader in readers {
+        let sparse = open(reader, "sparse");
+        assert_eq!(lseek(&sparse, 0, Whence::SeekData), Ok(1 << 16));
+        let hole = lseek(&sparse, 1 << 16, Whence::SeekHole);
+        assert_eq!(hole, Ok((1 << 16) + page_bytes));
+    }
+}
+
 #[test]
 fn contents_follow_close_and_an_open_file_survives_its_removal() {
     let Some((cluster, [leader, one, two])) = start([&[], &[], &[]]) else {
@@ -202,6 +218,7 @@ fn contents_follow_close_and_an_open_file_survives_its_removal() {
         holds(inodes() == before - 2, inodes())
     });
 
+    holes_are_whole_blocks(&one, [&leader, &two]);
     shell(&one.dir, "mkdir team && setfacl -d -m u:1234:rw team");
     shell(&two.dir, "touch team/file");
     assert!(shell(&leader.dir, "getfacl -n team/file").contains("user:1234:rw-"));

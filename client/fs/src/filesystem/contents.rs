@@ -6,6 +6,7 @@ use crate::read_ahead::tree::FileRead;
 use crate::store_api::StoreError;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, try_join_all};
+use nix::unistd::{SysconfVar, sysconf};
 use qsfs_zstor::id::DatafileId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -370,32 +371,57 @@ impl FileSystem {
         })
     }
 
-    /// Implements `SEEK_DATA` and `SEEK_HOLE`.
+    /// Implements `SEEK_DATA` and `SEEK_HOLE`. As on ext4, a block with any data in it is data as a whole. Programs rely
+    /// on that: `bmaptool` drops the part of a block in which a hole begins.
     pub fn seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
+        self.seek_in_blocks(ino, offset, what, block_bytes())
+    }
+
+    /// Like [`Self::seek`], but exact to the byte, for a copy that must not be larger than its original.
+    pub fn seek_exact(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
+        self.seek_in_blocks(ino, offset, what, 1)
+    }
+
+    pub(super) fn seek_in_blocks(
+        &self,
+        ino: Ino,
+        offset: u64,
+        what: Seek,
+        block_bytes: u64,
+    ) -> Result<u64, FsError> {
         let (size, _) = self.contents(ino, offset, offset)?;
         if offset >= size {
             return Err(FsError::NoDataThere);
         }
-        let mut at = offset;
+        let block_start = |at: u64| at - at % block_bytes;
+        let mut at = block_start(offset);
         loop {
             let extents = self.extents(ino, at, size, SEEK_EXTENTS)?;
             if what == Seek::Data {
                 return match extents.first() {
-                    Some(extent) => Ok(extent.start.max(offset)),
+                    Some(extent) => Ok(block_start(extent.start).max(offset)),
                     None => Err(FsError::NoDataThere),
                 };
             }
             for extent in &extents {
-                if extent.start > at {
-                    return Ok(at);
+                if block_start(extent.start) > at {
+                    return Ok(at.max(offset));
                 }
-                at = extent.end();
+                at = extent.end().next_multiple_of(block_bytes);
             }
             if extents.len() < SEEK_EXTENTS || at >= size {
-                return Ok(at.min(size));
+                return Ok(at.clamp(offset, size));
             }
         }
     }
+}
+
+/// Returns the size of the blocks in which data and holes are reported. This is the page size, which the kernel gives
+/// as the block size of every FUSE filesystem (`FIGETBSZ`). It is a multiple of the block size of `statfs`.
+fn block_bytes() -> u64 {
+    let page_bytes = sysconf(SysconfVar::PAGE_SIZE).ok().flatten();
+    let page_bytes = page_bytes.and_then(|bytes| u64::try_from(bytes).ok());
+    page_bytes.expect("Linux tells every process its page size")
 }
 
 /// Cuts the extents to `start..end` and joins those that are contiguous in the file and the datafile.

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod following;
+mod holes;
 mod losses;
 mod model;
 mod paths;
@@ -661,10 +662,10 @@ fn contents(fs: &Arc<FileSystem>, ino: Ino, size: u64) -> String {
     let mut runs = model::Runs::default();
     let mut at = 0;
     while at < size {
-        let Ok(data) = fs.seek(ino, at, super::Seek::Data) else {
+        let Ok(data) = fs.seek_exact(ino, at, super::Seek::Data) else {
             break;
         };
-        let hole = fs.seek(ino, data, super::Seek::Hole).unwrap();
+        let hole = fs.seek_exact(ino, data, super::Seek::Hole).unwrap();
         assert!(data >= at && hole > data && hole <= size);
         let start = data.saturating_sub(3);
         let mut buffer = vec![0xaa; usize::try_from(hole + 3 - start).unwrap()];

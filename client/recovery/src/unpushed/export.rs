@@ -195,11 +195,11 @@ impl Export<'_> {
             .open(part)?;
         let mut at = 0;
         loop {
-            at = match filesystem.seek(ino, at, Seek::Data) {
+            at = match filesystem.seek_exact(ino, at, Seek::Data) {
                 Err(FsError::NoDataThere) => break,
                 found => found?,
             };
-            let end = filesystem.seek(ino, at, Seek::Hole)?;
+            let end = filesystem.seek_exact(ino, at, Seek::Hole)?;
             while at < end {
                 let bytes = usize::try_from((end - at).min(COPY_BYTES)).unwrap_or(usize::MAX);
                 let mut buffer = vec![0; bytes];

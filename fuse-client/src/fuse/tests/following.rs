@@ -114,3 +114,9 @@ assert os.listdir(directory) == []
 ",
     );
 }
+
+#[test]
+fn a_follower_reports_data_and_holes_in_whole_blocks() {
+    let script = "build('image'); followed(); check(f'{F}/image')";
+    with_follower(&format!("{}{script}", super::holes::IMAGE));
+}
