@@ -25,7 +25,7 @@ use qsfs_disk::datafile::{
     Datafile, DatafileError, DatafileReader, Frame, FrameParts, frame_bytes,
 };
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{Ordering, fence};
 use std::time::{Duration, Instant};
 
 /// Bytes written to the disk at a time, at most `PIECE_PART` of a datafile. Small, because
@@ -369,6 +369,8 @@ impl DatafileStore {
         let number = output.number;
         self.copied_bytes
             .store(output.copied_bytes() + piece, Ordering::Release);
+        // A releasing store alone does not keep later writes behind it.
+        fence(Ordering::Release);
         let offsets = output.datafile.append_batch(&frames)?;
         self.written_copy_bytes
             .store(output.copied_bytes(), Ordering::Release);

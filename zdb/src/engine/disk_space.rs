@@ -19,7 +19,7 @@ use super::threads::{NamespaceInner, unix_seconds};
 use super::{DATAFILE_BYTES_MAX, EngineOptions};
 use qsfs_disk::media::Space;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::time::{Duration, Instant};
 
 /// A datafile takes at most this fraction of the disk, and so does the reserve for deletions.
@@ -140,7 +140,9 @@ impl DatafileStore {
         loop {
             let copied = copied_bytes.load(Ordering::Acquire);
             let free = self.free_bytes();
-            // Both values must be from the same moment.
+            // Both values must be from the same moment, so the measurement must not be delayed
+            // past the second load.
+            fence(Ordering::Acquire);
             if copied_bytes.load(Ordering::Acquire) == copied {
                 return free + copied.min(self.datafile_bytes);
             }

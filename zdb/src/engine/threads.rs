@@ -10,7 +10,7 @@ use super::store::DatafileStore;
 use super::{EngineError, SyncPolicy};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering, fence};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -208,6 +208,9 @@ impl NamespaceInner {
 
     /// Start the background thread if there is work and it is not running.
     pub(super) fn start_maintenance(self: &Arc<Self>) {
+        // The caller has stored that space is low and now loads `running`. An ending thread does
+        // the reverse. The fences on both sides ensure that at least one sees the other's store.
+        fence(Ordering::SeqCst);
         if !self.compaction
             || self.is_closing()
             || self.maintenance.running.load(Ordering::Acquire)
@@ -238,6 +241,8 @@ impl NamespaceInner {
         loop {
             let ended = self.run_maintenance();
             self.maintenance.running.store(false, Ordering::Release);
+            // This fence pairs with the one in `start_maintenance`.
+            fence(Ordering::SeqCst);
             self.maintenance.wake();
             // Garbage that was created just before `running` became false did not start a new
             // thread, so check once more.
