@@ -21,7 +21,8 @@ pub use crate::compat::media::*;
 use std::io;
 use std::path::Path;
 
-/// Offsets, lengths and memory addresses for [`MediaFile::past_cache`] must be multiples of this.
+/// Offsets, lengths and memory addresses for [`MediaFile::past_cache`] must be multiples of this. The
+/// kernel's own pages may be larger.
 pub const PAGE_BYTES: usize = 4096;
 
 /// How to open a file.

@@ -2,6 +2,8 @@
 
 use super::{FileIdentity, Media, MediaFile, MediaLock, OpenMode, PAGE_BYTES, Space};
 use crate::datafile::buffers;
+use nix::unistd::{SysconfVar, sysconf};
+use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
@@ -173,8 +175,8 @@ impl MediaFile for DiskFile {
         let flags = rustix::io::ReadWriteFlags::NOWAIT;
         match rustix::io::preadv2(&self.0, &mut slices, offset, flags) {
             Ok(bytes) => Ok(Some(bytes)),
-            // The data is not in memory, or the filesystem does not support this flag.
-            Err(rustix::io::Errno::AGAIN | rustix::io::Errno::OPNOTSUPP) => Ok(None),
+            // The data is not in memory, or the filesystem or the kernel does not support this flag.
+            Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(None),
             Err(errno) => Err(errno.into()),
         }
     }
@@ -197,6 +199,12 @@ impl MediaFile for DiskFile {
     }
 
     fn past_cache(&self) -> Option<Box<dyn MediaFile>> {
+        // With larger pages, a direct write would share its first and last page with writes through the cache. The
+        // kernel would then write back and drop these pages for every value.
+        let page_bytes = sysconf(SysconfVar::PAGE_SIZE).ok()??;
+        if usize::try_from(page_bytes) != Ok(PAGE_BYTES) {
+            return None;
+        }
         let opened = self.open_direct(OpenOptions::new().write(true))?;
         Some(Box::new(DiskFile(opened)))
     }

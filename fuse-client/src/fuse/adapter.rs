@@ -54,9 +54,9 @@ use writes::WriteRequest;
 
 /// A read of at least this size is usually read-ahead, and the kernel sends several such reads at once.
 const LONG_READ_BYTES: u32 = 64 << 10;
-/// Maximum number of bytes that one request copies: the largest multiple of the page size that fits into the 32-bit
-/// answer.
-const COPY_BYTES_MAX: u32 = u32::MAX - 4095;
+/// Maximum number of bytes that one request copies: the largest multiple of 64 KiB, and so of every page size, that
+/// fits into the 32-bit answer.
+const COPY_BYTES_MAX: u32 = u32::MAX - 0xffff;
 /// The generation of every inode. It can be constant because inode numbers are never reused.
 const GENERATION: Generation = Generation(0);
 

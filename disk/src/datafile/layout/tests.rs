@@ -143,7 +143,7 @@ fn append(
     datafile.append_summed(frames, &crcs)
 }
 
-/// On a filesystem whose behaviour is unknown, this only checks that the value is there.
+/// With larger pages, or on a filesystem whose behaviour is unknown, this only checks that the value is there.
 #[test]
 fn a_large_value_bypasses_the_page_cache() {
     let dir = tempfile::tempdir().unwrap();
@@ -155,9 +155,11 @@ fn a_large_value_bypasses_the_page_cache() {
     let offsets = append(&mut datafile, &[frame(&[], &parts)]).unwrap();
     datafile.sync().unwrap();
     let begin = offsets[0] + 32;
-    assert_eq!(begin % PAGE, 0);
+    let page_bytes = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).unwrap();
+    let is_direct = page_bytes == PAGE_BYTES.try_into().ok();
+    assert!(!is_direct || begin.is_multiple_of(PAGE));
     // A write through the cache shows whether this kernel reports cached pages.
-    if is_known(&path) && cached_pages(&path, begin - PAGE, 1) == Some(1) {
+    if is_direct && is_known(&path) && cached_pages(&path, begin - PAGE, 1) == Some(1) {
         assert_eq!(cached_pages(&path, begin + PAGE, 254), Some(0));
     }
     assert_eq!(payloads(&datafile), [value.bytes().to_vec()]);

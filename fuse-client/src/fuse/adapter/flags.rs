@@ -3,9 +3,12 @@
 use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
 use qsfs_fs::namespace::Ino;
 
-// These ioctl numbers are from `linux/fs.h`; libc does not define the last two.
+// These ioctl numbers are from `linux/fs.h`, and hold for x86 and Arm. The first two contain the size of `long` in the
+// kernel, which need not be the size in this program. So both sizes are accepted.
 const GETFLAGS: u32 = 0x8008_6601;
 const SETFLAGS: u32 = 0x4008_6602;
+const GETFLAGS_32: u32 = 0x8004_6601;
+const SETFLAGS_32: u32 = 0x4004_6602;
 const FSGETXATTR: u32 = 0x801c_581f;
 const FSSETXATTR: u32 = 0x401c_5820;
 
@@ -27,11 +30,11 @@ pub(super) enum FlagsRequest {
 impl FlagsRequest {
     /// Decodes an ioctl that gets or sets flags. Returns `None` for other ioctls and for input of the wrong size.
     pub(super) fn decode(command: u32, input: &[u8]) -> Option<Result<Self, FsError>> {
-        let first = || input.first_chunk().copied().map(u32::from_le_bytes);
+        let first = || input.first_chunk().copied().map(u32::from_ne_bytes);
         match command {
-            GETFLAGS => Some(Ok(Self::Get { extended: false })),
+            GETFLAGS | GETFLAGS_32 => Some(Ok(Self::Get { extended: false })),
             FSGETXATTR => Some(Ok(Self::Get { extended: true })),
-            SETFLAGS => first().map(|flags| Ok(Self::Set { flags })),
+            SETFLAGS | SETFLAGS_32 => first().map(|flags| Ok(Self::Set { flags })),
             FSSETXATTR if input.len() == FSXATTR_BYTES => first().map(|flags| {
                 let flags = flags & !XFLAG_HASATTR;
                 let known = NUMBERS.iter().map(|(_, extended)| extended).sum::<u32>();
@@ -74,11 +77,32 @@ impl FlagsRequest {
 /// Returns the answer to [`FlagsRequest::Get`] for a file with these flags.
 pub(super) fn encode(flags: u32, extended: bool) -> Vec<u8> {
     if !extended {
-        return flags.to_le_bytes().to_vec();
+        return flags.to_ne_bytes().to_vec();
     }
     let set = NUMBERS.iter().filter(|(flag, _)| flags & flag != 0);
     let extended: u32 = set.map(|(_, extended)| extended).sum();
-    let mut answer = extended.to_le_bytes().to_vec();
+    let mut answer = extended.to_ne_bytes().to_vec();
     answer.resize(FSXATTR_BYTES, 0);
     answer
+}
+
+#[cfg(test)]
+mod tests {
+    use super::FlagsRequest;
+
+    #[test]
+    fn the_ioctls_of_32_bit_and_64_bit_kernels_are_understood() {
+        let decode =
+            |command, input: &[u8]| FlagsRequest::decode(u32::try_from(command).ok()?, input)?.ok();
+        for get in [libc::FS_IOC_GETFLAGS, libc::FS_IOC32_GETFLAGS] {
+            assert_eq!(
+                decode(get, &[]),
+                Some(FlagsRequest::Get { extended: false })
+            );
+        }
+        for set in [libc::FS_IOC_SETFLAGS, libc::FS_IOC32_SETFLAGS] {
+            let request = decode(set, &0x10_u32.to_ne_bytes());
+            assert_eq!(request, Some(FlagsRequest::Set { flags: 0x10 }));
+        }
+    }
 }

@@ -34,11 +34,11 @@ def load(name):
         os.rename(f"{root}/{name}/a", f"{root}/{name}/b")
         os.unlink(f"{root}/{name}/b")
         os.rmdir(f"{root}/{name}")
-        os.ftruncate(file, 1 << 16)
+        os.ftruncate(file, 16 * mmap.PAGESIZE)
         # The mount answers this seek only after further requests, which write the page back.
-        with mmap.mmap(file, 1 << 16) as pages:
-            pages[8192] = 1
-            assert os.lseek(file, 8192, os.SEEK_DATA) == 8192
+        with mmap.mmap(file, 0) as pages:
+            pages[2 * mmap.PAGESIZE] = 1
+            assert os.lseek(file, 2 * mmap.PAGESIZE, os.SEEK_DATA) == 2 * mmap.PAGESIZE
         os.close(file)
         os.write(log, b"%d\n" % rounds)
         rounds += 1
