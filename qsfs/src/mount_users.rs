@@ -31,11 +31,16 @@ pub(crate) struct Device {
 impl Device {
     /// Device number of the filesystem that contains `path`, from the kernel's cached attributes.
     pub(crate) fn of(path: &Path) -> std::io::Result<Self> {
-        let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
-        Ok(Self {
-            major: found.stx_dev_major,
-            minor: found.stx_dev_minor,
-        })
+        let (major, minor) = match statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()) {
+            Ok(found) => (found.stx_dev_major, found.stx_dev_minor),
+            // Before Linux 4.11 there is only `stat`, which may ask the filesystem.
+            Err(rustix::io::Errno::NOSYS) => {
+                let device = rustix::fs::stat(path)?.st_dev;
+                (rustix::fs::major(device), rustix::fs::minor(device))
+            }
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Self { major, minor })
     }
 }
 
