@@ -50,6 +50,7 @@ pub(crate) use connection::SavedConnection;
 
 use crate::replace::InheritedMount;
 use adapter::{Adapter, KnownInodes, SharedAdapter};
+use caller_identity::CallerIds;
 use connection::KernelOffer;
 use fuser::{Config, Filesystem, INodeNo, MountOption, Notifier, SessionACL};
 use futures::future::{BoxFuture, FutureExt};
@@ -227,6 +228,7 @@ struct AdapterParts {
     /// Whether id-mapped mounts of this filesystem are allowed. If so, most requests do not contain the caller's user
     /// and group.
     allows_idmap: bool,
+    caller_ids: CallerIds,
     opened: Arc<OpenedInodes>,
     known: Arc<KnownInodes>,
     mappable: Arc<MappableFiles>,
@@ -263,8 +265,12 @@ impl StartingMount {
         config
             .mount_options
             .extend(read_limit.map(MountOption::CUSTOM));
+        let pid_namespace = inherited
+            .as_ref()
+            .and_then(|mount| mount.connection.pid_namespace);
         let parts = AdapterParts {
             allows_idmap: config.acl == SessionACL::All,
+            caller_ids: CallerIds::new(pid_namespace),
             opened: Arc::default(),
             known: Arc::default(),
             mappable: Arc::default(),

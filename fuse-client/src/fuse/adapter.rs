@@ -12,7 +12,7 @@ mod writes;
 pub(super) use known_inodes::{KnownInodes, SavedKnownInodes};
 pub(super) use shared::SharedAdapter;
 
-use super::caller_identity::readable_xattrs;
+use super::caller_identity::{CallerIds, readable_xattrs};
 use super::connection::KernelOffer;
 use super::convert::{
     answer, birth_time, caller, creator, file_type, ino, nothing, rename_mode, seek_target,
@@ -74,6 +74,7 @@ pub(super) struct Adapter {
     exclusive: bool,
     /// See [`AdapterParts`].
     allows_idmap: bool,
+    caller_ids: CallerIds,
     flags: MountFlags,
     more_flags: MoreMountFlags,
     /// Whether the kernel checks who may set the flags of `chattr`.
@@ -103,6 +104,7 @@ impl Adapter {
     ) -> std::io::Result<Self> {
         let AdapterParts {
             allows_idmap,
+            caller_ids,
             opened,
             known,
             mappable,
@@ -113,7 +115,7 @@ impl Adapter {
         } = parts;
         Ok(Self {
             exclusive: filesystem.is_exclusive(),
-            waits: Arc::default(),
+            waits: Waits::new(caller_ids),
             syncer: Syncer::default(),
             hole_seeker: HoleSeeker::start(Arc::clone(&filesystem), Arc::clone(&notifier))?,
             write_retry: WriteRetry::new(Arc::clone(filesystem.store())),
@@ -121,6 +123,7 @@ impl Adapter {
             runtime,
             ttl,
             allows_idmap,
+            caller_ids,
             flags,
             more_flags,
             checks_flags: false,
@@ -770,7 +773,10 @@ impl Filesystem for Adapter {
         let name = name.as_bytes();
         let caller = caller(request);
         let outcome = if is_acl(name) {
-            let clear = setgid::must_clear(self.filesystem.getattr(ino).ok(), request.pid());
+            let clear = setgid::must_clear(
+                self.filesystem.getattr(ino).ok(),
+                self.caller_ids.of(request),
+            );
             self.filesystem.set_acl(ino, name, value, clear, caller)
         } else {
             self.filesystem.setxattr(ino, name, value, mode, caller)
@@ -797,7 +803,7 @@ impl Filesystem for Adapter {
     fn listxattr(&self, request: &Request, file: INodeNo, size: u32, reply: ReplyXattr) {
         let _begun = begin_request!(self, request, "listxattr", file);
         let names = self.filesystem.listxattr(ino(file));
-        let names = names.map(|names| readable_xattrs(names, request.pid()));
+        let names = names.map(|names| readable_xattrs(names, self.caller_ids.of(request)));
         reply_xattr("listxattr", names, size, reply);
     }
 

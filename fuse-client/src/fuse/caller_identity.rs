@@ -7,6 +7,7 @@
 use super::convert::caller;
 use fuser::Request;
 use qsfs_fs::filesystem::Caller;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Inode number of the initial user namespace (`USER_NS_INIT_INO` of `linux/nsfs.h`).
@@ -15,6 +16,35 @@ const INITIAL_USER_NAMESPACE: &str = "user:[4026531837]";
 const CAP_SYS_ADMIN: u32 = 21;
 /// Prefix of extended attributes that only administrators can see.
 const TRUSTED_PREFIX: &[u8] = b"trusted.";
+
+/// Gives the process ids of the callers of a mount.
+///
+/// The kernel numbers the callers in the PID namespace of the process that has mounted. A process that continues the
+/// mount in another namespace would find other programs under these numbers, so it treats all callers as hidden.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CallerIds {
+    /// Inode number of the namespace in which the kernel numbers the callers, if it is known.
+    pub(super) namespace: Option<u64>,
+    are_hidden: bool,
+}
+
+impl CallerIds {
+    /// `inherited` is the namespace that the former process of the mount has named, if any.
+    pub(super) fn new(inherited: Option<u64>) -> Self {
+        let own = std::fs::metadata("/proc/self/ns/pid").ok();
+        let own = own.map(|namespace| namespace.ino());
+        let namespace = inherited.or(own);
+        Self {
+            namespace,
+            are_hidden: namespace != own,
+        }
+    }
+
+    /// Returns the id of the calling thread, or 0 if this process cannot see the thread.
+    pub(super) fn of(self, request: &Request) -> u32 {
+        if self.are_hidden { 0 } else { request.pid() }
+    }
+}
 
 /// The values in the line of `/proc/PID/status` that begins with this name.
 pub(super) fn status_fields<'a>(
@@ -62,10 +92,10 @@ impl std::str::FromStr for ProcessStatus {
 
 /// Identifies the caller of a request that does not create a file. An unknown caller keeps the invalid user id and is
 /// therefore not treated as root.
-pub(super) fn resolve_caller(request: &Request) -> Caller {
+pub(super) fn resolve_caller(request: &Request, ids: CallerIds) -> Caller {
     let mut caller = caller(request);
     if request.uid().is_none()
-        && let Some(status) = ProcessStatus::of(request.pid())
+        && let Some(status) = ProcessStatus::of(ids.of(request))
     {
         (caller.uid, caller.gid) = (status.uid, status.gid);
     }

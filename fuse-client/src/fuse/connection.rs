@@ -65,6 +65,9 @@ pub(crate) struct SavedConnection {
     opened: Option<Vec<u64>>,
     mappable: HashMap<u64, u64>,
     known: SavedKnownInodes,
+    /// The namespace in which the kernel numbers the callers. Not every version sends it.
+    #[serde(default)]
+    pub(super) pid_namespace: Option<u64>,
 }
 
 /// A mount that reads no requests until this value is dropped.
@@ -103,6 +106,7 @@ impl PausedMount<'_> {
             opened: parts.opened.all(),
             mappable: parts.mappable.save(),
             known: parts.known.save(),
+            pid_namespace: parts.caller_ids.namespace,
         };
         Ok((parts.workers.duplicate_device()?, saved))
     }

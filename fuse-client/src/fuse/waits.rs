@@ -5,6 +5,7 @@
 //! waits, a thread polls the pending signals of all waiting callers. When the kernel reports a signal, the thread polls
 //! at once.
 
+use super::caller_identity::CallerIds;
 use super::signals::{CallerState, WaitKind, ends_wait};
 use fuser::{Errno, Request, RequestId};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -35,8 +36,8 @@ struct WaitList {
 }
 
 /// The requests that wait, which are ended early when their programs are interrupted.
-#[derive(Default)]
 pub(super) struct Waits {
+    caller_ids: CallerIds,
     list: Mutex<WaitList>,
     signalled: Condvar,
 }
@@ -66,6 +67,14 @@ impl Wait {
 }
 
 impl Waits {
+    pub(super) fn new(caller_ids: CallerIds) -> Arc<Self> {
+        Arc::new(Self {
+            caller_ids,
+            list: Mutex::default(),
+            signalled: Condvar::new(),
+        })
+    }
+
     /// Begins the wait of a request that continues in a task.
     pub(super) fn begin(self: &Arc<Self>, request: &Request, kind: WaitKind) -> Wait {
         let interrupted = CancellationToken::new();
@@ -85,7 +94,7 @@ impl Waits {
         interrupt: impl FnOnce() + Send + 'static,
     ) -> Listed {
         let waiting = WaitingRequest {
-            caller: request.pid(),
+            caller: self.caller_ids.of(request),
             kind,
             since: Instant::now(),
             signalled: false,

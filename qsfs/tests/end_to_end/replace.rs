@@ -1,10 +1,10 @@
 //! `qsfs mount --replace`: programs notice only a pause, whether the new process succeeds or fails.
 
-use crate::harness::patient_cluster;
+use crate::harness::{PROGRAM, patient_cluster};
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
-use qsfs_jepsen_tests::requirements::has_programs;
+use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, process, wait_for, wait_for_success};
 use std::fs::{self, File};
@@ -99,6 +99,26 @@ fn programs_notice_nothing_when_a_writer_is_replaced() {
         shell(&fresh.dir, "cat */named */mapped"),
         "before afterbefore afterabab"
     );
+    if is_root_to("create a PID namespace") {
+        callers_are_hidden_from_another_pid_namespace(&cluster, &fresh);
+    }
+}
+
+/// A new process in another PID namespace looked the callers up in its own `/proc`, where their ids mean other programs
+/// or none. So root no longer saw the attributes that only administrators may list.
+fn callers_are_hidden_from_another_pid_namespace(cluster: &DevCluster, mount: &ClientMachine) {
+    let old = pid_of(cluster, mount);
+    let mut unshare = Command::new("unshare");
+    unshare
+        .args(["--pid", "--mount-proc", "--kill-child", PROGRAM])
+        .args(cluster.words("--cluster ~/dev/cluster.toml mount -f dev --replace"))
+        .arg(&mount.dir);
+    // `BusyProgram` kills the process if the test fails.
+    let _new = BusyProgram(unshare.env("HOME", cluster.base()).spawn().unwrap());
+    process::wait_until_ended(old);
+    let script = "import os; os.setxattr('.', 'trusted.a', b'1'); print(os.listxattr('.'))";
+    let listed = shell(&mount.dir, &format!("python3 -c \"{script}\""));
+    assert_eq!(listed, "['trusted.a']\n");
 }
 
 #[test]

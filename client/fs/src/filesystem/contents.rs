@@ -371,8 +371,8 @@ impl FileSystem {
         })
     }
 
-    /// Implements `SEEK_DATA` and `SEEK_HOLE`. As on ext4, a block with any data in it is data as a whole. Programs rely
-    /// on that: `bmaptool` drops the part of a block in which a hole begins.
+    /// Implements `SEEK_DATA` and `SEEK_HOLE`. As on ext4, a block with any data in it is data as a whole. Programs
+    /// rely on that: `bmaptool` drops the part of a block in which a hole begins.
     pub fn seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
         self.seek_in_blocks(ino, offset, what, block_bytes())
     }

@@ -211,7 +211,7 @@ impl Adapter {
     /// not identify is looked up in `/proc`.
     pub(super) fn resizer(&self, request: &Request, file: INodeNo) -> Caller {
         if self.sets_id(file) {
-            resolve_caller(request)
+            resolve_caller(request, self.caller_ids)
         } else {
             caller(request)
         }

@@ -221,10 +221,10 @@ impl SharedAdapter {
             mount,
             runtime,
             flags,
+            waits: Waits::new(parts.caller_ids),
             parts,
             checks_flags: false,
             handles: Arc::default(),
-            waits: Arc::default(),
         }
     }
 

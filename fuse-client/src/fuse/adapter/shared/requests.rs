@@ -185,7 +185,7 @@ impl Filesystem for SharedAdapter {
             mtime,
         };
         let caller = if size.is_some() {
-            resolve_caller(request)
+            resolve_caller(request, self.parts.caller_ids)
         } else {
             caller(request)
         };
@@ -631,7 +631,7 @@ impl Filesystem for SharedAdapter {
                 .mount
                 .filesystem()
                 .and_then(|filesystem| filesystem.getattr(ino).ok());
-            let clear_setgid = setgid::must_clear(found, request.pid());
+            let clear_setgid = setgid::must_clear(found, self.parts.caller_ids.of(request));
             Change::SetAcl {
                 ino,
                 name,
@@ -687,7 +687,7 @@ impl Filesystem for SharedAdapter {
     }
 
     fn listxattr(&self, request: &Request, file: INodeNo, size: u32, reply: ReplyXattr) {
-        let pid = request.pid();
+        let pid = self.parts.caller_ids.of(request);
         self.serve(request, "listxattr", reply).run(
             async move |mount| {
                 mount
@@ -830,7 +830,8 @@ impl Filesystem for SharedAdapter {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let (handle, caller) = (self.handles.get(handle), resolve_caller(request));
+        let handle = self.handles.get(handle);
+        let caller = resolve_caller(request, self.parts.caller_ids);
         let change = Change::Fallocate {
             ino: ino(file),
             offset,
@@ -877,7 +878,8 @@ impl Filesystem for SharedAdapter {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let (handle, caller) = (self.handles.get(to_handle), resolve_caller(request));
+        let handle = self.handles.get(to_handle);
+        let caller = resolve_caller(request, self.parts.caller_ids);
         let bytes = length.min(COPY_BYTES_MAX.into());
         let copy = Change::Copy {
             from: (ino(from), from_offset),
