@@ -18,6 +18,6 @@ mod windows;
 pub use class::{Class, SharedClass};
 pub use limit::{Limit, LimitError};
 pub use scheduler::{Scheduler, scheduler};
-pub use socket::{TcpState, has_lost_address, use_bbr};
+pub use socket::{TcpState, has_lost_address, lacks_bbr, use_bbr};
 pub use stream::PacedStream;
 pub use throttle::Throttle;

@@ -1,6 +1,6 @@
 //! What the kernel knows about a TCP connection, and the choice of its congestion control.
 
-use socket2::SockRef;
+use socket2::{Domain, SockRef, Socket, Type};
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
@@ -119,9 +119,20 @@ impl TcpState {
 /// The usual default, CUBIC, takes every lost packet for congestion: with 200 ms and 1 % loss it carries 0.6 Mbit/s.
 pub fn use_bbr(socket: &impl AsFd) {
     if TcpState::of(socket).is_ok_and(|state| state.round_trip >= DISTANT) {
-        // Without BBR, everything still works at the pace of the system's congestion control.
+        // Without BBR, everything still works at the pace of the system's congestion control. `lacks_bbr` shows it.
         let _ = SockRef::from(socket).set_tcp_congestion(b"bbr");
     }
+}
+
+/// Whether the kernel refuses BBR to this process. If the process has `CAP_NET_ADMIN`, the kernel first tries to load
+/// the module, which blocks for a moment.
+pub fn lacks_bbr() -> bool {
+    refuses_congestion_control(b"bbr")
+}
+
+fn refuses_congestion_control(name: &[u8]) -> bool {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None);
+    socket.is_ok_and(|socket| socket.set_tcp_congestion(name).is_err())
 }
 
 /// Makes BBR forget its measurements, if the connection uses it. The connection keeps its congestion window.
@@ -146,7 +157,7 @@ pub fn has_lost_address(mut local: SocketAddr) -> bool {
 mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
 
-    use super::{RawTcpInfo, TcpState, has_lost_address, restart_bbr};
+    use super::{RawTcpInfo, TcpState, has_lost_address, refuses_congestion_control, restart_bbr};
     use socket2::SockRef;
     use std::io::{Read, Write};
     use std::mem::offset_of;
@@ -187,6 +198,12 @@ mod tests {
         assert_eq!(state.in_flight_of(1_250), 200);
         // The other bytes are lost, or have arrived out of order.
         assert_eq!(state.in_flight_of(90_000), 2 * 1_448);
+    }
+
+    #[test]
+    fn a_missing_congestion_control_is_noticed() {
+        assert!(!refuses_congestion_control(b"reno"));
+        assert!(refuses_congestion_control(b"missing"));
     }
 
     #[test]

@@ -9,8 +9,19 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two reports of an agent. From the answer, the agent learns of fenced clients, and that the leader runs.
 pub const AGENT_REPORT_INTERVAL: Duration = Duration::from_secs(3);
 
-static OWN: LazyLock<Mutex<ProcessReport>> = LazyLock::new(Mutex::default);
+static OWN: LazyLock<Mutex<ProcessReport>> = LazyLock::new(|| Mutex::new(kernel_facts()));
 static VERSION: OnceLock<&'static str> = OnceLock::new();
+
+/// The kernel is asked only once. If BBR is loaded later, the connections that exist by then still lack it.
+fn kernel_facts() -> ProcessReport {
+    let system = nix::sys::utsname::uname();
+    let release = system.map(|system| system.release().to_string_lossy().into_owned());
+    ProcessReport {
+        kernel: release.unwrap_or_default(),
+        lacks_bbr: qsfs_link::lacks_bbr(),
+        ..ProcessReport::default()
+    }
+}
 
 /// Sets the version of the program. Only the first call has an effect. The program adds its commit to the version in
 /// this way, because cargo would rebuild a library after each commit if the library knew the commit.

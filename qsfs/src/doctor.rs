@@ -1,5 +1,6 @@
 //! `qsfs doctor`: check this machine and its connections to the cluster.
 
+mod kernel;
 pub(crate) mod links;
 
 use crate::output::{print, print_value, printable};
@@ -35,12 +36,15 @@ struct DoctorCheck {
     name: &'static str,
     /// Each problem says what to do. The list is empty if the check has passed.
     problems: Vec<String>,
+    /// Facts that are worth knowing, but do not make the check fail.
+    notes: Vec<String>,
 }
 
 fn check(name: &'static str, problems: impl IntoIterator<Item = String>) -> DoctorCheck {
     DoctorCheck {
         name,
         problems: problems.into_iter().collect(),
+        notes: Vec::new(),
     }
 }
 
@@ -62,13 +66,24 @@ pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<u8
     ];
     let mut links = Vec::new();
     let asked = async { check_cluster(&connection?, &mut checks, &mut links).await }.await;
+    let processes = match &asked {
+        Ok(processes) => processes,
+        // The kernel of this machine is checked even if the cluster does not answer.
+        Err(_) => &vec![this_machine()],
+    };
+    checks.extend(kernel::checks(processes));
     checks.push(check("access to the cluster", asked.err().map(text)));
     if json {
         print_value(
             &serde_json::json!({"schema_version": SCHEMA_VERSION, "checks": checks, "links": links}),
         )?;
     } else {
-        for DoctorCheck { name, problems } in &checks {
+        for DoctorCheck {
+            name,
+            problems,
+            notes,
+        } in &checks
+        {
             let word = if problems.is_empty() {
                 style("ok     ").green()
             } else {
@@ -77,6 +92,9 @@ pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<u8
             print(&format!("{word}  {name}\n"))?;
             for problem in problems {
                 print(&format!("         - {}\n", printable(problem)))?;
+            }
+            for note in notes {
+                print(&format!("         note: {}\n", printable(note)))?;
             }
         }
         print(&links::render(&links))?;
@@ -97,11 +115,22 @@ fn short_of_space(dir: &Path) -> Option<String> {
     })
 }
 
+/// The report of this command, which stands for the mounts that the same user starts on this machine.
+fn this_machine() -> ProcessReport {
+    ProcessReport {
+        role: "this".to_owned(),
+        name: "machine".to_owned(),
+        host: qsfs_admin::address::host_name(),
+        ..qsfs_proto::process::report()
+    }
+}
+
+/// Adds the checks that need the cluster. Returns the reports of all its processes and of this machine.
 async fn check_cluster(
     connection: &ClusterConnection,
     checks: &mut Vec<DoctorCheck>,
     links: &mut Vec<LocationLink>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<ProcessReport>> {
     let tls = qsfs_proto::tls::client_config(connection.context().identity())?;
     let (mut problems, (silent_agents, answering)) = tokio::try_join!(
         unreachable_metads(connection),
@@ -135,10 +164,8 @@ async fn check_cluster(
         .max()
         .unwrap_or(0);
     processes.push(ProcessReport {
-        role: "this".to_owned(),
-        name: "machine".to_owned(),
         received_ms: leader_ms,
-        ..qsfs_proto::process::report()
+        ..this_machine()
     });
     checks.push(check("clocks", processes.iter().filter_map(wrong_clock)));
     checks.push(check(
@@ -156,7 +183,7 @@ async fn check_cluster(
     };
     checks.push(check("disks of the agents", warnings(false)));
     checks.push(check("notifications", warnings(true)));
-    Ok(())
+    Ok(processes)
 }
 
 fn wrong_clock(process: &ProcessReport) -> Option<String> {

@@ -266,6 +266,8 @@ arb_struct!(ProcessReport {
     shared,
     notify_id,
     notify_since_ms,
+    kernel,
+    lacks_bbr,
     role,
     name,
     host,

@@ -351,6 +351,8 @@ wire_struct!(ProcessReport {
     shared,
     notify_id,
     notify_since_ms,
+    kernel,
+    lacks_bbr,
     role,
     name,
     host,

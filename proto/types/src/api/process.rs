@@ -45,6 +45,11 @@ pub struct ProcessReport {
     pub notify_id: String,
     /// Since when the node delivers them, in ms since the epoch.
     pub notify_since_ms: u64,
+    /// Release of the kernel, as `uname -r` prints it. Empty if the process does not report it.
+    pub kernel: String,
+    /// Whether the kernel refused the congestion control BBR when the process started. False if the process does not
+    /// report it.
+    pub lacks_bbr: bool,
 }
 
 impl ProcessReport {
