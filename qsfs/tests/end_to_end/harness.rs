@@ -42,3 +42,11 @@ pub(crate) fn patient_three_locations() -> Option<ThreeLocations> {
     cluster.run("metad settings --down-after 30s").ok();
     Some(cluster)
 }
+
+/// Whether the kernel is older than this version of Linux. An older kernel may have a later feature all the same.
+pub(crate) fn kernel_is_before(version: [u32; 2]) -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let numbers = release.split(|letter: char| !letter.is_ascii_digit());
+    let numbers = numbers.take(2).map(|number| number.parse::<u32>().unwrap());
+    numbers.lt(version)
+}

@@ -1,13 +1,14 @@
 //! Uses of a mounted volume besides reading and writing: remounts, mapped owners, file handles, access for
 //! other users, and shutdown.
 
-use crate::harness::{PROGRAM, patient_cluster};
+use crate::harness::{PROGRAM, kernel_is_before, patient_cluster};
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::{COMMAND_DEADLINE, run_within};
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, process, wait_for, wait_for_success};
+use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
@@ -44,9 +45,10 @@ else:
             else: print(name, os.read(found, 100).decode())
 "#;
 
-/// Mounts a directory at a second place, with owners 0 to 65,535 mapped to 100,000 to 165,535.
+/// Mounts a directory at a second place, with owners 0 to 65,535 mapped to 100,000 to 165,535. Prints the errno
+/// if the kernel refuses that.
 const IDMAP: &str = r#"
-import ctypes, os, struct, subprocess, sys
+import ctypes, errno, os, struct, subprocess, sys
 source, target = sys.argv[1:]
 libc = ctypes.CDLL(None, use_errno=True)
 holder = subprocess.Popen(["unshare", "--user", "sh", "-c", "echo; read line"],
@@ -57,9 +59,11 @@ users = os.open(f"/proc/{holder.pid}/ns/user", os.O_RDONLY)
 tree = libc.syscall(428, -100, source.encode(), 1 | 0o2000000)  # open_tree(OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC)
 # mount_setattr(MOUNT_ATTR_IDMAP)
 mapped = libc.syscall(442, tree, b"", 0x1000, struct.pack("QQQQ", 0x100000, 0, 0, users), 32)
-error = os.strerror(ctypes.get_errno())
+error = ctypes.get_errno()
 holder.communicate(b"\n")
-assert mapped == 0, error
+if mapped != 0:
+    print(errno.errorcode[error])
+    sys.exit()
 assert libc.syscall(429, tree, b"", -100, target.encode(), 4) == 0, os.strerror(ctypes.get_errno())  # move_mount
 "#;
 
@@ -82,15 +86,45 @@ fn linux_uses_a_mounted_volume_in_every_way() {
         return;
     };
     names_may_contain_any_bytes(&cluster);
+    the_doctor_knows_what_this_kernel_lacks(&cluster);
     linked_files_and_birth_times_survive_a_crash(&cluster);
     if is_root_to("remount and act as other users") && has_programs(&["fusermount3", "pgrep"]) {
         a_remount_changes_read_only_mode(&cluster);
         owners_are_mapped(&cluster);
+        only_root_keeps_the_set_user_id_bit_when_it_truncates(&cluster);
         only_administrators_see_trusted_attributes(&cluster);
         handles_survive_a_remount(&cluster);
         an_ordinary_user_opens_a_mount_to_others(&cluster);
     }
     a_mount_ends_without_its_cluster(&cluster);
+}
+
+fn the_doctor_knows_what_this_kernel_lacks(cluster: &DevCluster) {
+    let json = |line| serde_json::from_str::<Value>(&cluster.run(line).stdout).unwrap();
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    wait_for("all processes to report their kernel", || {
+        let versions = json("version --all --json");
+        let processes = versions["processes"].as_array().unwrap();
+        let has_mount = processes.iter().any(|process| process["role"] == "mount");
+        let is_known = |process: &Value| process["kernel"] == release.trim();
+        holds(has_mount && processes.iter().all(is_known), &versions)
+    });
+    let report = json("doctor --json");
+    let texts = |name: &str, field: &str| {
+        let mut checks = report["checks"].as_array().unwrap().iter();
+        checks.find(|check| check["name"] == name).unwrap()[field].to_string()
+    };
+    assert_eq!(texts("kernels", "problems"), "[]");
+    let notes = texts("kernels", "notes");
+    assert_eq!(
+        notes.contains("idmapped"),
+        kernel_is_before([6, 12]),
+        "{notes}"
+    );
+    let bbr = texts("congestion control BBR", "problems");
+    for name in ["metad metad-1", "agent loc1/", "mount ", "this machine"] {
+        assert_eq!(bbr.contains(name), qsfs_link::lacks_bbr(), "{name}: {bbr}");
+    }
 }
 
 fn names_may_contain_any_bytes(cluster: &DevCluster) {
@@ -117,7 +151,11 @@ os.link(f"/proc/self/fd/{fd}", "linked", dst_dir_fd=directory, follow_symlinks=T
 fn linked_files_and_birth_times_survive_a_crash(cluster: &DevCluster) {
     let mount = cluster.mount();
     let seen = |at: &Path| {
-        let born = |name| fs::metadata(at.join(name)).unwrap().created().unwrap();
+        let born = |name| {
+            let time = fs::metadata(at.join(name)).unwrap().created().ok();
+            assert!(time.is_some() || kernel_is_before([6, 6]));
+            time
+        };
         let inodes = nix::sys::statvfs::statvfs(at).unwrap();
         let used = inodes.files() - inodes.files_free();
         (
@@ -197,7 +235,12 @@ fn owners_are_mapped(cluster: &DevCluster) {
     let theirs = cluster.mount().join("theirs");
     fs::create_dir(&theirs).unwrap();
     fs::write(theirs.join("old"), b"old").unwrap();
-    python(IDMAP, &[&text(&theirs), &text(&mapped)]);
+    let refusal = python(IDMAP, &[&text(&theirs), &text(&mapped)]);
+    if !refusal.is_empty() {
+        assert!(kernel_is_before([6, 12]), "{refusal}");
+        assert_eq!(refusal, "EINVAL\n");
+        return;
+    }
     let owner = |path: PathBuf| {
         fs::metadata(path)
             .map(|file| (file.uid(), file.gid()))
@@ -216,14 +259,16 @@ fn owners_are_mapped(cluster: &DevCluster) {
     }
     assert_eq!(owner(mapped.join("dir")), (100_000, 100_000));
     shell(cluster.base(), "umount mapped");
-    // When a file is truncated, root keeps its set-user-id bit and other users lose it, although the kernel
-    // does not pass on who truncates.
-    let program = theirs.join("program");
+}
+
+/// A kernel that allows mapped owners does not pass on who truncates a file.
+fn only_root_keeps_the_set_user_id_bit_when_it_truncates(cluster: &DevCluster) {
+    let program = cluster.mount().join("program");
     for (user, mode) in [(0, 0o4777), (NOBODY, 0o777)] {
         fs::write(&program, b"program").unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o4777)).unwrap();
         shell(
-            &theirs,
+            cluster.mount(),
             &format!("setpriv --reuid {user} --clear-groups truncate -s 3 program"),
         );
         assert_eq!(

@@ -1,12 +1,13 @@
 //! `qsfs mount --shared`: what holds across machines, and what happens when one of them fails.
 
-use crate::harness::patient_cluster;
+use crate::harness::{kernel_is_before, patient_cluster};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, FcntlArg, RenameFlags, fcntl, renameat2};
 use nix::sys::signal::Signal;
 use nix::unistd::{SysconfVar, Whence, lseek, sysconf};
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
+use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for};
 use qsfs_proto::api::SharedReport;
@@ -168,6 +169,29 @@ fn holes_are_whole_blocks(writer: &ClientMachine, readers: [&ClientMachine; 2]) 
     }
 }
 
+/// Stores a byte through a shared mapping. Prints the errno if the kernel refuses the mapping.
+const STORE_MAPPED: &str = "
+import errno, mmap
+with open('mapped', 'r+b') as file:
+    try:
+        with mmap.mmap(file.fileno(), 0) as pages: pages[0] = ord('b'); pages.flush()
+    except OSError as error: print(errno.errorcode[error.errno])
+";
+
+fn a_shared_mapping_works_or_is_refused(writer: &ClientMachine, reader: &ClientMachine) {
+    if !has_programs(&["python3"]) {
+        return;
+    }
+    fs::write(writer.dir.join("mapped"), "aa").unwrap();
+    let refusal = shell(&writer.dir, &format!("python3 -c \"{STORE_MAPPED}\""));
+    if refusal.is_empty() {
+        assert_eq!(read(reader, "mapped"), "ba");
+    } else {
+        assert!(kernel_is_before([6, 6]), "{refusal}");
+        assert_eq!(refusal, "ENODEV\n");
+    }
+}
+
 #[test]
 fn contents_follow_close_and_an_open_file_survives_its_removal() {
     let Some((cluster, [leader, one, two])) = start([&[], &[], &[]]) else {
@@ -219,6 +243,7 @@ fn contents_follow_close_and_an_open_file_survives_its_removal() {
     });
 
     holes_are_whole_blocks(&one, [&leader, &two]);
+    a_shared_mapping_works_or_is_refused(&one, &two);
     shell(&one.dir, "mkdir team && setfacl -d -m u:1234:rw team");
     shell(&two.dir, "touch team/file");
     assert!(shell(&leader.dir, "getfacl -n team/file").contains("user:1234:rw-"));

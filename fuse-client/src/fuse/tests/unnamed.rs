@@ -1,8 +1,9 @@
 //! `O_TMPFILE` and birth times.
 
-use super::{Mounted, python, until};
+use super::{Mounted, kernel_is_before, python, until};
 use qsfs_fs::namespace::Time;
 use std::fs;
+use std::io::ErrorKind;
 use std::time::SystemTime;
 
 #[test]
@@ -72,6 +73,14 @@ fn the_birth_time_is_that_of_the_creation_also_in_snapshots() {
     let Some(mounted) = Mounted::new() else {
         return;
     };
+    if let Err(error) = fs::metadata(&mounted.path).unwrap().created() {
+        // An older kernel shows no birth time, rather than a wrong one.
+        assert!(
+            kernel_is_before([6, 6]) && error.kind() == ErrorKind::Unsupported,
+            "{error}"
+        );
+        return;
+    }
     let born = |name: &str| {
         fs::metadata(mounted.path.join(name))
             .unwrap()
