@@ -35,6 +35,7 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
     ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
+use kernel::KernelChecks;
 use qsfs_fs::filesystem::{AttributeChange, FileSystem, NewMode, is_acl};
 use qsfs_fs::namespace::Time;
 use qsfs_metrics::{Histogram, HistogramTimer};
@@ -77,8 +78,7 @@ pub(super) struct Adapter {
     caller_ids: CallerIds,
     flags: MountFlags,
     more_flags: MoreMountFlags,
-    /// Whether the kernel checks who may set the flags of `chattr`.
-    checks_flags: bool,
+    kernel_checks: KernelChecks,
     opened: Arc<OpenedInodes>,
     /// Empty unless the mount has the option `noopen`.
     known: Arc<KnownInodes>,
@@ -126,7 +126,7 @@ impl Adapter {
             caller_ids,
             flags,
             more_flags,
-            checks_flags: false,
+            kernel_checks: KernelChecks::default(),
             opened,
             known,
             mappable,
@@ -768,6 +768,9 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let _begun = begin_request!(self, request, "setxattr", file);
+        if !self.kernel_checks.covers_xattr(name) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
         let mode = xattr_mode(flags);
         let ino = ino(file);
         let name = name.as_bytes();
@@ -809,6 +812,9 @@ impl Filesystem for Adapter {
 
     fn removexattr(&self, request: &Request, file: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _begun = begin_request!(self, request, "removexattr", file);
+        if !self.kernel_checks.covers_xattr(name) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
         let caller = caller(request);
         let outcome = self
             .filesystem
@@ -837,7 +843,7 @@ impl Filesystem for Adapter {
         reply: ReplyIoctl,
     ) {
         let _begun = begin_request!(self, request, "ioctl", file);
-        let asked = FlagsRequest::decode(command, input).filter(|_| self.checks_flags);
+        let asked = FlagsRequest::decode(command, input).filter(|_| self.kernel_checks.flags);
         let asked = match asked {
             Some(Ok(asked)) => asked,
             Some(Err(error)) => return reply.error(answer("ioctl", &error)),

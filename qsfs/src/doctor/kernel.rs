@@ -10,7 +10,7 @@ const FIRST_WITH_BBR: LinuxVersion = LinuxVersion(4, 9);
 /// What a mount lacks before each version.
 const MOUNT_FEATURES: [(LinuxVersion, &str); 9] = [
     (LinuxVersion(4, 5), "searching for holes"),
-    (LinuxVersion(4, 9), "enforcement of ACLs"),
+    (LinuxVersion(4, 9), "ACLs"),
     (LinuxVersion(4, 20), "large requests and instant copies"),
     (
         LinuxVersion(5, 2),

@@ -7,7 +7,7 @@ use super::{Adapter, handles};
 use crate::fuse::FOLLOWER_TTL;
 use crate::fuse::convert::ino;
 use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig};
-use qsfs_fs::filesystem::FsError;
+use qsfs_fs::filesystem::{FsError, is_acl};
 use qsfs_fs::namespace::Attributes;
 use std::ffi::OsStr;
 use std::io;
@@ -21,9 +21,37 @@ const BACKGROUND_REQUESTS_MAX: u16 = 64;
 /// `FS_APPEND_FL`, the flag of `chattr +a`.
 const APPEND_ONLY: u32 = 0x20;
 
-/// Enables the FUSE capabilities that every mount needs and those in `more`, and sets the limits on requests. Returns
-/// whether the kernel checks who may set the flags of `chattr`.
-pub(super) fn negotiate(config: &mut KernelConfig, allows_idmap: bool, more: InitFlags) -> bool {
+/// The permissions that only newer kernels check. The adapters refuse what the kernel does not check.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct KernelChecks {
+    /// Whether the kernel checks who may set the flags of `chattr`.
+    pub(super) flags: bool,
+    acls: bool,
+}
+
+impl KernelChecks {
+    fn of(offered: InitFlags) -> Self {
+        Self {
+            // Linux 5.13 added both this capability and the check of who may set `chattr` flags, so the capability
+            // shows that the kernel has the check.
+            flags: offered.contains(InitFlags::FUSE_SETXATTR_EXT),
+            acls: offered.contains(InitFlags::FUSE_POSIX_ACL),
+        }
+    }
+
+    /// Whether the kernel checks who may set or remove this extended attribute. Before Linux 4.9, it lets everybody
+    /// change an ACL, and with the ACL the mode of the file.
+    pub(super) fn covers_xattr(self, name: &OsStr) -> bool {
+        self.acls || !is_acl(name.as_bytes())
+    }
+}
+
+/// Enables the FUSE capabilities that every mount needs and those in `more`, and sets the limits on requests.
+pub(super) fn negotiate(
+    config: &mut KernelConfig,
+    allows_idmap: bool,
+    more: InitFlags,
+) -> KernelChecks {
     // `FUSE_ATOMIC_O_TRUNC` is not used, because with it a file is truncated before the kernel notices that the file is
     // a running program.
     let mut wanted = more
@@ -44,9 +72,7 @@ pub(super) fn negotiate(config: &mut KernelConfig, allows_idmap: bool, more: Ini
     // An error only means that the kernel uses smaller requests.
     let _ = config.set_max_write(REQUEST_BYTES_MAX);
     let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
-    // Linux 5.13 added both this capability and the check of who may set `chattr` flags, so the capability shows that
-    // the kernel has the check.
-    config.capabilities().contains(InitFlags::FUSE_SETXATTR_EXT)
+    KernelChecks::of(config.capabilities())
 }
 
 impl Adapter {
@@ -57,10 +83,10 @@ impl Adapter {
         };
         let mut more = caching | InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
         more.set(InitFlags::FUSE_WRITEBACK_CACHE, self.more_flags.writeback);
-        self.checks_flags = negotiate(config, self.allows_idmap, more);
-        // `checks_flags` shows the version of the kernel. Some older kernels write nothing back at `close`.
+        self.kernel_checks = negotiate(config, self.allows_idmap, more);
+        // The check of flags shows the version of the kernel. Some older kernels write nothing back at `close`.
         let options = self.more_flags.cache_options();
-        match options.is_empty() || (self.exclusive && self.checks_flags) {
+        match options.is_empty() || (self.exclusive && self.kernel_checks.flags) {
             true => Ok(()),
             false => Err(io::Error::other(format!(
                 "-o {options} needs Linux 5.13 and the only writer of the volume"
@@ -125,5 +151,20 @@ impl Adapter {
         } else {
             FopenFlags::empty()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn acls_can_be_changed_only_if_the_kernel_checks_them() {
+        let old = KernelChecks::of(InitFlags::FUSE_DONT_MASK);
+        let new = KernelChecks::of(InitFlags::FUSE_DONT_MASK | InitFlags::FUSE_POSIX_ACL);
+        for name in ["system.posix_acl_access", "system.posix_acl_default"].map(OsStr::new) {
+            assert!(!old.covers_xattr(name) && new.covers_xattr(name));
+        }
+        assert!(old.covers_xattr(OsStr::new("user.a")));
     }
 }

@@ -6,6 +6,7 @@
 
 mod requests;
 
+use super::kernel::KernelChecks;
 use crate::fuse::convert::{file_attr, logged};
 use crate::fuse::invalidator::drop_pages;
 use crate::fuse::signals::WaitKind;
@@ -42,8 +43,7 @@ pub(in crate::fuse) struct SharedAdapter {
     flags: MountFlags,
     /// Here, `opened` lists the files that have been mapped.
     parts: AdapterParts,
-    /// Whether the kernel checks who may set the flags of `chattr`.
-    checks_flags: bool,
+    kernel_checks: KernelChecks,
     /// The attributes of the root when they were last asked for.
     last_root: Mutex<Option<Attributes>>,
     /// The value of [`CONTROL_XATTR`], which is needed while the mount has no filesystem too.
@@ -223,7 +223,7 @@ impl SharedAdapter {
             flags,
             waits: Waits::new(parts.caller_ids),
             parts,
-            checks_flags: false,
+            kernel_checks: KernelChecks::default(),
             handles: Arc::default(),
         }
     }

@@ -95,7 +95,7 @@ impl Filesystem for SharedAdapter {
             | InitFlags::FUSE_FLOCK_LOCKS
             | InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
-        self.checks_flags = kernel::negotiate(config, self.parts.allows_idmap, more);
+        self.kernel_checks = kernel::negotiate(config, self.parts.allows_idmap, more);
         Ok(())
     }
 
@@ -625,6 +625,9 @@ impl Filesystem for SharedAdapter {
         _position: u32,
         reply: ReplyEmpty,
     ) {
+        if !self.kernel_checks.covers_xattr(name) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
         let (ino, name, value) = (ino(file), bytes(name), value.to_vec());
         let change = if is_acl(&name) {
             let found = self
@@ -699,6 +702,9 @@ impl Filesystem for SharedAdapter {
     }
 
     fn removexattr(&self, request: &Request, file: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        if !self.kernel_checks.covers_xattr(name) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
         self.change(
             request,
             "removexattr",
@@ -800,7 +806,8 @@ impl Filesystem for SharedAdapter {
         _output_bytes: u32,
         reply: ReplyIoctl,
     ) {
-        let asked = match FlagsRequest::decode(command, input).filter(|_| self.checks_flags) {
+        let asked = match FlagsRequest::decode(command, input).filter(|_| self.kernel_checks.flags)
+        {
             Some(Ok(asked)) => asked,
             Some(Err(error)) => return reply.error(answer("ioctl", &error)),
             None => return reply.error(Errno::ENOTTY),
