@@ -1,7 +1,8 @@
 //! What a notification says, and its JSON.
 //!
-//! The fields `subject`, `actor` and `detail` have the texts of clients as they are. The fields `text` and `content`
-//! are for chat services, which interpret them: there, such texts stand in a code span that they cannot leave.
+//! The fields `subject`, `actor` and `detail` have the texts of clients as they are. The fields `text`, `content` and
+//! `message` are for chat services, which interpret them: there, such texts stand in a code span that they cannot
+//! leave.
 
 use qsfs_proto::api::AuditEvent;
 use qsfs_proto::clock::format_rfc3339;
@@ -171,6 +172,8 @@ impl Notice {
             "text": text,
             "unfurl_links": false,
             "unfurl_media": false,
+            // For Gotify.
+            "message": text,
             // For Discord.
             "content": text,
             "allowed_mentions": { "parse": [] },
@@ -195,6 +198,7 @@ mod tests {
             serde_json::from_str(&Notice::of_audit(&event).to_json("c", "m1")).unwrap();
         assert_eq!(body["detail"], hostile);
         let text = body["text"].as_str().unwrap();
+        assert_eq!([&body["content"], &body["message"]], [text, text]);
         for markup in ["\n", "\r", "<", ">", "@", "&", "://", "\\", "\u{202E}"] {
             assert!(!text.contains(markup), "{markup:?} in {text}");
         }
