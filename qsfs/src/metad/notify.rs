@@ -1,7 +1,7 @@
 //! Notifications: a metadata node sends findings and grave events to a webhook or a command.
 //!
 //! ```text
-//! status, audit log -> watcher -> outbox (what is news, and who sends it) -> message -> webhook or command
+//! status, audit log -> watcher -> outbox (what is news) -> sender (who sends, and when) -> webhook or command
 //! ```
 //!
 //! The destination is a setting of the node, in its data directory. So the admin's cluster file can neither redirect
@@ -10,7 +10,9 @@
 mod destination;
 mod message;
 mod outbox;
+mod sender;
 mod settings;
+mod trust;
 mod watcher;
 mod webhook;
 
@@ -50,7 +52,11 @@ pub(super) fn start(data: &Path) {
             tokio::spawn(Watcher::new(data, (node, authority), destination, after).run());
         }
         // The cluster needs this node more than its notifications.
-        Err(error) => watcher::report_failure(&error),
+        Err(error) => {
+            let warning = sender::failure_warning(&error);
+            tracing::warn!("{warning}");
+            qsfs_proto::process::describe(|own| own.warnings.push(warning));
+        }
     }
 }
 

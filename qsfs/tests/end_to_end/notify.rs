@@ -40,7 +40,7 @@ fn answer(stream: impl Read + Write, status: u16, messages: &Mutex<Vec<Value>>) 
     }
     write!(
         reader.get_mut(),
-        "HTTP/1.1 {status} X\r\nlocation: {SECRET}\r\ncontent-length: 0\r\n\r\n"
+        "HTTP/1.1 {status} X\r\nlocation: {SECRET}\r\nretry-after: 2\r\ncontent-length: 0\r\n\r\n"
     )?;
     reader.get_mut().flush()
 }
@@ -187,10 +187,14 @@ fn a_follower_runs_its_command_and_a_restart_repeats_nothing() {
 fn a_test_message_needs_a_trusted_certificate_and_follows_no_redirection() {
     let daemons = daemons();
     let certificate = |file: &str| {
-        let made =
-            rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
-        std::fs::write(daemons.path(file), made.cert.pem()).expect("a file");
-        made
+        // As from `openssl req -x509`, the certificate calls itself an authority.
+        let mut parameters =
+            rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
+        parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let signing_key = rcgen::KeyPair::generate().expect("a key");
+        let cert = parameters.self_signed(&signing_key).expect("a certificate");
+        std::fs::write(daemons.path(file), cert.pem()).expect("a file");
+        rcgen::CertifiedKey { cert, signing_key }
     };
     certificate("other.pem");
     let own = certificate("own.pem");
@@ -225,9 +229,11 @@ fn a_test_message_needs_a_trusted_certificate_and_follows_no_redirection() {
         assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
         output
     };
-    test("other.pem").fails_naming(&["certificate"]);
+    test("other.pem").fails_naming(&["does not trust its certificate", "SSL_CERT_FILE"]);
     test("own.pem").ok();
     hook.status.store(307, Ordering::Relaxed);
     test("own.pem").fails_naming(&["307", "redirects"]);
+    hook.status.store(429, Ordering::Relaxed);
+    test("own.pem").fails_naming(&["429", "a pause of 2 s"]);
     assert_eq!(hook.received("test", "test").len(), 1);
 }

@@ -4,7 +4,7 @@
 //! each notice for a while, and send what they hold if that node fails: a duplicate is better than a lost message.
 
 use super::message::{Notice, NoticeEvent};
-use qsfs_proto::api::{AuditAction, AuditEvent, ProcessReport};
+use qsfs_proto::api::{AuditAction, AuditEvent};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,8 @@ const AUDIT_WAITING_MAX: usize = 64;
 /// How long a node holds a notice that another node should send. It covers the time until the failure of that node is
 /// known: a delivery that times out, and the life of its last report.
 const HOLD_MS: u64 = 120_000;
+/// A sender is behind when a notice has waited this long. The other nodes must learn of it within [`HOLD_MS`].
+const BEHIND_AFTER_MS: u64 = 45_000;
 /// A notice is given up when the destination has objected to it this often, so that it does not block the others.
 const OBJECTIONS_MAX: u32 = 5;
 
@@ -77,17 +79,6 @@ const fn is_grave(action: AuditAction) -> bool {
         action,
         Takeover | Fence | Removal | Retention | Rotation | Rollback
     )
-}
-
-/// Whether another node has delivered to the same destination for longer. A node that restarts does not take over, so
-/// it does not repeat what happened while it was away.
-pub(super) fn has_senior(processes: &[ProcessReport], own: &ProcessReport) -> bool {
-    processes.iter().any(|other| {
-        other.role == "metad"
-            && other.name != own.name
-            && other.notify_id == own.notify_id
-            && (other.notify_since_ms, &other.name) < (own.notify_since_ms, &own.name)
-    })
 }
 
 impl Outbox {
@@ -219,6 +210,13 @@ impl Outbox {
 
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
+    }
+
+    /// Whether a notice that this node must send has waited for long.
+    pub(super) fn is_behind(&self, now_ms: u64) -> bool {
+        self.waiting
+            .iter()
+            .any(|waiting| waiting.is_own && now_ms.abs_diff(waiting.queued_ms) >= BEHIND_AFTER_MS)
     }
 
     /// Makes this node the sender of all that waits.
@@ -402,28 +400,5 @@ mod tests {
         assert!(!outbox.is_empty());
         (0..OBJECTIONS_MAX).for_each(|_| outbox.record(Delivery::Objected));
         assert!(outbox.is_empty());
-    }
-
-    #[test]
-    fn each_destination_has_one_sender() {
-        let report = |name: &str, id: &str, notify_since_ms| ProcessReport {
-            role: "metad".to_owned(),
-            name: name.to_owned(),
-            notify_id: id.to_owned(),
-            notify_since_ms,
-            ..ProcessReport::default()
-        };
-        let all = [
-            report("a", "x", 9),
-            report("b", "x", 5),
-            report("c", "x", 5),
-            report("d", "y", 7),
-            report("e", "", 0),
-        ];
-        let senders = all[..4].iter().filter(|own| !has_senior(&all, own));
-        assert_eq!(
-            senders.map(|own| &*own.name).collect::<Vec<_>>(),
-            ["b", "d"]
-        );
     }
 }

@@ -1,25 +1,21 @@
 //! Posts JSON to a URL. Everything after the host is a secret, and appears in no message.
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use hyper::{Request, StatusCode, Uri, header};
+use super::trust;
+use anyhow::{Context as _, anyhow, ensure};
+use hyper::{HeaderMap, Request, StatusCode, Uri, header, http};
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
+use qsfs_proto::dial::first_of;
+use rustls::pki_types::ServerName;
 use std::fmt::{self, Write as _};
-use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Where Debian, Fedora, openSUSE and Alpine keep the certificates that the system trusts.
-const ROOT_FILES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
+/// Bounds of the pause for which a webhook can ask. A wrong header must neither cause a flood nor silence a node.
+const RETRY_AFTER_MIN_S: f64 = 1.0;
+const RETRY_AFTER_MAX_S: f64 = 3_600.0;
 
 /// The URL of a webhook.
 pub(super) struct Webhook {
@@ -37,20 +33,58 @@ pub(super) struct Webhook {
 
 /// The webhook has answered with a status other than success.
 #[derive(Debug, thiserror::Error)]
-#[error("it answered {0}{advice}", advice = self.advice())]
-pub(super) struct HttpRefusal(StatusCode);
+#[error("it answered {status}{advice}", advice = self.advice())]
+pub(super) struct HttpRefusal {
+    status: StatusCode,
+    retry_after: Option<Duration>,
+}
+
+/// Reads `Retry-After`, which has seconds or a date.
+fn read_retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+    let text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
+    let date = |name| httpdate::parse_http_date(text(name)?).ok();
+    let seconds = match date(header::RETRY_AFTER) {
+        // The date is meant on the clock of the webhook, which may differ from ours.
+        Some(end) => end
+            .duration_since(date(header::DATE).unwrap_or(now))
+            .map_or(0.0, |pause| pause.as_secs_f64()),
+        None => text(header::RETRY_AFTER)?.parse().ok()?,
+    };
+    Duration::try_from_secs_f64(seconds.clamp(RETRY_AFTER_MIN_S, RETRY_AFTER_MAX_S).ceil()).ok()
+}
 
 impl HttpRefusal {
-    fn advice(&self) -> &'static str {
-        match self.0.is_redirection() {
-            true => "; give the URL to which it redirects",
-            false => "",
+    pub(super) const fn new(status: StatusCode, retry_after: Option<Duration>) -> Self {
+        Self {
+            status,
+            retry_after,
         }
+    }
+
+    fn advice(&self) -> String {
+        match self.retry_after() {
+            Some(pause) => format!(", and asked for a pause of {} s", pause.as_secs()),
+            None if self.status.is_redirection() => {
+                "; give the URL to which it redirects".to_owned()
+            }
+            None => String::new(),
+        }
+    }
+
+    /// Whether the webhook works, but takes no message now. A 503 that names no time may come from a broken proxy.
+    pub(super) fn is_rate_limit(&self) -> bool {
+        self.status == StatusCode::TOO_MANY_REQUESTS
+            || (self.status == StatusCode::SERVICE_UNAVAILABLE && self.retry_after.is_some())
+    }
+
+    /// The pause for which a rate limit asks.
+    pub(super) fn retry_after(&self) -> Option<Duration> {
+        self.retry_after.filter(|_| self.is_rate_limit())
     }
 
     /// Whether the webhook objects to this message, so that it may accept the next one.
     pub(super) fn is_about_message(&self) -> bool {
-        matches!(self.0.as_u16(), 400 | 413 | 422)
+        matches!(self.status.as_u16(), 400 | 413 | 422)
     }
 }
 
@@ -151,26 +185,32 @@ impl Webhook {
             );
         }
         let request = request.body(json)?;
-        let socket = TcpStream::connect((self.host.as_str(), self.port))
-            .await
-            .context("connecting")?;
-        socket.set_nodelay(true)?;
-        let status = if self.is_tls {
+        let socket = self.connect().await.context("connecting")?;
+        let answer = if self.is_tls {
             let name = ServerName::try_from(self.host.clone())?;
-            let connector = tokio_rustls::TlsConnector::from(tls_config()?);
-            exchange(
-                connector
-                    .connect(name, socket)
-                    .await
-                    .context("starting TLS")?,
-                request,
-            )
-            .await?
+            let connector = tokio_rustls::TlsConnector::from(trust::tls_config()?);
+            let secured = connector.connect(name, socket).await;
+            let secured = secured.map_err(trust::explain).context("starting TLS")?;
+            exchange(secured, request).await?
         } else {
             exchange(socket, request).await?
         };
-        ensure!(status.is_success(), HttpRefusal(status));
+        ensure!(
+            answer.status.is_success(),
+            HttpRefusal::new(
+                answer.status,
+                read_retry_after(&answer.headers, SystemTime::now())
+            )
+        );
         Ok(())
+    }
+
+    /// Tries the addresses of the host side by side, so that a dead route does not use up the deadline.
+    async fn connect(&self) -> std::io::Result<TcpStream> {
+        let addresses = lookup_host((self.host.as_str(), self.port)).await?;
+        let socket = first_of(addresses, TcpStream::connect).await?;
+        socket.set_nodelay(true)?;
+        Ok(socket)
     }
 }
 
@@ -178,36 +218,11 @@ impl Webhook {
 async fn exchange(
     socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<String>,
-) -> anyhow::Result<StatusCode> {
+) -> anyhow::Result<http::response::Parts> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
     let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-    Ok(sender.send_request(request).await?.status())
-}
-
-/// Trusts what the system trusts. Unlike connections within the cluster, this also allows classical key exchange.
-fn tls_config() -> anyhow::Result<Arc<rustls::ClientConfig>> {
-    let files = match std::env::var_os("SSL_CERT_FILE") {
-        Some(file) => vec![PathBuf::from(file)],
-        None => ROOT_FILES.map(PathBuf::from).into(),
-    };
-    let pem = files
-        .iter()
-        .find_map(|file| std::fs::read(file).ok())
-        .unwrap_or_default();
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
-    if roots.is_empty() {
-        bail!(
-            "this machine trusts no certificates; install ca-certificates, or name a file in SSL_CERT_FILE"
-        );
-    }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?;
-    Ok(Arc::new(
-        config.with_root_certificates(roots).with_no_client_auth(),
-    ))
+    Ok(sender.send_request(request).await?.into_parts().0)
 }
 
 #[cfg(test)]
@@ -236,6 +251,37 @@ mod tests {
             .unwrap();
         assert_eq!(hook.login.as_deref(), Some(&b"me:a@b%"[..]));
         assert_eq!(hook.to_string(), "the webhook at chat.example:8443");
+    }
+
+    #[test]
+    fn retry_after_has_seconds_or_a_date_and_is_limited() {
+        let now = httpdate::parse_http_date("Tue, 01 Jan 2030 12:00:00 GMT").unwrap();
+        let pause_s = |value: &str, date: &str| {
+            let headers = [(header::RETRY_AFTER, value), (header::DATE, date)];
+            let headers = headers.map(|(name, value)| (name, value.parse().unwrap()));
+            read_retry_after(&headers.into_iter().collect(), now).map(|pause| pause.as_secs())
+        };
+        for (value, expected) in [
+            ("120", Some(120)),
+            ("1.5", Some(2)),
+            ("0", Some(1)),
+            ("99999999999999999999999", Some(3_600)),
+            ("Tue, 01 Jan 2030 12:01:30 GMT", Some(90)),
+            ("Tue, 01 Jan 2030 11:00:00 GMT", Some(1)),
+            ("Wed, 01 Jan 2031 12:00:00 GMT", Some(3_600)),
+            ("soon", None),
+            ("NaN", None),
+            ("", None),
+        ] {
+            assert_eq!(pause_s(value, ""), expected, "{value}");
+        }
+        assert_eq!(
+            pause_s(
+                "Tue, 01 Jan 2030 09:00:30 GMT",
+                "Tue, 01 Jan 2030 09:00:00 GMT"
+            ),
+            Some(30)
+        );
     }
 
     #[test]

@@ -1,0 +1,274 @@
+//! Decides whether the certificate of a webhook is trusted.
+//!
+//! A certificate is trusted if an authority of the system has signed it, or if the system trusts that very certificate.
+//! rustls alone refuses the second case for what `openssl req -x509` makes: such a certificate calls itself an
+//! authority, and has its host only as the common name.
+
+use anyhow::ensure;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, DigitallySignedStruct, SignatureScheme};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use x509_parser::certificate::X509Certificate;
+
+/// Where Debian, Fedora, openSUSE and Alpine keep the certificates that the system trusts.
+const ROOT_FILES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+/// Trusts what the system trusts. Unlike connections within the cluster, this also allows classical key exchange.
+pub(super) fn tls_config() -> anyhow::Result<Arc<rustls::ClientConfig>> {
+    let files = match std::env::var_os("SSL_CERT_FILE") {
+        Some(file) => vec![PathBuf::from(file)],
+        None => ROOT_FILES.map(PathBuf::from).into(),
+    };
+    let pem = files
+        .iter()
+        .find_map(|file| std::fs::read(file).ok())
+        .unwrap_or_default();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let trusted = CertificateDer::pem_slice_iter(&pem).flatten().collect();
+    let verifier = WebhookVerifier::new(trusted, Arc::clone(&provider))?;
+    let config = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    Ok(Arc::new(config.with_no_client_auth()))
+}
+
+/// Adds the next step to the error of a handshake, if the certificate is not trusted.
+pub(super) fn explain(error: io::Error) -> anyhow::Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            anyhow::anyhow!(
+                "this machine does not trust its certificate; put that certificate or its authority into \
+                 /usr/local/share/ca-certificates/webhook.crt and run update-ca-certificates, or name the file in \
+                 SSL_CERT_FILE"
+            )
+        }
+        _ => error.into(),
+    }
+}
+
+#[derive(Debug)]
+struct WebhookVerifier {
+    trusted: Vec<CertificateDer<'static>>,
+    by_authority: Arc<WebPkiServerVerifier>,
+}
+
+impl WebhookVerifier {
+    fn new(
+        trusted: Vec<CertificateDer<'static>>,
+        provider: Arc<CryptoProvider>,
+    ) -> anyhow::Result<Self> {
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add_parsable_certificates(trusted.iter().cloned());
+        ensure!(
+            !roots.is_empty(),
+            "this machine trusts no certificates; install ca-certificates, or name a file in SSL_CERT_FILE"
+        );
+        let by_authority =
+            WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build()?;
+        Ok(Self {
+            trusted,
+            by_authority,
+        })
+    }
+}
+
+/// Checks the dates, the purpose and the name of a certificate that needs no authority.
+fn check_trusted(
+    der: &CertificateDer<'_>,
+    certificate: &X509Certificate<'_>,
+    name: &ServerName<'_>,
+    now: UnixTime,
+) -> Result<(), rustls::Error> {
+    let now_s = now.as_secs().cast_signed();
+    if now_s < certificate.validity().not_before.timestamp() {
+        return Err(CertificateError::NotValidYet.into());
+    }
+    if now_s > certificate.validity().not_after.timestamp() {
+        return Err(CertificateError::Expired.into());
+    }
+    let is_for_servers = certificate
+        .extended_key_usage()
+        .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth));
+    if !is_for_servers {
+        return Err(CertificateError::InvalidPurpose.into());
+    }
+    // The common name counts only in a certificate that lists no other names.
+    let is_common_name = matches!(certificate.subject_alternative_name(), Ok(None))
+        && certificate
+            .subject()
+            .iter_common_name()
+            .filter_map(|common| common.as_str().ok())
+            .any(|common| common.eq_ignore_ascii_case(&name.to_str()));
+    if is_common_name {
+        return Ok(());
+    }
+    verify_server_name(&ParsedCertificate::try_from(der)?, name)
+}
+
+impl ServerCertVerifier for WebhookVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let refusal = match self.by_authority.verify_server_cert(
+            end_entity,
+            intermediates,
+            name,
+            ocsp_response,
+            now,
+        ) {
+            Ok(verified) => return Ok(verified),
+            Err(refusal) => refusal,
+        };
+        let Ok((_, certificate)) = x509_parser::parse_x509_certificate(end_entity) else {
+            return Err(refusal);
+        };
+        if self.trusted.iter().any(|trusted| trusted == end_entity) {
+            check_trusted(end_entity, &certificate, name, now)?;
+            Ok(ServerCertVerified::assertion())
+        } else if certificate.issuer() == certificate.subject() {
+            // rustls would name a lesser fault, such as `CaUsedAsEndEntity`.
+            Err(CertificateError::UnknownIssuer.into())
+        } else {
+            Err(refusal)
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.by_authority
+            .verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.by_authority
+            .verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.by_authority.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+
+    use super::*;
+    use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa};
+
+    const HOST: &str = "hook.example";
+
+    /// The parameters of `openssl req -x509 -subj /CN=hook.example`, for the years 2030 and 2031.
+    fn like_openssl(names: &[&str]) -> CertificateParams {
+        let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
+        let mut parameters = CertificateParams::new(names).unwrap();
+        parameters.distinguished_name.push(DnType::CommonName, HOST);
+        parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        parameters.not_before = rcgen::date_time_ymd(2030, 1, 1);
+        parameters.not_after = rcgen::date_time_ymd(2032, 1, 1);
+        parameters
+    }
+
+    fn self_signed(parameters: &CertificateParams) -> CertificateDer<'static> {
+        let key = rcgen::KeyPair::generate().unwrap();
+        parameters.self_signed(&key).unwrap().into()
+    }
+
+    /// Returns the reason of the refusal, or `None` if the certificate is accepted.
+    fn refusal(
+        trusted: &CertificateDer<'static>,
+        shown: &CertificateDer<'_>,
+        host: &str,
+        year: i32,
+    ) -> Option<CertificateError> {
+        let provider = rustls::crypto::aws_lc_rs::default_provider().into();
+        let verifier = WebhookVerifier::new(vec![trusted.clone()], provider).unwrap();
+        let now_s = rcgen::date_time_ymd(year, 6, 1).unix_timestamp();
+        let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(now_s.cast_unsigned()));
+        match verifier.verify_server_cert(shown, &[], &host.try_into().unwrap(), &[], now) {
+            Ok(_) => None,
+            Err(rustls::Error::InvalidCertificate(reason)) => Some(reason),
+            Err(other) => panic!("{other}"),
+        }
+    }
+
+    fn is_wrong_name(refusal: Option<&CertificateError>) -> bool {
+        matches!(
+            refusal,
+            Some(CertificateError::NotValidForNameContext { .. })
+        )
+    }
+
+    /// A certificate from `openssl req -x509` was refused with `CaUsedAsEndEntity`, although the system trusted it.
+    #[test]
+    fn a_trusted_self_signed_certificate_is_accepted_for_its_name_and_dates() {
+        use CertificateError::{Expired, NotValidYet};
+        for names in [&[][..], &[HOST]] {
+            let own = self_signed(&like_openssl(names));
+            assert_eq!(refusal(&own, &own, HOST, 2031), None);
+            assert_eq!(refusal(&own, &own, HOST, 2029), Some(NotValidYet));
+            assert_eq!(refusal(&own, &own, HOST, 2032), Some(Expired));
+            assert!(is_wrong_name(
+                refusal(&own, &own, "other.example", 2031).as_ref()
+            ));
+        }
+    }
+
+    #[test]
+    fn the_common_name_does_not_count_beside_other_names() {
+        let own = self_signed(&like_openssl(&["other.example"]));
+        assert!(is_wrong_name(refusal(&own, &own, HOST, 2031).as_ref()));
+    }
+
+    #[test]
+    fn a_trusted_certificate_of_a_client_is_refused() {
+        let mut parameters = like_openssl(&[HOST]);
+        parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        let own = self_signed(&parameters);
+        assert_eq!(
+            refusal(&own, &own, HOST, 2031),
+            Some(CertificateError::InvalidPurpose)
+        );
+    }
+
+    #[test]
+    fn a_copy_of_a_trusted_certificate_with_another_key_is_refused() {
+        let parameters = like_openssl(&[HOST]);
+        assert_eq!(
+            refusal(
+                &self_signed(&parameters),
+                &self_signed(&parameters),
+                HOST,
+                2031
+            ),
+            Some(CertificateError::UnknownIssuer)
+        );
+    }
+}
