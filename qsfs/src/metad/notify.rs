@@ -10,6 +10,7 @@
 mod destination;
 mod message;
 mod outbox;
+mod sandbox;
 mod sender;
 mod settings;
 mod trust;
@@ -21,7 +22,7 @@ pub(crate) use settings::{NotifyArguments, NotifyChange};
 use crate::output::print;
 use anyhow::Context as _;
 use clap::Args;
-use destination::CommandOutput;
+use destination::{CommandOutput, Destination};
 use message::Notice;
 use qsfs_metad::node::datadir::DataDir;
 use settings::NotifySettings;
@@ -78,7 +79,19 @@ pub(super) async fn test(arguments: &NotifyTestArguments) -> anyhow::Result<()> 
         Err(_) => (String::new(), qsfs_admin::address::host_name()),
     };
     let body = Notice::test(crate::units::now_ms()).to_json(&sender.0, &sender.1);
-    let sent = destination.send(body, CommandOutput::Shown).await;
+    if matches!(destination, Destination::Command(_))
+        && let Some(user) = sandbox::enter(data)?
+    {
+        print(&format!(
+            "the command runs as the user {user} and cannot gain privileges, as in the service\n"
+        ))?;
+    }
+    // Ctrl-C does not reach a command, which has a process group of its own. Dropping the delivery ends that group.
+    let sent = tokio::select! {
+        biased;
+        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("it was interrupted")),
+        sent = destination.send(body, CommandOutput::Shown) => sent,
+    };
     sent.with_context(|| format!("sending a test message to {destination}"))?;
     print(&format!("sent a test message to {destination}\n"))
 }

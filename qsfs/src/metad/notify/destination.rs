@@ -1,7 +1,7 @@
 //! Delivers one message, to a webhook or to a program.
 
-use super::NotifyArguments;
 use super::webhook::Webhook;
+use super::{NotifyArguments, sandbox};
 use anyhow::{Context as _, anyhow, ensure};
 use aws_lc_rs::hmac;
 use nix::sys::signal::{Signal, killpg};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 /// Time limit for the delivery of one message.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -58,24 +58,26 @@ impl Destination {
                 posted
                     .map_err(|_| anyhow!("it has not answered within {} s", DEADLINE.as_secs()))?
             }
-            Self::Command(program) => run(program, json, output, DEADLINE).await,
+            Self::Command(program) => run(program, json, output).await,
         }
     }
 }
 
-async fn run(
-    program: &Path,
-    json: String,
-    output: CommandOutput,
-    deadline: Duration,
-) -> anyhow::Result<()> {
+/// Kills the process group of a command that has not ended. Its children, such as a hanging mailer, end with it.
+struct RunningCommand(Child);
+
+impl Drop for RunningCommand {
+    fn drop(&mut self) {
+        if let Some(pid) = self.0.id() {
+            let _ = killpg(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
+        }
+    }
+}
+
+async fn run(program: &Path, json: String, output: CommandOutput) -> anyhow::Result<()> {
     let mut command = Command::new(program);
     if matches!(output, CommandOutput::Discarded) {
-        // A group of its own lets a timeout end the children of a script too. In a terminal, Ctrl-C does that.
-        command
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .process_group(0);
+        command.stdout(Stdio::null()).stderr(Stdio::null());
     }
     for name in NotifyArguments::VARIABLES
         .into_iter()
@@ -83,29 +85,24 @@ async fn run(
     {
         command.env_remove(name);
     }
-    let mut child = command
-        .stdin(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .context("starting it")?;
-    let mut input = child.stdin.take().context("its input is piped")?;
+    let child = command.stdin(Stdio::piped()).process_group(0).spawn();
+    let mut running = RunningCommand(child.context("starting it")?);
+    let mut input = running.0.stdin.take().context("its input is piped")?;
     let finished = async {
         // A program need not read its input.
         let _ = input.write_all((json + "\n").as_bytes()).await;
         drop(input);
-        child.wait().await
+        running.0.wait().await
     };
-    let Ok(status) = tokio::time::timeout(deadline, finished).await else {
-        if let (CommandOutput::Discarded, Some(pid)) = (output, child.id()) {
-            let _ = killpg(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
-        }
+    let advice = sandbox::advice();
+    let Ok(status) = tokio::time::timeout(DEADLINE, finished).await else {
         return Err(anyhow!(
-            "it was killed, because it had not ended after {} s",
-            deadline.as_secs()
+            "it was killed, because it had not ended after {} s{advice}",
+            DEADLINE.as_secs()
         ));
     };
     let status = status?;
-    ensure!(status.success(), "it ended with {status}");
+    ensure!(status.success(), "it ended with {status}{advice}");
     Ok(())
 }
 
@@ -116,8 +113,9 @@ mod tests {
     use super::*;
     use qsfs_jepsen_tests::dev_cluster::shell;
     use qsfs_jepsen_tests::wait::{holds, wait_for};
+    use std::pin::pin;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_hanging_command_is_killed_with_its_children() {
         let dir = tempfile::tempdir().unwrap();
         // Another process writes the script, so that no thread of this process has it open when it runs.
@@ -125,15 +123,15 @@ mod tests {
             dir.path(),
             r#"printf '#!/bin/sh\nsleep 600 & echo $! > "$0.pid"; wait\n' > hang; chmod +x hang"#,
         );
-        let sent = run(
-            &dir.path().join("hang"),
-            String::new(),
-            CommandOutput::Discarded,
-            Duration::from_secs(3),
-        )
-        .await;
-        assert!(sent.unwrap_err().to_string().contains("was killed"));
-        let pid = std::fs::read_to_string(dir.path().join("hang.pid")).unwrap();
+        let program = dir.path().join("hang");
+        let pid_file = dir.path().join("hang.pid");
+        let read_pid = || std::fs::read_to_string(&pid_file).unwrap_or_default();
+        let mut sent = pin!(run(&program, String::new(), CommandOutput::Shown));
+        assert!(futures::poll!(&mut sent).is_pending());
+        wait_for("the child", || holds(read_pid().ends_with('\n'), "no pid"));
+        // The clock is paused, so the deadline passes as soon as the test waits.
+        assert!(sent.await.unwrap_err().to_string().contains("was killed"));
+        let pid = read_pid();
         wait_for("the child to end", || {
             let line = std::fs::read(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default();
             holds(line.is_empty(), "it runs")
