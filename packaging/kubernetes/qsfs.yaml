@@ -55,6 +55,14 @@ apiVersion: v1
 kind: ServiceAccount
 metadata: {name: qsfs-node, namespace: qsfs}
 ---
+# Source: qsfs/templates/notify.yaml
+# The URL of the webhook, or "off". Without that word, a node would keep the URL that it had.
+apiVersion: v1
+kind: Secret
+metadata: {name: qsfs-notify, namespace: qsfs}
+data: {url: "b2Zm"}
+
+---
 # Source: qsfs/templates/classes.yaml
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -362,7 +370,8 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 100Gi}}
   template:
-    metadata: {labels: {app: qsfs-agent}}
+    metadata:
+      labels: {app: qsfs-agent}
     spec:
       serviceAccountName: qsfs-agent
       priorityClassName: system-cluster-critical
@@ -430,7 +439,8 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 20Gi}}
   template:
-    metadata: {labels: {app: qsfs-metad}}
+    metadata:
+      labels: {app: qsfs-metad}
     spec:
       serviceAccountName: qsfs-metad
       priorityClassName: system-cluster-critical
@@ -473,6 +483,12 @@ spec:
         - name: metad
           image: "localhost/qsfs:0.7.0"
           args: [metad, serve, --data=/var/lib/qsfs/metad, "--metrics=:9400"]
+          env:
+            # The secret is optional, because the cluster needs this node more than its notifications.
+            - name: QSFS_NOTIFY
+              valueFrom:
+                secretKeyRef: {name: "qsfs-notify", key: url, optional: true}
+            - {name: QSFS_NOTIFY_AFTER, value: "1m"}
           startupProbe: {tcpSocket: {port: 7400}, failureThreshold: 180}
           readinessProbe: {tcpSocket: {port: 7400}}
           livenessProbe: {httpGet: {path: /metrics, port: 9400}, timeoutSeconds: 5, failureThreshold: 12}

@@ -23,6 +23,17 @@ agent:
   nodeSelector: {}
   resources: {requests: {cpu: 250m, memory: 256Mi}, limits: {memory: 2Gi}}
 
+# The webhook to which the metadata nodes send findings. Without url and existingSecret, they send nothing.
+notify:
+  # The chart stores it in the secret qsfs-notify.
+  url: ""
+  # Instead of url: a secret with the key url, in the namespace of the release.
+  existingSecret: ""
+  # A secret with the key ca.crt, which is trusted instead of the authorities of the image.
+  caSecret: ""
+  # How long a finding must last, or be gone, before that is sent.
+  after: 1m
+
 controller:
   resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 4Gi}}
 mounts:

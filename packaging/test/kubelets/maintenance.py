@@ -12,11 +12,12 @@ import sys
 import threading
 from pathlib import Path
 
+import notifications
 from stand_ins import call_controller, provision, run_registrar
 from tools import NODES, PACKAGING, apply, get, say, sh, wait_for
 
 WORK, IS_QUICK = Path(sys.argv[1]), "--quick" in sys.argv
-CHART = f"qsfs {PACKAGING}/kubernetes/chart -n qsfs --set agent.capacity=4GiB"
+CHART = f"qsfs {PACKAGING}/kubernetes/chart -n qsfs --set agent.capacity=4GiB {notifications.VALUES}"
 # The last file of a pod takes 16 seconds on this link.
 UPLINK = "rate 20mbit burst 64k latency 200ms"
 
@@ -70,6 +71,7 @@ def install():
     wait_for("the nodes", lambda: sh("kubectl get nodes").count(" Ready ") == 3)
     add_local_disks()
     sh("kubectl create namespace qsfs && kubectl label namespace qsfs pod-security.kubernetes.io/enforce=privileged")
+    notifications.start_webhook()
     sh(f"helm install {CHART} --set image=localhost/qsfs:old")
     for file in ["qsfs.yaml", "example.yaml", "s3-claim.yaml"]:
         sh(f"kubectl apply --dry-run=server --validate=strict -f {PACKAGING}/kubernetes/{file}")
@@ -77,6 +79,9 @@ def install():
         sh(f"! kubectl -n qsfs auth can-i get secrets/qsfs-admin --as system:serviceaccount:qsfs:qsfs-{account}")
     backends = wait_until_healthy()["backends"]
     assert {backend["location"] for backend in backends} == {"zone-1", "zone-2", "zone-3"}
+    assert "s3cret" not in sh("kubectl -n qsfs get statefulsets,pods -o json")
+    sh("kubectl -n qsfs exec qsfs-metad-1 -c metad -- qsfs metad notify-test")
+    assert notifications.received(event="test")
     say("the chart is installed")
 
 
@@ -230,6 +235,13 @@ def serve_objects(volume):
     sh(f"helm upgrade {CHART} --reset-then-reuse-values --set s3.volume=")
 
 
+def check_notifications(removed_volume: str) -> None:
+    wait_for("a notification", lambda: notifications.received(event="audit", name="removal", subject=removed_volume))
+    say("the webhook has been told of the removal of a volume")
+    sh(f"helm upgrade {CHART} --reset-then-reuse-values --set-file notify.url=/dev/null")
+    assert sh("kubectl -n qsfs get secret qsfs-notify -o jsonpath={.data.url} | base64 -d") == "off"
+
+
 def main():
     install()
     for node in NODES:
@@ -254,6 +266,7 @@ def main():
     wait_until_healthy()
     call_controller("DeleteVolume", volume_id=volume)
     call_controller("DeleteVolume", volume_id=shared_volume)
+    check_notifications(shared_volume)
     say("passed")
 
 

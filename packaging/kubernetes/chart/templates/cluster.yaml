@@ -1,5 +1,6 @@
 {{- range $role, $port := dict "metad" 7400 "agent" 7410 }}
 {{- $values := get $.Values $role }}
+{{- $notify := and (eq $role "metad") $.Values.notify | default dict }}
 {{- if $values.replicas }}
 ---
 apiVersion: v1
@@ -36,7 +37,12 @@ spec:
         storageClassName: {{ quote . }}
         {{- end }}
   template:
-    metadata: {labels: {app: qsfs-{{ $role }}}}
+    metadata:
+      labels: {app: qsfs-{{ $role }}}
+      {{- with $notify.url }}
+      # A new URL restarts the pods. The hash is too short to confirm a guess of the URL.
+      annotations: {qsfs/notify-url: {{ toString . | sha256sum | trunc 4 | quote }}}
+      {{- end }}
     spec:
       serviceAccountName: qsfs-{{ $role }}
       priorityClassName: system-cluster-critical
@@ -55,6 +61,10 @@ spec:
       volumes:
         - name: admin
           secret: {secretName: qsfs-admin, optional: {{ eq $role "metad" }}, defaultMode: 0440}
+        {{- with $notify.caSecret }}
+        - name: notify-ca
+          secret: {secretName: {{ quote . }}, optional: true}
+        {{- end }}
       initContainers:
         - name: join
           image: {{ quote $.Values.image }}
@@ -82,6 +92,17 @@ spec:
         - name: {{ $role }}
           image: {{ quote $.Values.image }}
           args: [{{ $role }}, serve, --data=/var/lib/qsfs/{{ $role }}, "--metrics=:9400"]
+          {{- with $notify }}
+          env:
+            # The secret is optional, because the cluster needs this node more than its notifications.
+            - name: QSFS_NOTIFY
+              valueFrom:
+                secretKeyRef: {name: {{ .existingSecret | default "qsfs-notify" | quote }}, key: url, optional: true}
+            - {name: QSFS_NOTIFY_AFTER, value: {{ .after | default "1m" | quote }}}
+            {{- if .caSecret }}
+            - {name: SSL_CERT_FILE, value: /etc/qsfs-notify/ca.crt}
+            {{- end }}
+          {{- end }}
           startupProbe: {tcpSocket: {port: {{ $port }}}, failureThreshold: 180}
           readinessProbe: {tcpSocket: {port: {{ $port }}}}
           livenessProbe: {httpGet: {path: /metrics, port: 9400}, timeoutSeconds: 5, failureThreshold: 12}
@@ -91,6 +112,9 @@ spec:
             - {name: data, mountPath: /var/lib/qsfs}
         {{- if eq $role "metad" }}
             - {name: admin, mountPath: /etc/qsfs}
+            {{- if $notify.caSecret }}
+            - {name: notify-ca, mountPath: /etc/qsfs-notify}
+            {{- end }}
         - name: secrets
           image: {{ quote $.Values.image }}
           args: [kubernetes, secrets, --authority=/var/lib/qsfs/metad, --namespace={{ $.Release.Namespace }}]
