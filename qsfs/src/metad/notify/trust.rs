@@ -140,7 +140,7 @@ impl ServerCertVerifier for WebhookVerifier {
         let Ok((_, certificate)) = x509_parser::parse_x509_certificate(end_entity) else {
             return Err(refusal);
         };
-        if self.trusted.iter().any(|trusted| trusted == end_entity) {
+        if self.trusted.contains(end_entity) {
             check_trusted(end_entity, &certificate, name, now)?;
             Ok(ServerCertVerified::assertion())
         } else if certificate.issuer() == certificate.subject() {
