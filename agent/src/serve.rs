@@ -45,7 +45,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use supervisor::Supervisor;
-use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -91,7 +90,7 @@ async fn serve_with(
     let identity = Identity::load(&data.identity())?;
     certificate::check(&identity)?;
     let identity = LiveIdentity::new(identity);
-    let listener = TcpListener::bind(config.listen)
+    let listener = qsfs_link::listen(config.listen)
         .await
         .map_err(|source| AgentError::Listen {
             address: config.listen.to_string(),

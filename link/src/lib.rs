@@ -9,6 +9,7 @@
 
 mod class;
 mod limit;
+mod listen;
 mod scheduler;
 mod socket;
 mod stream;
@@ -17,6 +18,7 @@ mod windows;
 
 pub use class::{Class, SharedClass};
 pub use limit::{Limit, LimitError};
+pub use listen::listen;
 pub use scheduler::{Scheduler, scheduler};
 pub use socket::{TcpState, has_lost_address, lacks_bbr, use_bbr};
 pub use stream::PacedStream;

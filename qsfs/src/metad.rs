@@ -273,7 +273,8 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
             if address.is_some() || !notify.is_empty() {
                 let _locked = DataDir::lock_node(&data)?;
                 if let Some(address) = address {
-                    listener = Some(listen(address).await?);
+                    let bound = qsfs_link::listen(address).await;
+                    listener = Some(bound.with_context(|| cannot_listen(address))?);
                     DataDir::set_addresses(&data, Some(address.to_string()), None)?;
                 }
                 notify.save(&data)?;
@@ -292,10 +293,16 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
     }
 }
 
+/// Opens the listener of a new node. The machine must have the address, so that a mistyped one is not stored.
 async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address).await.with_context(|| {
-        format!("cannot listen on {address}; stop the process that uses it, or give another address with --listen")
-    })
+    let bound = TcpListener::bind(address).await;
+    bound.with_context(|| cannot_listen(address))
+}
+
+fn cannot_listen(address: SocketAddr) -> String {
+    format!(
+        "cannot listen on {address}; stop the process that uses it, or give another address with --listen"
+    )
 }
 
 /// Serves on `listener`, or on the address of the node if it is `None`.

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::net::{UnixListener, UnixStream};
 
 /// Maximum length of a password in the protocol.
 const PASSWORD_BYTES_MAX: usize = 128;
@@ -311,7 +311,7 @@ async fn open(arguments: &ServeArguments, mode: RunningMode) -> anyhow::Result<A
 
 async fn bind(place: &ListenArgument) -> anyhow::Result<Listener> {
     let path = match place {
-        ListenArgument::Tcp(address) => return Ok(TcpListener::bind(address).await?.into()),
+        ListenArgument::Tcp(address) => return Ok(qsfs_link::listen(address).await?.into()),
         ListenArgument::Unix(path) => path,
     };
     match UnixListener::bind(path) {

@@ -9,6 +9,7 @@ use hyper_util::rt::TokioIo;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt;
+use std::io;
 use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
@@ -35,7 +36,7 @@ pub enum HttpAddress {
     Auto,
     /// Nowhere: the server does not run.
     Off,
-    /// At this address, which must be available.
+    /// At this address, whose port must be free.
     At(SocketAddr),
 }
 
@@ -83,15 +84,18 @@ impl HttpAddress {
     ) -> anyhow::Result<Option<TcpListener>> {
         match self {
             Self::Off => Ok(None),
-            Self::At(address) => TcpListener::bind(address).await.map(Some).with_context(|| {
+            Self::At(address) => qsfs_link::listen(address).await.map(Some).with_context(|| {
                 format!("cannot listen on {address}; give another address with {option}")
             }),
             Self::Auto => {
                 let ports = default.port()..default.port() + DEFAULT_PORTS;
-                let addresses: Vec<_> = ports
-                    .map(|port| SocketAddr::new(default.ip(), port))
-                    .collect();
-                let bound = TcpListener::bind(&addresses[..]).await;
+                let mut bound = Err(io::ErrorKind::AddrInUse.into());
+                for port in ports {
+                    bound = qsfs_link::listen(SocketAddr::new(default.ip(), port)).await;
+                    if bound.is_ok() {
+                        break;
+                    }
+                }
                 if let Err(error) = &bound {
                     tracing::warn!(%error, "cannot listen on {default}; give another address with {option}");
                 }

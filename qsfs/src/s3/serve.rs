@@ -164,8 +164,8 @@ impl ServeArguments {
     }
 
     /// Returns the listener and its URL.
-    fn bind(&self) -> anyhow::Result<(TcpListener, String)> {
-        let listener = TcpListener::bind(self.listen).with_context(|| {
+    async fn bind(&self) -> anyhow::Result<(TcpListener, String)> {
+        let listener = qsfs_link::listen(self.listen).await.with_context(|| {
             format!(
                 "cannot listen on {}; give another address with --listen",
                 self.listen
@@ -182,14 +182,14 @@ impl ServeArguments {
             "http"
         };
         let url = format!("{scheme}://{}", listener.local_addr()?);
-        Ok((listener, url))
+        Ok((listener.into_std()?, url))
     }
 }
 
 pub(super) async fn run(arguments: ServeArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let gateway_options = arguments.gateway_options()?;
     let options = arguments.volume_options(cluster)?;
-    let (listener, url) = arguments.bind()?;
+    let (listener, url) = arguments.bind().await?;
     daemon::raise_open_file_limit(qsfs_s3::CONNECTIONS_MAX as u64);
     local_volume::check_volume(&options).await?;
     arguments.metrics.serve(DaemonRole::S3).await?;
