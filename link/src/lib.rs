@@ -8,6 +8,8 @@
 //! server. The decisions are pure functions in the modules `windows` and `throttle`.
 
 mod class;
+mod clock;
+mod congestion;
 mod limit;
 mod listen;
 mod scheduler;

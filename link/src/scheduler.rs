@@ -1,5 +1,6 @@
 //! The state that all connections of a process share.
 
+use crate::clock::PhaseClock;
 use crate::windows::{Decision, Observation, Sender, Windows};
 use crate::{Class, Throttle};
 use parking_lot::Mutex;
@@ -17,10 +18,9 @@ pub fn scheduler() -> &'static Scheduler {
 /// Decides what a process sends next, and keeps its traffic within the rate limits that the user has set.
 #[derive(Debug)]
 pub struct Scheduler {
-    windows: Mutex<Windows<IpAddr>>,
+    /// One lock covers both, so that the windows never see the time go backwards.
+    windows: Mutex<(Windows<IpAddr>, PhaseClock)>,
     started: Instant,
-    /// The Unix time of `started`. It makes all processes empty the queues of a link at the same moment.
-    started_unix: Duration,
     upload: Throttle,
     download: Throttle,
     sent_bytes: [AtomicU64; Class::ALL.len()],
@@ -31,7 +31,6 @@ impl Scheduler {
         Self {
             windows: Mutex::default(),
             started: Instant::now(),
-            started_unix: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
             upload: Throttle::default(),
             download: Throttle::default(),
             sent_bytes: Default::default(),
@@ -57,8 +56,11 @@ impl Scheduler {
         self.sent_bytes[class as usize].fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(crate) fn decide(&self, sender: Sender<IpAddr>, seen: Observation) -> Decision {
-        let mut windows = self.windows.lock();
-        windows.decide(self.started_unix + self.started.elapsed(), sender, seen)
+    /// Returns the decision, and the round trip to the peer without our own queue.
+    pub(crate) fn decide(&self, sender: Sender<IpAddr>, seen: Observation) -> (Decision, Duration) {
+        let (windows, clock) = &mut *self.windows.lock();
+        let unix = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let decision = windows.decide(clock.now(self.started.elapsed(), unix), sender, seen);
+        (decision, windows.baseline(sender.peer))
     }
 }

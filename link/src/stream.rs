@@ -1,7 +1,7 @@
 //! A TCP stream that sends only as much as the scheduler allows.
 
-use crate::socket::restart_bbr;
-use crate::windows::{Decision, Observation, QUEUE_TARGET, Sender};
+use crate::congestion::CongestionChoice;
+use crate::windows::{Decision, Observation, Sender};
 use crate::{SharedClass, TcpState, scheduler, use_bbr};
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
@@ -15,9 +15,6 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// An allowance is valid for this long. Until then, small writes do not query the kernel again.
 const ALLOWANCE_LIFE: Duration = Duration::from_millis(50);
-/// Ten seconds after its smallest round trip, BBR sends almost nothing for 200 ms and a round trip to measure the empty
-/// path. Our windows measure the empty path at less cost, so BBR is restarted before the ten seconds are over.
-const BBR_RESTART_AFTER: Duration = Duration::from_secs(7);
 
 /// A TCP stream whose writes wait while the window of its peer and class is full. Reads are not affected.
 #[derive(Debug)]
@@ -33,7 +30,8 @@ pub struct PacedStream {
     /// The kernel's count of acknowledged bytes at the last decision.
     acknowledged_bytes: Option<u64>,
     pause: Option<Pin<Box<Sleep>>>,
-    bbr_started_at: Instant,
+    opened_at: Instant,
+    congestion: CongestionChoice,
 }
 
 impl PacedStream {
@@ -51,7 +49,8 @@ impl PacedStream {
             written_bytes: 0,
             acknowledged_bytes: None,
             pause: None,
-            bbr_started_at: Instant::now(),
+            opened_at: Instant::now(),
+            congestion: CongestionChoice::default(),
         })
     }
 
@@ -79,13 +78,6 @@ impl PacedStream {
             // to report the state, only the kernel's congestion control applies.
             return Decision::Send(usize::MAX);
         };
-        // Restart BBR only if there is a queue. Otherwise the router's buffer may be too short for our windows to see a
-        // queue, and only BBR limits the rate.
-        let has_queue = state.round_trip > state.round_trip_min + QUEUE_TARGET / 2;
-        if has_queue && self.bbr_started_at.elapsed() > BBR_RESTART_AFTER {
-            restart_bbr(&self.stream);
-            self.bbr_started_at = Instant::now();
-        }
         let acknowledged = self.acknowledged_bytes.replace(state.acknowledged_bytes);
         let has_new_sample = acknowledged != Some(state.acknowledged_bytes);
         let sender = Sender {
@@ -101,7 +93,14 @@ impl PacedStream {
             wanted_bytes,
             segment_bytes: state.segment_bytes,
         };
-        scheduler().decide(sender, seen)
+        let (decision, baseline) = scheduler().decide(sender, seen);
+        let switch = self
+            .congestion
+            .next(self.opened_at.elapsed(), &state, baseline);
+        if switch.is_some_and(|switch| !switch.apply(&self.stream)) {
+            self.congestion.leave_alone();
+        }
+        decision
     }
 }
 

@@ -8,19 +8,22 @@
 //! A push is only as fast as its slowest flow. A flow that meets a second queue at its peer would give way to the other
 //! flows until it starves. So the slower flows of a push tolerate a longer queue than the faster flows.
 //!
+//! A longer route looks like a queue at first. The module `route` tells them apart.
+//!
 //! Invariants:
 //! - Every connection may always have [`SEGMENTS_MIN`] packets in flight, so no class starves.
 //! - While a more urgent class waits for its window, a flow uses only what that class leaves free, but at least an
 //!   eighth of its own window.
 
 mod baseline;
+mod route;
 #[cfg(test)]
 mod simulation;
 mod window;
 
 use crate::Class;
 use baseline::Baseline;
-pub(crate) use baseline::QUEUE_TARGET;
+pub(crate) use baseline::{PERIOD, QUEUE_TARGET};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use window::Window;
@@ -78,6 +81,12 @@ struct Flow {
     asked_at: Duration,
 }
 
+impl Flow {
+    fn has_paused(&self, now: Duration) -> bool {
+        now > self.asked_at + self.window.round_trip() + LINGER
+    }
+}
+
 /// The windows of all flows of a process.
 #[derive(Debug)]
 pub(crate) struct Windows<Peer> {
@@ -114,6 +123,10 @@ impl<Peer: Ord + Copy> Windows<Peer> {
         let more_urgent = &self.waits_until[..sender.class as usize];
         let yields = more_urgent.iter().any(|until| *until > now);
         let fair_rate = self.fair_rate(now, sender.class);
+        let full = self.flows.values().filter(|flow| flow.window.was_full(now));
+        let total_bytes = full.map(|flow| flow.window.current_bytes()).sum();
+        let sending = self.flows.values().filter(|flow| !flow.has_paused(now));
+        let probed_delay = sending.filter_map(|flow| flow.window.probed_delay()).min();
         let baseline = self.baselines.entry(sender.peer).or_default();
         let flow = self
             .flows
@@ -123,6 +136,10 @@ impl<Peer: Ord + Copy> Windows<Peer> {
                 connections: BTreeMap::new(),
                 asked_at: now,
             });
+        if flow.has_paused(now) {
+            flow.window.cancel_probe();
+        }
+        flow.window.set_held(now, probed_delay);
         let pause = now - std::mem::replace(&mut flow.asked_at, now);
         if sender.class == Class::Push && pause > flow.window.round_trip() / 4 + PAUSE_MAX * 2 {
             flow.window.resume(now);
@@ -131,9 +148,12 @@ impl<Peer: Ord + Copy> Windows<Peer> {
         flow.window.set_yielding(yields);
         if let Some(round_trip) = seen.round_trip {
             baseline.add(now, round_trip);
+            flow.window
+                .follow_route(now, round_trip, baseline, total_bytes);
             flow.window.adjust(now, round_trip, baseline, fair_rate);
             if flow.window.is_helpless(now, baseline) && self.large_window_until <= now {
                 baseline.restart(now, round_trip);
+                flow.window.speed_up();
             }
         }
         let linger = flow.window.round_trip() + LINGER;
@@ -160,6 +180,12 @@ impl<Peer: Ord + Copy> Windows<Peer> {
             }
         }
         Decision::Wait((flow.window.round_trip() / 8).clamp(PAUSE_MIN, PAUSE_MAX))
+    }
+
+    /// The round trip to a peer without our own queue; zero if it is not known.
+    pub(crate) fn baseline(&self, peer: Peer) -> Duration {
+        let baseline = self.baselines.get(&peer);
+        baseline.map_or(Duration::ZERO, Baseline::without_us)
     }
 
     /// Returns the rate that a flow of this class should have, if any: for a push, the mean rate of its flows that wait

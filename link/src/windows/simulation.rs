@@ -270,9 +270,16 @@ fn a_flow_that_expects_a_reverse_queue_does_not_give_way_to_that_queue() {
         let mut world = World::continental();
         world.connect(0, 0, Class::Push).sender.has_reverse_queue = is_expected;
         world.settle();
-        world.connections[0].extra_round_trip_s = 0.03;
-        world.run(3.0);
-        world.run(4.0).used()
+        // The queue varies around 30 ms. A constant delay would count as a longer route.
+        let mut run = |steps: u32| {
+            let used = (0..steps).map(|step| {
+                world.connections[0].extra_round_trip_s = 0.025 + 0.01 * f64::from(step % 2);
+                world.run(0.1).used()
+            });
+            used.sum::<f64>() / f64::from(steps)
+        };
+        run(30);
+        run(40)
     });
     assert!(used[0] < 0.7 && used[1] > 0.85, "{used:?}");
 }
@@ -343,6 +350,86 @@ fn a_longer_route_is_not_taken_for_a_queue() {
         world.link.round_trip_s = longer_s;
         world.run(5.0);
         world.assert_full_and_short(seed);
+    }
+}
+
+/// A home line of 50 Mbit/s with a round trip of `near_s`, on which three agents send to one client, or one client
+/// pushes to three agents. The seed chooses the moment in the period.
+fn near_world(seed: u64, near_s: f64, class: Class) -> World {
+    let mut world = World::new(seed);
+    world.segment_bytes = 1448;
+    world.link = Link {
+        bytes_per_s: 50e6 / 8.0,
+        round_trip_s: near_s,
+        buffer_s: 1.0,
+        loss: 0.0,
+    };
+    let clock_s = world.processes[0].1;
+    world
+        .processes
+        .resize_with(3, || (Windows::default(), clock_s));
+    for peer in 0..3 {
+        let process = if class == Class::Push { 0 } else { peer };
+        world.connect(process.into(), peer, class);
+    }
+    world
+}
+
+/// After a move from 10 to 40 ms, the windows stayed small for 10 to 20 seconds, until the former round trip was
+/// forgotten.
+#[test]
+fn transfers_are_at_full_speed_two_seconds_after_a_move_to_a_longer_route() {
+    for (near_s, far_s) in [(0.002, 0.04), (0.01, 0.04), (0.04, 0.08)] {
+        for seed in 0..SEEDS / 4 {
+            for class in [Class::Read, Class::Push] {
+                let mut world = near_world(seed, near_s, class);
+                world.run(4.0);
+                world.link.round_trip_s = far_s;
+                let tenths = [(); 30].map(|()| world.run(0.1).used());
+                let mut seconds = tenths.windows(10);
+                let is_fast = seconds.any(|second| second.iter().sum::<f64>() / 10.0 >= 0.85);
+                assert!(
+                    is_fast,
+                    "seed {seed}, {class:?} from {near_s} s: {tenths:?}"
+                );
+                let outcome = world.run(10.0);
+                let is_good = outcome.used() >= 0.9 && outcome.mean_queue_s <= 0.05;
+                assert!(
+                    is_good,
+                    "seed {seed}, {class:?} from {near_s} s: {outcome:?}"
+                );
+            }
+        }
+    }
+}
+
+/// The new delay counted as other people's queue, and we added half of it to our own for ten minutes.
+#[test]
+fn a_much_longer_route_does_not_lengthen_our_queue() {
+    for seed in 0..SEEDS / 4 {
+        let mut world = near_world(seed, 0.01, Class::Push);
+        world.run(4.0);
+        // Every second client is away for a while, as a laptop is.
+        let pause_s = (seed % 2 * 30) as f64;
+        for connection in &mut world.connections {
+            connection.active_s.start = world.now_s + pause_s;
+        }
+        world.link.round_trip_s = 0.3;
+        world.run(pause_s + 45.0);
+        world.assert_full_and_short(seed);
+    }
+}
+
+/// A process that joins sees the queue of the others, which is as level as a route.
+#[test]
+fn processes_that_start_one_after_the_other_do_not_outbid_each_other() {
+    for seed in 0..SEEDS / 4 {
+        let mut world = near_world(seed, 0.01, Class::Read);
+        world.connections[1].active_s.start = 6.0;
+        world.connections[2].active_s.start = 15.0;
+        let outcome = world.run(40.0);
+        let is_good = outcome.used() >= 0.93 && outcome.mean_queue_s <= 0.05;
+        assert!(is_good, "seed {seed}: {outcome:?}");
     }
 }
 

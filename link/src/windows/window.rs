@@ -1,6 +1,7 @@
 //! The window of one flow, and how it follows the round trip.
 
 use super::baseline::{Baseline, QUEUE_TARGET};
+use super::route::{Load, RouteCheck, Suspicion};
 use crate::Class;
 use std::time::Duration;
 
@@ -37,6 +38,8 @@ const HELPLESS_TIME: Duration = Duration::from_millis(100);
 const YIELDING_PART: f64 = 0.125;
 /// The part of its window with which a flow resumes after a pause.
 const RESUMING_PART: f64 = 0.125;
+/// The part of its window that a flow uses during a probe.
+const PROBING_PART: f64 = 0.125;
 /// During a drain, a flow sends at this part of its rate.
 const DRAIN_PART: f64 = 0.9;
 /// For each percent by which a flow of a push is slower than the mean, its queue may be this many percent longer.
@@ -59,6 +62,11 @@ pub(super) struct Window {
     full_at: Option<Duration>,
     /// Since when the queue is too long although the window is the smallest.
     helpless_since: Option<Duration>,
+    route: RouteCheck,
+    /// By how much the newest round trip has exceeded the baseline.
+    delay: Duration,
+    /// The flow takes part in a probe.
+    is_held: bool,
     /// The end of the last pause.
     resumed_at: Option<Duration>,
     pub(super) has_reverse_queue: bool,
@@ -77,6 +85,9 @@ impl Window {
             adjusted_at: Duration::ZERO,
             full_at: None,
             helpless_since: None,
+            route: RouteCheck::Idle,
+            delay: Duration::ZERO,
+            is_held: false,
             resumed_at: None,
             has_reverse_queue: false,
         }
@@ -93,6 +104,11 @@ impl Window {
     /// True if a connection has waited for this window within the last round trip.
     pub(super) fn was_full(&self, now: Duration) -> bool {
         self.full_at.is_some_and(|at| at + self.round_trip() >= now)
+    }
+
+    /// The window without the reductions for a drain or after a pause.
+    pub(super) fn current_bytes(&self) -> f64 {
+        self.yielding_bytes.unwrap_or(self.bytes)
     }
 
     /// The bytes per second that the window lets through.
@@ -120,6 +136,31 @@ impl Window {
         self.resumed_at = Some(now);
     }
 
+    /// While the flow probes its route, the delay that may be a queue.
+    pub(super) fn probed_delay(&self) -> Option<Duration> {
+        self.route.is_probing().then_some(self.delay)
+    }
+
+    /// Ends a probe without a result, because the flow has had nothing to send.
+    pub(super) const fn cancel_probe(&mut self) {
+        self.route = RouteCheck::Idle;
+    }
+
+    /// Keeps the window small during a probe. Every flow whose round trip could contain the probed delay takes part,
+    /// because it may cause that delay.
+    pub(super) fn set_held(&mut self, now: Duration, probed_delay: Option<Duration>) {
+        let is_held = self.route.is_probing()
+            || probed_delay.is_some_and(|delay| self.round_trip >= delay * 3 / 4);
+        if std::mem::replace(&mut self.is_held, is_held) && !is_held {
+            self.resume(now);
+        }
+    }
+
+    /// Lets the window grow quickly until a queue shows.
+    pub(super) const fn speed_up(&mut self) {
+        self.boost = BOOST_MAX;
+    }
+
     pub(super) fn set_yielding(&mut self, yields: bool) {
         let first = self.yielding_floor();
         self.yielding_bytes = yields.then(|| self.yielding_bytes.unwrap_or(first));
@@ -131,14 +172,19 @@ impl Window {
 
     /// True if the flow has a queue to drain, and the time for it has come.
     fn drains(&self, now: Duration, baseline: &Baseline, longer: Duration) -> bool {
-        self.round_trip > baseline.empty() + QUEUE_NOISE && baseline.is_draining(now, longer)
+        let is_filling_new_route = baseline.is_raised() && self.boost >= BOOST_MAX;
+        self.round_trip > baseline.empty() + QUEUE_NOISE
+            && !is_filling_new_route
+            && baseline.is_draining(now, longer)
     }
 
     /// The most bytes that the flow may have in flight now.
     #[expect(clippy::cast_possible_truncation, reason = "at most `BYTES_MAX`")]
     pub(super) fn bytes(&self, now: Duration, baseline: &Baseline) -> usize {
-        let mut bytes = self.yielding_bytes.unwrap_or(self.bytes);
-        if self.drains(now, baseline, Duration::ZERO) {
+        let mut bytes = self.current_bytes();
+        if self.is_held {
+            bytes *= PROBING_PART;
+        } else if self.drains(now, baseline, Duration::ZERO) {
             // Aim a little below the round trip without us, because what looks like other people's queue may be a
             // remainder of our own queue that the last drain has left.
             let drained = (baseline.empty() + baseline.without_us() * 3) / 4;
@@ -155,11 +201,52 @@ impl Window {
     /// longer.
     pub(super) fn is_helpless(&mut self, now: Duration, baseline: &Baseline) -> bool {
         let too_long = baseline.without_us() + baseline.allowed_queue() + QUEUE_TARGET / 2;
-        let is_stuck = self.is_smallest() && self.round_trip > too_long;
+        let is_stuck = self.is_smallest() && !self.is_held && self.round_trip > too_long;
         self.helpless_since = is_stuck.then(|| self.helpless_since.unwrap_or(now));
         let patience = self.round_trip * 2 + HELPLESS_TIME;
         self.helpless_since
             .is_some_and(|since| since + patience <= now)
+    }
+
+    /// Raises the baseline if the round trip is long whatever the windows do, and then opens the window again.
+    /// `total_bytes` is the sum of the full windows of the process.
+    pub(super) fn follow_route(
+        &mut self,
+        now: Duration,
+        round_trip: Duration,
+        baseline: &mut Baseline,
+        total_bytes: f64,
+    ) {
+        let goal = baseline.without_us() + baseline.allowed_queue();
+        // No queue of this process is that long, and the window cannot shrink any further.
+        let is_starved = self.is_smallest() && round_trip > goal + QUEUE_TARGET * 2;
+        let suspicion = if round_trip <= goal || !self.was_full(now) {
+            Suspicion::None
+        } else if baseline.may_rise_further(round_trip) || is_starved {
+            Suspicion::Strong
+        } else {
+            Suspicion::Weak
+        };
+        let load = Load {
+            own_bytes: self.current_bytes(),
+            total_bytes,
+        };
+        self.delay = round_trip.saturating_sub(baseline.without_us());
+        self.route = self.route.next(now, round_trip, load, suspicion);
+        match self.route {
+            RouteCheck::FoundQueue => baseline.note_shared_queue(),
+            RouteCheck::FoundRoute(plateau) => {
+                baseline.raise(now, round_trip);
+                // The window at the beginning of the plateau has caused no queue either.
+                self.bytes = self.bytes.max(plateau.first.own_bytes);
+                self.boost = if self.delay > QUEUE_TARGET * 2 {
+                    BOOST_FIRST
+                } else {
+                    BOOST_MAX
+                };
+            }
+            _ => {}
+        }
     }
 
     /// Changes the window by a new sample of the round trip, in proportion to the time since the last sample.
@@ -171,13 +258,6 @@ impl Window {
         fair_rate: Option<f64>,
     ) {
         let elapsed = now - std::mem::replace(&mut self.adjusted_at, now);
-        // Ignore samples during a drain and shortly after it: their short round trips do not mean that the link has
-        // room.
-        if self.drains(now, baseline, self.round_trip * 2) {
-            return;
-        }
-        self.round_trip = round_trip;
-        let rounds = elapsed.div_duration_f64(self.round_trip()).min(1.0);
         let allowed_queue = match self.yielding_bytes {
             Some(_) => baseline.allowed_queue() / 2,
             None => baseline
@@ -185,6 +265,15 @@ impl Window {
                 .mul_f64(self.queue_factor(fair_rate)),
         };
         let goal = baseline.without_us() + allowed_queue;
+        // Ignore short round trips during a probe, during a drain and shortly after a drain: they do not mean that the
+        // link has room.
+        let is_drained =
+            self.drains(now, baseline, self.round_trip * 2) && round_trip <= goal + QUEUE_NOISE;
+        if is_drained || self.is_held {
+            return;
+        }
+        self.round_trip = round_trip;
+        let rounds = elapsed.div_duration_f64(self.round_trip()).min(1.0);
         let was_full = self.was_full(now);
         if round_trip <= goal && !was_full {
             // Do not grow a window that was not full, because it has not shown that the link carries more.
