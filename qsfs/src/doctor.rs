@@ -2,33 +2,23 @@
 
 mod kernel;
 pub(crate) mod links;
+mod ports;
 
 use crate::output::{print, print_value, printable};
 use crate::{exit, units};
 use console::style;
-use futures::{StreamExt as _, stream};
 use links::LocationLink;
 use qsfs_admin::connection::ClusterConnection;
-use qsfs_proto::api::{Intent, ProcessReport};
-use qsfs_proto::dial::reach_agent;
+use qsfs_proto::api::ProcessReport;
 use qsfs_proto::status::FindingKind;
 use qsfs_proto::status::SCHEMA_VERSION;
-use qsfs_zstor::id::LocationName;
 use serde::Serialize;
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
 
 /// The largest tolerated difference between two clocks. The finding `METAD_CLOCK` uses the same limit.
 const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;
 /// A disk that QSFS works on must have at least this much free space.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-/// This time limit allows for a round trip of 600 ms and several lost packets.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
-const CONNECTS_AT_ONCE: usize = 64;
-/// What to do about a node that does not answer.
-const ADVICE: &str = "start it, or open that port";
 
 /// The outcome of one check.
 #[derive(Debug, Serialize)]
@@ -132,13 +122,12 @@ async fn check_cluster(
     links: &mut Vec<LocationLink>,
 ) -> anyhow::Result<Vec<ProcessReport>> {
     let tls = qsfs_proto::tls::client_config(connection.context().identity())?;
-    let (mut problems, (silent_agents, answering)) = tokio::try_join!(
-        unreachable_metads(connection),
-        reach_agents(connection, &tls)
-    )?;
-    problems.extend(silent_agents);
-    checks.push(check("network from this machine to all nodes", problems));
-    *links = links::measure(&answering, &tls).await;
+    let ports::ReachedNodes { problems, agents } = ports::reach_nodes(connection, &tls).await;
+    // Without the list of the nodes, the lack of problems proves nothing.
+    if agents.is_ok() || !problems.is_empty() {
+        checks.push(check("network from this machine to all nodes", problems));
+    }
+    *links = links::measure(&agents?, &tls).await;
     // Agents check each other's addresses all the time, and the leader checks the addresses of the other metadata
     // nodes.
     let findings = connection.client().status().await?.findings.into_iter();
@@ -216,48 +205,4 @@ fn other_version(process: &ProcessReport) -> Option<String> {
             crate::version::VERSION
         )),
     }
-}
-
-async fn unreachable_metads(connection: &ClusterConnection) -> anyhow::Result<Vec<String>> {
-    // Stale reads also work without a majority.
-    let members = connection.client().stale().members().await?;
-    let silent = connection.unreachable_members(&members).await.into_iter();
-    let problems = silent.map(|member| {
-        format!(
-            "metad {} does not answer at {}; {ADVICE}",
-            member.name, member.address
-        )
-    });
-    Ok(problems.collect())
-}
-
-/// Returns a problem for each agent that does not answer, and for each location the address of an agent that does.
-async fn reach_agents(
-    connection: &ClusterConnection,
-    tls: &Arc<rustls::ClientConfig>,
-) -> anyhow::Result<(Vec<String>, BTreeMap<LocationName, String>)> {
-    let backends = connection.client().stale().backends().await?.into_iter();
-    let agents: BTreeMap<_, _> = backends
-        .filter(|backend| backend.address.tls && backend.intent != Intent::Retire)
-        .map(|backend| ((backend.location, backend.node), backend.address.endpoint))
-        .collect();
-    let tried = stream::iter(agents).map(async |(place, address)| {
-        let reached = tokio::time::timeout(CONNECT_DEADLINE, reach_agent(&address, tls, &place));
-        let reached = reached.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        (place, address, reached)
-    });
-    let mut tried = std::pin::pin!(tried.buffered(CONNECTS_AT_ONCE));
-    let mut problems = Vec::new();
-    let mut answering = BTreeMap::new();
-    while let Some(((location, node), address, reached)) = tried.next().await {
-        match reached {
-            Ok(()) => {
-                answering.entry(location).or_insert(address);
-            }
-            Err(error) => problems.push(format!(
-                "agent {location}/{node} does not answer at {address} ({error}); {ADVICE}"
-            )),
-        }
-    }
-    Ok((problems, answering))
 }
