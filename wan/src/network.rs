@@ -52,6 +52,11 @@ impl EmulatedNetwork {
         self.queues.lock().set_link(host, link);
     }
 
+    /// From now on, larger IP packets from and to a host vanish, and no ICMP message tells their sender.
+    pub fn drop_packets_above(&self, host: usize, bytes: usize) {
+        self.queues.lock().drop_packets_above(host, bytes);
+    }
+
     /// The bytes of all IP packets, with their headers, that have left the uplink of one host for another host.
     pub fn sent_bytes(&self, from: usize, to: usize) -> u64 {
         self.queues.lock().sent_bytes(from, to)

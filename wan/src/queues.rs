@@ -49,6 +49,8 @@ struct Line {
     link: AccessLink,
     up: Direction,
     down: Direction,
+    /// Larger packets vanish in both directions.
+    packet_bytes_max: usize,
     /// Bytes that have left the uplink, by receiver.
     sent_bytes: Vec<u64>,
 }
@@ -65,6 +67,7 @@ impl PacketQueues {
             link: *link,
             up: Direction::default(),
             down: Direction::default(),
+            packet_bytes_max: usize::MAX,
             sent_bytes: vec![0; links.len()],
         };
         Self {
@@ -77,13 +80,21 @@ impl PacketQueues {
         self.lines[host].link = link;
     }
 
+    pub(crate) fn drop_packets_above(&mut self, host: usize, bytes: usize) {
+        self.lines[host].packet_bytes_max = bytes;
+    }
+
     pub(crate) fn sent_bytes(&self, from: usize, to: usize) -> u64 {
         self.lines[from].sent_bytes[to]
     }
 
-    /// Takes a packet from a host. A packet to an unknown host is dropped.
+    /// Takes a packet from a host. A packet that is too large, or to an unknown host, is dropped.
     pub(crate) fn send(&mut self, from: usize, to: usize, bytes: Vec<u8>, now: Duration) {
-        if to < self.lines.len() {
+        let fits = |host: usize| {
+            let line = self.lines.get(host);
+            line.is_some_and(|line| bytes.len() <= line.packet_bytes_max)
+        };
+        if fits(from) && fits(to) {
             let Line { link, up, .. } = &mut self.lines[from];
             let packet = Packet {
                 due: now,
@@ -191,6 +202,18 @@ mod tests {
             let arrived = burst(&links, &[1], 10_000).len();
             assert!((8_850..9_150).contains(&arrived), "{arrived}");
         }
+    }
+
+    #[test]
+    fn packets_that_are_too_large_for_either_link_vanish() {
+        let mut queues = PacketQueues::new(&[LINK; 2]);
+        queues.drop_packets_above(0, BYTES);
+        for (from, to) in [(0, 1), (1, 0)] {
+            queues.send(from, to, vec![0; BYTES], Duration::ZERO);
+            queues.send(from, to, vec![0; BYTES + 1], Duration::ZERO);
+        }
+        let arrived = queues.arrivals(MS * 100);
+        assert_eq!(arrived, [(0, vec![0; BYTES]), (1, vec![0; BYTES])]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 mod read_ahead;
 mod rereads;
+mod route_change;
 mod rows;
 mod shared;
 mod table;
@@ -11,7 +12,7 @@ mod table;
 pub use table::markdown;
 
 use super::bare::{ping_during, tcp_rate};
-use super::{AddressPlan, LabCluster, LabHost, LabNetwork, LinkProfile};
+use super::{AddressPlan, LabCluster, LabHost, LabNetwork, LinkProfile, OverlayKind};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -60,6 +61,8 @@ pub enum BenchRow {
     Disaster,
     /// Re-encode, store a backup, replace a metadata node, and recover from the backends
     Admin,
+    /// Time until reads and pushes are at full speed after the client has moved to the profile from a shorter route
+    Move,
 }
 
 /// What to measure with.
@@ -77,6 +80,18 @@ pub struct BenchOptions {
     pub patience: Duration,
     /// The rows of shared mounts are measured with each of these numbers of mounts.
     pub mounts: Vec<u8>,
+    /// With an overlay, the hosts are behind NAT, and the bare link is what TCP carries through the overlay.
+    pub overlay: Option<OverlayKind>,
+}
+
+impl BenchOptions {
+    fn network(&self, profile: &LinkProfile, clients: u8) -> LabNetwork {
+        let network = LabNetwork::with_clients(profile, self.plan, clients);
+        match self.overlay {
+            Some(overlay) => network.behind_nat(overlay),
+            None => network,
+        }
+    }
 }
 
 /// One cell of the table.
@@ -176,14 +191,14 @@ pub fn run(
         }
         figures.extend(new);
     };
-    let bare = BareLink::measure(&LabNetwork::new(profile, options.plan));
+    let bare = BareLink::measure(&options.network(profile, 2));
     report(bare.figures());
     let mut has_all = true;
     for row in wanted.iter().filter(|row| **row != BenchRow::Bare) {
         let is_shared = [BenchRow::Shared, BenchRow::Leading].contains(row);
         for &clients in if is_shared { &options.mounts[..] } else { &[2] } {
             let measured = catch_unwind(AssertUnwindSafe(|| {
-                let network = LabNetwork::with_clients(profile, options.plan, clients);
+                let network = options.network(profile, clients);
                 let mut cluster = LabCluster::start(&options.program, network);
                 cluster.patience = options.patience;
                 rows::measure(*row, &cluster, &bare, options)

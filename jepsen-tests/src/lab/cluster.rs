@@ -26,11 +26,6 @@ const CAPACITY: &str = "100GiB";
 /// Number of shared mounts that start at the same time.
 const MOUNTS_AT_ONCE: usize = 4;
 
-/// The options that create the data directory of a daemon.
-fn node_options(host: LabHost, daemon: &str) -> String {
-    format!("--location {} --data {daemon} --no-serve", host.name())
-}
-
 /// Three metadata nodes, three agents with two disks each, and the clients. Dropping it kills all processes.
 pub struct LabCluster {
     /// The hosts and their links.
@@ -68,9 +63,24 @@ impl LabCluster {
         cluster
     }
 
+    /// The options that create the data directory of a daemon. With an overlay, each site gets its address in another
+    /// of the ways that the manual names.
+    fn node_options(&self, host: LabHost, daemon: &str) -> String {
+        let address = self.network.address(host);
+        let addresses = match (host, daemon) {
+            _ if self.network.overlay().is_none() => String::new(),
+            (LabHost::Ams, "metad") => format!("--advertise {address}:7400"),
+            (LabHost::Par, "metad") => format!("--listen {address}:7400"),
+            (LabHost::Par, _) => format!("--listen {address}:7410"),
+            _ => String::new(),
+        };
+        let location = host.name();
+        format!("--location {location} --data {daemon} --no-serve {addresses}")
+    }
+
     fn set_up(&self) {
         let first = LabHost::Ams;
-        let bootstrap = format!("metad bootstrap {}", node_options(first, "metad"));
+        let bootstrap = format!("metad bootstrap {}", self.node_options(first, "metad"));
         self.qsfs(first, &bootstrap).ok();
         self.serve(first, "metad");
         self.join_metad(LabHost::Par);
@@ -80,7 +90,7 @@ impl LabCluster {
             self.join(
                 site,
                 "agent",
-                &format!("{} {disks}", node_options(site, "agent")),
+                &format!("{} {disks}", self.node_options(site, "agent")),
             );
             self.serve(site, "agent");
         }
@@ -107,12 +117,12 @@ impl LabCluster {
     }
 
     fn join_metad(&self, site: LabHost) {
-        self.join(site, "metad", &node_options(site, "metad"));
+        self.join(site, "metad", &self.node_options(site, "metad"));
         self.serve(site, "metad");
     }
 
     fn destroy_metad(&self, site: LabHost) {
-        self.kill(&format!("{}-metad", site.name()));
+        self.kill_daemon(site, "metad");
         fs::remove_dir_all(self.home(site).join("metad")).expect("a directory can be removed");
     }
 
@@ -209,6 +219,19 @@ impl LabCluster {
         for (_, mut child) in daemons.extract_if(.., |name, _| name.starts_with(prefix)) {
             let _ = child.kill();
             let _ = child.wait();
+        }
+    }
+
+    /// Kills the `metad` or the `agent` of a site.
+    pub fn kill_daemon(&self, site: LabHost, daemon: &str) {
+        self.kill(&format!("{}-{daemon}", site.name()));
+    }
+
+    /// Kills both daemons of a site, and starts them again.
+    pub fn restart(&self, site: LabHost) {
+        for daemon in ["metad", "agent"] {
+            self.kill_daemon(site, daemon);
+            self.serve(site, daemon);
         }
     }
 
@@ -316,7 +339,7 @@ impl LabCluster {
     pub fn replace_disk(&self, site: LabHost, backends: &[BackendStatus]) -> BackendStatus {
         let lost = backends.iter().find(|disk| disk.location == site.name());
         let lost = lost.expect("a site has backends");
-        self.kill(&format!("{}-agent", site.name()));
+        self.kill_daemon(site, "agent");
         fs::remove_dir_all(self.home(site).join("a")).expect("a disk can be removed");
         self.serve(site, "agent");
         let line = format!("backend replace {} c={CAPACITY}", lost.id);
@@ -349,7 +372,11 @@ impl LabCluster {
             let name = entry.file_name().to_str()?.strip_suffix(".log")?.to_owned();
             Some((name, fs::read_to_string(entry.path()).ok()?))
         });
-        logs.collect()
+        let overlay_logs = self.network.hosts().iter().filter_map(|&host| {
+            let log = self.network.overlay()?.log(host);
+            Some((format!("{}-overlay", host.name()), log))
+        });
+        logs.chain(overlay_logs).collect()
     }
 }
 

@@ -1,5 +1,7 @@
 //! The hosts of the lab, their links, and the bytes that they send to each other.
 
+use super::overlay::{Overlay, overlay_address};
+use super::{NatKind, OverlayKind};
 use crate::binary::tool;
 use nix::sched::{CloneFlags, unshare};
 use qsfs_wan::{AccessLink, AddressPlan, EmulatedNetwork, LinkProfile};
@@ -10,6 +12,8 @@ use std::time::Duration;
 
 /// Rate of a link that is no obstacle, in Mbit/s.
 const WIDE_MBIT: f64 = 1_000.0;
+/// The largest packet that the line of a home carries. That is too little for the default MTU of WireGuard.
+const HOME_PACKET_BYTES_MAX: usize = 1_400;
 /// Rules that drop every attempt to connect from outside.
 const OUTGOING_ONLY: &str = "add table inet lab; \
     add chain inet lab in { type filter hook input priority 0; }; \
@@ -58,7 +62,7 @@ impl LabHost {
         }
     }
 
-    fn index(self) -> usize {
+    pub(super) fn index(self) -> usize {
         match self {
             Self::Ams => 0,
             Self::Par => 1,
@@ -78,6 +82,7 @@ pub struct LabNetwork {
     links: Vec<AccessLink>,
     /// The sites and then the clients.
     hosts: Vec<LabHost>,
+    overlay: Option<Overlay>,
 }
 
 impl LabNetwork {
@@ -101,7 +106,65 @@ impl LabNetwork {
             plan,
             links,
             hosts: LabHost::SITES.into_iter().chain(clients).collect(),
+            overlay: None,
         }
+    }
+
+    /// Makes a home of every host but the hubs, and connects all hosts with an overlay. A home is behind NAT, and its
+    /// line drops large packets silently. The router of the third site chooses random ports.
+    ///
+    /// # Panics
+    /// If a tool fails, or if the network has no IPv4.
+    #[must_use]
+    pub fn behind_nat(mut self, kind: OverlayKind) -> Self {
+        for &host in self.hosts.iter().filter(|host| !kind.hubs().contains(host)) {
+            let nat = match host {
+                LabHost::Syd => NatKind::RandomPorts,
+                _ => NatKind::KeepsPorts,
+            };
+            self.put_behind_nat(host, nat);
+            self.drop_packets_above(host, HOME_PACKET_BYTES_MAX);
+        }
+        self.overlay = Some(Overlay::configure(kind, &self));
+        let homes = self.hosts.iter().filter(|host| !kind.hubs().contains(host));
+        for &host in kind.hubs().iter().chain(homes) {
+            self.start_overlay(host);
+        }
+        self
+    }
+
+    /// Starts the overlay on a host again, if the lab has one.
+    pub fn start_overlay(&self, host: LabHost) {
+        if let Some(overlay) = &self.overlay {
+            overlay.start(self, host);
+        }
+    }
+
+    /// Stops the overlay on a host, which then lacks its [address](Self::address).
+    pub fn stop_overlay(&self, host: LabHost) {
+        if let Some(overlay) = &self.overlay {
+            overlay.stop(self, host);
+        }
+    }
+
+    pub(super) fn overlay(&self) -> Option<&Overlay> {
+        self.overlay.as_ref()
+    }
+
+    pub(super) fn hosts(&self) -> &[LabHost] {
+        &self.hosts
+    }
+
+    /// Runs a script on a host, and returns its output. Panics if a command fails.
+    pub(super) fn shell(&self, host: LabHost, script: &str) -> String {
+        let arguments = ["-euo", "pipefail", "-c", script];
+        let output = self.on(host, || tool(Path::new("/"), "bash", &arguments));
+        output.ok().stdout
+    }
+
+    /// From now on, larger IP packets from and to a host vanish, and nothing tells their sender.
+    pub fn drop_packets_above(&self, host: LabHost, bytes: usize) {
+        self.network.drop_packets_above(host.index(), bytes);
     }
 
     /// The clients, in the order of their numbers.
@@ -129,9 +192,16 @@ impl LabNetwork {
         })
     }
 
-    /// The address with which a host starts.
+    /// The address with which a host starts, or its address in the overlay if there is one.
     pub fn address(&self, host: LabHost) -> IpAddr {
-        self.plan.address(host.index(), 1)
+        match self.overlay {
+            Some(_) => overlay_address(host),
+            None => self.public_address(host, 1),
+        }
+    }
+
+    pub(super) fn public_address(&self, host: LabHost, last_part: u8) -> IpAddr {
+        self.plan.address(host.index(), last_part)
     }
 
     /// The round trip between two hosts over the idle links of the profile.
@@ -163,12 +233,22 @@ impl LabNetwork {
     /// Runs `work` over fast links without loss, and then returns to the profile. The round trips stay, because
     /// processes remember them.
     pub fn with_wide_links<T>(&self, work: impl FnOnce() -> T) -> T {
+        let widen = |link: &mut AccessLink| {
+            link.up_mbit = WIDE_MBIT;
+            link.down_mbit = WIDE_MBIT;
+            link.loss_percent = 0.0;
+        };
+        self.with_links(widen, work)
+    }
+
+    /// Runs `work` with this round trip between any two hosts, and then returns to the profile.
+    pub fn with_round_trip<T>(&self, round_trip: Duration, work: impl FnOnce() -> T) -> T {
+        self.with_links(|link| link.delay = round_trip / 4, work)
+    }
+
+    fn with_links<T>(&self, change: impl Fn(&mut AccessLink), work: impl FnOnce() -> T) -> T {
         for &host in &self.hosts {
-            self.change_link(host, |link| {
-                link.up_mbit = WIDE_MBIT;
-                link.down_mbit = WIDE_MBIT;
-                link.loss_percent = 0.0;
-            });
+            self.change_link(host, &change);
         }
         let result = work();
         for &host in &self.hosts {
@@ -184,6 +264,15 @@ impl LabNetwork {
         work();
         let since = |from: LabHost, to: LabHost| sent(from, to) - before[from.index()][to.index()];
         SentBytes(LabHost::ALL.map(|from| LabHost::ALL.map(|to| since(from, to))))
+    }
+}
+
+impl Drop for LabNetwork {
+    fn drop(&mut self) {
+        // After a panic, a second one would abort the process. The sandbox then ends the overlay.
+        if !std::thread::panicking() {
+            self.hosts.iter().for_each(|host| self.stop_overlay(*host));
+        }
     }
 }
 

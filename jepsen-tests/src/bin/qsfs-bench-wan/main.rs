@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use clap::{Parser, ValueEnum as _};
 use qsfs_jepsen_tests::lab::bench::{BenchOptions, BenchRow, markdown, run};
-use qsfs_jepsen_tests::lab::{AddressPlan, LinkProfile};
+use qsfs_jepsen_tests::lab::{AddressPlan, LinkProfile, OverlayKind};
 use qsfs_jepsen_tests::metad::sandbox;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use std::time::Duration;
 struct Arguments {
     /// Profiles: metro, continental, home, far, or one with parameters, such as home,up=2,rtt=600,buffer=2000,loss=2.
     /// Rows: bare, push, read, small, tar, scattered, file, tree, sqlite, rebuild, fsck, idle, fsync, shared, leading,
-    /// disaster, admin [default: the four profiles; all rows but the last two]
+    /// disaster, admin, move [default: the four profiles; all rows but the last three]
     #[arg(value_name = "PROFILE|ROW")]
     words: Vec<String>,
     /// The `qsfs` to measure
@@ -34,6 +34,9 @@ struct Arguments {
     /// The hosts have IPv6 only
     #[arg(long)]
     ipv6: bool,
+    /// The hosts are behind NAT, and use this overlay network of the manual
+    #[arg(long, conflicts_with = "ipv6")]
+    overlay: Option<OverlayKind>,
 }
 
 fn main() -> anyhow::Result<()> {
@@ -51,7 +54,8 @@ fn main() -> anyhow::Result<()> {
     }
     if rows.is_empty() {
         let all = BenchRow::value_variants().iter();
-        rows.extend(all.filter(|row| ![BenchRow::Disaster, BenchRow::Admin].contains(row)));
+        let on_request = [BenchRow::Disaster, BenchRow::Admin, BenchRow::Move];
+        rows.extend(all.filter(|row| !on_request.contains(row)));
     }
     let profiles: Result<Vec<LinkProfile>, _> = names.iter().map(|name| name.parse()).collect();
     let profiles = profiles.context("a word is neither a row nor a profile; see --help")?;
@@ -65,6 +69,7 @@ fn main() -> anyhow::Result<()> {
         file_bytes: arguments.megabytes.map(|megabytes| megabytes * 1_000_000),
         patience: Duration::from_secs(arguments.patience),
         mounts: arguments.mounts,
+        overlay: arguments.overlay,
     };
     sandbox::move_inside()?;
     let mut columns = Vec::new();
