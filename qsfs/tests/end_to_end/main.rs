@@ -41,6 +41,7 @@ mod metad_members;
 mod metad_operator;
 mod monitoring;
 mod mount_helpers;
+mod nat;
 mod notify;
 mod offline;
 mod read_cache;
