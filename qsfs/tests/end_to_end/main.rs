@@ -17,6 +17,7 @@ mod csi;
 mod documentation;
 mod drill;
 mod elections;
+mod emulation;
 mod failover;
 mod filled_cluster;
 mod followers;
