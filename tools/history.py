@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 # Oldest first.
-RELEASES = ["1bb4389", "11cf0ff"]
+RELEASES = ["1bb4389", "11cf0ff", "d4203de5"]
 ROOT = Path(__file__).resolve().parents[1]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 

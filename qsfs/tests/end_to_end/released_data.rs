@@ -1,10 +1,12 @@
 //! Data written by released versions can be read completely. `jepsen-tests/released/README.md` describes it.
 
-use crate::harness::{PROGRAM, daemons};
+use crate::emulation::ARM_PROGRAM;
+use crate::harness::PROGRAM;
 use aws_lc_rs::digest::{Context, SHA256};
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::metad::sandbox;
-use qsfs_jepsen_tests::{DevCluster, DevOptions, wait_for};
+use qsfs_jepsen_tests::s3::{GatewayProcess, S3Credentials};
+use qsfs_jepsen_tests::{Daemons, DevCluster, DevOptions, wait_for};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -18,9 +20,14 @@ const WINDOW_LOG: u32 = 27;
 /// Directory in which the data was created; configuration files contain it.
 const FORMER_DATA: &str = "/tmp/qsfs-released/data";
 
+/// The program that reads the data. `tools/test-emulation` gives the one for arm64.
+fn program() -> PathBuf {
+    std::env::var_os(ARM_PROGRAM).map_or_else(|| PROGRAM.into(), PathBuf::from)
+}
+
 fn released(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../jepsen-tests/released/1bb4389")
+        .join("../jepsen-tests/released")
         .join(name)
 }
 
@@ -108,8 +115,8 @@ fn tree(top: &Path, dir: &Path, lines: &mut BTreeSet<String>) {
 }
 
 #[track_caller]
-fn assert_complete(mount: &Path) {
-    let expected = fs::read_to_string(released("tree.sha256")).unwrap();
+fn assert_complete(mount: &Path, listing: &str) {
+    let expected = fs::read_to_string(released(listing)).unwrap();
     let expected: BTreeSet<String> = expected.lines().map(str::to_owned).collect();
     let mut found = BTreeSet::new();
     tree(mount, mount, &mut found);
@@ -121,18 +128,14 @@ fn assert_complete(mount: &Path) {
     );
 }
 
-/// Opens a complete cluster with the local data of its mount, then mounts the volume again with only the
-/// backends and the recovery kit.
-#[test]
-fn a_released_cluster_is_read_completely() {
-    if skip_reason().is_some()
-        || !sandbox::is_inside("released_data::a_released_cluster_is_read_completely")
-    {
-        return;
+/// Starts the cluster of a release, with the local data of its mount. Returns `None` outside of the sandbox of `test`.
+fn start(release: &str, test: &str) -> Option<DevCluster> {
+    if skip_reason().is_some() || !sandbox::is_inside(&format!("released_data::{test}")) {
+        return None;
     }
-    let binary = Path::new(PROGRAM);
+    let binary = &program();
     let cluster = DevCluster::start_on(binary, DevOptions::default(), |data| {
-        unpack("cluster.tar.zst", data);
+        unpack(&format!("{release}/cluster.tar.zst"), data);
         let agents = fs::read_dir(data)
             .unwrap()
             .map(|entry| entry.unwrap().path());
@@ -152,38 +155,98 @@ fn a_released_cluster_is_read_completely() {
             .run([&renew[..], &[authority]].concat())
             .ok();
     });
-    assert_complete(cluster.mount());
+    Some(cluster)
+}
+
+/// Mounts a volume read-only, with only the backends and a recovery kit, and compares it with a listing.
+#[track_caller]
+fn assert_complete_elsewhere(cluster: &DevCluster, volume: &str, kit: &str, listing: &str) {
+    cluster.scratch("elsewhere");
+    let options = format!("-o ro --state-dir ~/state-{volume} --kit ~/dev/{kit}");
+    cluster
+        .run(&format!("mount {volume} ~/elsewhere {options}"))
+        .ok();
+    assert_complete(&cluster.base().join("elsewhere"), listing);
+    cluster.run("umount ~/elsewhere").ok();
+}
+
+/// Reads the volume `dev` through its own mount, and again from the backends.
+fn read_volume(cluster: &DevCluster, release: &str, kit: &str) {
+    let listing = format!("{release}/tree.sha256");
+    assert_complete(cluster.mount(), &listing);
     cluster.sync_in_full();
-    let elsewhere = cluster.scratch("elsewhere");
-    let state = cluster.scratch("state");
-    let elsewhere_text = elsewhere.to_str().unwrap();
-    let state = state.to_str().unwrap();
-    let kit = cluster.data().join("volume.kit");
-    let kit = kit.to_str().unwrap();
-    cluster.qsfs(&["key", "verify-kit", "--kit", kit]).ok();
-    let mount = [
-        "mount",
-        "dev",
-        elsewhere_text,
-        "-o",
-        "ro",
-        "--state-dir",
-        state,
-    ];
-    cluster.qsfs(&[&mount[..], &["--kit", kit]].concat()).ok();
-    assert_complete(&elsewhere);
-    cluster.qsfs(&["umount", elsewhere_text]).ok();
+    cluster
+        .run(&format!("key verify-kit --kit ~/dev/{kit}"))
+        .ok();
+    assert_complete_elsewhere(cluster, "dev", kit, &listing);
+}
+
+fn read_snapshot(cluster: &DevCluster, release: &str) {
+    let listing = format!("{release}/snapshot-first.sha256");
+    assert_complete(&cluster.mount().join(".snapshots/first"), &listing);
 }
 
 #[test]
-fn a_released_0_db_is_read_completely() {
-    let mut daemons = daemons();
+fn the_cluster_of_1bb4389_is_read_completely() {
+    let Some(cluster) = start("1bb4389", "the_cluster_of_1bb4389_is_read_completely") else {
+        return;
+    };
+    read_volume(&cluster, "1bb4389", "volume.kit");
+}
+
+#[test]
+fn the_cluster_of_11cf0ff_is_read_completely() {
+    let Some(cluster) = start("11cf0ff", "the_cluster_of_11cf0ff_is_read_completely") else {
+        return;
+    };
+    read_volume(&cluster, "11cf0ff", "volume-2.kit");
+    read_snapshot(&cluster, "11cf0ff");
+}
+
+#[test]
+fn the_cluster_of_d4203de5_is_read_completely() {
+    let Some(cluster) = start("d4203de5", "the_cluster_of_d4203de5_is_read_completely") else {
+        return;
+    };
+    read_volume(&cluster, "d4203de5", "volume-2.kit");
+    read_snapshot(&cluster, "d4203de5");
+
+    let mut serve = cluster.binary().command();
+    serve.args(cluster.words("s3 serve team --kit ~/dev/team.kit"));
+    let mut gateway = GatewayProcess::spawn(serve, &cluster.scratch("gateway"));
+    let key = fs::read_to_string(cluster.data().join("team.access-key")).unwrap();
+    let mut values = key.lines().map(|line| line.split_once('=').unwrap().1);
+    let key = json!({ "id": values.next(), "secret": values.next() });
+    let key: S3Credentials = serde_json::from_value(key).unwrap();
+    let object = gateway.client(&key).get("box/dir/text").ok();
+    assert_eq!(object.header("x-amz-meta-colour"), "green");
+    let listing = fs::read_to_string(released("d4203de5/team.sha256")).unwrap();
+    assert!(listing.contains(&sha256(&object.body[..])));
+    gateway.stop();
+    assert_complete_elsewhere(&cluster, "team", "team.kit", "d4203de5/team.sha256");
+    assert_complete_elsewhere(
+        &cluster,
+        "team@1",
+        "team.kit",
+        "d4203de5/team-state-1.sha256",
+    );
+}
+
+#[test]
+fn the_0_db_of_every_release_is_read_completely() {
+    for release in ["1bb4389", "11cf0ff", "d4203de5"] {
+        read_0_db(release);
+    }
+}
+
+fn read_0_db(release: &str) {
+    let mut daemons = Daemons::new(&program());
     let data = daemons.path("data");
-    unpack("zdb.tar.zst", Path::new(&data));
+    unpack(&format!("{release}/zdb.tar.zst"), Path::new(&data));
     let address = daemons.serve_zdb("zdb", "data", &["--mode", "mixed"]);
     let client = redis::Client::open(format!("redis://{address}/")).unwrap();
     let mut connection = wait_for("a connection", || client.get_connection());
-    let expected = fs::read_to_string(released("zdb.json")).unwrap();
+    let expected = fs::read_to_string(released(&format!("{release}/zdb.json"))).unwrap();
     let expected: Value = serde_json::from_str(&expected).unwrap();
     let mut ask = |words: &[&[u8]]| -> redis::RedisResult<Option<Vec<u8>>> {
         let mut command = redis::Cmd::new();
