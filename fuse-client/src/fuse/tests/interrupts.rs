@@ -1,7 +1,7 @@
 //! Programs that wait in the mount get signals. The store never ends a wait by itself, so a program that ends was
 //! interrupted.
 
-use super::{Mounted, WORKER_THREADS, run, until};
+use super::{Mounted, WORKER_THREADS, kernel_is_before, run, until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use qsfs_fs::filesystem::testing::MemoryStore;
@@ -89,11 +89,19 @@ fn check_signals(code: &str, after_ctrl_c: i32, mut interrupt: impl FnMut(Signal
         Some(libc::SIGKILL),
         "{code}"
     );
-    assert_eq!(
-        interrupt(Signal::SIGINT).code(),
-        Some(after_ctrl_c),
-        "{code}"
-    );
+    let status = interrupt(Signal::SIGINT);
+    if code == MAPPED_READ && repeats_faults_before_handlers() && status.code().is_none() {
+        assert_eq!(status.signal(), Some(libc::SIGBUS));
+    } else {
+        assert_eq!(status.code(), Some(after_ctrl_c), "{code}: {status}");
+    }
+}
+
+/// Whether the kernel repeats an interrupted page fault at once, which then fails. User-Mode Linux does so in later
+/// versions too.
+fn repeats_faults_before_handlers() -> bool {
+    let processor = fs::read_to_string("/proc/cpuinfo").unwrap();
+    kernel_is_before([5, 7]) || processor.contains("User Mode Linux")
 }
 
 /// Writes files that are only on the backends, which then stop answering.
