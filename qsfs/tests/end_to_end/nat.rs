@@ -56,7 +56,9 @@ fn push_and_read(cluster: &LabCluster, mount: &LabMount, file: &Path, event: imp
 
 /// What `qsfs doctor` on a host says about the ports of the nodes.
 fn port_problems(cluster: &LabCluster, host: LabHost) -> Vec<String> {
-    let output = cluster.qsfs(host, "doctor --json");
+    // The sites have no cluster file of their own.
+    let line = "doctor --json --cluster ../c1/.config/qsfs/cluster.toml";
+    let output = cluster.qsfs(host, line);
     let report: Value = serde_json::from_str(&output.stdout).unwrap();
     let mut checks = report["checks"].as_array().unwrap().iter();
     let check = checks.find(|check| check["name"] == "network from this machine to all nodes");
