@@ -35,7 +35,7 @@ pub(super) fn tls_config() -> anyhow::Result<Arc<rustls::ClientConfig>> {
         .iter()
         .find_map(|file| std::fs::read(file).ok())
         .unwrap_or_default();
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let provider = qsfs_proto::tls::compatible_provider();
     let trusted = CertificateDer::pem_slice_iter(&pem).flatten().collect();
     let verifier = WebhookVerifier::new(trusted, Arc::clone(&provider))?;
     let config = rustls::ClientConfig::builder_with_provider(provider)
