@@ -83,6 +83,10 @@ soak MINUTES="10":
 sim SEED="1" *ARGS:
     cargo run --quiet --package qsfs-jepsen-tests --bin qsfs-sim -- {{SEED}} {{ARGS}}
 
+# Build the program, the Debian package and the container image for amd64 and arm64; --help lists ARGS
+dist *ARGS:
+    packaging/build {{ARGS}}
+
 # Build the Debian package target/debian/qsfs.deb
 deb:
     packaging/build-deb

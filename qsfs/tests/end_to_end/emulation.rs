@@ -119,6 +119,7 @@ fn exchange_data_with(emulator: &str, program: &str, suite: CipherSuite) {
 /// The first Opteron has neither SSSE3 nor AES instructions.
 #[test]
 #[cfg(target_arch = "x86_64")]
+#[ignore = "needs a recent qemu; run tools/test-emulation"]
 fn the_oldest_x86_64_processor_pushes_reads_rebuilds_and_stores_a_backup() {
     exchange_data_with(
         "qemu-x86_64 -cpu Opteron_G1",
