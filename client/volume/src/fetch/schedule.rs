@@ -41,9 +41,11 @@ const WINDOW_ROUND_TRIPS: f64 = 2.0;
 const WINDOW_SLACK_S: f64 = 0.02;
 /// Requests that no program waits for may occupy the whole link for this time, in addition to their round trips.
 const LINK_WINDOW_S: f64 = 0.5;
-/// Requests that no program waits for may exceed `LINK_WINDOW_S` by this many pieces, so that several sites send at
-/// once even on the slowest link.
-const LINK_WINDOW_PIECES: f64 = 3.0;
+/// Requests that no program waits for may exceed `LINK_WINDOW_S` by some pieces, so that several sites send at once
+/// even on the slowest link. With the smallest number, the pieces of far sites fill the window while a near site is
+/// idle. So it is as many pieces as the link carries in `LINK_WINDOW_PIECES_S`.
+const LINK_WINDOW_PIECES: (f64, f64) = (3.0, 8.0);
+const LINK_WINDOW_PIECES_S: f64 = 2.5;
 /// Part of the fetched bytes that may be fetched again because a backend is slow.
 const HEDGED_PART: f64 = 0.04;
 /// Limit on the bytes that hedges may use in a burst. A hedge requests other pieces of a row to replace a late piece.
@@ -535,8 +537,9 @@ impl Plan {
     fn new(forecast: Forecast, rows: &[&mut Row], step: u64) -> Self {
         let round_trips = forecast.backends.values().map(|speed| speed.round_trip_s);
         let round_trips_s = WINDOW_ROUND_TRIPS * round_trips.fold(0.0, f64::max);
+        let pieces = forecast.link_bytes_per_s * LINK_WINDOW_PIECES_S / f64::from(PIECE_BYTES);
         let link_window = forecast.link_bytes_per_s * (round_trips_s + LINK_WINDOW_S)
-            + LINK_WINDOW_PIECES * f64::from(PIECE_BYTES);
+            + pieces.clamp(LINK_WINDOW_PIECES.0, LINK_WINDOW_PIECES.1) * f64::from(PIECE_BYTES);
         let mut plan = Self {
             step,
             forecast,
