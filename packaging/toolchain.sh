@@ -5,8 +5,6 @@
 
 portable=${CARGO_TARGET_DIR:-$PWD/target}/portable
 host_architecture=$(dpkg --print-architecture)
-debian_mirror=${DEBIAN_MIRROR:-http://deb.debian.org/debian}
-debian_keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 
 # The oldest system on which the program runs: Debian 11.
 oldest_suite=bullseye
@@ -23,34 +21,6 @@ processor_of() {
     arm64) echo aarch64 ;;
     *) echo "QSFS is built for amd64 and arm64, not for $1" >&2 && return 1 ;;
   esac
-}
-
-# unpack_packages DIRECTORY SOURCE PACKAGE:ARCHITECTURE...: makes DIRECTORY from Debian packages, unless it exists.
-# SOURCE is a mirror and a suite. apt checks the signatures, and leaves the system's own lists and packages alone.
-unpack_packages() {
-  local directory=$1 source=$2 work=$1.partial package architectures
-  shift 2
-  [ ! -d "$directory" ] || return 0
-  install_packages debian-archive-keyring
-  echo "== unpack $*"
-  architectures=$(printf '%s\n' "${@#*:}" | sort -u | paste -s -d ,)
-  rm -rf "$work"
-  mkdir -p "$work"/{lists/partial,root}
-  echo "deb [arch=$architectures signed-by=$debian_keyring] $source main" >"$work/sources.list"
-  local apt=(apt-get -qq -o "Dir::Etc::SourceList=$work/sources.list" -o Dir::Etc::SourceParts=-
-    -o "Dir::State::Lists=$work/lists" -o Dir::State::Status=/dev/null -o "Dir::Cache=$work"
-    -o "APT::Architectures=$architectures" -o Acquire::Languages=none -o "APT::Sandbox::User=$(id -un)")
-  "${apt[@]}" update --error-on=any
-  (cd "$work" && "${apt[@]}" download "$@")
-  for package in "$work"/*.deb; do
-    dpkg-deb --extract "$package" "$work/root"
-  done
-  # Absolute links would lead to the libraries of this system.
-  find "$work/root" -type l -lname '/*' -print0 | while IFS= read -r -d '' link; do
-    ln -sfnr "$work/root$(readlink "$link")" "$link"
-  done
-  mv "$work/root" "$directory"
-  rm -rf "$work"
 }
 
 # Provides $portable/sysroot-ARCHITECTURE: the C library of the oldest system, with its headers.

@@ -30,6 +30,38 @@ install_packages() {
   "${apt[@]}" install -y --no-install-recommends "${missing[@]}" >/dev/null
 }
 
+# shellcheck disable=SC2034  # The scripts that source this file use it.
+debian_mirror=${DEBIAN_MIRROR:-http://deb.debian.org/debian}
+debian_keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+
+# unpack_packages DIRECTORY SOURCE PACKAGE:ARCHITECTURE...: makes DIRECTORY from Debian packages, unless it exists.
+# SOURCE is a mirror and a suite. apt checks the signatures, and leaves the system's own lists and packages alone.
+unpack_packages() {
+  local directory=$1 source=$2 work=$1.partial package architectures
+  shift 2
+  [ ! -d "$directory" ] || return 0
+  install_packages debian-archive-keyring
+  echo "== unpack $*"
+  architectures=$(printf '%s\n' "${@#*:}" | sort -u | paste -s -d ,)
+  rm -rf "$work"
+  mkdir -p "$work"/{lists/partial,root}
+  echo "deb [arch=$architectures signed-by=$debian_keyring] $source main" >"$work/sources.list"
+  local apt=(apt-get -qq -o "Dir::Etc::SourceList=$work/sources.list" -o Dir::Etc::SourceParts=-
+    -o "Dir::State::Lists=$work/lists" -o Dir::State::Status=/dev/null -o "Dir::Cache=$work"
+    -o "APT::Architectures=$architectures" -o Acquire::Languages=none -o "APT::Sandbox::User=$(id -un)")
+  "${apt[@]}" update --error-on=any
+  (cd "$work" && "${apt[@]}" download "$@")
+  for package in "$work"/*.deb; do
+    dpkg-deb --extract "$package" "$work/root"
+  done
+  # Absolute links would lead to the libraries of this system.
+  find "$work/root" -type l -lname '/*' -print0 | while IFS= read -r -d '' link; do
+    ln -sfnr "$work/root$(readlink "$link")" "$link"
+  done
+  mv "$work/root" "$directory"
+  rm -rf "$work"
+}
+
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 # Tools that Debian lacks are installed below the target directory. The PATH of a user has no sbin on Debian.
 export PATH=$target/tools/bin:$PATH:/usr/sbin:/sbin
