@@ -38,6 +38,9 @@ pub const DISK_SHARE_PERCENT: u64 = 80;
 /// Until they are committed, the copies that compaction writes count as at most `1 / COPIES_PART` of the limit. Only a
 /// single large extent makes them larger, and writers must not wait for that.
 const COPIES_PART: u64 = 8;
+/// Checkpoints and committed journals count as at most `1 / METADATA_PART` of the limit. They grow with the number of
+/// files and cannot be evicted, so they would otherwise leave no room for writes.
+const METADATA_PART: u64 = 2;
 /// Shortest time between two evictions by [`Cache::make_room_at_once`], however many changes are refused.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The read cache leaves this many times the reserve of the disk free, so that it never causes a write to be refused.
@@ -172,7 +175,8 @@ impl Cache {
     /// The size that all pinned data together may have.
     pub fn pinned_bytes_max(&self) -> u64 {
         let limit_bytes = self.limit_bytes.min(self.room_on_disk());
-        eviction::pinned_bytes_max(limit_bytes).saturating_sub(self.status().meta_bytes)
+        eviction::pinned_bytes_max(limit_bytes)
+            .saturating_sub(self.counted_metadata(self.status().meta_bytes))
     }
 
     /// Sets the time after which unused copies are evicted even if there is room.
@@ -203,9 +207,12 @@ impl Cache {
             let usable = space.free_bytes + copy_bytes + status.uncommitted_bytes;
             usable.saturating_sub(reserve_bytes(space.total_bytes))
         });
-        let in_cache = status.limit_bytes.saturating_sub(status.meta_bytes);
-        self.store.backlog().set_room(in_cache.min(on_disk));
-        let room = high_water(self.limit_bytes.min(self.room_on_disk()));
+        let beyond_limit = status.meta_bytes - self.counted_metadata(status.meta_bytes);
+        let limit_bytes = self.limit_bytes.saturating_add(beyond_limit);
+        self.store
+            .backlog()
+            .set_room((limit_bytes - status.meta_bytes).min(on_disk));
+        let room = high_water(limit_bytes.min(self.room_on_disk()));
         self.read_room_bytes
             .store(room.saturating_sub(status.local_bytes), Ordering::Relaxed);
     }
@@ -220,7 +227,7 @@ impl Cache {
         self.cluster.began_anew() <= self.compared.load(Ordering::Acquire)
     }
 
-    /// Returns the local datafiles that may be evicted, and the size of the others.
+    /// Returns the local datafiles that may be evicted, and how much the others count against the limit.
     fn datafiles(&self) -> (Vec<Arc<LocalFile>>, u64) {
         let is_copy =
             |file: &LocalFile| file.name.stream == Stream::Data && file.name.stage == Stage::Pushed;
@@ -232,12 +239,26 @@ impl Cache {
             .sum();
         let open_copy_bytes = self.store.open_copy_bytes();
         let copy_bytes = (sealed_copy_bytes + open_copy_bytes).min(self.limit_bytes / COPIES_PART);
+        let is_metadata = |file: &mut Arc<LocalFile>| {
+            file.name.stream == Stream::Meta
+                && (file.checkpoint || file.name.stage == Stage::Pushed)
+        };
+        let metadata_bytes =
+            self.counted_metadata(files.extract_if(.., is_metadata).map(size).sum());
         let unverified = self.store.catalog().unverified().get().datafiles.clone();
         let must_stay =
             |file: &mut Arc<LocalFile>| !is_copy(file) || unverified.contains(&file.name.id);
         let closed_bytes: u64 = files.extract_if(.., must_stay).map(size).sum();
         let open_bytes = self.store.open_bytes().saturating_sub(open_copy_bytes);
-        (files, closed_bytes + open_bytes + copy_bytes)
+        (
+            files,
+            closed_bytes + open_bytes + copy_bytes + metadata_bytes,
+        )
+    }
+
+    /// The part of this much metadata that counts against the limit.
+    fn counted_metadata(&self, bytes: u64) -> u64 {
+        bytes.min(self.limit_bytes / METADATA_PART)
     }
 
     /// Returns the segments of the read cache and these datafiles as candidates for eviction.
@@ -322,9 +343,11 @@ impl Cache {
         if self.may_evict() {
             let limit = self.limit_bytes;
             self.store.hold_writers((kept_bytes >= limit).then(|| {
+                let metadata_bytes = self.counted_metadata(self.status().meta_bytes);
                 format!(
-                    "{kept_bytes} local bytes cannot be dropped because they are not committed, and the cache limit is \
-                     {limit} bytes"
+                    "{} local bytes cannot be dropped because they are not committed, {metadata_bytes} bytes are set \
+                     aside for the names and attributes of files, and the cache limit is {limit} bytes",
+                    kept_bytes.saturating_sub(metadata_bytes)
                 )
             }));
         }
