@@ -182,13 +182,24 @@ fn choose_within(
     let small = |datafile: &&DatafileUse| datafile.bytes < datafile_bytes / SMALL_PART;
     if may_merge && datafiles.iter().filter(small).count() >= SMALL_MAX {
         let known: BTreeSet<DatafileId> = chosen.iter().copied().collect();
-        for datafile in datafiles.iter().filter(small) {
+        for datafile in worth_merging(datafiles.iter().filter(small).collect()) {
             if !known.contains(&datafile.id) && fits(datafile) {
                 chosen.push(datafile.id);
             }
         }
     }
     chosen
+}
+
+/// Leaves out each datafile that is larger than all smaller ones together, such as the result of the last merge. A byte
+/// is then copied only when its datafile doubles.
+fn worth_merging(mut small: Vec<&DatafileUse>) -> Vec<&DatafileUse> {
+    small.sort_by_key(|datafile| datafile.live());
+    let mut all_bytes: u64 = small.iter().map(|datafile| datafile.live()).sum();
+    while let Some(largest) = small.pop_if(|largest| 2 * largest.live() > all_bytes) {
+        all_bytes -= largest.live();
+    }
+    small
 }
 
 #[cfg(test)]
@@ -249,6 +260,25 @@ mod tests {
         assert!(!chosen.contains(&DatafileId(1)));
         datafiles.remove(0);
         assert_eq!(choose(&datafiles, SIZE, u64::MAX, Pressure::AtRest), []);
+    }
+
+    /// Each merge copied the result of the merge before, so a trickle of writes was copied hundreds of times.
+    #[test]
+    fn a_trickle_of_writes_is_copied_only_a_few_times() {
+        const WRITE_BYTES: u64 = 16;
+        let mut datafiles = Vec::new();
+        let mut copied_bytes = 0;
+        let pushes = 20_000;
+        for push in 0..pushes {
+            datafiles.push(datafile(2 * push, WRITE_BYTES, WRITE_BYTES));
+            let chosen = choose(&datafiles, SIZE, u64::MAX, Pressure::AtRest);
+            let merged = datafiles.extract_if(.., |datafile| chosen.contains(&datafile.id));
+            let bytes = merged.map(|datafile| datafile.bytes).sum();
+            datafiles.extend((bytes > 0).then(|| datafile(2 * push + 1, bytes, bytes)));
+            copied_bytes += bytes;
+            assert!(datafiles.len() <= SMALL_MAX + 4);
+        }
+        assert!(copied_bytes < 10 * pushes * WRITE_BYTES, "{copied_bytes}");
     }
 
     #[test]
