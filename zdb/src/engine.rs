@@ -25,6 +25,7 @@ mod compact;
 mod damage;
 mod directory;
 mod disk_space;
+mod disk_waits;
 mod entry;
 mod error;
 mod header_copies;

@@ -2,6 +2,7 @@
 
 use super::commit::{WriteAction, WriteOperation};
 use super::damage::DamageReport;
+use super::disk_waits::DiskWaits;
 use super::index::OrderedKey;
 use super::lifecycle::{load_settings, remove_deleted};
 use super::pipeline::Pipeline;
@@ -143,6 +144,7 @@ impl Namespace {
             settings: RwLock::new(stored.settings),
             queue: CommitQueue::default(),
             pipeline: Pipeline::default(),
+            disk_waits: DiskWaits::default(),
             closing: AtomicBool::new(false),
             on_close: tokio::sync::Notify::new(),
             compaction: engine.compaction,
@@ -397,6 +399,11 @@ impl Namespace {
         self.shared.store.check_running()
     }
 
+    /// For how long the oldest read or sync in progress has waited for the disk.
+    pub fn longest_disk_wait(&self) -> std::time::Duration {
+        self.shared.disk_waits.longest()
+    }
+
     /// Wait until the namespace is closed.
     pub async fn closed(&self) {
         let notified = self.shared.on_close.notified();
@@ -510,7 +517,8 @@ impl NamespaceInner {
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.check_readable()?;
-        Ok(self.store.get(key)?.map(|stored| stored.value))
+        let stored = self.disk_waits.during(|| self.store.get(key))?;
+        Ok(stored.map(|stored| stored.value))
     }
 
     fn get_cached(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, EngineError> {

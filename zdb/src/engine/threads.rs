@@ -2,6 +2,7 @@
 //! appended, and is started when large values arrive fast. The background thread writes snapshots and compacts, and
 //! runs only while there is work.
 
+use super::disk_waits::DiskWaits;
 use super::pipeline::Pipeline;
 use super::queue::{CommitQueue, NextWork, QueuedBatch};
 use super::settings::NamespaceSettings;
@@ -47,6 +48,7 @@ pub(super) struct NamespaceInner {
     pub(super) settings: RwLock<NamespaceSettings>,
     pub(super) queue: CommitQueue,
     pub(super) pipeline: Pipeline,
+    pub(super) disk_waits: DiskWaits,
     pub(super) closing: AtomicBool,
     /// Notified when `closing` is set.
     pub(super) on_close: tokio::sync::Notify,
@@ -186,7 +188,8 @@ impl NamespaceInner {
             self.pipeline.push(batch, staged);
             return;
         }
-        self.store.sync_and_publish(std::iter::once(&mut staged));
+        self.disk_waits
+            .during(|| self.store.sync_and_publish(std::iter::once(&mut staged)));
         syncer.contended = !self.queue.is_empty();
         batch.answer(staged.into_outcomes());
         self.start_maintenance();
@@ -194,8 +197,9 @@ impl NamespaceInner {
 
     fn sync_loop(self: &Arc<Self>) {
         while let Some(mut taken) = self.pipeline.take() {
-            self.store
-                .sync_and_publish(taken.iter_mut().map(|(_, staged)| staged));
+            let staged = taken.iter_mut().map(|(_, staged)| staged);
+            self.disk_waits
+                .during(|| self.store.sync_and_publish(staged));
             let batches = taken.len();
             let bytes = taken.iter().map(|(_, staged)| staged.bytes()).sum();
             for (batch, staged) in taken {

@@ -351,3 +351,19 @@ fn the_checker_catches_lost_torn_and_invented_values() {
     more.insert(key(2), value(1, 1));
     check(&known, &more).unwrap_err();
 }
+
+#[test]
+fn a_sync_that_hangs_shows_as_a_wait_for_the_disk() {
+    let media = SimMedia::new();
+    let (_engine, namespace) = opened(&media);
+    set(&namespace, b"first", b"1").unwrap();
+    media.allow_syncs(Some(0));
+    std::thread::scope(|scope| {
+        scope.spawn(|| set(&namespace, b"second", b"2").unwrap());
+        wait_until("the sync waits", || {
+            !namespace.longest_disk_wait().is_zero()
+        });
+        media.allow_syncs(None);
+    });
+    assert!(namespace.longest_disk_wait().is_zero());
+}
