@@ -103,6 +103,7 @@ pub fn unknown_status(error: &anyhow::Error) -> StatusAnswer {
         rot: RotStatus::default(),
         backends: Vec::new(),
         last_stored_backup_ms: 0,
+        full_in_s: None,
         last_backup_ms: 0,
     };
     StatusAnswer {

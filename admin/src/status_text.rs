@@ -87,6 +87,13 @@ fn held_at(retention: &Retention, now_ms: u64) -> String {
     }
 }
 
+/// Says when the backends will be full, if that is known and within ten years.
+pub fn forecast_line(status: &Status) -> Option<String> {
+    let days = status.full_in_s? / (24 * 3_600);
+    let days_text = qsfs_proto::units::counted(days, "day");
+    (days < 3_650).then(|| format!("space: full in {days_text} at the recent growth"))
+}
+
 /// Summarises re-silvering and rebalancing in one line.
 pub fn resilver_line(resilver: &ResilverStatus) -> String {
     let repairs = repairs(resilver);

@@ -85,6 +85,7 @@ impl OwnBackend {
     pub(crate) async fn facts(&self) -> BackendFacts {
         let probed = tokio::time::timeout(PROBE_TIMEOUT, self.probe.probe()).await;
         let probed = probed.unwrap_or(Err(BackendProblem::NoAnswer(PROBE_TIMEOUT)));
+        let is_starting = matches!(probed, Err(BackendProblem::Starting));
         let (usage, problem) = match probed {
             Ok(usage) => (usage, String::new()),
             Err(problem) => (BackendUsage::default(), problem.to_string()),
@@ -114,6 +115,7 @@ impl OwnBackend {
             // Only metad knows how many bytes wait for deletion.
             deleting_bytes: 0,
             delete_delay_ms: self.delay.delay_ms(),
+            is_starting,
         };
         set_gauges(&facts);
         facts

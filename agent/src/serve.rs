@@ -57,6 +57,8 @@ const ARRIVING_BYTES: usize = 48 << 20;
 const CONNECTIONS_MAX: usize = 4_096;
 /// Maximum number of orders, and of reports, that wait between the session and the job runner.
 const SESSION_QUEUE: usize = 256;
+/// Longest wait for backends to open. A large disk takes minutes, and the others are served meanwhile.
+const OPEN_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Runs the agent until `shutdown`. Returns earlier only when the backends cannot be served.
 pub async fn serve(
@@ -235,7 +237,8 @@ fn check_addresses(tls: ClientTls, cluster: ClusterId) -> AddressProbe {
     })
 }
 
-/// Updates `backends` to match the configuration. New backends are opened and added to `stores`.
+/// Updates `backends` to match the configuration. New backends are added to `stores`, and opened all at once. Those
+/// that take longer than [`OPEN_WAIT_MAX`] are reported as starting until they are open.
 fn open_backends(
     engine: &Arc<Engine>,
     config: &AgentConfig,
@@ -244,6 +247,7 @@ fn open_backends(
 ) {
     let before = std::mem::take(backends);
     let open = |id| before.iter().find(|backend| backend.id == id).cloned();
+    let (opening, all_opened) = std::sync::mpsc::channel::<()>();
     for backend in &config.backend {
         let Some(id) = backend.id else { continue };
         if let Some(open) = open(id) {
@@ -252,11 +256,15 @@ fn open_backends(
         }
         let hosted = Arc::new(HostedBackend::new(engine, config, backend));
         // Heartbeats check the backend again: they report a problem, and open the backend when it is solved.
-        drop(hosted.check());
+        let (checked, opening) = (Arc::clone(&hosted), opening.clone());
+        std::thread::spawn(move || drop((checked.check(), checked, opening)));
         stores.handler.add(&backend.namespace, id, &hosted);
         let probe = SpinUpProbe::new(HostedProbe(Arc::clone(&hosted)));
         backends.push(OwnBackend::new(id, hosted, Box::new(probe), &stores.delay));
     }
+    drop(opening);
+    // Nothing is sent: the wait ends when all threads have dropped their senders.
+    let _ = all_opened.recv_timeout(OPEN_WAIT_MAX);
     for attached in &config.attached {
         let Some(id) = attached.id else { continue };
         if let Some(open) = open(id) {

@@ -322,6 +322,17 @@ async fn serve(
         data: dir.path().to_owned(),
     };
     tokio::spawn(stop.clone().run_until_cancelled_owned(backups.run()));
+    let usage = {
+        let service = Arc::clone(&service);
+        let path = dir.path().join(datadir::USAGE_FILE);
+        async move {
+            service
+                .usage
+                .keep(service.consensus().machine(), &path)
+                .await
+        }
+    };
+    tokio::spawn(stop.clone().run_until_cancelled_owned(usage));
     let gauges = metrics::run(
         Arc::clone(&service),
         core.network.clone(),

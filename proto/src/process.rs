@@ -55,3 +55,13 @@ pub fn notify_ready() {
         tracing::warn!(%error, "cannot tell systemd that this process is ready");
     }
 }
+
+/// Tells systemd that the start makes progress, so that it waits for another half hour. Does nothing if systemd has not
+/// started the process.
+pub fn notify_progress() {
+    const PATIENCE_US: u32 = 30 * 60 * 1_000_000;
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(PATIENCE_US)])
+    {
+        tracing::debug!(%error, "cannot tell systemd that the start makes progress");
+    }
+}

@@ -54,6 +54,7 @@ pub(crate) fn overview(status: &Status, samples: &[ChartSample]) -> String {
         h2 { "Volumes" }
         .grid { (volumes(status)) }
         h2 { "Storage" }
+        @if let Some(forecast) = status_text::forecast_line(status) { p { (forecast) } }
         .grid { (storage(status)) }
         h2 { "Last 24 hours" }
         .grid {

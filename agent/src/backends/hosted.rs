@@ -57,6 +57,12 @@ const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(60);
 const WRITE_PAUSE: Duration = Duration::from_secs(30);
 /// Time without changes of a backend after which a write test goes to the disk itself, and wakes it.
 const REST_MAX: Duration = Duration::from_secs(6 * 3_600);
+/// A disk that keeps a read or a sync waiting for this long counts as failed until it answers.
+const HANGS_AFTER: Duration = Duration::from_secs(15);
+/// A backend may take this long to open, and so much longer for each GiB of its size. That is three times what a hard
+/// disk needs. A disk that takes even longer probably hangs.
+const START_MAX: Duration = Duration::from_secs(600);
+const START_MS_PER_GIB: u64 = 300;
 /// File for write tests in the directory of the backend.
 const PROBE_FILE: &str = "qsfs-probe";
 
@@ -204,6 +210,8 @@ pub(crate) struct HostedBackend {
     verified_marker: Mutex<Option<MarkerStamp>>,
     /// Whether the next write test must write: at the start, and after a failed read.
     is_in_doubt: AtomicBool,
+    /// Until when the first attempt to open the namespace counts as the start of the backend.
+    starts_until: Instant,
 }
 
 /// Schedule of the attempts to reopen the namespace and of the write tests.
@@ -241,6 +249,9 @@ impl HostedBackend {
             }),
             verified_marker: Mutex::new(None),
             is_in_doubt: AtomicBool::new(true),
+            starts_until: Instant::now()
+                + START_MAX
+                + Duration::from_millis((backend.capacity_bytes >> 30) * START_MS_PER_GIB),
         }
     }
 
@@ -248,10 +259,20 @@ impl HostedBackend {
     /// works again. Blocks as long as the disk does not respond.
     pub(crate) fn check(&self) -> Result<BackendUsage, BackendProblem> {
         let Some(mut disk) = self.disk.try_lock() else {
-            return Err(BackendProblem::DiskBusy);
+            let is_first = matches!(*self.opened.read(), Err(BackendProblem::NotOpened));
+            return Err(match is_first && Instant::now() < self.starts_until {
+                true => BackendProblem::Starting,
+                false => BackendProblem::DiskBusy,
+            });
         };
         let marker = self.check_marker();
         let opened = self.opened.read().clone();
+        if opened
+            .as_ref()
+            .is_ok_and(|namespace| namespace.longest_disk_wait() > HANGS_AFTER)
+        {
+            return Err(BackendProblem::DiskBusy);
+        }
         let problem = match (marker, &opened) {
             (Err(missing), _) => {
                 // Open files would prevent the disk from being unmounted.

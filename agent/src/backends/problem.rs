@@ -19,6 +19,8 @@ pub(crate) enum BackendProblem {
     // The variants from here on apply to hosted backends.
     #[error("it has not been opened yet")]
     NotOpened,
+    #[error("its agent has just started, and reads the index of its pieces")]
+    Starting,
     #[error("its disk does not respond, or its files are still being read")]
     DiskBusy,
     #[error("directory {0} is gone")]

@@ -3,7 +3,7 @@
 //! ```text
 //! lock  node.toml  identity/{cert,key,ca}.pem  ca-key.pem (0600)  log/  state/  snapshot/  peers
 //! [new]  [renewing]  [damaged/]
-//! [recovered.backup]
+//! [recovered.backup]  usage-history
 //! ```
 //!
 //! - `node.toml` is written last when a node is created: a directory with it is complete, one without it is refused or
@@ -11,6 +11,7 @@
 //! - `new`: the node has joined but not taken part yet. Without this file a vote must exist; if it does not, the log
 //!   was lost or only the small files were restored, and the node has forgotten its votes.
 //! - `peers`: last known addresses of the other metads.
+//! - `usage-history`: how much the cluster has stored on each of the last days, for the forecast in the status.
 //! - `renewing`: log and state are damaged and must not be opened again (`node/membership/rejoin.rs`), or a recovery is
 //!   in progress.
 //! - `damaged/`: the files set aside by the newest renewal.
@@ -35,6 +36,7 @@ const NODE_FILE: &str = "node.toml";
 const CA_KEY_FILE: &str = "ca-key.pem";
 const IDENTITY_DIR: &str = "identity";
 const PEERS_FILE: &str = "peers";
+pub(super) const USAGE_FILE: &str = "usage-history";
 const NEW_FILE: &str = "new";
 const RENEWING_FILE: &str = "renewing";
 const DAMAGED_DIR: &str = "damaged";
@@ -456,7 +458,8 @@ fn remove_file(path: &Path) -> Result<(), NodeError> {
     }
 }
 
-const OWN_NAMES: [&str; 13] = [
+const OWN_NAMES: [&str; 14] = [
+    USAGE_FILE,
     "lock",
     NEW_FILE,
     "new.new",

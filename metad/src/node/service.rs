@@ -60,6 +60,7 @@ pub(crate) struct Service {
     staleness: Staleness,
     watchers: Arc<Watchers>,
     record_scans: status::RecordScans,
+    pub(super) usage: status::UsageHistory,
     expiries: CertificateExpiries,
     /// This lock is held while a newly seen client is recorded in the background, so that only one such proposal runs
     /// at a time.
@@ -88,6 +89,7 @@ impl Service {
             staleness,
             watchers,
             record_scans: status::RecordScans::default(),
+            usage: status::UsageHistory::default(),
             expiries: CertificateExpiries::default(),
             recording: Arc::default(),
         }
@@ -357,7 +359,7 @@ impl MetadService for Service {
 
     async fn status(&self, caller: &PeerIdentity) -> Result<Status, CallError> {
         let certificates = self.certificates()?;
-        let asked = (&self.record_scans, &certificates);
+        let asked = (&self.record_scans, &self.usage, &certificates);
         status::gather(caller, &self.consensus, &self.memory, &self.network, asked)
             .await
             .map_err(|error| unreadable_state(&error))

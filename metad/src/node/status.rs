@@ -3,6 +3,7 @@
 
 pub mod certificates;
 pub mod findings;
+mod forecast;
 mod metads;
 mod outages;
 mod pauses;
@@ -32,10 +33,11 @@ use crate::state_machine::rows::Rows;
 use crate::stored_backup::writer::StoredBackupState;
 use certificates::Certificates;
 use findings::{StatusInputs, VolumeInputs};
+pub(super) use forecast::UsageHistory;
 use qsfs_proto::api::Drills;
+use qsfs_proto::api::{Absence, RepairControls, Role};
 use qsfs_proto::api::{Backend, BackendFacts, Member, Volume};
 use qsfs_proto::api::{FollowerReport, OverdueSnapshot};
-use qsfs_proto::api::{RepairControls, Role};
 use qsfs_proto::clock;
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::status::{
@@ -79,6 +81,7 @@ struct StateView {
     retention: retention::RetentionView,
     rot: RotStatus,
     controls: RepairControls,
+    absences: Vec<Absence>,
 }
 
 /// The status as `caller` may see it: only the volumes that its certificate permits.
@@ -87,7 +90,7 @@ pub(super) async fn gather(
     consensus: &Consensus,
     memory: &LeaderMemory,
     network: &Network,
-    (scans, certificates): (&RecordScans, &Certificates),
+    (scans, usage, certificates): (&RecordScans, &UsageHistory, &Certificates),
 ) -> Result<Status, KvError> {
     let now_ms = consensus.now_ms();
     let wall_ms = consensus.machine().environment().clock.now_ms();
@@ -119,6 +122,7 @@ pub(super) async fn gather(
         &view,
         &state,
         (&members, &nodes, certificates),
+        usage.full_in_s(&state.backends, &view.facts, wall_ms),
         quorum(consensus, &members),
     ))
 }
@@ -137,7 +141,10 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         let load = state.backend_load(backend.id)?;
         backends.push((backend, load));
     }
+    let mut absences = state.absences()?;
+    absences.retain(|absence| absence.until_ms > now_ms);
     Ok(StateView {
+        absences,
         volumes,
         backends,
         tails: state.tails_by_backend()?,
@@ -179,6 +186,7 @@ fn leader_view(term: &mut LeaderTerm, now_ms: u64, wall_ms: u64) -> LeaderView {
             controls: None,
             working_at: term.working_at(),
             rebalancing,
+            absences: Vec::new(),
         },
         bad_shards,
         unreached: unreached(&term.facts),
@@ -250,6 +258,7 @@ fn assemble(
     view: &LeaderView,
     state: &StateView,
     (members, nodes, certificates): (&[Member], &[Option<NodeInfo>], &Certificates),
+    full_in_s: Option<u64>,
     quorum: QuorumStatus,
 ) -> Status {
     let volumes: Vec<_> = state
@@ -261,7 +270,8 @@ fn assemble(
             inputs
         })
         .collect();
-    let resilver = pauses::with_controls(view.resilver.clone(), &state.controls);
+    let mut resilver = pauses::with_controls(view.resilver.clone(), &state.controls);
+    resilver.absences.clone_from(&state.absences);
     let inputs = StatusInputs {
         backends: &state.backends,
         facts: &view.facts,
@@ -280,6 +290,7 @@ fn assemble(
     let mut found = findings::find(&inputs);
     recovery::find(&inputs, &view.stored_backup, &mut found);
     pauses::find(&state.controls, now_ms, &mut found);
+    found.extend(full_in_s.and_then(forecast::find));
     tails::find_blocked_drains(&inputs, &state.tails, &mut found);
     state.retention.find_in_cluster(&mut found);
     for (volume, ..) in &state.volumes {
@@ -302,6 +313,7 @@ fn assemble(
         quorum,
         volumes: volumes.into_iter().map(|volume| volume.status).collect(),
         resilver,
+        full_in_s,
         last_stored_backup_ms: view.stored_backup.newest_ms,
         last_backup_ms: nodes
             .iter()

@@ -15,7 +15,8 @@
 //! - a record has one job at a time, because every swap raises its version;
 //! - a shard is only sent to a backend that is up, serving and connected to this leader;
 //! - a shard only moves if the record then survives strictly more, or to empty a draining backend. So re-silvering
-//!   comes to an end. The moves of [`rebalance`] wait for that end, and never reduce what a record survives.
+//!   comes to an end. The moves of [`rebalance`] wait for that end, and never reduce what a record survives;
+//! - a record loses a shard only if it is a stopgap whose space is needed for new data, and `k` shards stay readable.
 
 pub mod assess;
 pub mod deleting_bytes;
@@ -25,6 +26,7 @@ pub mod free_space;
 pub mod index;
 pub mod rebalance;
 pub mod rebuild;
+mod stopgaps;
 pub mod unreachable;
 pub mod verdict;
 pub mod waiting;
@@ -38,7 +40,7 @@ use crate::state::kv::{Kv, KvError};
 use crate::state::tombstones::Place;
 use facts::Facts;
 use index::Index;
-use qsfs_types::api::{RebuildJob, Verdict};
+use qsfs_types::api::{Mutation, RebuildJob, Verdict};
 use qsfs_zstor::id::{AgentId, BackendId, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use waiting::WaitingFor;
@@ -96,6 +98,8 @@ pub enum Decision {
     ExpireVolume(VolumeId),
     /// Propose to turn the next records of a deleted volume into tombstones.
     ReapVolume(VolumeId),
+    /// Propose this swap, which points a rebuilt shard to its lost backend again, and so frees its space.
+    GiveBack(Box<Mutation>),
 }
 
 /// The decisions, and when to plan again if nothing happens before.

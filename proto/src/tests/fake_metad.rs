@@ -404,6 +404,7 @@ impl MetadService for Fake {
     async fn status(&self, _: &PeerIdentity) -> Result<Status, CallError> {
         Ok(Status {
             last_stored_backup_ms: 0,
+            full_in_s: None,
             last_backup_ms: 0,
             schema_version: crate::status::SCHEMA_VERSION,
             verdict: StatusVerdict::Ok,

@@ -3,10 +3,10 @@
 
 use super::{Wire, error_of, pb, status_of};
 use crate::api::{
-    AddressCheck, Agent, AgentOrder, AgentReport, Applied, AuditAction, AuditEvent, Backend,
-    BackendAddress, BackendFacts, ClientReport, ClusterSettings, DelayedChange, DrillResult,
-    Drills, FollowerReport, FsyncMode, Handover, Head, Intent, JoinGrant, JoinRequest, KnownClient,
-    Lease, LockWait, Member, MetadError, Mutation, OperationTotal, OverdueSnapshot,
+    Absence, AddressCheck, Agent, AgentOrder, AgentReport, Applied, AuditAction, AuditEvent,
+    Backend, BackendAddress, BackendFacts, ClientReport, ClusterSettings, DelayedChange,
+    DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head, Intent, JoinGrant, JoinRequest,
+    KnownClient, Lease, LockWait, Member, MetadError, Mutation, OperationTotal, OverdueSnapshot,
     PlacementAnswer, ProcessReport, RebuildJob, RemovedVolume, RemovedVolumes, RepairChange,
     RepairControls, RepairLimit, RetainedState, Retention, Rewrite, Role, Secret, SegmentId,
     ShardReport, SharedReport, SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment,
@@ -236,6 +236,12 @@ arb_struct!(UploadReport {
     eta_s
 });
 arb_struct!(RepairLimit { location, limit });
+arb_struct!(Absence {
+    location,
+    node,
+    since_ms,
+    until_ms
+});
 arb_struct!(RepairControls {
     heal_paused_ms,
     scrub_paused_ms,
@@ -247,6 +253,7 @@ arb_enum!(RepairChange:
     |r| Self::SetLimit(Arb::arb(r)),
     |r| Self::RemoveLimit(Arb::arb(r)),
     |_| Self::Enable,
+    |r| Self::SetAbsence { location: Arb::arb(r), node: Arb::arb(r), for_ms: Arb::arb(r) },
 );
 arb_struct!(LockWait {
     ino,
@@ -396,6 +403,7 @@ arb_struct!(BackendFacts {
     deleting_bytes,
     orphaned_bytes,
     delete_delay_ms,
+    is_starting,
 });
 arb_struct!(AddressCheck {
     agent,
@@ -551,7 +559,8 @@ arb_struct!(ResilverStatus {
     waiting_for,
     controls,
     working_at,
-    rebalancing
+    rebalancing,
+    absences
 });
 
 impl Arb for SharedMountStatus {
@@ -591,6 +600,7 @@ arb_struct!(BackendStatus {
 arb_struct!(Status {
     last_backup_ms,
     last_stored_backup_ms,
+    full_in_s,
     schema_version,
     verdict,
     findings,

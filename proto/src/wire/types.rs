@@ -2,12 +2,12 @@
 
 use super::{Wire, WireError, pb, required, wire_enum, wire_list, wire_struct};
 use crate::api::{
-    AddressCheck, Agent, Backend, BackendAddress, BackendFacts, ClientReport, ClusterSettings,
-    DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head, Intent, KnownClient, Lease,
-    LockWait, Member, OperationTotal, OverdueSnapshot, PlacementAnswer, ProcessReport,
-    RemovedVolume, RemovedVolumes, RepairChange, RepairControls, RepairLimit, Role, SegmentId,
-    ShardReport, SharedReport, SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment,
-    TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
+    Absence, AddressCheck, Agent, Backend, BackendAddress, BackendFacts, ClientReport,
+    ClusterSettings, DrillResult, Drills, FollowerReport, FsyncMode, Handover, Head, Intent,
+    KnownClient, Lease, LockWait, Member, OperationTotal, OverdueSnapshot, PlacementAnswer,
+    ProcessReport, RemovedVolume, RemovedVolumes, RepairChange, RepairControls, RepairLimit, Role,
+    SegmentId, ShardReport, SharedReport, SnapshotRequest, StrandedData, TailLog, TailReport,
+    TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -282,6 +282,7 @@ wire_struct!(BackendFacts {
     deleting_bytes,
     orphaned_bytes,
     delete_delay_ms,
+    is_starting,
 });
 wire_struct!(AddressCheck {
     agent,
@@ -323,13 +324,19 @@ wire_struct!(UploadReport {
     eta_s
 });
 wire_struct!(RepairLimit { location, limit });
+wire_struct!(Absence {
+    location,
+    node,
+    since_ms,
+    until_ms
+});
 wire_struct!(RepairControls {
     heal_paused_ms,
     scrub_paused_ms,
     limits
 });
 super::wire_oneof!(RepairChange in repair_change;
-    fields {}
+    fields { SetAbsence = SetAbsence { location, node, for_ms } }
     values { PauseHeal, PauseScrub, SetLimit, RemoveLimit }
     units { Enable }
 );
@@ -447,7 +454,8 @@ wire_struct!(ResilverStatus {
     waiting_for,
     controls,
     working_at,
-    rebalancing
+    rebalancing,
+    absences
 });
 
 // `wire_struct!` cannot build a struct that is `non_exhaustive`.
@@ -514,4 +522,5 @@ wire_struct!(Status {
     backends,
     last_backup_ms,
     last_stored_backup_ms,
+    full_in_s,
 });

@@ -30,7 +30,7 @@ pub use member::{Member, VotersLeft};
 pub use mutation::{Applied, Mutation};
 pub use process::{OperationTotal, ProcessReport};
 pub use recovery::{DrillResult, Drills, LABEL_FILE};
-pub use repair::{REPAIR_FETCH, REPAIR_STORE, RepairChange, RepairControls, RepairLimit};
+pub use repair::{Absence, REPAIR_FETCH, REPAIR_STORE, RepairChange, RepairControls, RepairLimit};
 pub use request_id::RequestId;
 pub use retention::{DelayedChange, REWRITE_WINDOW_MS, RetainedState, Retention, Rewrite};
 pub use settings::{ClusterSettings, RESTORED_GRACE_MS, VolumeSettings};

@@ -222,6 +222,9 @@ pub struct ResilverStatus {
     /// not count in `pending_shards` and `running`.
     #[serde(default)]
     pub rebalancing: Option<RebalanceStatus>,
+    /// The announced absences that have not ended.
+    #[serde(default)]
+    pub absences: Vec<crate::api::Absence>,
 }
 
 /// Progress of rebalancing, which moves shards from fuller backends to emptier ones.
@@ -331,4 +334,8 @@ pub struct Status {
     /// Time of the newest backup on the backends in ms since the epoch; 0 if none is known.
     #[serde(default)]
     pub last_stored_backup_ms: u64,
+    /// Seconds until the backends are full if the stored data grows as it did in the last 30 days; null if it does not
+    /// grow, or was watched for less than a day.
+    #[serde(default)]
+    pub full_in_s: Option<u64>,
 }

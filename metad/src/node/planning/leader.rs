@@ -284,6 +284,7 @@ fn execute(term: &mut LeaderTerm, decision: Decision, now_ms: u64) -> Option<Com
         Decision::OrderEarlyDeletes(places) => Some(Command::OrderEarlyDeletes(places)),
         Decision::ExpireVolume(volume) => Some(Command::ExpireVolume(volume)),
         Decision::ReapVolume(volume) => Some(Command::ReapVolume(volume)),
+        Decision::GiveBack(swap) => Some(Command::Mutation(*swap)),
         Decision::Rebuild { agent, job } => {
             let record = (job.record.volume, job.record.datafile);
             let running = RunningJob {

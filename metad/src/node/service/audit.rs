@@ -5,7 +5,9 @@ use super::Service;
 use crate::state::State;
 use crate::state::command::Command;
 use crate::state::kv::{Kv, KvError};
-use qsfs_proto::api::{AuditAction, AuditEvent, ClusterSettings, Intent, Mutation, RepairChange};
+use qsfs_proto::api::{
+    Absence, AuditAction, AuditEvent, ClusterSettings, Intent, Mutation, RepairChange,
+};
 use qsfs_proto::server::CallError;
 use qsfs_proto::{clock, units};
 use qsfs_zstor::id::VolumeId;
@@ -37,6 +39,17 @@ fn repair_change(change: &RepairChange) -> Option<String> {
         RepairChange::PauseScrub(pause) => format!("{} scrubs", verb(pause)),
         RepairChange::SetLimit(new) => format!("limited repairs to {} {}", new.limit, new.location),
         RepairChange::RemoveLimit(location) => format!("removed a limit of repairs {location}"),
+        RepairChange::SetAbsence {
+            location,
+            node,
+            for_ms,
+        } => {
+            let place = Absence::place(location, node.as_ref());
+            match for_ms {
+                0 => format!("ended the absence of {place}"),
+                _ => format!("announced that {place} is away for {}", duration(*for_ms)),
+            }
+        }
         RepairChange::Enable => return None,
     })
 }

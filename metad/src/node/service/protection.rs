@@ -53,6 +53,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
                 RepairChange::PauseHeal(true)
                     | RepairChange::PauseScrub(true)
                     | RepairChange::SetLimit(_)
+                    | RepairChange::SetAbsence { for_ms: 1.., .. }
             ),
             "pause or limit repairs and scrubs",
         ),

@@ -5,7 +5,7 @@
 
 use super::findings::StatusInputs;
 use crate::state::backends::BackendLoad;
-use qsfs_proto::api::{Backend, BackendFacts, Intent, Verdict};
+use qsfs_proto::api::{Absence, Backend, BackendFacts, Intent, Verdict};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_proto::units;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
                 .iter()
                 .any(|(backend, _)| failure(inputs, backend).is_none())
         {
-            let advice = advice(&all, "Start its agents");
+            let advice = advice(inputs, &all, "Start its agents");
             let text =
                 format!("location {location} is down: none of its backends answers. {advice}");
             warn(FindingKind::LocationDown, location.to_string(), text);
@@ -50,7 +50,7 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
                     .iter()
                     .all(|(backend, _)| failure(inputs, backend).is_none())
             {
-                let advice = advice(&silent, "Start its agent, or repair the machine");
+                let advice = advice(inputs, &silent, "Start its agent, or repair the machine");
                 let text = format!("node {node} at {location} does not answer. {advice}");
                 warn(FindingKind::NodeDown, format!("{location}/{node}"), text);
                 continue;
@@ -70,16 +70,31 @@ fn backend_text(inputs: &StatusInputs<'_>, entry: &LoadedBackend) -> String {
     let Backend {
         id, location, node, ..
     } = &entry.0;
+    if failure(inputs, &entry.0).is_some_and(|facts| facts.is_starting) {
+        return format!(
+            "backend {id} on {location}/{node} is starting: its agent reads the index of its pieces. Wait for that"
+        );
+    }
     let what = match failure(inputs, &entry.0).and_then(BackendFacts::problem) {
         None => "does not answer".to_owned(),
         Some(problem) => format!("has failed ({problem})"),
     };
-    let advice = advice(&[entry], "Mount or repair its disk");
+    let advice = advice(inputs, &[entry], "Mount or repair its disk");
     format!("backend {id} on {location}/{node} {what}. {advice}")
 }
 
 /// Says how to bring these backends back, what happens to their shards, and how to give the backends up.
-fn advice(backends: &[&LoadedBackend], repair: &str) -> String {
+fn advice(inputs: &StatusInputs<'_>, backends: &[&LoadedBackend], repair: &str) -> String {
+    let is_awaited = |absence: &&Absence| {
+        backends
+            .iter()
+            .all(|(backend, _)| absence.covers(backend) && backend.verdict == Verdict::Down)
+    };
+    let absences = inputs.resilver.absences.iter().filter(is_awaited);
+    if let Some(until_ms) = absences.map(|absence| absence.until_ms).max() {
+        let left = units::seconds(until_ms.saturating_sub(inputs.now_ms) / 1_000);
+        return format!("Its absence is announced, so nothing is rebuilt for another {left}");
+    }
     let shards: u64 = backends.iter().map(|(_, load)| load.shards).sum();
     let are_lost = backends
         .iter()

@@ -68,6 +68,13 @@ impl Facts {
         freed.unreported_bytes += bytes;
     }
 
+    /// The bytes that were deleted on a backend since its last report.
+    pub(super) fn unreported_freed_bytes(&self, backend: BackendId) -> u64 {
+        self.freed
+            .get(&backend)
+            .map_or(0, |freed| freed.unreported_bytes)
+    }
+
     /// The bytes that a backend lacks to be no longer short of space. 0 if it is not short, or if its free space is
     /// unknown.
     pub fn missing_bytes(&self, backend: &Backend, now_ms: u64) -> u64 {

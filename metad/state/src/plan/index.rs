@@ -11,7 +11,7 @@ use crate::placement::SiteMap;
 use crate::state::kv::{Kv, KvError};
 use crate::state::record_set::{RUN, RecordSet};
 use crate::state::{ChangedKeys, State};
-use qsfs_types::api::{Backend, ClusterSettings, Volume};
+use qsfs_types::api::{Absence, Backend, ClusterSettings, Volume};
 use qsfs_types::status::LossBudget;
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -196,6 +196,7 @@ impl Round {
 pub struct Index {
     sites: SiteMap,
     settings: ClusterSettings,
+    pub(super) absences: Vec<Absence>,
     /// Log time at which the grace of tombstones was last seen to change.
     grace_since_ms: u64,
     /// All volumes whose records are kept, also removed ones.
@@ -226,6 +227,7 @@ impl Index {
     pub fn begin<K: Kv>(state: &State<K>) -> Result<Self, KvError> {
         let mut index = Self {
             settings: state.settings()?,
+            absences: state.absences()?,
             sites: SiteMap::new(state.backends()?),
             round: Some(Round::default()),
             ..Self::default()
@@ -261,6 +263,7 @@ impl Index {
                 self.grace_since_ms = state.log_time_ms()?;
             }
             self.settings = settings;
+            self.absences = state.absences()?;
         }
         if changes.volumes {
             self.reload_volumes(state)?;
@@ -512,6 +515,10 @@ impl Index {
     /// The sums of the assessments of a volume.
     pub fn health(&self, id: VolumeId) -> VolumeHealth {
         self.health.get(&id).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn assessment(&self, name: RecordName) -> Option<Assessment> {
+        self.assessments.get(name)
     }
 
     /// Whether a record belongs to a volume that is kept, and needs no repair.

@@ -22,6 +22,7 @@ mod setbacks;
 use super::deleting_bytes::DeletingBytes;
 use super::facts::{Facts, JOB_DEADLINE_MS, RETRY_MS, RecordName};
 use super::index::Index;
+use super::stopgaps::StopgapReturns;
 use super::{Decision, Limits, Plan};
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
@@ -115,6 +116,7 @@ pub struct Rebalancer {
     retry_ms: u64,
     failures: Backoff,
     setbacks: MoveSetbacks,
+    stopgaps: StopgapReturns,
     /// The number of records to re-encode at the last step.
     to_reencode: u64,
     /// Moves wait for re-encoding until this time, which progress postpones.
@@ -136,6 +138,7 @@ impl Default for Rebalancer {
                 Duration::from_millis(max_ms),
             ),
             setbacks: MoveSetbacks::default(),
+            stopgaps: StopgapReturns::default(),
             to_reencode: 0,
             reencoding_until_ms: 0,
         }
@@ -157,7 +160,12 @@ impl Rebalancer {
         let mut plan =
             super::plan_beside_moves(state, index, facts, now_ms, limits, self.moves.len())?;
         let judges = |decision: &Decision| matches!(decision, Decision::SetVerdicts(_));
-        if now_ms >= self.next_step_ms.max(self.retry_ms) && !plan.decisions.iter().any(judges) {
+        let has_verdicts = plan.decisions.iter().any(judges);
+        if !has_verdicts {
+            self.stopgaps
+                .plan(state, (index, facts, deleting), now_ms, &mut plan)?;
+        }
+        if now_ms >= self.next_step_ms.max(self.retry_ms) && !has_verdicts {
             self.next_step_ms = now_ms + MEASURE_EVERY_MS;
             self.hold = self.find_hold(state, index, facts, deleting)?;
             if self.waits_for_reencoding(state, index, now_ms)? {

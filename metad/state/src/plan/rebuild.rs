@@ -6,12 +6,15 @@
 //!
 //! One exception to the order: an agent that has fetched a stripe from other locations also makes the other lost shards
 //! that its location can take. Their jobs come first, because they need no further traffic between locations.
+//!
+//! A rebuild that cannot restore the policy leaves room for new data; see `stopgaps`.
 
 use super::assess::{ShardHealth, shard_health};
 use super::facts::{Facts, RecordName};
 use super::index::Index;
+use super::stopgaps::{self, StopgapRoom};
 use super::waiting::{BlockReason, WaitingFor};
-use super::{Decision, Limits, Plan};
+use super::{Decision, Limits, Plan, verdict};
 use crate::placement;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
@@ -70,6 +73,7 @@ pub(super) fn plan<K: Kv>(
         .into_iter()
         .map(|name| (name, None));
     let mut ordered = BTreeSet::new();
+    let room = StopgapRoom::measure(state, index, facts)?;
     for (name, rebuilt_on) in continued.into_iter().chain(others) {
         if paused || awaited_until_ms.is_some() || running >= max {
             break;
@@ -86,7 +90,7 @@ pub(super) fn plan<K: Kv>(
         let Some(record) = state.record(name.0, name.1)? else {
             continue;
         };
-        match next_step(state, index, facts, limits, &load, (name, &record))? {
+        match next_step(state, index, facts, limits, (&load, &room), (name, &record))? {
             NextStep::Rebuild(shard, to) => {
                 just_rebuilt.remove(&name);
                 if rebuilt_on.is_some_and(|on| !is_made_already(index, &record, on, to)) {
@@ -153,7 +157,7 @@ fn next_step<K: Kv>(
     index: &Index,
     facts: &Facts,
     limits: &Limits,
-    load: &BTreeMap<BackendId, usize>,
+    (load, room): (&BTreeMap<BackendId, usize>, &StopgapRoom),
     (name, record): (RecordName, &EncodingRecord),
 ) -> Result<NextStep, KvError> {
     let Some(volume) = index.volume(name.0) else {
@@ -181,15 +185,32 @@ fn next_step<K: Kv>(
         .zip(&health)
         .map(|((shard, s), h)| (!h.needs_rebuild() || in_place(shard)).then_some(s.backend))
         .collect();
-    let moves = moves(
-        &volume.policy,
-        record.geometry,
-        placement::stored_shard_bytes(record),
-        &stays,
-        &targets.candidates(&stays),
-    );
+    let shard_bytes = placement::stored_shard_bytes(record);
     let safe_moves = SafeMoves::new(index, &volume.policy, record);
-    let chosen = choose_backend_for_rebuilt_shard(&health, &stays, &moves, &safe_moves);
+    let choose = |candidates: &[Candidate]| {
+        let moves = moves(
+            &volume.policy,
+            record.geometry,
+            shard_bytes,
+            &stays,
+            candidates,
+        );
+        let chosen = choose_backend_for_rebuilt_shard(&health, &stays, &moves, &safe_moves);
+        (chosen, moves.is_ok_and(|moves| moves.full_policy))
+    };
+    let mut candidates = targets.candidates(&stays);
+    let (mut chosen, restores_policy) = choose(&candidates);
+    let adds_shard = |(shard, _): &(u32, _)| health[*shard as usize] == ShardHealth::Gone;
+    if chosen.as_ref().is_ok_and(adds_shard) && !(restores_policy && room.fits_all_lost_shards) {
+        for candidate in &mut candidates {
+            let running = load.get(&candidate.backend).copied().unwrap_or(0) as u64;
+            let left = room
+                .on(candidate.backend)
+                .saturating_sub(running * shard_bytes);
+            candidate.free_bytes = candidate.free_bytes.min(left);
+        }
+        chosen = choose(&candidates).0.map_err(|_| stopgaps::no_room());
+    }
     Ok(match chosen {
         Ok((_, to)) if !accepts_more_rebuilds(load, to, limits) => NextStep::TargetBusy,
         Ok((shard, to)) => NextStep::Rebuild(shard, to),
@@ -410,9 +431,14 @@ pub(super) fn waiting_for(index: &Index, facts: &Facts, now_ms: u64) -> Option<W
         .backends()
         .filter(|b| b.verdict == Verdict::Down && b.intent != Intent::Retire)
         .collect();
-    if let Some(since_ms) = down.iter().map(|b| b.verdict_since_ms).min() {
+    let lost_times = down.iter().map(|backend| {
+        let usual_ms = backend
+            .verdict_since_ms
+            .saturating_add(index.settings().lost_after_ms);
+        usual_ms.max(verdict::awaited_until_ms(backend, index, facts).unwrap_or(0))
+    });
+    if let Some(lost_ms) = lost_times.min() {
         let locations: BTreeSet<_> = down.iter().map(|b| b.location.clone()).collect();
-        let lost_ms = since_ms.saturating_add(index.settings().lost_after_ms);
         return Some(WaitingFor::DownBackends {
             backends: down.len(),
             locations: locations.into_iter().collect(),

@@ -1,8 +1,10 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 //! The planner, with a simulated cluster whose agents carry out every order at once.
 
+mod absences;
 mod early_deletions;
 mod rebalancing;
+mod stopgaps;
 
 use super::deleting_bytes::DeletingBytes;
 use super::facts::{Facts, RunningDeletion, RunningJob};
@@ -35,6 +37,8 @@ struct World {
     silent: BTreeSet<AgentId>,
     /// Backends that their agent reports as failed.
     failed: BTreeSet<BackendId>,
+    /// Backends that their agent reports as starting.
+    starting: BTreeSet<BackendId>,
     /// Used bytes of backends.
     used: BTreeMap<BackendId, u64>,
     waiting_for: Option<WaitingFor>,
@@ -73,6 +77,7 @@ impl World {
             epoch,
             silent: BTreeSet::new(),
             failed: BTreeSet::new(),
+            starting: BTreeSet::new(),
             used: BTreeMap::new(),
             waiting_for: None,
         };
@@ -96,7 +101,8 @@ impl World {
             let facts = backends.iter().filter(|b| b.agent == agent.id);
             let facts = facts.map(|b| BackendFacts {
                 backend: b.id,
-                healthy: !self.failed.contains(&b.id),
+                healthy: !self.failed.contains(&b.id) && !self.starting.contains(&b.id),
+                is_starting: self.starting.contains(&b.id),
                 used_bytes: self.used_bytes(b.id),
                 free_bytes: b.capacity_bytes - self.used_bytes(b.id),
                 ..BackendFacts::default()
@@ -193,6 +199,7 @@ impl World {
             Decision::OrderEarlyDeletes(places) => self.apply(Command::OrderEarlyDeletes(places)),
             Decision::ExpireVolume(volume) => self.apply(Command::ExpireVolume(volume)),
             Decision::ReapVolume(volume) => self.apply(Command::ReapVolume(volume)),
+            Decision::GiveBack(swap) => self.mutate(*swap),
             Decision::Delete {
                 agent,
                 place,

@@ -3,6 +3,8 @@
 //!
 //! A backend whose address nobody reaches is down, whatever its agent reports.
 //!
+//! A backend that is down is not lost while its absence is announced, or while its agent reports that it starts.
+//!
 //! Silence counts only from when this leader began to listen, so a change of leader alone makes no verdict worse. Since
 //! when a backend is down is replicated, so a new leader does not restart the time until it is lost.
 
@@ -17,7 +19,13 @@ pub(super) fn plan(index: &Index, facts: &Facts, now_ms: u64, plan: &mut Plan) {
         if backend.intent == Intent::Retire {
             continue;
         }
-        let (verdict, next_ms) = judge(backend, facts, index.settings(), now_ms);
+        let (mut verdict, mut next_ms) = judge(backend, facts, index.settings(), now_ms);
+        if verdict == Verdict::Lost
+            && let Some(until_ms) =
+                awaited_until_ms(backend, index, facts).filter(|at| *at > now_ms)
+        {
+            (verdict, next_ms) = (Verdict::Down, Some(until_ms));
+        }
         if verdict != backend.verdict {
             verdicts.push((backend.id, verdict));
         }
@@ -28,6 +36,29 @@ pub(super) fn plan(index: &Index, facts: &Facts, now_ms: u64, plan: &mut Plan) {
     if !verdicts.is_empty() {
         plan.decisions.push(Decision::SetVerdicts(verdicts));
     }
+}
+
+/// The time before which a backend does not count as lost, because it is expected back.
+pub(super) fn awaited_until_ms(backend: &Backend, index: &Index, facts: &Facts) -> Option<u64> {
+    let is_lost = backend.verdict == Verdict::Lost;
+    // An admin who gives a backend up during its absence no longer expects it.
+    let announced = index.absences.iter().filter(|absence| {
+        absence.covers(backend) && (!is_lost || absence.since_ms > backend.verdict_since_ms)
+    });
+    let fact = facts.backends.get(&backend.id);
+    let starting = fact.filter(|fact| fact.is_starting && !is_lost).map(|_| {
+        let heard_ms = facts.heard_ms(backend.agent);
+        heard_ms.saturating_add(
+            index
+                .settings()
+                .lost_after_ms
+                .max(index.settings().down_after_ms),
+        )
+    });
+    announced
+        .map(|absence| absence.until_ms)
+        .chain(starting)
+        .max()
 }
 
 /// The verdict on a backend now, and the time at which further silence would change it.

@@ -6,8 +6,8 @@
 use super::Outcome;
 use super::tombstones::Place;
 use qsfs_types::api::{
-    Applied, AuditEvent, ClusterSettings, KnownClient, Mutation, RequestId, Role, ShardReport,
-    Verdict,
+    Applied, AuditEvent, ClusterSettings, KnownClient, Mutation, RepairChange, RequestId, Role,
+    ShardReport, Verdict,
 };
 use qsfs_zstor::id::{BackendId, ClusterId, LocationName, MetadId, NodeName, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
@@ -24,7 +24,8 @@ pub use crate::compat::command::*;
 /// can change. Level 6: volumes have tails, drills and secrets for the label of the cluster. Level 7: repairs can be
 /// paused and limited, writers can replace records and push to the last backend, and clients report stranded data.
 /// Level 8: volumes retain states, changes are audited, tokens can be for one volume, and writers prove their key.
-pub const FEATURE_LEVEL: u32 = 8;
+/// Level 9: absences can be announced.
+pub const FEATURE_LEVEL: u32 = 9;
 
 /// A command with its time and its request, as proposed to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +112,7 @@ impl Command {
                 Mutation::CommitDatafiles { records, .. }
                 | Mutation::AbandonStripes { records, .. },
             ) if records.iter().any(crate::placement::is_on_last_backend) => 7,
+            Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::Mutation(Mutation::SetCertificateLife { .. }) => 2,
             Self::OrderEarlyDeletes(_) => 3,
             Self::ExpireVolume(_)
@@ -147,8 +149,8 @@ impl Command {
                 | Mutation::ReplaceRecord { .. }
                 | Mutation::SetStranded { .. },
             ) => 7,
-            Self::Audited(..)
-            | Self::Audit(_)
+            Self::Audited(_, command) => command.feature_level().max(8),
+            Self::Audit(_)
             | Self::AdvanceRetention(..)
             | Self::ApplyDelayedGraces(_)
             | Self::ReportSpareShards(_)

@@ -1,12 +1,20 @@
-//! The pauses of repairs and scrubs, and the limits of repair traffic.
+//! The pauses of repairs and scrubs, the limits of repair traffic, and announced absences.
 
 use super::kv::{Kv, KvError, RowKey};
 use super::settings::single;
 use super::{ApplyCommandError, State};
-use qsfs_types::api::{Applied, MetadError, RepairChange, RepairControls};
+use qsfs_types::api::{Absence, Applied, MetadError, RepairChange, RepairControls};
+use qsfs_zstor::id::{LocationName, NodeName};
+
+/// The longest absence. It ends by itself, so that a forgotten one cannot hold repairs back for ever.
+const ABSENCE_DAYS_MAX: u64 = 90;
 
 fn key() -> RowKey {
     single("repair-controls")
+}
+
+fn absences_key() -> RowKey {
+    single("absences")
 }
 
 pub(super) fn change<K: Kv>(
@@ -38,6 +46,11 @@ pub(super) fn change<K: Kv>(
             controls.limits.retain(|old| old.location != *location);
         }
         RepairChange::Enable => {}
+        RepairChange::SetAbsence {
+            location,
+            node,
+            for_ms,
+        } => set_absence(state, (location, node), *for_ms, now_ms)?,
     }
     state.put_row(key(), &controls);
     // Agents ask for the controls whenever they are sent the settings.
@@ -45,7 +58,45 @@ pub(super) fn change<K: Kv>(
     Ok(Applied::Done)
 }
 
+fn set_absence<K: Kv>(
+    state: &mut State<K>,
+    (location, node): (&LocationName, &Option<NodeName>),
+    for_ms: u64,
+    now_ms: u64,
+) -> Result<(), ApplyCommandError> {
+    if for_ms > ABSENCE_DAYS_MAX * 24 * 3_600_000 {
+        let text = format!(
+            "an absence lasts at most {ABSENCE_DAYS_MAX} days; announce it again before it ends"
+        );
+        return Err(MetadError::Invalid(text).into());
+    }
+    let new = Absence {
+        location: location.clone(),
+        node: node.clone(),
+        since_ms: now_ms,
+        until_ms: now_ms.saturating_add(for_ms),
+    };
+    if !state.backends()?.iter().any(|backend| new.covers(backend)) {
+        let place = Absence::place(location, node.as_ref());
+        let text =
+            format!("backends at {place}; `qsfs backend list` shows all locations and nodes");
+        return Err(MetadError::NotFound(text).into());
+    }
+    let mut absences = state.absences()?;
+    absences.retain(|old| (&old.location, &old.node) != (location, node));
+    absences.push(new);
+    absences.retain(|absence| absence.until_ms > now_ms);
+    state.put_row(absences_key(), &absences);
+    state.changed_keys().settings = true;
+    Ok(())
+}
+
 impl<K: Kv> State<K> {
+    /// The announced absences. Some may have ended since the last announcement.
+    pub fn absences(&self) -> Result<Vec<Absence>, KvError> {
+        Ok(self.row(&absences_key())?.unwrap_or_default())
+    }
+
     /// The pauses and limits in force.
     pub fn repair_controls(&self) -> Result<RepairControls, KvError> {
         Ok(self.row(&key())?.unwrap_or_default())

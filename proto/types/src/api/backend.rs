@@ -113,6 +113,10 @@ pub struct BackendFacts {
     /// How long the agent keeps what it is told to delete. Such pieces count as orphaned, and not as used. It is 0 from
     /// older agents.
     pub delete_delay_ms: u64,
+    /// The agent has just started, and still reads the index of this backend. The backend is not healthy yet, but is
+    /// not given up either.
+    #[serde(default)]
+    pub is_starting: bool,
 }
 
 impl BackendFacts {

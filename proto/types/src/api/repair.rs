@@ -1,6 +1,7 @@
 //! How an admin holds back repairs and scrubs.
 
-use qsfs_zstor::id::LocationName;
+use super::Backend;
+use qsfs_zstor::id::{LocationName, NodeName};
 use serde::{Deserialize, Serialize};
 
 /// The [operation](super::OperationTotal) under which an agent reports the bytes that it has read for rebuilds and
@@ -43,4 +44,38 @@ pub enum RepairChange {
     /// Changes nothing, but records that all metadata nodes know these changes. Later changes are then accepted even
     /// while a node is down.
     Enable,
+    /// Announces an [`Absence`], or replaces the one of the same place.
+    SetAbsence {
+        /// The location that is away, or that has the node.
+        location: LocationName,
+        /// The node that is away. `None` means the whole location.
+        node: Option<NodeName>,
+        /// How long the absence lasts from now on. 0 ends it.
+        for_ms: u64,
+    },
+}
+
+/// A time for which a location or a node may be down without a rebuild of its shards.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Absence {
+    /// The location that is away, or that has the node.
+    pub location: LocationName,
+    /// The node that is away; null for the whole location.
+    pub node: Option<NodeName>,
+    /// When the absence was announced, in ms since the epoch.
+    pub since_ms: u64,
+    /// When it ends, in ms since the epoch.
+    pub until_ms: u64,
+}
+
+impl Absence {
+    /// Whether the backend is at the place that is away.
+    pub fn covers(&self, backend: &Backend) -> bool {
+        self.location == backend.location && self.node.iter().all(|node| *node == backend.node)
+    }
+
+    /// Names a place as commands do: `LOCATION` or `LOCATION/NODE`.
+    pub fn place(location: &LocationName, node: Option<&NodeName>) -> String {
+        node.map_or_else(|| location.to_string(), |node| format!("{location}/{node}"))
+    }
 }

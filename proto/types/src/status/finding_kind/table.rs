@@ -126,6 +126,13 @@ findings! {
         meaning: "A backend has no room for further shards. New shards go to other backends.",
         advice: "Add a backend (`qsfs agent join`), or delete data.",
     }
+    SpaceRunsOut {
+        name: "SPACE_RUNS_OUT",
+        section: Storage,
+        meaning: "The backends will be full within 30 days if the stored data grows as it did in the last 30 days.",
+        advice: "Get more disks now, and add them with `qsfs agent join`, or delete data. The finding also ends when \
+            the growth slows down, as it does after a first upload.",
+    }
     PolicyBelow {
         name: "POLICY_BELOW",
         section: Data,
