@@ -1,13 +1,16 @@
 //! `qsfs heal`: show, pause and limit re-silvering, which returns all datafiles to their policy.
 
 use crate::output::{print, print_json, printable};
+use crate::units::parse_duration;
 use clap::Subcommand;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::status_text::resilver_line;
 use qsfs_link::Limit;
-use qsfs_proto::api::{MetadError, Mutation, RepairChange, RepairLimit};
-use qsfs_zstor::id::LocationName;
+use qsfs_proto::api::{Absence, MetadError, Mutation, RepairChange, RepairLimit};
+use qsfs_proto::clock::{format_utc, millis};
+use qsfs_zstor::id::{LocationName, NodeName};
 use std::path::Path;
+use std::time::Duration;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HealCommand {
@@ -29,6 +32,30 @@ pub(crate) enum HealCommand {
         #[arg(value_name = "RATE")]
         limit: Limit,
     },
+    /// Announce that a location or a node is away for some time, so that its shards are not rebuilt meanwhile
+    Away {
+        /// The location, or one node of it
+        #[arg(value_name = "LOCATION[/NODE]", value_parser = parse_place)]
+        place: Place,
+        /// How long it is away from now on, such as 6h or 3d; at most 90d
+        #[arg(value_parser = parse_duration)]
+        duration: Duration,
+    },
+    /// End an announced absence early
+    Back {
+        /// The location or the node, as it was announced
+        #[arg(value_name = "LOCATION[/NODE]", value_parser = parse_place)]
+        place: Place,
+    },
+}
+
+type Place = (LocationName, Option<NodeName>);
+
+fn parse_place(text: &str) -> anyhow::Result<Place> {
+    Ok(match text.trim().split_once('/') {
+        Some((location, node)) => (location.parse()?, Some(node.parse()?)),
+        None => (text.trim().parse()?, None),
+    })
 }
 
 pub(crate) async fn run(command: &HealCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
@@ -44,7 +71,35 @@ pub(crate) async fn run(command: &HealCommand, cluster: Option<&Path>) -> anyhow
             print("repairs continue; `qsfs heal status` shows their progress\n")
         }
         HealCommand::Limit { location, limit } => set_limit(&connection, location, limit).await,
+        HealCommand::Away { place, duration } => set_absence(&connection, place, *duration).await,
+        HealCommand::Back { place } => set_absence(&connection, place, Duration::ZERO).await,
     }
+}
+
+async fn set_absence(
+    connection: &ClusterConnection,
+    (location, node): &Place,
+    duration: Duration,
+) -> anyhow::Result<()> {
+    let change = RepairChange::SetAbsence {
+        location: location.clone(),
+        node: node.clone(),
+        for_ms: millis(duration),
+    };
+    control(connection, change).await?;
+    let absences = connection.client().status().await?.resilver.absences;
+    match absences.is_empty() {
+        true => print("no absence is announced\n"),
+        false => print(&absences.iter().map(absence_line).collect::<String>()),
+    }
+}
+
+fn absence_line(absence: &Absence) -> String {
+    format!(
+        "{} may be away until {}: its shards are not rebuilt before that\n",
+        Absence::place(&absence.location, absence.node.as_ref()),
+        format_utc(absence.until_ms)
+    )
 }
 
 /// Changes the pauses or limits of the cluster.
@@ -106,8 +161,14 @@ async fn status(connection: &ClusterConnection, as_json: bool) -> anyhow::Result
         .iter()
         .flat_map(|controls| &controls.limits);
     print(&format!(
-        "{}\ndatafiles below policy: {below}\n{}",
+        "{}\ndatafiles below policy: {below}\n{}{}",
         resilver_line(&status.resilver),
-        limits.map(limit_line).collect::<String>()
+        limits.map(limit_line).collect::<String>(),
+        status
+            .resilver
+            .absences
+            .iter()
+            .map(absence_line)
+            .collect::<String>()
     ))
 }

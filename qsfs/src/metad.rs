@@ -197,6 +197,9 @@ pub(crate) struct ClusterSettingArguments {
     /// Interval between scrubs of a backend [new cluster: 7d]
     #[arg(long, value_parser = units::parse_duration)]
     scrub_interval: Option<Duration>,
+    /// Bytes per second that a scrub reads from one backend, such as 20MB; 0 is unlimited [new cluster: 64MiB]
+    #[arg(long, value_name = "SIZE", value_parser = units::parse_size)]
+    scrub_rate: Option<u64>,
     /// Time for which the pieces of deleted data are kept [new cluster: 1h]
     #[arg(long, value_parser = units::parse_duration)]
     tombstone_grace: Option<Duration>,
@@ -224,10 +227,10 @@ impl ClusterSettingArguments {
             down_after_ms: ms(self.down_after, old.down_after_ms),
             lost_after_ms: ms(self.lost_after, old.lost_after_ms),
             scrub_interval_ms: ms(self.scrub_interval, old.scrub_interval_ms),
+            scrub_bytes_per_s: self.scrub_rate.unwrap_or(old.scrub_bytes_per_s),
             tombstone_grace_ms: ms(self.tombstone_grace, old.tombstone_grace_ms),
             lease_ttl_ms: ms(self.lease_ttl, old.lease_ttl_ms),
             rebuilds_max: self.rebuilds.unwrap_or(old.rebuilds_max),
-            ..old
         }
     }
 }

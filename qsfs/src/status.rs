@@ -10,7 +10,8 @@ use clap::Args;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::status::{StatusAnswer, fetch, unknown_status};
 use qsfs_admin::status_text::{
-    at_risk, bad_shards_line, held, metadata_line, resilver_line, retained_states, shared, tail,
+    at_risk, bad_shards_line, forecast_line, held, metadata_line, resilver_line, retained_states,
+    shared, tail,
 };
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Freshness;
@@ -101,6 +102,9 @@ fn render(status: &Status, stale: Option<Freshness>) -> String {
     line(String::new());
     line(resilver_line(&status.resilver));
     line(bad_shards_line(status));
+    if let Some(forecast) = forecast_line(status) {
+        line(forecast);
+    }
     line(recovery_line(status));
     line(format!(
         "{}; term {}, applied {}",

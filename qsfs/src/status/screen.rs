@@ -59,6 +59,7 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
             "new policy: {to_reencode} datafiles left to re-encode"
         ));
     }
+    summary.extend(status_text::forecast_line(status));
     summary.extend(limit(uploads(&status.volumes), UPLOAD_LINES_MAX));
     summary.extend(limit(retentions(&status.volumes), RETENTION_LINES_MAX));
     summary.extend(mounts(&status.volumes));

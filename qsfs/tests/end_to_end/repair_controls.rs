@@ -118,6 +118,9 @@ fn a_limit_and_a_pause_hold_running_repairs_until_they_are_lifted() {
     cluster.wait_finding("SCRUB_PAUSED");
 
     eprintln!("-- both continue");
+    let settings = cluster.run("metad settings --scrub-rate 20MB --json").ok();
+    let settings: serde_json::Value = serde_json::from_str(&settings.stdout).unwrap();
+    assert_eq!(settings["settings"]["scrub_bytes_per_s"], 20_000_000);
     cluster.qsfs(&["scrub", "resume"]).ok();
     let status = cluster.binary().wait_status("the scrubs to end", |status| {
         let mut up = status
