@@ -510,7 +510,8 @@ impl Fetcher {
         }
     }
 
-    async fn record(&self, id: DatafileId) -> Result<EncodingRecord, FetchError> {
+    /// Returns the record of a datafile, also if it was released a short time ago.
+    pub(crate) async fn record(&self, id: DatafileId) -> Result<EncodingRecord, FetchError> {
         let records = self.cluster.records(self.volume, &[id]).await?;
         let mut found = records.into_iter().find(|record| record.datafile == id);
         if found.is_none() && !may_lack_records(self.cluster.as_ref()) {

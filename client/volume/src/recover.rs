@@ -10,23 +10,26 @@
 //! An empty state directory and the directory of a killed mount are recovered in the same way. If the cluster was
 //! restored from a backup since, [`take_back`] comes first.
 
+pub(crate) mod download;
 pub(crate) mod history;
 pub(crate) mod offline;
 pub mod replay;
 mod taken_back;
 
 use crate::error::MountError;
-use crate::fetch::{FetchError, Fetcher};
+use crate::fetch::Fetcher;
 use crate::store::StoreSettings;
 use crate::store::append::{KIND_RECORD, meta_header};
 use crate::store::fenced_data::set_aside;
 use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::{OpenContext, Opened, local_names, open};
+use download::MetaDownload;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use history::{LocalHistory, set_followed};
 use qsfs_disk::datafile::{Datafile, DatafileError};
 use qsfs_disk::media::{Media, OpenMode};
 use qsfs_fs::namespace::Namespace;
+use qsfs_link::Class;
 use qsfs_proto::api::Volume;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::record::EncodingRecord;
@@ -39,9 +42,7 @@ use std::sync::Arc;
 pub use taken_back::take_back;
 
 /// Limit on the meta datafiles that are fetched at the same time.
-const FETCHES_MAX: usize = 4;
-/// Bytes of a meta datafile fetched at once.
-const FETCH_BYTES: u32 = 4 << 20;
+const FETCHES_MAX: usize = 16;
 
 /// The state directory to recover, and what the cluster knows of its volume.
 #[derive(Clone)]
@@ -282,6 +283,7 @@ fn drop_released(
     records: &BTreeMap<DatafileId, &EncodingRecord>,
 ) -> Result<(), MountError> {
     let recover_from = from.volume.head.recover_from;
+    download::remove_parts_before(&from.media, &from.dir, recover_from);
     for name in local_names(&from.media, &from.dir)? {
         let old = name.stream == Stream::Meta && name.id < recover_from;
         if name.stage == Stage::Pushed && (old || !records.contains_key(&name.id)) {
@@ -417,7 +419,7 @@ async fn fetch_missing(from: &RecoverFrom, wanted: &[&EncodingRecord]) -> Result
     Ok(count)
 }
 
-/// Fetches a meta datafile into the state directory and marks it as pushed.
+/// Fetches a meta datafile into the state directory and marks it as pushed. It continues an interrupted attempt.
 pub async fn fetch_meta(
     dir: &StateDir,
     media: &Arc<dyn Media>,
@@ -425,55 +427,8 @@ pub async fn fetch_meta(
     volume: &Volume,
     record: EncodingRecord,
 ) -> Result<(), MountError> {
-    let id = record.datafile;
-    let plain_bytes = record.plain_bytes;
-    let failed = |reason| MountError::Fetch {
-        datafile: id.0,
-        reason,
-    };
-    fetcher
-        .load_object_of(record)
-        .await
-        .map_err(|error| match error {
-            FetchError::Header(reason) => MountError::WrongKey {
-                volume: volume.name.to_string(),
-                reason: reason.to_string(),
-            },
-            other => failed(other),
-        })?;
-    let name = DatafileName {
-        id,
-        stream: Stream::Meta,
-        stage: Stage::Pushed,
-    };
-    let path = dir.datafile(name);
-    let part = path.with_extension("pushed.part");
-    let io = |step: &'static str| {
-        let part = part.clone();
-        move |source: std::io::Error| state_file(step, &part, &source)
-    };
-    if media.exists(&part) {
-        media.remove(&part).map_err(io("remove"))?;
-    }
-    let file = media
-        .open(&part, OpenMode::CreateNew)
-        .map_err(io("create"))?;
-    let mut at = 0;
-    while at < plain_bytes {
-        let bytes = u32::try_from(plain_bytes - at)
-            .unwrap_or(u32::MAX)
-            .min(FETCH_BYTES);
-        let read = fetcher.read(id, at, bytes).await;
-        let data = read?;
-        file.write_all_at(&data, at).map_err(io("write"))?;
-        at += data.len() as u64;
-    }
-    file.sync_data().map_err(io("sync"))?;
-    verify_pushed(media, &part, id, plain_bytes).map_err(|reason| MountError::Meta {
-        datafile: id.0,
-        reason: format!("it was already damaged when it was pushed: {reason}"),
-    })?;
-    media.rename(&part, &path).map_err(io("rename"))
+    let download = MetaDownload::begin(dir, media, fetcher, volume, record).await?;
+    download.finish(Class::Read).await
 }
 
 /// Opens the local store. Journals before `start` are not needed.

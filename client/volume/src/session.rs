@@ -11,6 +11,7 @@
 //! the cluster (`offline`). It never continues across a `rollback` of its volume.
 
 mod comparison;
+mod deferred_checkpoint;
 mod event_loop;
 mod failover;
 mod follower;
@@ -330,8 +331,17 @@ impl Session {
         self.start_event_loop(events);
         self.watch_volume(is_snapshot);
         self.watch_retention();
+        self.fetch_deferred_checkpoints();
         let reporting = Arc::clone(&self.stranded).run();
         tokio::spawn(self.tasks.clone().run_until_cancelled_owned(reporting));
+    }
+
+    fn fetch_deferred_checkpoints(&self) {
+        let mount = Arc::clone(&self.mount);
+        let fetcher = Arc::clone(&self.fetcher);
+        let views = self.views.subscribe();
+        let fetching = async move { mount.deferred.run(&mount.store, &fetcher, views).await };
+        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(fetching));
     }
 
     async fn take_first_role(
@@ -396,11 +406,8 @@ impl Session {
         let volume = view.volume.clone();
         local.set_read_only();
         let context = transfer_context(parts, &volume, lease, &local, &backends);
-        let cache = Arc::new(Cache::new(
-            Arc::clone(&local),
-            Arc::clone(&context.cluster),
-            parts.cache_limit_bytes,
-        ));
+        let cluster = Arc::clone(&context.cluster);
+        let cache = Arc::new(Cache::new(local.clone(), cluster, parts.cache_limit_bytes));
         let began_anew = inputs.began_anew;
         local.catalog().unverified().keep_all(&local, began_anew);
         cache.compared(began_anew);
@@ -444,6 +451,7 @@ impl Session {
                 has_gap: gap.is_some(),
             }),
             tail: Arc::clone(&store.tail),
+            deferred: Arc::clone(&replica.deferred),
             lost: Mutex::default(),
             gap,
             checkpoint_wanted: AtomicBool::default(),

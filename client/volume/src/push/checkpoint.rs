@@ -24,6 +24,11 @@ pub const CHECKPOINT_FACTOR: u64 = 4;
 /// Once the journals exceed this size, a checkpoint is due as soon as they reach `1 / CHECKPOINT_FACTOR` of the size of
 /// the last checkpoint. The reason is that a takeover replays the journals, which is slower than loading a checkpoint.
 const LONG_JOURNAL_BYTES: u64 = 256 << 20;
+/// No checkpoint is due for the number of journals before there are this many.
+pub(crate) const JOURNALS_MIN: u64 = 128;
+/// However small a journal is, it costs a record, a local file and some round trips at the start of a mount. That
+/// counts as much as this many bytes of a checkpoint.
+const JOURNAL_COST_BYTES: u64 = 512 << 10;
 
 /// Why no checkpoint was taken. The next seal tries again.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +51,11 @@ pub const fn due(journal_bytes: u64, last_checkpoint_bytes: u64) -> bool {
     }
     journal_bytes >= JOURNAL_BYTES_MIN
         && journal_bytes >= last_checkpoint_bytes.saturating_mul(CHECKPOINT_FACTOR)
+}
+
+/// Whether there are so many journals since the last checkpoint that they cost more than a new one.
+pub(crate) fn due_by_count(journals: u64, last_checkpoint_bytes: u64) -> bool {
+    journals >= JOURNALS_MIN.max(last_checkpoint_bytes / JOURNAL_COST_BYTES)
 }
 
 /// Abandons the checkpoint on drop, also after a panic, unless the checkpoint was handed to the store. This matters
@@ -114,5 +124,13 @@ mod tests {
         assert!(!due(JOURNAL_BYTES_MIN, JOURNAL_BYTES_MIN));
         assert!(due(LONG_JOURNAL_BYTES, 4 * LONG_JOURNAL_BYTES));
         assert!(!due(LONG_JOURNAL_BYTES, 5 * LONG_JOURNAL_BYTES));
+    }
+
+    #[test]
+    fn a_large_checkpoint_is_repeated_after_more_journals() {
+        assert!(!due_by_count(JOURNALS_MIN - 1, 0));
+        assert!(due_by_count(JOURNALS_MIN, 1 << 20));
+        assert!(!due_by_count(2_047, 1 << 30));
+        assert!(due_by_count(2_048, 1 << 30));
     }
 }

@@ -51,6 +51,9 @@ pub(super) fn load_namespace(
                     gap,
                 });
             }
+            // A new namespace needs the checkpoint, and so does one whose journals the checkpoint has replaced.
+            Ok((end, None)) if end > namespace.applied_sequence() => {}
+            Err(MountError::Namespace(NamespaceError::Gap { .. })) => {}
             Ok((end, _)) => {
                 let applied = namespace.applied_sequence();
                 tracing::warn!(
@@ -232,7 +235,7 @@ pub fn load_checkpoint(
     Ok(None)
 }
 
-fn number(payload: &[u8]) -> Result<u64, NamespaceError> {
+pub(super) fn number(payload: &[u8]) -> Result<u64, NamespaceError> {
     let bytes = payload
         .try_into()
         .map_err(|_| NamespaceError::Checkpoint("a number in it is not 8 bytes"))?;

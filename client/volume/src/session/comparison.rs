@@ -111,6 +111,12 @@ impl Comparison {
         // of another writer.
         file.save(context.store.dir())?;
         self.mount.compared(began_anew, &records, lost);
+        // The restored metad may lack the checkpoint that this mount has not fetched, and the journals before it.
+        if self.mount.deferred.missing_bytes().is_some() {
+            self.mount
+                .checkpoint_wanted
+                .store(true, std::sync::atomic::Ordering::Release);
+        }
         context.epoch.set(epoch);
         keys::send_label_secret(context, &self.tasks);
         tracing::warn!(

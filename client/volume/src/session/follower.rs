@@ -5,30 +5,37 @@
 //! programs use it. The follower keeps its state until the volume again has the newest journal that the follower
 //! applied. After a rollback, the follower keeps its state for good.
 
+use super::deferred_checkpoint::{DEFERRED_BYTES_MIN, DeferredCheckpoint, drop_replaced};
 use super::rollback::RollbackWatch;
 use super::view::VolumeView;
 use crate::cluster::{records_after, records_from};
 use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::push::transfer::TransferContext;
+use crate::recover::download::{MetaDownload, pushed_meta};
 use crate::recover::history::set_followed;
 use crate::recover::replay::MetaDatafile;
 use crate::recover::{fetch_meta, follow};
 use crate::store::ids::IdGeneration;
-use crate::store::layout::{DatafileName, Stage};
+use crate::store::layout::Stage;
 use crate::tail::link::TailLink;
 use crate::tail::receiver::TailReceiver;
+use futures::future::join_all;
 use qsfs_fs::namespace::Namespace;
 use qsfs_fs::store_api::StoreError;
 use qsfs_proto::api::{TailLog, Volume};
 use qsfs_tail::TailError;
 use qsfs_tail::reader::{MayDiscard, TailReader, take_over};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Stream};
+use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{Mutex, watch};
 use tokio::task::block_in_place;
+
+/// A follower that has missed more datafiles than this before a checkpoint loads the checkpoint.
+const REPLACED_IDS_MAX: u64 = 64;
 
 /// How current a follower is.
 #[derive(Debug, Clone)]
@@ -45,6 +52,7 @@ pub(super) struct FollowerReplica {
     pub(super) receiver: parking_lot::Mutex<TailReceiver>,
     /// The newest epoch of the volume that is known to continue the history of the namespace.
     pub(super) checked_epoch: watch::Sender<Epoch>,
+    pub(super) deferred: Arc<DeferredCheckpoint>,
 }
 
 impl FollowerReplica {
@@ -53,6 +61,7 @@ impl FollowerReplica {
         Arc::new(Self {
             receiver: TailReceiver::new(&context.store, namespace).into(),
             checked_epoch: watch::Sender::new(context.epoch.get()),
+            deferred: Arc::default(),
         })
     }
 }
@@ -162,7 +171,7 @@ impl Follower {
 
     /// Applies the journals up to the head, and the tail.
     pub(super) async fn look(&mut self, view: &VolumeView) -> Result<(), MountError> {
-        self.follow_head(&view.volume).await?;
+        self.follow_head(&view.volume, Some(&view.tail.log)).await?;
         if !self.has_unpushed() {
             self.receiver().begin_reading(true);
             let mut sink = sink(&self.replica, &mut self.changed_at);
@@ -190,7 +199,7 @@ impl Follower {
         writer: (ClientId, Epoch),
         may_discard: MayDiscard,
     ) -> Result<TailLog, MountError> {
-        self.follow_head(&view.volume).await?;
+        self.follow_head(&view.volume, None).await?;
         let mut log = view.tail.log.clone();
         if !self.has_unpushed() {
             self.receiver().begin_reading(false);
@@ -286,7 +295,12 @@ impl Follower {
         }
     }
 
-    async fn follow_head(&mut self, volume: &Volume) -> Result<(), MountError> {
+    /// Applies the journals up to the head. `tail` may be read on the way, if that spares loading a checkpoint.
+    async fn follow_head(
+        &mut self,
+        volume: &Volume,
+        tail: Option<&TailLog>,
+    ) -> Result<(), MountError> {
         if self.rollbacks.is_abandoned_at(volume.epoch).await? {
             return Err(self.rolled_back());
         }
@@ -329,42 +343,122 @@ impl Follower {
             return Err(self.rolled_back());
         }
         block_in_place(|| set_followed(store.media(), store.dir(), true))?;
-        for record in records {
-            let id = record.datafile;
-            let bytes = record.plain_bytes;
-            // Skip journals that a checkpoint has replaced, because they are being released.
-            if id < volume.head.recover_from {
-                continue;
-            }
-            fetch_meta(store.dir(), store.media(), &self.fetcher, volume, record).await?;
-            let name = DatafileName {
-                id,
-                stream: Stream::Meta,
-                stage: Stage::Pushed,
-            };
-            let before = self.namespace.applied_sequence();
-            block_in_place(|| {
-                let mut receiver = self.receiver();
-                receiver.note_committed(&MetaDatafile {
-                    id,
-                    path: store.dir().datafile(name),
-                })?;
-                follow(store.media(), store.dir(), &self.namespace, &[id])
-            })?;
-            store.catalog().insert_fetched(name, bytes);
-            self.head = id;
-            if self.namespace.applied_sequence() != before {
-                self.changed_at = Instant::now();
+        let checkpoint = volume.head.recover_from;
+        // Skip journals that a checkpoint has replaced, because they are being released.
+        for record in records
+            .into_iter()
+            .filter(|record| record.datafile >= checkpoint)
+        {
+            if record.datafile == checkpoint && self.defer_checkpoint(volume, &record, tail).await?
+            {
+                self.head = checkpoint;
+            } else {
+                self.apply_meta(volume, record).await?;
             }
         }
         block_in_place(|| {
-            for file in store.catalog().at(Stream::Meta, Stage::Pushed) {
-                if file.name.id < volume.head.recover_from {
-                    store.drop_local(file.name.id);
-                }
-            }
+            drop_replaced(&store, checkpoint);
             self.receiver().end_if_empty()
         })
+    }
+
+    /// Fetches the next journal or checkpoint, and applies it.
+    async fn apply_meta(
+        &mut self,
+        volume: &Volume,
+        record: EncodingRecord,
+    ) -> Result<(), MountError> {
+        let store = &self.context.store;
+        let id = record.datafile;
+        let bytes = record.plain_bytes;
+        fetch_meta(store.dir(), store.media(), &self.fetcher, volume, record).await?;
+        let name = pushed_meta(id);
+        let before = self.namespace.applied_sequence();
+        block_in_place(|| {
+            let mut receiver = self.receiver();
+            receiver.note_committed(&MetaDatafile {
+                id,
+                path: store.dir().datafile(name),
+            })?;
+            follow(store.media(), store.dir(), &self.namespace, &[id])
+        })?;
+        store.catalog().insert_fetched(name, bytes);
+        self.head = id;
+        if self.namespace.applied_sequence() != before {
+            self.changed_at = Instant::now();
+        }
+        Ok(())
+    }
+
+    /// Returns the journals between the head and this checkpoint, if they are few and smaller than the checkpoint. The
+    /// writer releases them at once, but they stay readable for the tombstone grace.
+    async fn replaced_journals(&self, checkpoint: &EncodingRecord) -> Vec<EncodingRecord> {
+        // metad lists no released records, so each id is asked for.
+        let ids = self.head.0 + 1..checkpoint.datafile.0;
+        if ids.end.saturating_sub(ids.start) > REPLACED_IDS_MAX {
+            return Vec::new();
+        }
+        let found = join_all(ids.map(|id| self.fetcher.record(DatafileId(id)))).await;
+        let mut journals: Vec<_> = found.into_iter().flatten().collect();
+        journals.retain(|record| record.stream == Stream::Meta);
+        if journals
+            .iter()
+            .map(|record| record.plain_bytes)
+            .sum::<u64>()
+            >= checkpoint.plain_bytes
+        {
+            journals.clear();
+        }
+        journals
+    }
+
+    /// Leaves a large checkpoint to the background if the namespace has all its operations. Returns whether it did.
+    async fn defer_checkpoint(
+        &mut self,
+        volume: &Volume,
+        record: &EncodingRecord,
+        tail: Option<&TailLog>,
+    ) -> Result<bool, MountError> {
+        if record.plain_bytes < DEFERRED_BYTES_MIN {
+            return Ok(false);
+        }
+        let store = &self.context.store;
+        let mut download = MetaDownload::begin(
+            store.dir(),
+            store.media(),
+            &self.fetcher,
+            volume,
+            record.clone(),
+        )
+        .await?;
+        let Some(sequence) = download.checkpoint_sequence().await? else {
+            return Ok(false);
+        };
+        drop(download);
+        // A follower can miss the last journals by a moment. If it cannot get them, it loads the checkpoint after all.
+        for journal in self.replaced_journals(record).await {
+            let id = journal.datafile;
+            if let Err(error) = self.apply_meta(volume, journal).await {
+                tracing::debug!(%error, "cannot apply a journal that a checkpoint has replaced");
+                let store = &self.context.store;
+                let _ = store.media().remove(&store.dir().datafile(pushed_meta(id)));
+                break;
+            }
+        }
+        if let Some(log) =
+            tail.filter(|_| self.namespace.applied_sequence() < sequence && !self.has_unpushed())
+        {
+            // The writer went on while it took the checkpoint, and the tail still has those operations.
+            self.receiver().begin_reading(true);
+            let mut sink = sink(&self.replica, &mut self.changed_at);
+            let _ = self.reader.follow(log, &mut sink).await;
+        }
+        if self.namespace.applied_sequence() < sequence {
+            return Ok(false);
+        }
+        block_in_place(|| self.receiver().note_checkpoint(sequence))?;
+        self.replica.deferred.defer(record.clone());
+        Ok(true)
     }
 }
 

@@ -4,6 +4,7 @@
 //! All calls go one way, from here to the parts; no part knows this module. The session, its event loop and the lease
 //! renewal share one `Mount`.
 
+use super::deferred_checkpoint::DeferredCheckpoint;
 use super::lost::LostContents;
 use super::role::owner::RoleOwner;
 use super::snapshots::SnapshotKeeper;
@@ -40,6 +41,7 @@ pub(super) struct Mount {
     pub(super) keeper: SnapshotKeeper,
     pub(super) role: RoleOwner,
     pub(super) tail: Arc<TailProgress>,
+    pub(super) deferred: Arc<DeferredCheckpoint>,
     /// File contents that exist nowhere any more.
     pub(super) lost: Mutex<LostContents>,
     /// A message for users that says why the namespace ends before the head. `None` if the journal has no gap.
@@ -174,7 +176,7 @@ impl Mount {
         let files = self.store.catalog().all();
         let meta: Vec<_> = files
             .iter()
-            .filter(|file| file.name.stream == Stream::Meta)
+            .filter(|file| file.name.stream == Stream::Meta && file.name.id >= recover_from)
             .collect();
         if meta
             .iter()
@@ -184,15 +186,17 @@ impl Mount {
         }
         let first = meta.iter().find(|file| file.name.id == recover_from);
         // A checkpoint from an earlier mount is recognised only by its size: no journal is that large.
-        let checkpoint_bytes = first
+        let local_checkpoint_bytes = first
             .filter(|file| file.checkpoint || file.bytes >= checkpoint::JOURNAL_BYTES_MIN)
             .map_or(0, |file| file.bytes);
-        let journal_bytes: u64 = meta
-            .iter()
-            .map(|file| file.bytes)
-            .sum::<u64>()
-            .saturating_sub(checkpoint_bytes);
+        let journal_bytes =
+            meta.iter().map(|file| file.bytes).sum::<u64>() - local_checkpoint_bytes;
+        let checkpoint_bytes = self
+            .deferred
+            .missing_bytes()
+            .unwrap_or(local_checkpoint_bytes);
         checkpoint::due(journal_bytes, checkpoint_bytes)
+            || checkpoint::due_by_count(meta.len() as u64, checkpoint_bytes)
     }
 
     /// Notes that the local state was compared with these records of metad. `began_anew` is the epoch at which the

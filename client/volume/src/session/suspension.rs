@@ -52,6 +52,11 @@ pub enum SuspendError {
     /// Recovery may need space.
     #[error("the disk of its state directory is full; free some space and try again")]
     DiskFull,
+    /// The next session would wait for the checkpoint, and programs with it.
+    #[error(
+        "it is fetching the newest checkpoint of the volume; try again when its log shows that this is done"
+    )]
+    FetchesCheckpoint,
     /// The lease could expire before the next session has it.
     #[error("it cannot renew its lease ({0}); try again when the cluster answers")]
     Lease(MetadError),
@@ -122,6 +127,9 @@ impl Session {
         }
         if self.local().full_disk().is_some() {
             return Err(SuspendError::DiskFull);
+        }
+        if self.mount.deferred.missing_bytes().is_some() {
+            return Err(SuspendError::FetchesCheckpoint);
         }
         match self.filesystem.uses_retained_files() {
             true => Err(SuspendError::RetainedFiles),

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod age;
 mod compaction;
 mod event_loop;
 mod followers;

@@ -214,6 +214,16 @@ impl TailReceiver {
             }
             Ok(())
         })?;
+        self.drop_committed(last)
+    }
+
+    /// Like [`Self::note_committed`], for a checkpoint at this operation that is not local.
+    pub(crate) fn note_checkpoint(&mut self, sequence: u64) -> Result<(), MountError> {
+        self.diverged |= self.is_ahead_of_restore();
+        self.drop_committed(sequence)
+    }
+
+    fn drop_committed(&mut self, last: u64) -> Result<(), MountError> {
         self.check()?;
         self.committed = self.committed.max(last);
         self.doubted.take_if(|doubted| *doubted <= last);

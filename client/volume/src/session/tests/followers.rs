@@ -3,6 +3,7 @@
 use super::*;
 use crate::control::SnapshotAction;
 use crate::store::open::local_names;
+use qsfs_fs::namespace::XattrMode;
 
 /// A follower that looks at the head only when the test says so.
 pub(super) async fn paused_follower(
@@ -85,5 +86,90 @@ async fn a_follower_continues_with_a_checkpoint_if_the_journals_before_it_are_go
     assert_eq!(read(&follower, "a").await.unwrap(), b"2");
     for session in [follower, snapshot, writer] {
         session.stop().await;
+    }
+}
+
+/// Makes the checkpoint of a volume too large to be fetched at once.
+pub(super) fn add_large_attributes(writer: &Session) {
+    for number in 0..20 {
+        let ino = write(writer, &format!("heavy{number}"), b"");
+        let value = contents(number, 60_000);
+        writer
+            .filesystem
+            .setxattr(ino, b"user.a", &value, XattrMode::Any, Caller::current())
+            .unwrap();
+    }
+}
+
+/// A standby fetched each checkpoint before it showed any later change, although it had all that is in it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_current_follower_goes_on_without_the_checkpoint_and_a_restart_resumes_its_download() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let writer = begin(&cluster, &temp.path().join("writer")).await;
+    add_large_attributes(&writer);
+    sync(&writer).await.unwrap();
+    let dir = temp.path().join("follower");
+    let follower = paused_follower(&cluster, &dir, None).await;
+    write(&writer, "missed", b"0");
+    let taken = checkpoint::take(writer.local(), writer.filesystem.namespace()).unwrap();
+    write(&writer, "later", b"1");
+    sync(&writer).await.unwrap();
+    until("the journals are not released", async || {
+        let records = &cluster.0.lock().records;
+        records
+            .range(..taken)
+            .all(|(_, record)| record.stream == Stream::Data)
+    })
+    .await;
+    follower.follow_now().await.unwrap();
+    assert_eq!(read(&follower, "missed").await.unwrap(), b"0");
+    assert_eq!(read(&follower, "later").await.unwrap(), b"1");
+    assert!(follower.local().catalog().get(taken).is_none());
+    assert!(follower.mount.deferred.missing_bytes() > Some(1 << 20));
+
+    // Half of the checkpoint has arrived, and a power cut has left garbage behind it.
+    let name = crate::recover::download::pushed_meta(taken);
+    let whole = std::fs::read(writer.local().dir().datafile(name)).unwrap();
+    let path = follower.local().dir().datafile(name);
+    let part = path.with_extension("pushed.part");
+    kill(follower).await;
+    std::fs::write(&part, [&whole[..whole.len() / 2], &[7; 5_000]].concat()).unwrap();
+    let inode = |path: &Path| std::os::unix::fs::MetadataExt::ino(&path.metadata().unwrap());
+    let resumed = inode(&part);
+    let follower = paused_follower(&cluster, &dir, None).await;
+    assert!(std::fs::read(&path).unwrap() == whole);
+    assert_eq!(inode(&path), resumed);
+    assert!(!follower.recovery.rebuilt);
+    assert_eq!(read(&follower, "later").await.unwrap(), b"1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deferred_checkpoint_arrives_later_and_replaces_the_journals() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let writer = begin(&cluster, &temp.path().join("writer")).await;
+    add_large_attributes(&writer);
+    sync(&writer).await.unwrap();
+    let parts = SessionParts {
+        read_only: true,
+        ..parts(&cluster, &temp.path().join("follower"), 2)
+    };
+    let follower = Session::begin(parts).await.unwrap();
+    for _ in 0..2 {
+        let taken = checkpoint::take(writer.local(), writer.filesystem.namespace()).unwrap();
+        sync(&writer).await.unwrap();
+        until(
+            "the follower lacks the checkpoint, or keeps more",
+            async || {
+                let names = follower
+                    .local()
+                    .media()
+                    .list(&follower.local().dir().datafiles())
+                    .unwrap();
+                names == [crate::recover::download::pushed_meta(taken).file_name()]
+            },
+        )
+        .await;
     }
 }
