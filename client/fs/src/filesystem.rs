@@ -226,6 +226,8 @@ pub struct FileSystem {
     following: OnceLock<Arc<Following>>,
     quota_moves: QuotaMoves,
     fenced: AtomicBool,
+    /// See [`Self::take_change_attempt`].
+    change_attempted: AtomicBool,
     role: role::WriteRole,
     snapshot_state: snapshots::SnapshotState,
     /// Each write holds this lock in shared mode from storing its data until the journal refers to that data. Taking
@@ -263,6 +265,7 @@ impl FileSystem {
             quota_moves: QuotaMoves::default(),
             removed: RemovedInodes::default(),
             fenced: AtomicBool::new(false),
+            change_attempted: AtomicBool::new(false),
             writes: RwLock::default(),
         };
         if !filesystem.options.read_only {
@@ -358,12 +361,21 @@ impl FileSystem {
         self.writes.try_write_for(at_most).is_some()
     }
 
+    /// Whether a change has begun since the last call, whatever its outcome.
+    pub fn take_change_attempt(&self) -> bool {
+        self.change_attempted.swap(false, Ordering::Relaxed)
+    }
+
     fn writable(&self) -> Result<(), FsError> {
         if self.fenced.load(Ordering::Acquire) {
             Err(FsError::ReadOnly("another writer took over"))
         } else if self.write_period().is_none() {
             Err(FsError::ReadOnly("mounted as a follower"))
         } else {
+            // Writing the flag only once keeps it in the caches of all processors.
+            if !self.change_attempted.load(Ordering::Relaxed) {
+                self.change_attempted.store(true, Ordering::Relaxed);
+            }
             Ok(())
         }
     }

@@ -19,7 +19,7 @@ use qsfs_proto::key_proof;
 use qsfs_zstor::id::{ClientId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -59,6 +59,8 @@ pub struct HeldEpoch(Arc<EpochState>);
 struct EpochState {
     epoch: AtomicU64,
     wanted: Notify,
+    /// See [`HeldEpoch::withhold_renewals`].
+    is_withheld: AtomicBool,
     /// When the last successful renewal was sent, by [`boot_time`].
     renewed_at: Mutex<Option<Duration>>,
 }
@@ -84,6 +86,16 @@ impl HeldEpoch {
     /// Requests a renewal now, because metad refused the epoch or there is something to report.
     pub fn renew_now(&self) {
         self.0.wanted.notify_one();
+    }
+
+    /// Stops or continues the renewals. Without them, the lease ends as if this machine were lost. Returns whether
+    /// that is a change.
+    pub(crate) fn withhold_renewals(&self, is_withheld: bool) -> bool {
+        let is_change = self.0.is_withheld.swap(is_withheld, Ordering::AcqRel) != is_withheld;
+        if is_change {
+            self.renew_now();
+        }
+        is_change
     }
 }
 
@@ -264,6 +276,12 @@ pub async fn keep<F>(
     let period = (lease.ttl / 3).max(RENEW_MIN);
     let mut silent = false;
     loop {
+        while lease.epoch.0.is_withheld.load(Ordering::Acquire) {
+            tokio::select! {
+                () = cancelled.cancelled() => return,
+                () = lease.epoch.0.wanted.notified() => {}
+            }
+        }
         let mutation = Mutation::RenewLease {
             volume: lease.volume,
             epoch: lease.epoch.get(),
@@ -323,6 +341,9 @@ pub async fn keep<F>(
 
 /// Sends a report to metad now, so that `qsfs status` right after a sync shows its result.
 pub async fn tell(cluster: &dyn Cluster, lease: &HeldLease, report: ClientReport) {
+    if lease.epoch.0.is_withheld.load(Ordering::Acquire) {
+        return;
+    }
     let volume = lease.volume;
     let epoch = lease.epoch.get();
     let mutation = Mutation::RenewLease {

@@ -12,6 +12,7 @@
 
 mod comparison;
 mod deferred_checkpoint;
+mod disk_watch;
 mod event_loop;
 mod failover;
 mod follower;
@@ -332,6 +333,9 @@ impl Session {
         self.watch_volume(is_snapshot);
         self.watch_retention();
         self.fetch_deferred_checkpoints();
+        if !self.read_only {
+            self.watch_disk();
+        }
         let reporting = Arc::clone(&self.stranded).run();
         tokio::spawn(self.tasks.clone().run_until_cancelled_owned(reporting));
     }
@@ -452,6 +456,7 @@ impl Session {
             }),
             tail: Arc::clone(&store.tail),
             deferred: Arc::clone(&replica.deferred),
+            disk: disk_watch::DiskHealth::default(),
             lost: Mutex::default(),
             gap,
             checkpoint_wanted: AtomicBool::default(),

@@ -19,6 +19,8 @@ use tokio_util::sync::CancellationToken;
 /// A standby tries to acquire a lease that was not renewed for this long. metad decides whether the lease has expired,
 /// so the clocks of different machines are never compared.
 const ASK_AFTER: Duration = Duration::from_secs(5);
+/// A standby with trouble on its disk waits this long instead, so that any other standby comes first.
+const ASK_LAST_AFTER: Duration = Duration::from_secs(25);
 /// The pause after a failed takeover, which gives other standbys a chance to take over.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
@@ -100,7 +102,10 @@ impl Session {
                 .tail
                 .handover
                 .is_some_and(|request| request.epoch < self.epoch()),
-            lease_may_be_free: is_free || lease_changed_at.elapsed() > ASK_AFTER,
+            lease_may_be_free: match self.mount.disk.problem_of_standby() {
+                None => is_free || lease_changed_at.elapsed() > ASK_AFTER,
+                Some(_) => lease_changed_at.elapsed() > ASK_LAST_AFTER,
+            },
         }
     }
 

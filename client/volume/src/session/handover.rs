@@ -133,7 +133,9 @@ impl Session {
                 .check_standby(&view)
                 .err()
                 .map(|error| error.to_string());
-            outdated.or_else(|| self.takeover_failure.lock().clone())
+            outdated
+                .or_else(|| self.mount.disk.problem_of_standby())
+                .or_else(|| self.takeover_failure.lock().clone())
         };
         let problem = (self.mount.gap.clone())
             .or_else(|| self.options.standby.then(obstacle)?)

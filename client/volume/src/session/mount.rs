@@ -5,6 +5,7 @@
 //! renewal share one `Mount`.
 
 use super::deferred_checkpoint::DeferredCheckpoint;
+use super::disk_watch::DiskHealth;
 use super::lost::LostContents;
 use super::role::owner::RoleOwner;
 use super::snapshots::SnapshotKeeper;
@@ -42,6 +43,7 @@ pub(super) struct Mount {
     pub(super) role: RoleOwner,
     pub(super) tail: Arc<TailProgress>,
     pub(super) deferred: Arc<DeferredCheckpoint>,
+    pub(super) disk: DiskHealth,
     /// File contents that exist nowhere any more.
     pub(super) lost: Mutex<LostContents>,
     /// A message for users that says why the namespace ends before the head. `None` if the journal has no gap.
@@ -226,6 +228,7 @@ impl Mount {
             local_bytes: store.local_bytes(),
             push_blocked: store
                 .failure()
+                .or_else(|| self.disk.problem_of_writer())
                 .or_else(blocked)
                 .or_else(|| store.unreadable())
                 .or_else(|| store.catalog().unverified().get().problem.clone())
