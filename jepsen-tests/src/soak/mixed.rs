@@ -13,6 +13,7 @@
 //!   why it has stopped, and then all that it still returns is of one earlier state.
 
 mod admin;
+mod age;
 mod checks;
 mod clock;
 mod events;

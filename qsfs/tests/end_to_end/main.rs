@@ -7,6 +7,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod access;
+mod age;
 mod agents;
 mod bench;
 mod busy_mount;
@@ -63,6 +64,7 @@ mod shared_programs;
 mod shared_status;
 mod shared_stranded;
 mod shares;
+mod sick_disks;
 mod slow_links;
 mod smallest_cluster;
 mod snapshots;

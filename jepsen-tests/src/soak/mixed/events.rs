@@ -71,6 +71,10 @@ pub enum SoakEvent {
     Offline,
     /// The processes of a writer with `-o noopen`, of standbys and of the follower are replaced without unmounting
     Replace,
+    /// So many small pushes follow each other that a checkpoint replaces their journals
+    Age,
+    /// The absence of a location is announced, and its agent stops
+    Away,
 }
 
 impl SoakEvent {
@@ -145,6 +149,8 @@ impl SoakEvent {
             Self::Rebalance => soak.rebalance(),
             Self::Offline => soak.mount_offline(),
             Self::Replace => soak.replace_processes(),
+            Self::Age => soak.push_until_checkpoint(),
+            Self::Away => soak.carry_location_away(),
         }
     }
 }
