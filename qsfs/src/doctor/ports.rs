@@ -6,7 +6,7 @@
 use futures::future::{join_all, select_ok};
 use futures::{StreamExt as _, stream};
 use qsfs_admin::connection::ClusterConnection;
-use qsfs_proto::api::Intent;
+use qsfs_proto::api::{Intent, Member};
 use qsfs_proto::dial::reach_agent;
 use qsfs_proto::tls::{AGENT_SERVER_NAME, METAD_SERVER_NAME};
 use qsfs_zstor::id::LocationName;
@@ -24,6 +24,8 @@ use tokio_rustls::TlsConnector;
 /// This time limit allows for a round trip of 600 ms and several lost packets.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 const CONNECTS_AT_ONCE: usize = 64;
+/// A request to one node has a short time limit, which one lost packet on a distant link can exceed.
+const REQUEST_ATTEMPTS: usize = 4;
 /// The sizes of IP packets that are tried after a stall, the largest first.
 const SMALLER_PACKETS_BYTES: [u32; 5] = [1_500, 1_400, 1_280, 1_200, 576];
 /// The first message of a probe fills a packet of up to this size, which is that of a jumbo frame.
@@ -192,7 +194,7 @@ async fn unreachable_metads(
     let probes = members
         .iter()
         .map(|member| prober.diagnose(&member.address));
-    let (silent, ports) = tokio::join!(connection.unreachable_members(&members), join_all(probes));
+    let (silent, ports) = tokio::join!(silent_members(connection, &members), join_all(probes));
     let problems = members.iter().zip(ports).filter_map(|(member, port)| {
         let reason = match port {
             Err(fault) => fault.to_string(),
@@ -207,6 +209,16 @@ async fn unreachable_metads(
         ))
     });
     Ok(problems.collect())
+}
+
+/// Returns the members that answer none of several requests.
+async fn silent_members(connection: &ClusterConnection, members: &[Member]) -> Vec<Member> {
+    let mut silent = members.to_vec();
+    for _ in 0..REQUEST_ATTEMPTS {
+        let unanswered = connection.unreachable_members(&silent).await;
+        silent = unanswered.into_iter().cloned().collect();
+    }
+    silent
 }
 
 /// Returns a problem for each agent that does not answer, and for each location the address of an agent that does.
