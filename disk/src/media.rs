@@ -10,9 +10,11 @@
 //! - Reads see all earlier writes of the same process.
 
 mod disk;
+mod open_files;
 mod sim;
 
 pub use disk::DiskMedia;
+pub use open_files::OpenFiles;
 pub use sim::{DiskFault, SimMedia};
 
 #[doc(hidden)]
@@ -110,6 +112,11 @@ pub trait MediaFile: Send + Sync + std::fmt::Debug {
     }
     /// Ask the kernel to drop the synced pages of the file from its cache.
     fn drop_cached(&self) {}
+    /// Keep the file readable through this handle even if its name is removed. Only the handles of [`OpenFiles`] need
+    /// this.
+    fn keep_open(&self) -> io::Result<()> {
+        Ok(())
+    }
     /// Write all bytes at an offset.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// A second handle to the same file for direct I/O, which bypasses the page cache. Offset,

@@ -6,8 +6,8 @@ use super::frame::{
 };
 use super::scan::{FrameView, ScanReport, Tail};
 use super::window::{ScanStep, Window};
-use super::{DatafileError, DatafileHeader, KIND_MARK, KIND_VOID};
-use crate::media::{Media, MediaFile, OpenMode, is_unreadable};
+use super::{DatafileError, DatafileHeader, DatafileId, KIND_MARK, KIND_VOID};
+use crate::media::{Media, MediaFile, OpenFiles, OpenMode, is_unreadable};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::io;
@@ -171,6 +171,47 @@ pub struct DatafileReader {
 impl DatafileReader {
     pub(super) fn new(shared: Arc<SharedFile>) -> Self {
         Self { shared }
+    }
+
+    /// A reader of a complete and durable datafile, which is opened only when it is read. The file header is not read:
+    /// with a wrong `id`, every frame counts as damaged.
+    pub fn on_demand(
+        files: &Arc<OpenFiles>,
+        path: &Path,
+        header: DatafileHeader,
+        id: DatafileId,
+    ) -> Self {
+        let header = FileHeader {
+            header,
+            salt: id.salt,
+        };
+        Self::new(Arc::new(SharedFile::new(
+            files.file(path),
+            path,
+            header,
+            id.bytes,
+        )))
+    }
+
+    /// Returns a reader like [`DatafileReader::on_demand`] for this datafile, to which nothing more may be appended.
+    #[must_use]
+    pub fn to_on_demand(&self, files: &Arc<OpenFiles>) -> Self {
+        let id = DatafileId {
+            salt: self.salt(),
+            bytes: self.len(),
+        };
+        let reader = Self::on_demand(files, self.path(), self.header(), id);
+        reader
+            .shared
+            .durable
+            .store(self.durable_bytes(), Ordering::Release);
+        reader
+    }
+
+    /// Keeps the datafile readable through this reader and its clones, even if it is removed.
+    pub fn keep_open(&self) -> Result<(), DatafileError> {
+        let kept = self.shared.file.keep_open();
+        kept.map_err(|source| self.shared.io("open", source))
     }
 
     /// Read the frame at an offset.
