@@ -20,6 +20,7 @@ pub(crate) use connection::{
 };
 pub use traffic::Traffic;
 
+use crate::server::{LENGTHS_MAX, NO_LENGTH};
 use bytes::Bytes;
 use pipeline::Request;
 use pool::{Delivery, Pool, Retry};
@@ -415,6 +416,33 @@ impl ZdbClient {
             }
             other => Err(self.unexpected_answer("PEEK", &other)),
         }
+    }
+
+    /// Get from an agent the lengths of the values under `prefix` followed by each big-endian number below `count`. The
+    /// agent reads nothing from its disk for this. A value that it knows to be lost has the length 0.
+    pub async fn lengths(
+        &self,
+        prefix: &[u8],
+        count: u32,
+    ) -> Result<Vec<Option<u32>>, ClientError> {
+        let mut lengths = Vec::new();
+        for first in (0..count).step_by(LENGTHS_MAX as usize) {
+            let key = [prefix, &first.to_be_bytes()].concat();
+            let asked = (count - first).min(LENGTHS_MAX);
+            let request = Request::new(&[b"LENGTHS", &key, &asked.to_be_bytes()]);
+            match self.send(request, Class::Read, Retry::Once).await? {
+                Value::BulkString(answer) if answer.len() == asked as usize * size_of::<u32>() => {
+                    let numbers = answer
+                        .as_chunks()
+                        .0
+                        .iter()
+                        .map(|length| u32::from_be_bytes(*length));
+                    lengths.extend(numbers.map(|length| (length != NO_LENGTH).then_some(length)));
+                }
+                other => return Err(self.unexpected_answer("LENGTHS", &other)),
+            }
+        }
+        Ok(lengths)
     }
 
     /// Get the label of the cluster from an agent.

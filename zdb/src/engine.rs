@@ -34,6 +34,7 @@ mod lifecycle;
 mod load;
 mod manifest;
 mod namespace;
+mod packs;
 mod pending;
 mod pipeline;
 mod queue;

@@ -58,6 +58,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use agent_commands::{AgentHandler, FORMER_LABEL_PREFIX, PEEK_BYTES};
+pub(crate) use agent_commands::{LENGTHS_MAX, NO_LENGTH};
 pub use authorization::{Revocation, Rights};
 #[doc(hidden)]
 pub use command::ZdbCommand;

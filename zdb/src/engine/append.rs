@@ -167,7 +167,8 @@ impl DatafileStore {
         }
         let mut state = self.state.write();
         state.readers.insert(number, fresh.reader());
-        state.active = number;
+        let complete = std::mem::replace(&mut state.active, number);
+        state.close_datafile(complete, &self.open_files);
         writer.active = fresh;
         writer.header_copies = HeaderCopies::default();
         Ok(())
@@ -179,6 +180,6 @@ impl DatafileStore {
         if let Err(error) = writer.active.trim() {
             tracing::debug!(%error, "cannot trim the datafile");
         }
-        self.remove_all_snapshots();
+        self.free_snapshot_space();
     }
 }

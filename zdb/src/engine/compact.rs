@@ -189,6 +189,7 @@ impl DatafileStore {
         // Keep a truncated datafile in the manifest: the lost entries are unknown, and the damage
         // must still be reported.
         let was_cut = self.manifest_bytes(victim) > reader.durable_bytes();
+        self.keep_open(victim)?;
         self.write_manifest(|file| file != victim || was_cut)?;
         let began = Instant::now();
         // Reset this before the space is freed. Otherwise a waiting SET would count the space twice, stop waiting and
@@ -420,11 +421,15 @@ impl DatafileStore {
     ) -> Result<&'a mut CompactionOutput, EngineError> {
         if pass.output.is_none() {
             let counters = self.writer.lock().counters;
-            let last = self.state.write().output.take();
-            let fitting = last.filter(|last| {
+            let mut state = self.state.write();
+            let fitting = state.output.take_if(|last| {
                 let bytes = last.datafile.len() + pass.live_bytes;
                 last.number != pass.victim && bytes <= self.datafile_bytes
             });
+            if let Some(complete) = state.output.take() {
+                state.close_datafile(complete.number, &self.open_files);
+            }
+            drop(state);
             let mut output = match fitting {
                 Some(last) => last,
                 None => self.new_output()?,

@@ -57,7 +57,7 @@ impl DatafileStore {
         if matches!(saved, Err(EngineError::NoSpace)) {
             // The new settings may free more space than they take, for example by disabling
             // history.
-            self.remove_all_snapshots();
+            self.free_snapshot_space();
             saved = stored.save(&self.media, &self.dir);
         }
         // Update the identity even after an error, because the new file may already be in place.

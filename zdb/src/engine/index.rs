@@ -1,7 +1,8 @@
 //! The index of a namespace: the current entry of every key, the older entries kept as history, and
 //! the live bytes of every datafile.
 //!
-//! Memory per key: in user mode at most 64 bytes plus the key ([`user`]); in sequential mode none,
+//! Memory per key: in user mode at most 72 bytes plus the key, and about 10 bytes in all for the
+//! piece of a shard ([`group`]); in sequential mode none,
 //! because the records are in pages of a file with a bounded cache ([`paged`]). Every version kept
 //! as history takes about 40 bytes plus the key.
 //!
@@ -9,6 +10,7 @@
 //! tombstone is needed exactly while `stale` is not 0, because those entries would reappear without
 //! it.
 
+mod group;
 mod history;
 mod order;
 mod paged;
@@ -18,7 +20,7 @@ mod tests;
 mod user;
 
 pub(super) use paged::id_of;
-pub(super) use record::{EntryLocation, IndexEntry, OFFSET_MAX};
+pub(super) use record::{EntryLocation, IndexEntry, OFFSET_MAX, crc_byte};
 
 use super::EngineError;
 use bytes::Bytes;
@@ -48,7 +50,7 @@ impl PhysicalEntry {
             version: self.version,
             location: self.location,
             value_bytes: self.value_bytes,
-            value_crc: self.value_crc,
+            crc_byte: crc_byte(self.value_crc),
             timestamp: self.timestamp,
             deleted: self.deleted,
             linked: self.previous.is_some(),
@@ -90,26 +92,20 @@ impl KeyTable {
     fn put(&mut self, key: &[u8], entry: &IndexEntry) -> Result<(), EngineError> {
         match self {
             Self::User(table) => {
-                table.put(key, entry);
+                table.set(key, Some(*entry));
                 Ok(())
             }
             Self::Sequential(table) => table.put(key, entry),
         }
     }
 
-    /// Returns the entry of a key. If the key has no entry, inserts the given entry.
-    fn get_or_put(
-        &mut self,
-        key: &[u8],
-        entry: &IndexEntry,
-    ) -> Result<Option<IndexEntry>, EngineError> {
+    /// Sets the entry of a key, and returns its former entry.
+    fn swap(&mut self, key: &[u8], entry: &IndexEntry) -> Result<Option<IndexEntry>, EngineError> {
         match self {
-            Self::User(table) => Ok(table.get_or_put(key, entry)),
+            Self::User(table) => Ok(table.set(key, Some(*entry))),
             Self::Sequential(table) => {
                 let old = table.get(key)?;
-                if old.is_none() {
-                    table.put(key, entry)?;
-                }
+                table.put(key, entry)?;
                 Ok(old)
             }
         }
@@ -118,7 +114,7 @@ impl KeyTable {
     fn remove(&mut self, key: &[u8]) -> Result<(), EngineError> {
         match self {
             Self::User(table) => {
-                table.remove(key);
+                table.set(key, None);
                 Ok(())
             }
             Self::Sequential(table) => table.remove(key),
@@ -256,20 +252,6 @@ impl KeyIndex {
         Ok(())
     }
 
-    /// Reserve memory for this many keys.
-    pub(super) fn reserve(&mut self, keys: u64) {
-        if let KeyTable::User(table) = &mut self.table {
-            table.reserve(usize::try_from(keys).unwrap_or(0));
-        }
-    }
-
-    /// Release unused memory after loading.
-    pub(super) fn shrink(&mut self) {
-        if let KeyTable::User(table) = &mut self.table {
-            table.shrink();
-        }
-    }
-
     /// Count a frame in the total bytes of its datafile.
     pub(super) fn add_bytes(&mut self, file: u32, bytes: u64) {
         self.files.entry(file).or_default().total_bytes += bytes;
@@ -285,7 +267,8 @@ impl KeyIndex {
     ) -> Result<Option<IndexEntry>, EngineError> {
         let new = physical.entry();
         self.add_bytes(new.location.file, entry_bytes(key, &new));
-        let Some(old) = self.table.get_or_put(key, &new)? else {
+        // Most keys are new, and then one lookup is enough. The entry of any other key is corrected below.
+        let Some(old) = self.table.swap(key, &new)? else {
             self.count(key, &new);
             return Ok(None);
         };
@@ -384,18 +367,8 @@ impl KeyIndex {
         up: bool,
         keys_max: usize,
     ) -> Result<Vec<OrderedKey>, EngineError> {
-        let listed = |(position, key, entry): (u64, &[u8], IndexEntry)| OrderedKey {
-            position,
-            key: Bytes::copy_from_slice(key),
-            entry,
-        };
         match &self.table {
-            KeyTable::User(table) if up => {
-                Ok(table.after(position).take(keys_max).map(listed).collect())
-            }
-            KeyTable::User(table) => {
-                Ok(table.before(position).take(keys_max).map(listed).collect())
-            }
+            KeyTable::User(table) => Ok(table.walk(position, up, keys_max)),
             KeyTable::Sequential(table) => {
                 let from = match (position, up) {
                     (None, true) => Some(0),
@@ -404,10 +377,12 @@ impl KeyIndex {
                     (Some(position), false) => position.checked_sub(1),
                 };
                 let found = table.walk(from, up, keys_max)?;
-                let found = found.iter();
-                Ok(found
-                    .map(|(id, entry)| listed((*id, &id.to_le_bytes(), *entry)))
-                    .collect())
+                let listed = |(id, entry): (u64, IndexEntry)| OrderedKey {
+                    position: id,
+                    key: Bytes::copy_from_slice(&id.to_le_bytes()),
+                    entry,
+                };
+                Ok(found.into_iter().map(listed).collect())
             }
         }
     }

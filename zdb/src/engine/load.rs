@@ -1,5 +1,5 @@
-//! Builds the index of a namespace from its files: from the snapshots of the datafiles where they
-//! are valid, and from the datafiles themselves for everything that the snapshots do not cover.
+//! Builds the index of a namespace from its files: from the packs and snapshots of the datafiles where
+//! they are valid, and from the datafiles themselves for everything that the snapshots do not cover.
 
 mod index_loader;
 mod open_datafile;
@@ -9,15 +9,16 @@ use super::entry::NamespaceCounters;
 use super::header_copies::HeaderCopies;
 use super::index::KeyIndex;
 use super::manifest::{Manifest, ManifestEntry};
+use super::packs::Packs;
 use super::settings::StoredSettings;
-use super::snapshot;
-use super::store::{file_name, file_number};
+use super::snapshot::{self, PackedSnapshot};
+use super::store::{OPEN_DATAFILES_MAX, file_header, file_name, file_number};
 use super::{EngineError, Mode};
 use index_loader::IndexLoader;
 use open_datafile::{handle_missing_header, open_file};
 use qsfs_disk::datafile::{Datafile, DatafileError, DatafileReader};
-use qsfs_disk::media::Media;
-use std::collections::BTreeMap;
+use qsfs_disk::media::{Media, OpenFiles, OpenMode};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -29,6 +30,8 @@ pub(super) struct LoadedNamespace {
     pub(super) readers: BTreeMap<u32, DatafileReader>,
     /// The length of each datafile that its snapshot covers.
     pub(super) snapshots: BTreeMap<u32, u64>,
+    pub(super) packs: Packs,
+    pub(super) open_files: Arc<OpenFiles>,
     /// The datafile with the highest number, if it can be appended to.
     pub(super) last: Option<(u32, Datafile)>,
     /// Number of the next datafile. Numbers are never reused.
@@ -59,7 +62,7 @@ pub(super) fn load(
     stored: &StoredSettings,
 ) -> Result<LoadedNamespace, EngineError> {
     let names = media.list(dir).map_err(EngineError::io("list", dir))?;
-    let numbers: Vec<u32> = names.iter().filter_map(|name| file_number(name)).collect();
+    let numbers: BTreeSet<u32> = names.iter().filter_map(|name| file_number(name)).collect();
     let manifest = Manifest::load(media, dir);
     remove_orphans(media, dir, &names, |file| {
         numbers.contains(&file) || manifest.files.contains_key(&file)
@@ -71,24 +74,49 @@ pub(super) fn load(
     for (&number, listed) in lost.filter(|(number, _)| !numbers.contains(number)) {
         loader.add_missing_datafile(media, number, listed.durable_bytes)?;
     }
+    let open_files = OpenFiles::new(Arc::clone(media), OPEN_DATAFILES_MAX);
     let mut readers = BTreeMap::new();
     let mut snapshots = BTreeMap::new();
+    let mut packs = Packs::load(media, dir, &names, &mut |packed| {
+        let number = packed.file;
+        // The last datafile is opened for writing.
+        let is_complete = numbers.last().is_some_and(|last| number < *last);
+        if !is_complete
+            || readers.contains_key(&number)
+            || !is_current(media, dir, packed, &manifest)
+        {
+            return false;
+        }
+        loader.add_packed(packed);
+        let path = dir.join(file_name(number));
+        let id = packed.datafile();
+        readers.insert(
+            number,
+            DatafileReader::on_demand(&open_files, &path, file_header(number), id),
+        );
+        if names.binary_search(&snapshot::file_name(number)).is_ok() {
+            snapshots.insert(number, id.bytes);
+        }
+        true
+    });
     let mut last = None;
-    let mut files_left = numbers.len() as u64;
     for &number in &numbers {
-        // Datafiles are similar, so the first one with a snapshot gives an estimate of the number
-        // of keys.
-        loader.files_left = files_left;
-        files_left -= 1;
+        if readers.contains_key(&number) {
+            last = None;
+            continue;
+        }
         let path = dir.join(file_name(number));
         // Register the datafile even if it has no entries, so that compaction finds and removes it.
         loader.index.add_bytes(number, 0);
         let listed = manifest.files.get(&number).copied().unwrap_or_default();
         match open_file(media, &path, (number, listed), &mut loader) {
             Ok(opened) => {
-                readers.insert(number, opened.datafile.reader());
+                readers.insert(number, opened.datafile.reader().to_on_demand(&open_files));
                 if let Some(snapshot) = opened.snapshot {
-                    snapshots.insert(number, snapshot);
+                    snapshots.insert(number, snapshot.covered());
+                    if snapshot.covered() == opened.datafile.len() {
+                        packs.add_waiting(number, snapshot.entries());
+                    }
                 }
                 last = opened.writable.then_some((number, opened.datafile));
             }
@@ -107,9 +135,8 @@ pub(super) fn load(
     }
     let next_file = numbers.last().max(manifest.files.keys().last()).copied();
     if stored.settings.history_versions > 0 {
-        loader.load_history(&snapshots, &readers)?;
+        loader.load_history(media, &snapshots, &readers)?;
     }
-    loader.index.shrink();
     for report in &loader.damaged {
         tracing::warn!(
             path = %report.path.display(),
@@ -123,15 +150,35 @@ pub(super) fn load(
         counters: loader.counters,
         damaged: loader.damaged,
         readers,
-        snapshots: snapshots
-            .into_iter()
-            .map(|(file, snapshot)| (file, snapshot.covered()))
-            .collect(),
+        snapshots,
+        packs,
+        open_files,
         last,
         next_file: next_file.map_or(0, |last| last + 1),
         header_copies: loader.header_copies,
         manifest_files: manifest.files,
     })
+}
+
+/// True if a datafile is as a packed snapshot describes it. Reads no block of the datafile.
+fn is_current(
+    media: &Arc<dyn Media>,
+    dir: &Path,
+    packed: &PackedSnapshot<'_>,
+    manifest: &Manifest,
+) -> bool {
+    let id = packed.datafile();
+    let listed = manifest
+        .files
+        .get(&packed.file)
+        .copied()
+        .unwrap_or_default();
+    let datafile = media.open(&dir.join(file_name(packed.file)), OpenMode::Read);
+    [0, id.salt].contains(&listed.salt)
+        && listed.durable_bytes <= id.bytes
+        && datafile
+            .and_then(|file| file.length())
+            .is_ok_and(|bytes| bytes == id.bytes)
 }
 
 /// Rebuild the index from open datafiles. Nothing may be written to them meanwhile.
@@ -158,7 +205,7 @@ pub(super) fn reload(
         std::mem::replace(&mut loader.index_error, Ok(()))?;
     }
     if stored.settings.history_versions > 0 {
-        loader.load_history(&BTreeMap::new(), readers)?;
+        loader.load_history(media, &BTreeMap::new(), readers)?;
     }
     Ok((loader.index, loader.damaged))
 }

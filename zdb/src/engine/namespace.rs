@@ -206,6 +206,11 @@ impl Namespace {
         self.shared.store.peek(key, bytes)
     }
 
+    /// The length of a value, or 0 if its datafile is known to have lost it. Reads no datafile.
+    pub(crate) fn readable_bytes(&self, key: &[u8]) -> Result<Option<u32>, EngineError> {
+        self.shared.store.readable_bytes(key)
+    }
+
     /// Like [`Namespace::get`], but blocks the current thread.
     pub fn get_blocking(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.shared.get(key)

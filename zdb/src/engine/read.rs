@@ -7,7 +7,7 @@ use super::entry::{EntryHeader, header_bytes};
 use super::index::{EntryLocation, IndexEntry};
 use super::store::{DatafileStore, StoreState, file_name};
 use bytes::Bytes;
-use qsfs_disk::datafile::{DatafileError, DatafileReader, Frame};
+use qsfs_disk::datafile::{DatafileError, DatafileReader, Frame, frame_bytes};
 use std::sync::Arc;
 
 /// A version of a key.
@@ -111,6 +111,19 @@ impl DatafileStore {
             }
             Some(Err(error)) => Err(error.into()),
         }
+    }
+
+    /// The length of a value, or 0 if its datafile is missing or ends before the value does.
+    pub(super) fn readable_bytes(&self, key: &[u8]) -> Result<Option<u32>, EngineError> {
+        let state = self.state.read();
+        Ok(state.index.get(key)?.map(|entry| {
+            let expected = ExpectedEntry::of(&state, key, &entry);
+            let end = expected.location.offset + frame_bytes(expected.payload_bytes.into());
+            match expected.reader {
+                Some(reader) if end <= reader.len() => entry.value_bytes,
+                _ => 0,
+            }
+        }))
     }
 
     /// Read and verify an entry. If its datafile is compacted away meanwhile, it stays readable

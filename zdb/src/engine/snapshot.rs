@@ -10,9 +10,9 @@ use super::EngineError;
 use super::compact::KeepGoing;
 use super::entry::{EntryHeader, KIND_COUNTERS, NamespaceCounters};
 use super::index::EntryLocation;
-use super::store::DatafileStore;
+use super::store::{DatafileStore, StoreState};
 use qsfs_disk::datafile::{
-    Datafile, DatafileError, DatafileHeader, DatafileReader, FrameInfo, frame_bytes,
+    Datafile, DatafileError, DatafileHeader, DatafileId, DatafileReader, FrameInfo, frame_bytes,
 };
 use qsfs_disk::media::Media;
 use std::path::Path;
@@ -27,6 +27,7 @@ const KIND_END: u8 = 2;
 /// Size at which a block is written.
 const BLOCK_BYTES: usize = 256 << 10;
 const FIXED: usize = 32;
+const END_BYTES: usize = 40;
 /// A snapshot is written when the part of a datafile that no snapshot covers exceeds `1 / DUE_PART` of a full datafile.
 const DUE_PART: u64 = 64;
 
@@ -147,7 +148,7 @@ struct SnapshotEnd {
 
 impl SnapshotEnd {
     fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(40);
+        let mut bytes = Vec::with_capacity(END_BYTES);
         bytes.extend_from_slice(&self.salt.to_le_bytes());
         bytes.extend_from_slice(&[0; 4]);
         bytes.extend_from_slice(&self.covered.to_le_bytes());
@@ -175,6 +176,40 @@ pub(super) struct DatafileSnapshot {
     reader: DatafileReader,
     file: u32,
     end: SnapshotEnd,
+}
+
+/// A whole snapshot in one frame of a pack.
+pub(super) struct PackedSnapshot<'a> {
+    pub(super) file: u32,
+    end: SnapshotEnd,
+    entries: &'a [u8],
+}
+
+impl<'a> PackedSnapshot<'a> {
+    /// Returns `None` if the frame is not a complete snapshot.
+    pub(super) fn decode(frame: &'a [u8]) -> Option<Self> {
+        let (file, rest) = frame.split_first_chunk()?;
+        let (end, entries) = rest.split_at_checked(END_BYTES)?;
+        let file = u32::from_le_bytes(*file);
+        let end = SnapshotEnd::decode(end)?;
+        (count(file, entries)? == end.entries).then_some(Self { file, end, entries })
+    }
+
+    /// The datafile that the snapshot describes, with the length that it covers.
+    pub(super) fn datafile(&self) -> DatafileId {
+        DatafileId {
+            salt: self.end.salt,
+            bytes: self.end.covered,
+        }
+    }
+
+    pub(super) fn counters(&self) -> NamespaceCounters {
+        self.end.counters
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = EntryInfo<'a>> {
+        EntryInfo::all(self.file, self.entries)
+    }
 }
 
 pub(super) fn file_name(file: u32) -> String {
@@ -243,6 +278,13 @@ impl DatafileSnapshot {
         self.end.counters
     }
 
+    /// Encode the snapshot as a [`PackedSnapshot`].
+    pub(super) fn packed(&self) -> Result<Vec<u8>, DatafileError> {
+        let mut frame = [&self.file.to_le_bytes()[..], &self.end.encode()].concat();
+        self.visit(&mut |entry| entry.encode(&mut frame))?;
+        Ok(frame)
+    }
+
     /// Call `visit` for every entry, in order.
     pub(super) fn visit(&self, visit: &mut dyn FnMut(&EntryInfo<'_>)) -> Result<(), DatafileError> {
         for frame in self.reader.frames(0) {
@@ -265,18 +307,18 @@ fn count(file: u32, mut block: &[u8]) -> Option<u64> {
     Some(entries)
 }
 
-/// Write the snapshot of a datafile, which must be durable. Returns false if the datafile is
-/// damaged: only reading the datafile itself reports that.
+/// Write the snapshot of a datafile, which must be durable. Returns the number of entries, or `None`
+/// if the datafile is damaged: only reading the datafile itself reports that.
 pub(super) fn write(
     media: &Arc<dyn Media>,
     dir: &Path,
     file: u32,
     reader: &DatafileReader,
-) -> Result<bool, EngineError> {
+) -> Result<Option<u64>, EngineError> {
     let path = dir.join(file_name(file));
     remove(media, dir, file)?;
     let written = write_new(media, &path, file, reader);
-    if !matches!(written, Ok(true)) {
+    if !matches!(written, Ok(Some(_))) {
         // An incomplete snapshot is ignored when opened. If this fails too, it only takes space.
         let _ = media.remove(&path);
     }
@@ -288,7 +330,7 @@ fn write_new(
     path: &Path,
     file: u32,
     reader: &DatafileReader,
-) -> Result<bool, EngineError> {
+) -> Result<Option<u64>, EngineError> {
     let mut snapshot = Datafile::create(media, path, header(file))?;
     let mut end = SnapshotEnd {
         salt: reader.salt(),
@@ -301,7 +343,7 @@ fn write_new(
     while let Some(header) = frames.next_info() {
         let header = match header {
             Ok(header) => header,
-            Err(DatafileError::Damaged { .. }) => return Ok(false),
+            Err(DatafileError::Damaged { .. }) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
         match EntryInfo::decode_frame(file, &header) {
@@ -323,7 +365,7 @@ fn write_new(
     }
     snapshot.append(KIND_END, &[&end.encode()])?;
     snapshot.sync()?;
-    Ok(true)
+    Ok(Some(end.entries))
 }
 
 /// Remove the snapshot of a datafile if it exists.
@@ -340,12 +382,20 @@ pub(super) fn remove(media: &Arc<dyn Media>, dir: &Path, file: u32) -> Result<()
 impl DatafileStore {
     /// True if a snapshot of a complete datafile is due.
     pub(super) fn lacks_snapshots(&self) -> bool {
-        let state = self.state.read();
+        self.snapshots_due(&self.state.read()).next().is_some()
+    }
+
+    /// The complete datafiles whose snapshot is due.
+    fn snapshots_due<'a>(
+        &self,
+        state: &'a StoreState,
+    ) -> impl Iterator<Item = (u32, DatafileReader)> + 'a {
         let worth = self.datafile_bytes / DUE_PART;
-        state.readers.iter().any(|(file, reader)| {
+        let due = state.readers.iter().filter(move |(file, reader)| {
             let covered = state.snapshots.get(file).copied().unwrap_or(0);
-            !state.is_written_to(*file) && reader.len().saturating_sub(covered) > worth
-        })
+            !state.is_written_to(**file) && reader.len().saturating_sub(covered) > worth
+        });
+        due.map(|(file, reader)| (*file, reader.clone()))
     }
 
     /// Write the snapshots of the datafiles that were still being appended to.
@@ -362,14 +412,7 @@ impl DatafileStore {
 
     /// Write the snapshots that are due for complete datafiles.
     pub(super) fn write_snapshots(&self, keep_going: KeepGoing<'_>) {
-        let complete: Vec<(u32, DatafileReader)> = {
-            let state = self.state.read();
-            let readers = state.readers.iter();
-            let complete = readers.filter(|(file, _)| !state.is_written_to(**file));
-            complete
-                .map(|(file, reader)| (*file, reader.clone()))
-                .collect()
-        };
+        let complete: Vec<_> = self.snapshots_due(&self.state.read()).collect();
         for (file, reader) in complete {
             let began = Instant::now();
             self.write_snapshot_if_due(file, &reader);
@@ -390,15 +433,16 @@ impl DatafileStore {
             return;
         }
         // The last free space is for data that cannot be recreated.
-        if is_durable
-            && !self.was_low_on_space()
-            && let Err(error) = write(&self.media, &self.dir, file, reader)
-        {
-            tracing::info!(
-                file,
-                %error,
-                "cannot write the snapshot of a datafile; the datafile is read at the next start"
-            );
+        if is_durable && !self.was_low_on_space() {
+            match write(&self.media, &self.dir, file, reader) {
+                Ok(Some(entries)) => self.packs.lock().add_waiting(file, entries),
+                Ok(None) => {}
+                Err(error) => tracing::info!(
+                    file,
+                    %error,
+                    "cannot write the snapshot of a datafile; the datafile is read at the next start"
+                ),
+            }
         }
         // Count the datafile as covered even if no snapshot was written. In that case the datafile is damaged or the
         // disk is full, so retrying does not help.
@@ -411,14 +455,19 @@ impl DatafileStore {
 
     pub(super) fn remove_snapshot(&self, file: u32) {
         self.state.write().snapshots.remove(&file);
+        self.packs.lock().forget(&self.media, &self.dir, file);
         // If the removal fails, the next open removes the snapshot.
         if let Err(error) = remove(&self.media, &self.dir, file) {
             tracing::debug!(file, %error, "cannot remove the snapshot of a removed datafile");
         }
     }
 
-    /// Remove all snapshots to free space. The datafiles have the same information.
-    pub(super) fn remove_all_snapshots(&self) {
+    /// Free the space of what can be written again: some packs, or else all snapshots. Without its snapshot, the next
+    /// start must read a whole datafile.
+    pub(super) fn free_snapshot_space(&self) {
+        if self.packs.lock().free_space(&self.media, &self.dir) {
+            return;
+        }
         let files: Vec<u32> = self.state.read().snapshots.keys().copied().collect();
         for file in files {
             self.remove_snapshot(file);

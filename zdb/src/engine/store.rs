@@ -13,12 +13,13 @@ use super::header_copies::HeaderCopies;
 use super::index::KeyIndex;
 use super::load::{self, LoadedNamespace};
 use super::manifest::ManifestEntry;
+use super::packs::Packs;
 use super::pending::PendingEntries;
 use super::settings::StoredSettings;
 use super::{EngineError, EngineOptions, SyncPolicy, snapshot};
 use parking_lot::{Condvar, Mutex, RwLock};
 use qsfs_disk::datafile::{Datafile, DatafileError, DatafileHeader, DatafileReader, FrameParts};
-use qsfs_disk::media::{FileIdentity, Media, MediaLock};
+use qsfs_disk::media::{FileIdentity, Media, MediaLock, OpenFiles};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
 const LOCK: &str = "lock";
+/// Number of complete datafiles of a namespace that are kept open.
+pub(super) const OPEN_DATAFILES_MAX: usize = 128;
+
 #[derive(Debug)]
 pub(super) struct DatafileStore {
     pub(super) media: Arc<dyn Media>,
@@ -50,6 +54,8 @@ pub(super) struct DatafileStore {
     pub(super) needs_space: AtomicBool,
     /// The datafiles that the stored manifest lists.
     pub(super) manifest_files: Mutex<BTreeMap<u32, ManifestEntry>>,
+    pub(super) packs: Mutex<Packs>,
+    pub(super) open_files: Arc<OpenFiles>,
     pub(super) state: RwLock<StoreState>,
     pub(super) writer: Mutex<ActiveDatafile>,
     pub(super) next_file: AtomicU32,
@@ -98,6 +104,13 @@ impl StoreState {
     pub(super) fn is_written_to(&self, file: u32) -> bool {
         let output = self.output.as_ref();
         file == self.active || output.is_some_and(|output| output.number == file)
+    }
+
+    /// From now on, open a complete datafile only when it is read.
+    pub(super) fn close_datafile(&mut self, file: u32, open_files: &Arc<OpenFiles>) {
+        if let Some(reader) = self.readers.get_mut(&file) {
+            *reader = reader.to_on_demand(open_files);
+        }
     }
 }
 
@@ -173,14 +186,17 @@ impl DatafileStore {
                         "the disk is full; removing the snapshots of datafiles to free space"
                     );
                     // Snapshots hold no data of their own.
-                    for file in std::mem::take(&mut loaded.snapshots).into_keys() {
-                        snapshot::remove(&media, dir, file)?;
+                    if !loaded.packs.free_space(&media, dir) {
+                        for file in std::mem::take(&mut loaded.snapshots).into_keys() {
+                            snapshot::remove(&media, dir, file)?;
+                        }
                     }
                     choose_active(&media, dir, u64::MAX, &mut loaded)?
                 }
                 begun => begun?,
             };
         loaded.readers.insert(number, active.reader());
+        loaded.packs.forget(&media, dir, number);
         Self::assemble(&options, dir, stored, lock, loaded, (number, active))
     }
 
@@ -212,6 +228,8 @@ impl DatafileStore {
             requested_bytes: AtomicU64::new(0),
             needs_space: AtomicBool::new(false),
             manifest_files: Mutex::new(loaded.manifest_files),
+            packs: Mutex::new(loaded.packs),
+            open_files: loaded.open_files,
             state: RwLock::new(StoreState {
                 index: loaded.index,
                 pending: PendingEntries::default(),
@@ -311,6 +329,12 @@ impl DatafileStore {
         *self.lock.lock() = None;
     }
 
+    /// Call this before a datafile is removed, so that reads which have already looked up an entry in it succeed.
+    pub(super) fn keep_open(&self, file: u32) -> Result<(), DatafileError> {
+        let reader = self.state.read().readers.get(&file).cloned();
+        reader.map_or(Ok(()), |reader| reader.keep_open())
+    }
+
     /// Drop all state of a datafile whose file was removed.
     pub(super) fn forget_file(&self, file: u32) {
         let mut state = self.state.write();
@@ -372,6 +396,8 @@ impl DatafileStore {
         let all: BTreeSet<u32> = files.into_iter().chain(unreadable).collect();
         for file in all.into_iter().filter(|file| *file != active) {
             let path = self.dir.join(file_name(file));
+            // After a failure, only a read of a flushed key fails.
+            let _ = self.keep_open(file);
             match self.media.remove(&path) {
                 Ok(()) => self.forget_file(file),
                 Err(error) if error.kind() == ErrorKind::NotFound => self.forget_file(file),

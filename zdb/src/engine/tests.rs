@@ -9,6 +9,7 @@ mod header_copies;
 mod history;
 mod manifest;
 mod many;
+mod packs;
 mod pipeline;
 mod rot;
 mod sectors;

@@ -11,7 +11,7 @@ use super::store::DatafileStore;
 use super::{EngineError, SyncPolicy};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering, fence};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -28,6 +28,8 @@ const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_millis(500);
 /// With less free space than this many datafiles, compaction does not pause.
 const HURRY_DATAFILES: u64 = 4;
+/// Number of datafiles that the search for work looks at for each commit, on average.
+const SEARCHED_DATAFILES_PER_COMMIT: usize = 256;
 
 impl NamespaceInner {
     /// Stop compaction while the namespace changes as a whole. The namespace is not closed while
@@ -64,6 +66,8 @@ pub(super) struct NamespaceInner {
 pub(super) struct Maintenance {
     running: AtomicBool,
     interrupts: AtomicU32,
+    /// Commits since the last search for work.
+    unsearched_commits: AtomicUsize,
     exclusive: Mutex<()>,
     pause_lock: Mutex<()>,
     wake: Condvar,
@@ -157,6 +161,14 @@ impl NamespaceInner {
                 NextWork::TimedOut if sync_at.is_none() => {
                     idle_at = None;
                     self.store.mark_idle();
+                    if self
+                        .maintenance
+                        .unsearched_commits
+                        .swap(0, Ordering::Relaxed)
+                        > 0
+                    {
+                        self.start_maintenance();
+                    }
                 }
                 NextWork::TimedOut => {}
             }
@@ -192,7 +204,7 @@ impl NamespaceInner {
             .during(|| self.store.sync_and_publish(std::iter::once(&mut staged)));
         syncer.contended = !self.queue.is_empty();
         batch.answer(staged.into_outcomes());
-        self.start_maintenance();
+        self.start_maintenance_after_commit();
     }
 
     fn sync_loop(self: &Arc<Self>) {
@@ -206,6 +218,17 @@ impl NamespaceInner {
                 batch.answer(staged.into_outcomes());
             }
             self.pipeline.done(batches, bytes);
+            self.start_maintenance_after_commit();
+        }
+    }
+
+    /// The search for work looks at every datafile. A large namespace therefore searches only after some commits, and
+    /// when it becomes idle.
+    fn start_maintenance_after_commit(self: &Arc<Self>) {
+        let datafiles = self.store.state.read().readers.len();
+        let unsearched = &self.maintenance.unsearched_commits;
+        if unsearched.fetch_add(1, Ordering::Relaxed) >= datafiles / SEARCHED_DATAFILES_PER_COMMIT {
+            unsearched.store(0, Ordering::Relaxed);
             self.start_maintenance();
         }
     }
@@ -234,7 +257,10 @@ impl NamespaceInner {
     }
 
     fn has_work(&self) -> bool {
-        self.has_garbage() || self.store.lacks_snapshots() || self.store.lacks_manifest()
+        self.has_garbage()
+            || self.store.lacks_snapshots()
+            || self.store.lacks_pack()
+            || self.store.lacks_manifest()
     }
 
     fn has_garbage(&self) -> bool {
@@ -304,6 +330,7 @@ impl NamespaceInner {
             self.store.write_manifest(|_| true)?;
         }
         self.store.write_snapshots(&pace);
+        self.store.write_packs(&pace);
         let more = self.store.compact_step(&pace)?;
         // Run again after an interruption, because the interrupting operation waits for this lock and may create new
         // work.

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `TAIL key request` | a request about the tail of a volume |
 //! | `PEEK key…` | the first bytes of the values, not verified |
+//! | `LENGTHS key count` | the lengths of the values of consecutive keys, without reading a datafile |
 //! | `LABEL [value]` | gets or sets the label of the cluster; needs no namespace |
 
 use super::resp::{RespValue, engine_error};
@@ -14,6 +15,10 @@ use std::sync::Arc;
 
 /// Bytes of each value that `PEEK` returns: the header of a piece.
 pub const PEEK_BYTES: usize = 160;
+/// Maximum number of keys in one `LENGTHS`.
+pub(crate) const LENGTHS_MAX: u32 = 4096;
+/// The answer of `LENGTHS` for a key that does not exist.
+pub(crate) const NO_LENGTH: u32 = u32::MAX;
 /// What an agent puts before a replaced label that it keeps, so that a recovery does not look for a newer label.
 pub const FORMER_LABEL_PREFIX: &[u8] = b"QSFSOLD1";
 
@@ -80,6 +85,42 @@ pub(super) async fn peek(
             .and_then(|()| keys.iter().map(start).collect());
         starts
             .map(RespValue::Array)
+            .map_err(|error| engine_error(&error))
+    })
+    .await
+}
+
+/// The last four bytes of the key and the count are big-endian numbers, and so is each length in the answer.
+pub(super) async fn lengths(
+    session: &ClientSession,
+    request: &[Bytes],
+) -> Result<RespValue, RespValue> {
+    handler(session)?;
+    let arguments = || {
+        let [_, key, count] = request else {
+            return None;
+        };
+        let (prefix, first) = key.split_last_chunk()?;
+        let first = u32::from_be_bytes(*first);
+        let count = u32::from_be_bytes(count[..].try_into().ok()?);
+        let end = first.checked_add(count).filter(|_| count <= LENGTHS_MAX)?;
+        Some((prefix.to_vec(), first..end))
+    };
+    let (prefix, numbers) = arguments().ok_or(RespValue::error("Invalid arguments"))?;
+    let namespace = Arc::clone(session.readable()?);
+    blocking(move || {
+        let length = |number: u32| {
+            let key = [&prefix[..], &number.to_be_bytes()].concat();
+            Ok(namespace
+                .readable_bytes(&key)?
+                .unwrap_or(NO_LENGTH)
+                .to_be_bytes())
+        };
+        let lengths: Result<Vec<_>, _> = namespace
+            .is_alive()
+            .and_then(|()| numbers.map(length).collect());
+        lengths
+            .map(|lengths| RespValue::Bulk(lengths.concat().into()))
             .map_err(|error| engine_error(&error))
     })
     .await

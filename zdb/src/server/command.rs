@@ -47,10 +47,11 @@ pub enum ZdbCommand {
     Label,
     Class,
     Asterisk,
+    Lengths,
 }
 
 /// Names of the commands, the most frequent ones first.
-const NAMES: [(&str, ZdbCommand); 43] = [
+const NAMES: [(&str, ZdbCommand); 44] = [
     ("GET", ZdbCommand::Get),
     ("SET", ZdbCommand::Set),
     ("DEL", ZdbCommand::Del),
@@ -91,6 +92,7 @@ const NAMES: [(&str, ZdbCommand); 43] = [
     ("MASTER", ZdbCommand::Master),
     ("STOP", ZdbCommand::Stop),
     ("PEEK", ZdbCommand::Peek),
+    ("LENGTHS", ZdbCommand::Lengths),
     ("LABEL", ZdbCommand::Label),
     ("CLASS", ZdbCommand::Class),
     ("*", ZdbCommand::Asterisk),

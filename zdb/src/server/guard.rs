@@ -56,7 +56,9 @@ impl<'a> Access<'a> {
             | ZdbCommand::Check
             | ZdbCommand::Length
             | ZdbCommand::KeyTime => Self::Read(arguments),
-            ZdbCommand::GetPart => Self::Read(arguments.get(..1).unwrap_or_default()),
+            ZdbCommand::GetPart | ZdbCommand::Lengths => {
+                Self::Read(arguments.get(..1).unwrap_or_default())
+            }
             ZdbCommand::Set => Self::Set(argument(0)),
             ZdbCommand::Del => Self::Delete(argument(0)),
             ZdbCommand::Tail => Self::Tail {

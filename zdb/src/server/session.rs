@@ -102,6 +102,7 @@ impl ClientSession {
             (ZdbCommand::Peek, _, _) => {
                 request.len() * (agent_commands::PEEK_BYTES + size_of::<RespValue>())
             }
+            (ZdbCommand::Lengths, _, _) => agent_commands::LENGTHS_MAX as usize * size_of::<u32>(),
             (ZdbCommand::NsList, _, _) => namespace_commands::list_bytes_max(self),
             (ZdbCommand::Check, Some(namespace), [_, key]) => {
                 let stat = namespace.stat(key).ok().flatten();
@@ -215,6 +216,7 @@ impl ClientSession {
             ZdbCommand::Flush => namespace_commands::flush(self).await,
             ZdbCommand::Tail => agent_commands::tail(self, request).await,
             ZdbCommand::Peek => agent_commands::peek(self, request).await,
+            ZdbCommand::Lengths => agent_commands::lengths(self, request).await,
             ZdbCommand::Label => agent_commands::label(self, request).await,
             ZdbCommand::Stop => server_commands::stop(self),
             ZdbCommand::Hooks => server_commands::hooks(self),

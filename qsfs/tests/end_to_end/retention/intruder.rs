@@ -267,6 +267,7 @@ impl Target {
             | C::KeyCur
             | C::History
             | C::KScan => (&[key], Verdict::Harmless),
+            C::Lengths => (&[key, &[0, 0, 0, 9]], Verdict::Harmless),
             C::GetPart => (&[key, b"0", b"9"], Verdict::Harmless),
             C::Select | C::NsInfo | C::Auth | C::Class | C::Wait => {
                 (&[namespace], Verdict::Harmless)

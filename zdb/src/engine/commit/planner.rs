@@ -2,7 +2,7 @@
 
 use super::{PlannedEntry, WriteAction, WriteEffect, WriteOperation, WriteResult};
 use crate::engine::entry::{EntryHeader, header_bytes};
-use crate::engine::index::{EntryLocation, id_of};
+use crate::engine::index::{EntryLocation, crc_byte, id_of};
 use crate::engine::settings::NamespaceSettings;
 use crate::engine::store::{ActiveDatafile, DatafileStore};
 use crate::engine::{EngineError, Mode};
@@ -46,8 +46,8 @@ struct EntryPlan<'a> {
 struct LiveValue {
     bytes: u64,
     version: u64,
-    /// Checksum of the value if it is in the index; `None` if it is pending.
-    crc: Option<u32>,
+    /// A part of the value's checksum if the value is in the index; `None` if it is pending.
+    crc_byte: Option<u8>,
 }
 
 /// Decides the operations of one batch.
@@ -264,7 +264,7 @@ impl BatchPlanner<'_> {
             return Ok(pending.value.as_ref().map(|value| LiveValue {
                 bytes: value.len() as u64,
                 version: pending.version,
-                crc: None,
+                crc_byte: None,
             }));
         }
         let state = self.store.state.read();
@@ -272,13 +272,13 @@ impl BatchPlanner<'_> {
             return Ok(pending.value.as_ref().map(|value| LiveValue {
                 bytes: value.len() as u64,
                 version: pending.version,
-                crc: None,
+                crc_byte: None,
             }));
         }
         Ok(state.index.get(key)?.map(|entry| LiveValue {
             bytes: u64::from(entry.value_bytes),
             version: entry.version,
-            crc: Some(entry.value_crc),
+            crc_byte: Some(entry.crc_byte),
         }))
     }
 
@@ -315,7 +315,7 @@ impl BatchPlanner<'_> {
             return is_same;
         }
         old.bytes == value.len() as u64
-            && old.crc == Some(crc)
+            && old.crc_byte == Some(crc_byte(crc))
             && matches!(self.store.get(key), Ok(Some(stored)) if stored.value == *value)
     }
 }

@@ -1,10 +1,10 @@
-//! The scan order of a namespace in user mode: live entries sorted by version, 9 bytes each, in
+//! The scan order of a namespace in user mode: marks of groups sorted by version, 8 bytes each, in
 //! runs.
 //!
 //! New entries have the highest version, so runs are filled one after the other. Deletions shrink
 //! runs, and small neighbours are merged.
 
-use super::user::RecordSlot;
+use super::user::GroupSlot;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -12,15 +12,15 @@ use std::ops::Bound;
 const RUN_MAX: usize = 512;
 /// A run with fewer entries is merged with the next one.
 const RUN_SMALL: usize = RUN_MAX / 4;
-const ITEM_BYTES: usize = 9;
+const ITEM_BYTES: usize = 8;
 
-/// Version relative to the run's key (u32), then the record slot.
+/// Version relative to the run's key (u32), then the slot of the group.
 type ScanItem = [u8; ITEM_BYTES];
 
-fn item(delta: u32, slot: RecordSlot) -> ScanItem {
+fn item(delta: u32, slot: GroupSlot) -> ScanItem {
     let mut bytes = [0; ITEM_BYTES];
     bytes[..4].copy_from_slice(&delta.to_le_bytes());
-    bytes[4..].copy_from_slice(&slot.0);
+    bytes[4..].copy_from_slice(&slot.to_le_bytes());
     bytes
 }
 
@@ -28,8 +28,8 @@ fn delta(item: &ScanItem) -> u32 {
     u32::from_le_bytes([item[0], item[1], item[2], item[3]])
 }
 
-fn slot(item: &ScanItem) -> RecordSlot {
-    RecordSlot([item[4], item[5], item[6], item[7], item[8]])
+fn slot(item: &ScanItem) -> GroupSlot {
+    GroupSlot::from_le_bytes([item[4], item[5], item[6], item[7]])
 }
 
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl ScanOrder {
         Some((*base, run))
     }
 
-    pub(super) fn insert(&mut self, version: u64, at: RecordSlot) {
+    pub(super) fn insert(&mut self, version: u64, at: GroupSlot) {
         let new_run = vec![item(0, at)];
         let Some((base, run)) = self.run_of(version) else {
             self.runs.insert(version, new_run);
@@ -136,7 +136,7 @@ impl ScanOrder {
     pub(super) fn after(
         &self,
         position: Option<u64>,
-    ) -> impl Iterator<Item = (u64, RecordSlot)> + '_ {
+    ) -> impl Iterator<Item = (u64, GroupSlot)> + '_ {
         let from = position.map_or(Some(0), |position| position.checked_add(1));
         let first = from.and_then(|from| Some(*self.runs.range(..=from).next_back()?.0));
         let runs = self.runs.range(first.unwrap_or(0)..);
@@ -150,7 +150,7 @@ impl ScanOrder {
     pub(super) fn before(
         &self,
         position: Option<u64>,
-    ) -> impl Iterator<Item = (u64, RecordSlot)> + '_ {
+    ) -> impl Iterator<Item = (u64, GroupSlot)> + '_ {
         let to = position.map_or(Bound::Unbounded, Bound::Excluded);
         self.runs
             .range((Bound::Unbounded, to))

@@ -14,7 +14,8 @@ pub(in crate::engine) struct IndexEntry {
     pub(in crate::engine) location: EntryLocation,
     /// Length of the value, at most [`crate::engine::VALUE_BYTES_MAX`].
     pub(in crate::engine) value_bytes: u32,
-    pub(in crate::engine) value_crc: u32,
+    /// The low byte of the value's CRC-32. It tells most other values from this one without a read.
+    pub(in crate::engine) crc_byte: u8,
     pub(in crate::engine) timestamp: u32,
     pub(in crate::engine) deleted: bool,
     /// Whether the entry refers to its previous version.
@@ -27,14 +28,19 @@ pub(super) const RECORD_BYTES: usize = 32;
 /// Largest offset that fits into a record: offsets are stored as 32 bits in units of the frame
 /// alignment.
 pub(in crate::engine) const OFFSET_MAX: u64 = (u32::MAX as u64) * ALIGNMENT;
-const ALIGNMENT: u64 = 8;
+pub(super) const ALIGNMENT: u64 = 8;
 const PRESENT: u32 = 1 << 31;
 const DELETED: u32 = 1 << 30;
 const LINKED: u32 = 1 << 29;
 const VALUE_BYTES: u32 = LINKED - 1;
 
+/// The part of a value's CRC-32 that the index keeps.
+pub(in crate::engine) fn crc_byte(crc: u32) -> u8 {
+    crc.to_le_bytes()[0]
+}
+
 impl IndexEntry {
-    /// `version 8 | file 4 | offset / 8: 4 | flags and value length 4 | value CRC 4 | timestamp 4 |
+    /// `version 8 | file 4 | offset / 8: 4 | flags and value length 4 | CRC byte 1 | 0 3 | timestamp 4 |
     /// stale 4`. All zeros means no entry.
     pub(super) fn encode(&self) -> [u8; RECORD_BYTES] {
         assert!(self.location.offset <= OFFSET_MAX && self.value_bytes <= VALUE_BYTES);
@@ -47,7 +53,7 @@ impl IndexEntry {
         bytes[8..12].copy_from_slice(&self.location.file.to_le_bytes());
         bytes[12..16].copy_from_slice(&units.to_le_bytes());
         bytes[16..20].copy_from_slice(&sized.to_le_bytes());
-        bytes[20..24].copy_from_slice(&self.value_crc.to_le_bytes());
+        bytes[20] = self.crc_byte;
         bytes[24..28].copy_from_slice(&self.timestamp.to_le_bytes());
         bytes[28..32].copy_from_slice(&self.stale.to_le_bytes());
         bytes
@@ -68,7 +74,7 @@ impl IndexEntry {
                 offset: u64::from(word(12)?) * ALIGNMENT,
             },
             value_bytes: sized & VALUE_BYTES,
-            value_crc: word(20)?,
+            crc_byte: *bytes.get(20)?,
             timestamp: word(24)?,
             deleted: sized & DELETED != 0,
             linked: sized & LINKED != 0,

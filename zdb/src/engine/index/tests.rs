@@ -18,7 +18,7 @@ fn entry(version: u64, deleted: bool) -> IndexEntry {
             offset: version * 8,
         },
         value_bytes: u32::try_from(version % (8 << 20)).unwrap(),
-        value_crc: 7,
+        crc_byte: 7,
         timestamp: 9,
         deleted,
         linked: version.is_multiple_of(3),
@@ -38,8 +38,11 @@ fn records_survive_encoding() {
 }
 
 fn key(number: u16) -> Vec<u8> {
-    // Keys have different lengths.
-    vec![u8::try_from(number % 251).unwrap(); usize::from(number % 37) + 1]
+    // Keys have different lengths, and many differ only in their last byte.
+    let [low, high] = number.to_le_bytes();
+    let mut key = vec![high; usize::from(number % 3) * 100];
+    key.push(low);
+    key
 }
 
 type Model = BTreeMap<Vec<u8>, IndexEntry>;
@@ -51,20 +54,27 @@ fn assert_ordered(table: &UserKeyTable, model: &Model) {
         .map(|(key, entry)| (entry.version, key.clone()))
         .collect();
     wanted.sort();
-    let listed = |(version, key, entry): (u64, &[u8], IndexEntry)| {
-        assert_eq!(version, entry.version);
-        (version, key.to_vec())
+    let walk = |position, up, keys_max| -> Vec<(u64, Vec<u8>)> {
+        let found = table.walk(position, up, keys_max).into_iter();
+        found.map(|one| (one.position, one.key.to_vec())).collect()
     };
-    assert_eq!(table.after(None).map(listed).collect::<Vec<_>>(), wanted);
-    let mut backwards: Vec<_> = table.before(None).map(listed).collect();
-    backwards.reverse();
-    assert_eq!(backwards, wanted);
-    for from in [0, 1, 5, 500, 1400, u64::MAX] {
-        let after: Vec<_> = table.after(Some(from)).map(listed).collect();
-        let rest: Vec<_> = wanted.iter().filter(|(v, _)| *v > from).cloned().collect();
-        assert_eq!(after, rest);
-        let before = table.before(Some(from)).map(listed).count();
-        assert_eq!(before, wanted.iter().filter(|(v, _)| *v < from).count());
+    assert_eq!(walk(None, true, usize::MAX), wanted);
+    assert!(walk(None, false, usize::MAX).iter().eq(wanted.iter().rev()));
+    for from in [0, 1, 5, 255, 256, 500, 1400, 19_000, u64::MAX] {
+        for keys_max in [1, 40, usize::MAX] {
+            let after = wanted.iter().filter(|(version, _)| *version > from);
+            assert!(
+                walk(Some(from), true, keys_max)
+                    .iter()
+                    .eq(after.take(keys_max))
+            );
+            let before = wanted.iter().rev().filter(|(version, _)| *version < from);
+            assert!(
+                walk(Some(from), false, keys_max)
+                    .iter()
+                    .eq(before.take(keys_max))
+            );
+        }
     }
 }
 
@@ -84,13 +94,16 @@ proptest! {
             let version = if *shuffled { version } else { 20_000 - version };
             match what {
                 0 => {
-                    table.remove(&key);
-                    model.remove(&key);
+                    assert_eq!(table.set(&key, None), model.remove(&key));
                 }
                 what => {
-                    let entry = entry(version, *what == 1);
-                    table.put(&key, &entry);
-                    model.insert(key.clone(), entry);
+                    let mut entry = entry(version, *what == 1);
+                    if *what == 2 {
+                        entry.location.file = u32::MAX - u32::from(*number);
+                        entry.timestamp = u32::from(*number) << 16;
+                        entry.stale = u32::from(*number % 2);
+                    }
+                    assert_eq!(table.set(&key, Some(entry)), model.insert(key.clone(), entry));
                 }
             }
             assert_eq!(table.get(&key), model.get(&key).copied());
@@ -144,13 +157,13 @@ proptest! {
 /// while growing, and again after overwriting three quarters of the keys and deleting every other
 /// one.
 #[test]
-fn a_user_key_costs_at_most_64_bytes_beside_itself() {
+fn a_user_key_costs_at_most_72_bytes_beside_itself() {
     const KEYS: u64 = 600_000;
     let key = |number: u64| [number.to_be_bytes(), number.to_le_bytes()].concat();
     let mut table = UserKeyTable::new();
     let mut worst = 0;
     for number in 0..KEYS {
-        table.put(&key(number), &entry(number + 1, false));
+        table.set(&key(number), Some(entry(number + 1, false)));
         if number >= 100_000 && number.is_multiple_of(1000) {
             worst = worst.max(table.memory_bytes() / usize::try_from(number + 1).unwrap());
         }
@@ -158,20 +171,58 @@ fn a_user_key_costs_at_most_64_bytes_beside_itself() {
     let mut version = KEYS;
     for number in (0..KEYS).filter(|number| !number.is_multiple_of(4)) {
         version += 1;
-        table.put(&key(number), &entry(version, false));
+        table.set(&key(number), Some(entry(version, false)));
     }
     worst = worst.max(table.memory_bytes() / usize::try_from(KEYS).unwrap());
-    assert!(worst <= 64 + 16, "{worst} bytes a key of 16 bytes");
+    assert!(worst <= 72 + 16, "{worst} bytes a key of 16 bytes");
     // Freed memory is reused.
     let full = table.memory_bytes();
     for number in (0..KEYS).step_by(2) {
-        table.remove(&key(number));
+        table.set(&key(number), None);
     }
     for number in (0..KEYS).step_by(2) {
         version += 1;
-        table.put(&key(number), &entry(version, false));
+        table.set(&key(number), Some(entry(version, false)));
     }
     assert!(table.memory_bytes() <= full + full / 8);
+}
+
+/// A terabyte has 1.9 million pieces, and an agent may use 25 MB for it. The shards here are those of a 6+2 policy, of
+/// which eight are written at a time.
+#[test]
+fn the_piece_of_a_shard_costs_at_most_12_bytes() {
+    const PIECES: u32 = 22;
+    const FRAME_BYTES: u64 = (512 << 10) + 256;
+    let mut table = UserKeyTable::new();
+    let mut keys = 0;
+    for shards in 0..1000_u32 {
+        for (piece, shard) in (0..PIECES).flat_map(|piece| (0..8).map(move |shard| (piece, shard)))
+        {
+            let name = (shards * 8 + shard).to_be_bytes().repeat(11);
+            keys += 1;
+            let entry = IndexEntry {
+                location: EntryLocation {
+                    file: keys / 511,
+                    offset: u64::from(keys % 511) * FRAME_BYTES,
+                },
+                value_bytes: if piece + 1 == PIECES {
+                    170_000
+                } else {
+                    524_448
+                },
+                timestamp: 1_800_000_000 + keys / 20,
+                linked: false,
+                stale: 0,
+                ..entry(u64::from(keys), false)
+            };
+            table.set(&[&name[..], &piece.to_be_bytes()].concat(), Some(entry));
+        }
+    }
+    let bytes = table.memory_bytes();
+    assert!(
+        bytes <= 12 * keys as usize,
+        "{bytes} bytes for {keys} pieces"
+    );
 }
 
 /// A page that was changed in the file is an error.

@@ -1,266 +1,233 @@
-//! The entries of a namespace in user mode, in memory. Records and keys are stored next to each
-//! other in slabs, one slab per key length; hash tables refer to them with 5 bytes each. Besides
-//! the key, an entry takes 32 bytes for the record, 9 to 12 for the scan order and 7 to 14 for the
-//! hash table.
+//! The entries of a namespace in user mode, in memory. Similar keys share a [`KeyGroup`], which hash tables find by
+//! its name.
+//!
+//! The scan order has one mark for each group and each *span* of versions in which the group has live entries. The
+//! mark is the lowest of these versions. A scan sorts the entries of one span at a time.
 
+use super::OrderedKey;
+use super::group::{GroupName, KeyGroup};
 use super::order::ScanOrder;
-use super::record::{IndexEntry, RECORD_BYTES};
+use super::record::IndexEntry;
 use hashbrown::HashTable;
 use std::hash::{BuildHasher, RandomState};
 
 /// Number of hash tables. Each grows on its own, so that growing never blocks the namespace for
 /// long.
 const TABLES: usize = 256;
-/// Number of records allocated at a time.
-const CHUNK_RECORDS: u32 = 256;
+/// Number of groups for which room is allocated at a time.
+const CHUNK_GROUPS: usize = 256;
+/// Number of versions in a span.
+const SPAN_VERSIONS: u64 = 256;
 
-/// Reference to a record: the key length, then the number in the slab.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RecordSlot(pub(super) [u8; 5]);
+/// The number of a group in [`Groups`].
+pub(super) type GroupSlot = u32;
 
-impl RecordSlot {
-    fn of(key_bytes: u8, number: u32) -> Self {
-        let [a, b, c, d] = number.to_le_bytes();
-        Self([key_bytes, a, b, c, d])
-    }
-
-    fn key_bytes(self) -> usize {
-        usize::from(self.0[0])
-    }
-
-    fn number(self) -> u32 {
-        u32::from_le_bytes([self.0[1], self.0[2], self.0[3], self.0[4]])
-    }
-}
-
-/// Records whose keys have the same length.
 #[derive(Debug, Default)]
-struct Slab {
-    chunks: Vec<Box<[u8]>>,
-    /// Number of records used so far, including free ones.
-    used: u32,
-    /// Head of the list of free records; each holds the number of the next one.
-    free: Option<u32>,
+struct Groups {
+    chunks: Vec<Vec<KeyGroup>>,
+    free: Vec<GroupSlot>,
 }
 
-impl Slab {
-    fn position(number: u32, key_bytes: usize) -> (usize, std::ops::Range<usize>) {
-        let stride = RECORD_BYTES + key_bytes;
-        let at = (number % CHUNK_RECORDS) as usize * stride;
-        ((number / CHUNK_RECORDS) as usize, at..at + stride)
+impl Groups {
+    fn get(&self, slot: GroupSlot) -> &KeyGroup {
+        &self.chunks[slot as usize / CHUNK_GROUPS][slot as usize % CHUNK_GROUPS]
     }
 
-    fn record(&self, number: u32, key_bytes: usize) -> &[u8] {
-        let (chunk, range) = Self::position(number, key_bytes);
-        &self.chunks[chunk][range]
+    fn get_mut(&mut self, slot: GroupSlot) -> &mut KeyGroup {
+        &mut self.chunks[slot as usize / CHUNK_GROUPS][slot as usize % CHUNK_GROUPS]
     }
 
-    fn record_mut(&mut self, number: u32, key_bytes: usize) -> &mut [u8] {
-        let (chunk, range) = Self::position(number, key_bytes);
-        &mut self.chunks[chunk][range]
-    }
-
-    fn take(&mut self, key_bytes: usize) -> u32 {
-        if let Some(number) = self.free {
-            let record = self.record(number, key_bytes);
-            let next = u32::from_le_bytes([record[0], record[1], record[2], record[3]]);
-            self.free = (next != u32::MAX).then_some(next);
-            return number;
+    fn insert(&mut self, group: KeyGroup) -> GroupSlot {
+        if let Some(slot) = self.free.pop() {
+            *self.get_mut(slot) = group;
+            return slot;
         }
-        let number = self.used;
-        assert!(
-            number < u32::MAX,
-            "four thousand million keys of one length"
-        );
-        if number.is_multiple_of(CHUNK_RECORDS) {
-            let bytes = CHUNK_RECORDS as usize * (RECORD_BYTES + key_bytes);
-            self.chunks.push(vec![0; bytes].into_boxed_slice());
+        if self
+            .chunks
+            .last()
+            .is_none_or(|last| last.len() == CHUNK_GROUPS)
+        {
+            self.chunks.push(Vec::with_capacity(CHUNK_GROUPS));
         }
-        self.used += 1;
-        number
+        let chunk = self.chunks.len() - 1;
+        let slot = chunk * CHUNK_GROUPS + self.chunks[chunk].len();
+        self.chunks[chunk].push(group);
+        GroupSlot::try_from(slot).expect("the memory ends before four thousand million groups")
     }
 
-    fn release(&mut self, number: u32, key_bytes: usize) {
-        let next = self.free.unwrap_or(u32::MAX);
-        let record = self.record_mut(number, key_bytes);
-        record.fill(0);
-        record[..4].copy_from_slice(&next.to_le_bytes());
-        self.free = Some(number);
+    fn remove(&mut self, slot: GroupSlot) {
+        *self.get_mut(slot) = KeyGroup::default();
+        self.free.push(slot);
     }
-}
-
-fn hash_of(slabs: &[Slab], hasher: &RandomState, slot: RecordSlot) -> u64 {
-    let record = slabs[slot.key_bytes()].record(slot.number(), slot.key_bytes());
-    hasher.hash_one(&record[RECORD_BYTES..])
 }
 
 #[derive(Debug)]
 pub(super) struct UserKeyTable {
-    tables: Vec<HashTable<RecordSlot>>,
-    slabs: Vec<Slab>,
+    tables: Vec<HashTable<GroupSlot>>,
+    groups: Groups,
     hasher: RandomState,
     order: ScanOrder,
+    scratch: Vec<u8>,
+}
+
+fn table_of(hash: u64) -> usize {
+    // Choose the table by bits from the middle, because each table uses the lowest bits and the highest 7 bits
+    // itself.
+    (hash >> 40) as usize % TABLES
+}
+
+/// The version of an entry that a scan shows.
+fn live_version(entry: &IndexEntry) -> Option<u64> {
+    (!entry.deleted).then_some(entry.version)
+}
+
+fn is_same_span(one: u64, other: u64) -> bool {
+    one / SPAN_VERSIONS == other / SPAN_VERSIONS
 }
 
 impl UserKeyTable {
     pub(super) fn new() -> Self {
         Self {
             tables: (0..TABLES).map(|_| HashTable::new()).collect(),
-            slabs: (0..=super::super::KEY_BYTES_MAX)
-                .map(|_| Slab::default())
-                .collect(),
+            groups: Groups::default(),
             hasher: RandomState::new(),
             order: ScanOrder::default(),
+            scratch: Vec::new(),
         }
     }
 
-    fn record(&self, slot: RecordSlot) -> (&[u8], &[u8]) {
-        let slab = &self.slabs[slot.key_bytes()];
-        slab.record(slot.number(), slot.key_bytes())
-            .split_at(RECORD_BYTES)
-    }
-
-    fn table_of(hash: u64) -> usize {
-        // Choose the table by bits from the middle, because each table uses the lowest bits and the highest 7 bits
-        // itself.
-        (hash >> 40) as usize % TABLES
-    }
-
-    fn find(&self, hash: u64, key: &[u8]) -> Option<RecordSlot> {
-        self.tables[Self::table_of(hash)]
-            .find(hash, |&slot| {
-                slot.key_bytes() == key.len() && self.record(slot).1 == key
-            })
-            .copied()
+    /// Returns the hash of a name, and its group if there is one.
+    fn find(&self, name: &GroupName) -> (u64, Option<GroupSlot>) {
+        let hash = self.hasher.hash_one(name.bytes());
+        let is_named = |slot: &GroupSlot| self.groups.get(*slot).name() == name.bytes();
+        (
+            hash,
+            self.tables[table_of(hash)].find(hash, is_named).copied(),
+        )
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<IndexEntry> {
-        let slot = self.find(self.hasher.hash_one(key), key)?;
-        IndexEntry::decode(self.record(slot).0)
+        let (name, bits) = GroupName::split(key)?;
+        self.groups.get(self.find(&name).1?).get(bits)
     }
 
-    /// Returns the entry of a key, or inserts `entry` if the key has none. Both cases take a single lookup.
-    pub(super) fn get_or_put(&mut self, key: &[u8], entry: &IndexEntry) -> Option<IndexEntry> {
-        let hash = self.hasher.hash_one(key);
-        let slot = match self.find(hash, key) {
-            Some(slot) => match IndexEntry::decode(self.record(slot).0) {
-                Some(old) => return Some(old),
-                None => slot,
-            },
-            None => self.insert(hash, key),
-        };
-        self.write(slot, entry);
-        None
-    }
-
-    /// Insert or replace the entry of a key.
-    pub(super) fn put(&mut self, key: &[u8], entry: &IndexEntry) {
-        let hash = self.hasher.hash_one(key);
-        let slot = match self.find(hash, key) {
-            Some(slot) => {
-                if let Some(old) = IndexEntry::decode(self.record(slot).0)
-                    && !old.deleted
-                {
-                    self.order.remove(old.version);
-                }
-                slot
+    /// Inserts, replaces or removes the entry of a key, and returns its former entry.
+    pub(super) fn set(&mut self, key: &[u8], entry: Option<IndexEntry>) -> Option<IndexEntry> {
+        let (name, bits) = GroupName::split(key).expect("keys are checked to be at most 255 bytes");
+        let (hash, found) = self.find(&name);
+        let slot = found.unwrap_or_else(|| self.insert_group(hash, &name));
+        let group = self.groups.get_mut(slot);
+        let mut others = [0; 64];
+        let mut count = 0;
+        let old = group.set(bits, entry, &mut self.scratch, |other| {
+            others[count] = other.version;
+            count += usize::from(!other.deleted);
+        });
+        if group.is_empty() {
+            if let Ok(found) = self.tables[table_of(hash)].find_entry(hash, |other| *other == slot)
+            {
+                found.remove();
             }
-            None => self.insert(hash, key),
-        };
-        self.write(slot, entry);
-    }
-
-    fn write(&mut self, slot: RecordSlot, entry: &IndexEntry) {
-        let slab = &mut self.slabs[slot.key_bytes()];
-        slab.record_mut(slot.number(), slot.key_bytes())[..RECORD_BYTES]
-            .copy_from_slice(&entry.encode());
-        if !entry.deleted {
-            self.order.insert(entry.version, slot);
+            self.groups.remove(slot);
         }
+        let before = old.as_ref().and_then(live_version);
+        let after = entry.as_ref().and_then(live_version);
+        if before != after {
+            self.move_marks(slot, &others[..count], before, after);
+        }
+        old
     }
 
-    fn insert(&mut self, hash: u64, key: &[u8]) -> RecordSlot {
-        let key_bytes = u8::try_from(key.len()).expect("keys are checked to be at most 255 bytes");
-        let slab = &mut self.slabs[key.len()];
-        let number = slab.take(key.len());
-        slab.record_mut(number, key.len())[RECORD_BYTES..].copy_from_slice(key);
-        let slot = RecordSlot::of(key_bytes, number);
-        let (slabs, hasher) = (&self.slabs, &self.hasher);
-        self.tables[Self::table_of(hash)]
-            .insert_unique(hash, slot, |slot| hash_of(slabs, hasher, *slot));
+    fn insert_group(&mut self, hash: u64, name: &GroupName) -> GroupSlot {
+        let slot = self.groups.insert(KeyGroup::new(name));
+        let rehash = |slot: &GroupSlot| self.hasher.hash_one(self.groups.get(*slot).name());
+        self.tables[table_of(hash)].insert_unique(hash, slot, rehash);
         slot
     }
 
-    /// Reserve memory for this many additional keys. Growing step by step would rehash all keys
-    /// again and again.
-    pub(super) fn reserve(&mut self, keys: usize) {
-        let (slabs, hasher) = (&self.slabs, &self.hasher);
-        for table in &mut self.tables {
-            // Add a margin, because the tables do not fill evenly.
-            let keys = keys / TABLES + keys / TABLES / 16;
-            table.reserve(keys, |slot| hash_of(slabs, hasher, *slot));
+    /// Updates the scan order after the live version of a member has changed. `others` are the live versions of the
+    /// other members.
+    fn move_marks(
+        &mut self,
+        slot: GroupSlot,
+        others: &[u64],
+        before: Option<u64>,
+        after: Option<u64>,
+    ) {
+        let mark_of_others = |version: u64| {
+            let in_span = others.iter().filter(|other| is_same_span(**other, version));
+            in_span.min().copied()
+        };
+        if let Some(version) = before {
+            let next = mark_of_others(version);
+            if next.is_none_or(|next| version < next) {
+                self.order.remove(version);
+                next.into_iter()
+                    .for_each(|next| self.order.insert(next, slot));
+            }
         }
-    }
-
-    /// Release unused memory.
-    pub(super) fn shrink(&mut self) {
-        let (slabs, hasher) = (&self.slabs, &self.hasher);
-        for table in &mut self.tables {
-            if table.capacity() / 2 > table.len() {
-                table.shrink_to_fit(|slot| hash_of(slabs, hasher, *slot));
+        if let Some(version) = after {
+            let former = mark_of_others(version);
+            if former.is_none_or(|former| version < former) {
+                former
+                    .into_iter()
+                    .for_each(|former| self.order.remove(former));
+                self.order.insert(version, slot);
             }
         }
     }
 
-    pub(super) fn remove(&mut self, key: &[u8]) {
-        let hash = self.hasher.hash_one(key);
-        let Some(slot) = self.find(hash, key) else {
-            return;
+    /// Live keys after (`up`) or before a position, in the order of their versions.
+    pub(super) fn walk(&self, position: Option<u64>, up: bool, keys_max: usize) -> Vec<OrderedKey> {
+        // A mark on the other side of the position may stand for entries on this side, so begin with the whole span.
+        let span_start = position.map(|position| position - position % SPAN_VERSIONS);
+        let marks: Box<dyn Iterator<Item = (u64, GroupSlot)>> = match up {
+            true => Box::new(
+                self.order
+                    .after(span_start.and_then(|start| start.checked_sub(1))),
+            ),
+            false => Box::new(self.order.before(position)),
         };
-        if let Some(old) = IndexEntry::decode(self.record(slot).0)
-            && !old.deleted
-        {
-            self.order.remove(old.version);
+        let is_wanted = |version: u64| match position {
+            Some(position) if up => version > position,
+            Some(position) => version < position,
+            None => true,
+        };
+        let mut found = Vec::new();
+        let mut last_mark = None;
+        for (mark, slot) in marks {
+            let begins_span = last_mark
+                .replace(mark)
+                .is_none_or(|last| !is_same_span(last, mark));
+            if begins_span && found.len() >= keys_max {
+                break;
+            }
+            let group = self.groups.get(slot);
+            for member in group.members() {
+                if live_version(&member.entry)
+                    .is_some_and(|live| is_same_span(live, mark) && is_wanted(live))
+                {
+                    found.push(OrderedKey {
+                        position: member.entry.version,
+                        key: group.key_of(&member).into(),
+                        entry: member.entry,
+                    });
+                }
+            }
         }
-        let table = &mut self.tables[Self::table_of(hash)];
-        if let Ok(found) = table.find_entry(hash, |&other| other == slot) {
-            found.remove();
-        }
-        self.slabs[key.len()].release(slot.number(), key.len());
+        found.sort_unstable_by_key(|key| if up { key.position } else { !key.position });
+        found.truncate(keys_max);
+        found
     }
 
     /// Allocated memory in bytes, including keys.
     #[cfg(test)]
     pub(super) fn memory_bytes(&self) -> usize {
-        let chunk = |(key_bytes, slab): (usize, &Slab)| {
-            let chunk_bytes = CHUNK_RECORDS as usize * (RECORD_BYTES + key_bytes);
-            slab.chunks.len() * chunk_bytes + slab.chunks.capacity() * size_of::<Box<[u8]>>()
-        };
-        let slabs: usize = self.slabs.iter().enumerate().map(chunk).sum();
+        let chunks = &self.groups.chunks;
+        let slots = chunks.len() * CHUNK_GROUPS * size_of::<KeyGroup>()
+            + self.groups.free.capacity() * size_of::<GroupSlot>();
+        let groups: usize = chunks.iter().flatten().map(KeyGroup::memory_bytes).sum();
         let tables: usize = self.tables.iter().map(HashTable::allocation_size).sum();
-        slabs + tables + self.order.memory_bytes()
-    }
-
-    fn resolve(&self, (version, slot): (u64, RecordSlot)) -> Option<(u64, &[u8], IndexEntry)> {
-        let (record, key) = self.record(slot);
-        Some((version, key, IndexEntry::decode(record)?))
-    }
-
-    pub(super) fn after(
-        &self,
-        position: Option<u64>,
-    ) -> impl Iterator<Item = (u64, &[u8], IndexEntry)> + '_ {
-        self.order
-            .after(position)
-            .filter_map(|found| self.resolve(found))
-    }
-
-    pub(super) fn before(
-        &self,
-        position: Option<u64>,
-    ) -> impl Iterator<Item = (u64, &[u8], IndexEntry)> + '_ {
-        self.order
-            .before(position)
-            .filter_map(|found| self.resolve(found))
+        slots + groups + tables + self.order.memory_bytes()
     }
 }

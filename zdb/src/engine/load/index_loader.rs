@@ -7,7 +7,7 @@ use crate::engine::entry::{EntryHeader, KIND_HEADER_COPIES, NamespaceCounters};
 use crate::engine::header_copies::{self, HeaderCopies};
 use crate::engine::index::{EntryLocation, KeyIndex, OFFSET_MAX, PhysicalEntry, entry_bytes_of};
 use crate::engine::settings::StoredSettings;
-use crate::engine::snapshot::{DatafileSnapshot, EntryInfo, FrameKind};
+use crate::engine::snapshot::{DatafileSnapshot, EntryInfo, FrameKind, PackedSnapshot};
 use crate::engine::store::file_name;
 use bytes::Bytes;
 use qsfs_disk::datafile::{Damage, DatafileError, DatafileReader, FrameInfo, FrameView};
@@ -15,9 +15,6 @@ use qsfs_disk::media::Media;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-
-/// Maximum number of keys for which memory is reserved in advance.
-const RESERVED_KEYS_MAX: u64 = 32 << 20;
 
 /// Adds the content of snapshots and datafiles to an index.
 pub(super) struct IndexLoader<'a> {
@@ -27,10 +24,6 @@ pub(super) struct IndexLoader<'a> {
     /// Entries with lower versions were deleted by FLUSH.
     pub(super) flushed_before: u64,
     pub(super) damaged: Vec<DamageReport>,
-    /// Number of datafiles that are not read yet.
-    pub(super) files_left: u64,
-    /// Memory for the expected number of keys was reserved.
-    pub(super) has_reserved: bool,
     /// The first error of the index itself.
     pub(super) index_error: Result<(), EngineError>,
     /// Headers of the current datafile that have no copy yet.
@@ -52,8 +45,6 @@ impl<'a> IndexLoader<'a> {
             counters: NamespaceCounters::FIRST,
             flushed_before: stored.flushed_before,
             damaged: Vec::new(),
-            files_left: 0,
-            has_reserved: false,
             index_error: Ok(()),
             header_copies: HeaderCopies::default(),
             datafile_counters: NamespaceCounters::FIRST,
@@ -221,20 +212,19 @@ impl IndexLoader<'_> {
         });
     }
 
-    /// Reserve memory for the keys, estimated from the number of entries in the first datafile.
-    pub(super) fn reserve_keys(&mut self, entries: u64) {
-        if !std::mem::replace(&mut self.has_reserved, true) {
-            let expected = entries.saturating_mul(self.files_left);
-            self.index.reserve(expected.min(RESERVED_KEYS_MAX));
-        }
-    }
-
     pub(super) fn add_snapshot(
         &mut self,
         snapshot: &DatafileSnapshot,
     ) -> Result<(), DatafileError> {
         self.raise_counters(snapshot.counters());
         snapshot.visit(&mut |entry| self.add_entry(entry))
+    }
+
+    pub(super) fn add_packed(&mut self, snapshot: &PackedSnapshot<'_>) {
+        // Register the datafile even if it has no entries, so that compaction finds and removes it.
+        self.index.add_bytes(snapshot.file, 0);
+        self.raise_counters(snapshot.counters());
+        snapshot.entries().for_each(|entry| self.add_entry(&entry));
     }
 
     /// Report a missing datafile. The entries in its snapshot are added, so that reading them is an
@@ -286,10 +276,12 @@ impl IndexLoader<'_> {
         Ok(())
     }
 
-    /// Second pass: find the older versions that are kept as history, once every entry is known.
+    /// Second pass: find the older versions that are kept as history, once every entry is known. Only the
+    /// datafiles in `snapshots` have a snapshot that may be used.
     pub(super) fn load_history(
         &mut self,
-        snapshots: &BTreeMap<u32, DatafileSnapshot>,
+        media: &Arc<dyn Media>,
+        snapshots: &BTreeMap<u32, u64>,
         readers: &BTreeMap<u32, DatafileReader>,
     ) -> Result<(), EngineError> {
         let flushed_before = self.flushed_before;
@@ -305,7 +297,12 @@ impl IndexLoader<'_> {
             }
         };
         for (&file, reader) in readers {
-            let snapshot = snapshots.get(&file);
+            let opened = snapshots
+                .get(&file)
+                .and_then(|_| DatafileSnapshot::open(media, self.dir, file));
+            let snapshot = opened
+                .as_ref()
+                .filter(|snapshot| snapshot.salt() == reader.salt());
             if let Some(snapshot) = snapshot {
                 snapshot.visit(&mut offer)?;
             }

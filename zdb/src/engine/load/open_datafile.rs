@@ -67,7 +67,6 @@ pub(super) fn open_file(
     }
     loader.add_damage(number, &datafile.reader(), from, &report.damaged)?;
     if let Some(snapshot) = &snapshot {
-        loader.reserve_keys(snapshot.entries());
         loader.add_snapshot(snapshot)?;
     }
     Ok(OpenedDatafile {
