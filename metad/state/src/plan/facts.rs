@@ -43,6 +43,9 @@ pub struct RunningDeletion {
     pub bytes: u64,
 }
 
+/// Time for which a failure is remembered after its rebuild could have been tried again.
+const FAILURE_KEPT_MS: u64 = 3_600_000;
+
 /// The failures of a record's rebuild.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedJob {
@@ -195,6 +198,10 @@ impl Facts {
 
     /// Drops jobs that are past their deadline. Returns whether there were any.
     pub fn expire(&mut self, now_ms: u64) -> bool {
+        // A record that was released after its rebuild had failed is never tried again.
+        self.failed.retain(|record, failed| {
+            now_ms < failed.retry_ms + FAILURE_KEPT_MS || self.running.contains_key(record)
+        });
         let before = (self.running.len(), self.deleting.len());
         self.running
             .retain(|_, job| now_ms < job.since_ms + JOB_DEADLINE_MS);

@@ -451,7 +451,12 @@ pub(super) fn waiting_for(index: &Index, facts: &Facts, now_ms: u64) -> Option<W
             datafiles,
         });
     }
-    let failed = facts.failed.values().next()?;
+    let needs_work = |name: RecordName| {
+        index
+            .assessment(name)
+            .is_some_and(|record| record.needs_work())
+    };
+    let (_, failed) = facts.failed.iter().find(|(name, _)| needs_work(**name))?;
     Some(WaitingFor::RebuildRetry {
         error: failed.error.clone(),
     })
