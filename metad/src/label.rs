@@ -8,6 +8,7 @@
 use crate::backup::key_path;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError, MemoryKv, RowKey, prefix_end};
+use crate::state::records::{is_index_row, rows_with_index};
 use crate::state::row::{PAGE_ROWS, Table};
 use crate::state_machine::{StateMachineError, snapshot};
 use futures::future::join_all;
@@ -118,6 +119,18 @@ pub(crate) fn one_per_agent(backends: &[Backend]) -> Vec<BackendId> {
         .collect::<BTreeMap<_, _>>()
         .into_values()
         .collect()
+}
+
+/// Writes a backup file with these rows, and with the index that follows from their records.
+pub(crate) fn write_rows(kv: &MemoryKv, path: &Path) -> Result<(), LabelError> {
+    let mut rows = rows_with_index(kv)?;
+    let page = || Ok(rows.by_ref().take(PAGE_ROWS).collect());
+    Ok(snapshot::write_to(
+        &DiskMedia,
+        path,
+        &Default::default(),
+        page,
+    )?)
 }
 
 impl ClusterLabel {
@@ -308,15 +321,10 @@ impl ClusterLabel {
         for page in records.chunks(PAGE_ROWS) {
             let mut state = State::new(&kv);
             page.iter().try_for_each(|record| state.add(record))?;
-            kv.commit(state.into_changes().0);
+            let (changes, _) = state.into_changes();
+            kv.commit(changes.into_iter().filter(|(key, _)| !is_index_row(key)));
         }
-        let mut rows = kv
-            .rows()
-            .iter()
-            .map(|(key, value)| (key.clone(), value.clone()));
-        snapshot::write_to(&DiskMedia, path, &Default::default(), || {
-            Ok(rows.by_ref().take(PAGE_ROWS).collect())
-        })?;
+        write_rows(&kv, path)?;
         self.save_key(path)
     }
 }

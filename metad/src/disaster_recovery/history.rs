@@ -1,9 +1,9 @@
 //! Carries retained states from a stored backup into the backup that `qsfs recover` restores.
 
-use crate::label::LabelError;
+use crate::label::{LabelError, write_rows};
 use crate::state::kv::MemoryKv;
+use crate::state::records::is_index_row;
 use crate::state::retention::import::{self, RecoveredVolume};
-use crate::state::row::PAGE_ROWS;
 use crate::state_machine::{StateMachineError, snapshot};
 use qsfs_disk::media::DiskMedia;
 use std::path::Path;
@@ -29,15 +29,8 @@ pub fn add_history(
     history: &MemoryKv,
     volumes: &[RecoveredVolume],
 ) -> Result<(), LabelError> {
-    let mut kv = read(file, |_| true)?;
+    let mut kv = read(file, |key| !is_index_row(key))?;
     import::import(&mut kv, history, volumes)?;
     std::fs::remove_file(file).map_err(StateMachineError::io("remove", file))?;
-    let mut rows = kv
-        .rows()
-        .iter()
-        .map(|(key, value)| (key.clone(), value.clone()));
-    snapshot::write_to(&DiskMedia, file, &Default::default(), || {
-        Ok(rows.by_ref().take(PAGE_ROWS).collect())
-    })?;
-    Ok(())
+    write_rows(&kv, file)
 }

@@ -8,8 +8,8 @@
 //! A released record that a retained state needs stays here, so that it is scrubbed and repaired like all others.
 //! [`retention`] knows which records belong to the present, and which to earlier states.
 
-use super::kv::{Kv, KvError, RowKey, after, prefix_end};
-use super::row::{Key, Table, array_at, number_at};
+use super::kv::{Kv, KvError, MemoryKv, Pair, RowKey, after, prefix_end};
+use super::row::{Key, Table, array_at, decode, number_at};
 use super::{ApplyCommandError, State, retention, tombstones};
 use crate::placement;
 use qsfs_types::api::{
@@ -17,7 +17,7 @@ use qsfs_types::api::{
 };
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 /// Maximum number of records in one commit.
 pub const COMMIT_RECORDS_MAX: usize = 256;
@@ -33,6 +33,40 @@ fn key(volume: VolumeId, datafile: DatafileId) -> RowKey {
         .bytes(volume.as_bytes())
         .number(datafile.0)
         .done()
+}
+
+/// Whether a row belongs to the index of the shards by backend, which follows from the records.
+pub fn is_index_row(key: &[u8]) -> bool {
+    key.first() == Some(&(Table::RecordByBackend as u8))
+}
+
+/// Returns all rows in key order, with an index of the shards that is made from the records. The index would take
+/// more memory than the records, so `kv` need not have it.
+pub fn rows_with_index(kv: &MemoryKv) -> Result<impl Iterator<Item = Pair>, KvError> {
+    let table = |table: u8| RowKey::from_slice(&[table]);
+    let records = move || {
+        let rows = kv
+            .rows()
+            .range(table(Table::Record as u8)..table(Table::Record as u8 + 1));
+        rows.map(|(key, value)| decode::<EncodingRecord>(key, value))
+    };
+    let mut backends = BTreeSet::new();
+    for record in records() {
+        backends.extend(record?.shards.iter().map(|shard| shard.backend));
+    }
+    let index = backends.into_iter().flat_map(move |backend| {
+        records().flatten().flat_map(move |record| {
+            let shards = (0..)
+                .zip(&record.shards)
+                .filter(|(_, shard)| shard.backend == backend);
+            let rows = shards.map(|(index, _)| (index_key(backend, &record, index), Vec::new()));
+            rows.collect::<Vec<_>>()
+        })
+    });
+    let owned = |(key, value): (&RowKey, &Vec<u8>)| (key.clone(), value.clone());
+    let before = kv.rows().range(..table(Table::RecordByBackend as u8));
+    let after = kv.rows().range(table(Table::RecordByBackend as u8 + 1)..);
+    Ok(before.map(owned).chain(index).chain(after.map(owned)))
 }
 
 fn index_key(backend: BackendId, record: &EncodingRecord, shard: u32) -> RowKey {
