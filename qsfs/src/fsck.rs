@@ -5,10 +5,10 @@ use crate::parse_error::ParseError;
 use crate::scratch::{KitArguments, ScratchVolume, until_interrupted};
 use crate::{progress, units};
 use clap::Args;
-use qsfs_admin::CommandError;
 use qsfs_admin::local_volume::with_session;
+use qsfs_admin::{CommandError, connection};
 use qsfs_proto::ErrorKind;
-use qsfs_recovery::fsck::{FsckOptions, FsckReport, check};
+use qsfs_recovery::fsck::{FsckOptions, FsckProgress, FsckReport, check_from};
 use std::path::Path;
 
 #[derive(Debug, Args)]
@@ -22,6 +22,9 @@ pub(crate) struct FsckArguments {
     /// Rebuild missing and corrupt shards, and wait for it
     #[arg(long)]
     repair: bool,
+    /// Begin anew instead of continuing an interrupted check
+    #[arg(long)]
+    restart: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -36,6 +39,15 @@ fn parse_percent(text: &str) -> Result<f64, ParseError> {
 
 pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
+    let read_percent = arguments.read_data.unwrap_or(0.0);
+    let path =
+        connection::state_dir(&scratch.context)?.join(format!("fsck-{}", arguments.volume.volume));
+    let saved = FsckProgress::open(&path, read_percent, arguments.restart);
+    if let checked @ 1.. = saved.datafiles() {
+        eprintln!(
+            "continuing an interrupted check after {checked} datafiles; --restart begins anew"
+        );
+    }
     let bar = progress::bytes("reading names");
     let progress = |done, total| {
         bar.set_message("checking shards");
@@ -44,12 +56,12 @@ pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> an
     };
     let options = FsckOptions {
         identity: scratch.context.identity(),
-        read_percent: arguments.read_data.unwrap_or(0.0),
+        read_percent,
         repair: arguments.repair,
         progress: &progress,
     };
     let checked = until_interrupted(with_session(scratch.options.clone(), async |session| {
-        check(session, &options).await
+        check_from(session, &options, saved).await
     }))
     .await?;
     bar.finish_and_clear();

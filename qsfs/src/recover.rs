@@ -201,7 +201,9 @@ async fn find_stripes(
 ) -> anyhow::Result<FoundStripes> {
     let bar = progress::items("finding pieces", 0);
     let pieces = scan
-        .find_pieces(&|pieces| bar.inc_length(pieces), &|pieces| bar.inc(pieces))
+        .find_pieces_knowing(known, &|pieces| bar.inc_length(pieces), &|pieces| {
+            bar.inc(pieces)
+        })
         .await?;
     bar.finish_and_clear();
     for (backend, count) in &pieces.damaged {

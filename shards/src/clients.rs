@@ -136,6 +136,26 @@ impl ShardClients {
         Ok((header, value.slice(PIECE_HEADER_BYTES..)))
     }
 
+    /// Returns the lengths of the first `count` pieces of the shard that `first` belongs to. Returns `None` if the
+    /// backend has failed, or is an attached 0-db or an older agent, which do not know `LENGTHS`.
+    pub(crate) async fn lengths(
+        &self,
+        backend: BackendId,
+        first: PieceKey,
+        count: u32,
+    ) -> Option<Vec<Option<u32>>> {
+        let key = first.to_bytes();
+        let prefix = &key[..key.len() - size_of::<u32>()];
+        match self.client(backend).ok()?.lengths(prefix, count).await {
+            Ok(lengths) => Some(lengths),
+            Err(ClientError::Refused { .. }) => None,
+            Err(error) => {
+                self.note_failed(backend, error);
+                None
+            }
+        }
+    }
+
     /// Reads the headers of these pieces. Returns each header both decoded and as raw bytes.
     pub(crate) async fn headers(
         &self,

@@ -1,13 +1,14 @@
 //! Compares the pieces of a stripe with its record.
 
 use crate::chunk_check::ChunkCheck;
+use crate::known::has_length;
 use crate::{PieceFault, ShardClients, ShardsError};
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use qsfs_zstor::codec::{ShardHashes, Stripe};
 use qsfs_zstor::key::VolumeKey;
-use qsfs_zstor::piece::PieceHeader;
+use qsfs_zstor::piece::{PieceHeader, PieceKey};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -24,8 +25,8 @@ pub struct StripeHealth {
 }
 
 impl StripeHealth {
-    /// Checks a stripe. Reads the headers of all pieces, which have the hashes of the payloads. If `payloads` is set,
-    /// reads and verifies the payloads too.
+    /// Checks a stripe. Compares the lengths of all pieces, which agents know without a seek, and reads the first
+    /// header of each shard. If `payloads` is set, reads and verifies all pieces instead.
     pub async fn check(
         clients: &ShardClients,
         record: &EncodingRecord,
@@ -116,15 +117,36 @@ impl<'a> Findings<'a> {
     }
 
     async fn read_headers(&mut self, clients: &ShardClients) {
-        let stripe = self.stripe;
+        let stripe = &self.stripe.clone();
         let shards = (0..)
             .zip(&self.record.shards)
             .map(|(index, shard)| async move {
-                let keys: Vec<_> = stripe.shard_keys(index).collect();
-                clients.headers(shard.backend, &keys).await
+                let first = stripe.piece_key(index, 0);
+                let rows = stripe.layout().pieces_per_shard();
+                // Without lengths, all headers are read. That costs nothing more if the shard has one piece.
+                let lengths = match rows {
+                    1 => None,
+                    _ => clients.lengths(shard.backend, first, rows).await,
+                };
+                let fits = |piece: u32| {
+                    let length = lengths.as_ref()?.get(piece as usize).copied()?;
+                    length.filter(|length| has_length(stripe.layout(), piece, (*length).into()))
+                };
+                let is_read = |key: &PieceKey| *key == first || fits(key.piece).is_none();
+                let keys: Vec<_> = stripe.shard_keys(index).filter(is_read).collect();
+                let headers = clients.headers(shard.backend, &keys).await;
+                let has_other_length = |piece| lengths.is_some() && fits(piece).is_none();
+                let checked = |(key, header): (PieceKey, Result<_, _>)| match header {
+                    Ok(_) if has_other_length(key.piece) => (key.piece, Err(PieceFault::Corrupt)),
+                    header => (key.piece, header),
+                };
+                keys.into_iter()
+                    .zip(headers)
+                    .map(checked)
+                    .collect::<Vec<_>>()
             });
         for (shard, headers) in join_all(shards).await.into_iter().enumerate() {
-            for (row, found) in (0..).zip(headers) {
+            for (row, found) in headers {
                 self.add(shard, row, found);
             }
         }

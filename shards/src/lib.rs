@@ -4,7 +4,9 @@
 mod chunk_check;
 mod clients;
 mod health;
+pub mod known;
 mod object;
+pub mod progress;
 pub mod scan;
 pub mod stripes;
 

@@ -11,7 +11,7 @@ use qsfs_zstor::codec::{
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::policy::Geometry;
-use qsfs_zstor::record::EncodingRecord;
+use qsfs_zstor::record::{EncodingRecord, Shard};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::Range;
@@ -187,6 +187,26 @@ impl ShardClients {
                 }
             }
         }
+    }
+
+    /// Lets the backends verify all pieces of a stripe on their disks, and returns whether all are intact. No payload
+    /// crosses the network.
+    pub async fn is_intact(&self, record: &EncodingRecord) -> Result<bool, ShardsError> {
+        let stripe = &Stripe::of(record)?;
+        let check = async |(index, shard): (u32, &Shard)| {
+            for key in stripe.shard_keys(index) {
+                let verdict = async { self.client(shard.backend)?.check(&key.to_bytes()).await };
+                if !matches!(verdict.await, Ok(Some(true))) {
+                    return false;
+                }
+            }
+            true
+        };
+        let shards: Vec<_> = (0..).zip(&record.shards).map(check).collect();
+        Ok(join_all(shards)
+            .await
+            .into_iter()
+            .all(|is_intact| is_intact))
     }
 
     /// Deletes as many pieces of a stripe as possible, and returns whether all are gone. Agents allow this only for a

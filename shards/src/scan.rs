@@ -1,23 +1,20 @@
-//! Finds all shards of a backend from the headers of its pieces. Each page is saved, so that an interrupted scan
-//! continues.
+//! Finds all shards of a backend from its keys, and from the headers of the pieces that no known record describes. Each
+//! page is saved, so that an interrupted scan continues.
 
+use crate::known::{KnownPieces, KnownRecords, KnownShard, KnownShards};
+use crate::progress::ProgressFile;
 use crate::{PieceFault, ShardClients, ShardsError};
 use bytes::Bytes;
-use qsfs_disk::datafile::{Datafile, DatafileError, DatafileHeader, Tail};
-use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{ShardHashes, Stripe};
 use qsfs_zstor::id::{BackendId, ShardHash};
-use qsfs_zstor::piece::{PieceHeader, PieceKey};
+use qsfs_zstor::piece::PieceHeader;
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::Arc;
 
-/// Frame kind in files of saved progress.
-pub(crate) const KIND_PROGRESS: u8 = 1;
-
-/// The cursor after a page, and the headers of the page's pieces. The header of a damaged piece is empty.
-type SavedPage = (Bytes, Vec<Bytes>);
+/// The cursor after a page, the headers of its unknown pieces, and its known pieces. The header of a damaged piece is
+/// empty.
+type SavedPage = (Bytes, Vec<Bytes>, Vec<KnownPieces>);
 
 /// Pieces of one shard on one backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,16 +32,15 @@ pub struct FoundShard {
 pub struct BackendContents {
     /// The shards on the backend, each with its stripe.
     pub shards: Vec<(Stripe, FoundShard)>,
+    /// The shards that were recognized by their records. They are not in `shards`.
+    pub known: Vec<KnownShard>,
     /// Number of pieces whose header is damaged.
     pub damaged: u64,
     incomplete: HashMap<(Stripe, u32), ShardHashes>,
-    cursor: Option<Bytes>,
 }
 
 impl BackendContents {
-    fn add(&mut self, backend: BackendId, (cursor, headers): SavedPage, progress: &dyn Fn(u64)) {
-        progress(headers.len() as u64);
-        self.cursor = Some(cursor);
+    fn add(&mut self, backend: BackendId, headers: Vec<Bytes>) {
         for header in headers {
             let Ok(header) = PieceHeader::decode(&header) else {
                 self.damaged += 1;
@@ -71,33 +67,6 @@ impl BackendContents {
     }
 }
 
-/// Opens or creates a file of saved progress, and passes its frames to `visit`. The file is never synced, so a torn
-/// write at its end is cut off. A damaged file is replaced by an empty file.
-pub(crate) fn open_progress(
-    path: &Path,
-    mut visit: impl FnMut(&[u8]),
-) -> Result<Datafile, DatafileError> {
-    let (media, header): (Arc<dyn Media>, _) = (
-        Arc::new(DiskMedia),
-        DatafileHeader {
-            purpose: *b"QSRP",
-            id: 1,
-        },
-    );
-    if !Datafile::inspect(&media, path, header, &mut |_| {})
-        .is_ok_and(|(_, found)| found.damaged.is_empty())
-    {
-        let _ = media.remove(path);
-        return Datafile::create(&media, path, header);
-    }
-    Ok(
-        Datafile::open_visiting(&media, path, header, Tail::Cut, &mut |frame| {
-            visit(frame.payload)
-        })?
-        .0,
-    )
-}
-
 /// Scans a backend, and calls `progress` with numbers of pieces. A backend that fails counts as empty; see
 /// [`ShardClients::failed`].
 pub async fn scan(
@@ -106,20 +75,43 @@ pub async fn scan(
     work_dir: &Path,
     progress: &dyn Fn(u64),
 ) -> Result<BackendContents, ShardsError> {
+    scan_knowing(
+        clients,
+        backend,
+        &KnownRecords::default(),
+        work_dir,
+        progress,
+    )
+    .await
+}
+
+/// Like [`scan`], but reads no header of a piece whose key and length fit one of the `records`.
+pub async fn scan_knowing(
+    clients: &ShardClients,
+    backend: BackendId,
+    records: &KnownRecords<'_>,
+    work_dir: &Path,
+    progress: &dyn Fn(u64),
+) -> Result<BackendContents, ShardsError> {
     let mut contents = BackendContents::default();
-    let mut saved = open_progress(&work_dir.join(format!("backend-{backend}")), |page| {
-        if let Ok(page) = postcard::from_bytes(page) {
-            contents.add(backend, page, progress);
-        }
-    })?;
+    let mut known = KnownShards::default();
+    let mut add = |(cursor, headers, pieces): SavedPage| {
+        let known_pieces: usize = pieces.iter().map(|shard| shard.pieces.len()).sum();
+        progress((headers.len() + known_pieces) as u64);
+        contents.add(backend, headers);
+        pieces
+            .into_iter()
+            .for_each(|shard| known.add(backend, records, shard));
+        Some(cursor)
+    };
+    let mut cursor = None;
+    let name = format!("backend-{backend}-{:x}", records.fingerprint());
+    let mut saved = ProgressFile::open(&work_dir.join(name), |page| cursor = add(page))?;
     loop {
-        match next_page(clients, backend, contents.cursor.as_deref()).await {
+        match next_page(clients, backend, records, cursor.as_deref()).await {
             Ok(Some(page)) => {
-                saved.append(
-                    KIND_PROGRESS,
-                    &[&postcard::to_stdvec(&page).expect("plain data always encodes")],
-                )?;
-                contents.add(backend, page, progress);
+                saved.save(&page)?;
+                cursor = add(page);
             }
             Ok(None) => break,
             Err(error) => {
@@ -128,6 +120,7 @@ pub async fn scan(
             }
         }
     }
+    contents.known = known.finish(backend);
     let incomplete = contents.incomplete.drain().map(|((stripe, shard), _)| {
         (
             stripe,
@@ -145,16 +138,13 @@ pub async fn scan(
 async fn next_page(
     clients: &ShardClients,
     backend: BackendId,
+    records: &KnownRecords<'_>,
     cursor: Option<&[u8]>,
 ) -> Result<Option<SavedPage>, ClientError> {
     let Some(page) = clients.client(backend)?.scan(cursor).await? else {
         return Ok(None);
     };
-    let keys: Vec<_> = page
-        .entries
-        .iter()
-        .filter_map(|entry| PieceKey::from_bytes(&entry.key))
-        .collect();
+    let (known, keys) = records.split(&page.entries);
     let mut found = clients.headers(backend, &keys).await;
     // Fail if the backend has failed meanwhile, so that its unread pieces are not saved as damaged.
     clients.client(backend)?;
@@ -165,5 +155,6 @@ async fn next_page(
             .into_iter()
             .map(|header| header.map(|(_, bytes)| bytes).unwrap_or_default())
             .collect(),
+        known,
     )))
 }

@@ -3,7 +3,8 @@
 //! A record needs the hashes of all shards. The hash of a missing shard comes from an earlier record, or else from
 //! reading the whole stripe.
 
-use crate::scan::{FoundShard, KIND_PROGRESS, open_progress};
+use crate::progress::ProgressFile;
+use crate::scan::FoundShard;
 use crate::{ShardClients, ShardsError};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
@@ -42,10 +43,8 @@ pub async fn assemble(
     work_dir: &Path,
     progress: &dyn Fn(u64),
 ) -> Result<Vec<FoundStripe>, ShardsError> {
-    let mut saved = open_progress(&work_dir.join("records"), |record| {
-        known.extend(
-            postcard::from_bytes(record).map(|record: EncodingRecord| (record.salt, record)),
-        );
+    let mut saved = ProgressFile::open(&work_dir.join("records"), |record: EncodingRecord| {
+        known.insert(record.salt, record);
     })?;
     let one = async |(stripe, shards): (Stripe, Vec<FoundShard>)| {
         let earlier = known
@@ -93,10 +92,7 @@ pub async fn assemble(
     let mut all = Vec::new();
     while let Some((found, is_new)) = stripes.next().await {
         if let (Some(record), true) = (&found.record, is_new) {
-            saved.append(
-                KIND_PROGRESS,
-                &[&postcard::to_stdvec(record).expect("plain data always encodes")],
-            )?;
+            saved.save(record)?;
         }
         all.push(found);
         progress(1);

@@ -6,15 +6,17 @@
 //! ```
 
 mod history;
+mod progress;
 mod stripes;
 #[cfg(test)]
 mod tests;
+
+pub use progress::FsckProgress;
 
 use crate::salvage::checksum;
 use qsfs_fs::namespace::{Ino, Owner};
 use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::identity::Identity;
-use qsfs_volume::cluster::all_records;
 use qsfs_volume::compaction::audit::audit;
 use qsfs_volume::error::MountError;
 use qsfs_volume::session::Session;
@@ -22,7 +24,7 @@ use qsfs_zstor::id::DatafileId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use stripes::{BadStripe, StripeChecker};
+use stripes::{BadStripe, StripeChecker, recorded_sizes};
 
 /// The maximum number of times that the newest namespace is read. It is read again because the writer may release a
 /// datafile after the namespace is read and before the records are listed, which looks like a missing record.
@@ -73,12 +75,20 @@ struct Affected {
 
 /// Checks the volume of a read-only session. Blocks while it scans the namespace.
 pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckReport, MountError> {
+    check_from(session, options, FsckProgress::default()).await
+}
+
+/// Like [`check`], but skips the stripes that `progress` knows to be intact, and saves its own progress there.
+pub async fn check_from(
+    session: &Session,
+    options: &FsckOptions<'_>,
+    mut progress: FsckProgress,
+) -> Result<FsckReport, MountError> {
     let mut report = FsckReport::default();
-    let namespace = session.filesystem.namespace();
     session.stop_following().await;
     let context = &session.context;
     let checker = StripeChecker { context, options };
-    let bad = checker.run(&mut report).await?;
+    let bad = checker.run(&mut report, &mut progress).await?;
     // The fetcher of the session is not used, because it would report bad shards and so start a repair.
     let clients = checker.clients().await?;
     let key = context.key.lock().clone();
@@ -128,6 +138,19 @@ pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckR
             gap.before - 1
         )
     }));
+    check_namespace(session, &affected, &mut report)?;
+    progress.finish();
+    Ok(report)
+}
+
+/// Adds the contradictions in the namespace to the report, and the names of what is affected.
+fn check_namespace(
+    session: &Session,
+    affected: &Affected,
+    report: &mut FsckReport,
+) -> Result<(), MountError> {
+    let namespace = session.filesystem.namespace();
+    let problems = &mut report.problems;
     problems.extend(
         affected
             .unrecorded
@@ -167,7 +190,7 @@ pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckR
         .map(|snapshot| String::from_utf8_lossy(&snapshot.name).into_owned())
         .collect();
     report.inodes = namespace.inodes();
-    Ok(report)
+    Ok(())
 }
 
 async fn find_affected(
@@ -175,17 +198,7 @@ async fn find_affected(
     bad: &BTreeMap<DatafileId, BadStripe>,
     foreign: &BTreeSet<DatafileId>,
 ) -> Result<Affected, MountError> {
-    let records = all_records(
-        session.context.cluster.as_ref(),
-        session.context.volume,
-        None,
-    )
-    .await;
-    let records = records.map_err(MountError::metad("list the volume's records"))?;
-    let sizes: BTreeMap<_, _> = records
-        .iter()
-        .map(|record| (record.datafile, record.plain_bytes))
-        .collect();
+    let sizes = recorded_sizes(&session.context).await?;
     let mut affected = Affected::default();
     session
         .filesystem

@@ -69,6 +69,10 @@ impl VolumePlanner<'_> {
                 None => plan.keep_backup(volume.id, &found),
             });
         };
+        if known.is_none() {
+            // The journals replace the records of the backup, which would only take memory meanwhile.
+            plan.leave_out(volume.id);
+        }
         Ok(match self.read_journals(volume, kit, known, plan).await? {
             JournalContents::Present(state) => plan.use_salvaged(volume.id, state, &found),
             JournalContents::History(history) => plan.use_history(history.0, &history.1, &found),

@@ -3,6 +3,7 @@
 use crate::filled_cluster::assert_has;
 use crate::harness::patient_three_locations;
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
+use qsfs_jepsen_tests::wait::{holds, wait_for};
 use serde_json::Value;
 use std::fs;
 
@@ -75,6 +76,48 @@ fn exactly_the_files_that_cannot_be_read_are_named() {
         .collect();
     assert_eq!(named, failing);
     assert!((1..40).contains(&named.len()));
+}
+
+/// The number of times that the agents have read from a file, which is a seek on a cold disk.
+pub(crate) fn disk_reads(cluster: &ThreeLocations) -> u64 {
+    let reads = |agent: &String| {
+        let counters = fs::read_to_string(format!("/proc/{}/io", cluster.pid(agent))).unwrap();
+        let line = counters
+            .lines()
+            .find_map(|line| line.strip_prefix("syscr: "));
+        line.unwrap().parse::<u64>().unwrap()
+    };
+    cluster.agents.iter().map(reads).sum()
+}
+
+#[test]
+fn a_check_reads_few_pieces_and_continues_after_an_interruption() {
+    let Some(mut cluster) = patient_three_locations() else {
+        return;
+    };
+    // The volume has at least 576 pieces.
+    cluster.shell("head -c 192M /dev/urandom > mnt/large");
+    cluster.run("sync ~/mnt").ok();
+    let before = disk_reads(&cluster);
+    cluster.run("fsck files").ok();
+    let reads = disk_reads(&cluster) - before;
+    assert!(reads < 576 / 3, "{reads} reads");
+
+    let mut check = cluster
+        .admin
+        .command()
+        .args(["fsck", "files", "--read-data"])
+        .spawn()
+        .unwrap();
+    wait_for("some progress", || {
+        let saved = cluster.shell("find admin -name fsck-files -size +200c");
+        holds(!saved.is_empty(), "none")
+    });
+    check.kill().unwrap();
+    check.wait().unwrap();
+    let continued = cluster.run("fsck files --read-data").ok();
+    assert_has(&continued.stderr, &["continuing an interrupted check"]);
+    assert_eq!(cluster.run("fsck files").ok().stderr, "");
 }
 
 #[test]

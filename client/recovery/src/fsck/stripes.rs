@@ -1,25 +1,29 @@
 //! Checks the stripes of a volume on the backends. For a repair, it reports bad shards to metad and waits until they
 //! are rebuilt.
 
-use super::{FsckOptions, FsckReport};
-use futures::stream::{self, StreamExt};
+use super::{FsckOptions, FsckProgress, FsckReport};
+use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use qsfs_link::Class;
 use qsfs_proto::api::{Mutation, ShardReport};
 use qsfs_shards::{PieceFault, ShardClients, StoredObject, StripeHealth};
-use qsfs_volume::cluster::all_records;
 use qsfs_volume::error::MountError;
 use qsfs_volume::push::COMMIT_DEADLINE;
 use qsfs_volume::push::policy::meets_policy;
 use qsfs_volume::push::transfer::TransferContext;
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
-use rand::seq::IndexedRandom;
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 /// The maximum number of stripes that are checked concurrently.
 const STRIPES_MAX: usize = 8;
+/// The same for a check that reads no data. Such a check mostly waits for round trips.
+const UNREAD_STRIPES_MAX: usize = 64;
+const RECORDS_PER_PAGE: u32 = 1000;
 const REPORTS_PER_REQUEST: usize = 512;
 const REPAIR_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// If no rebuild makes progress for this long, the check stops waiting and leaves the repair to the cluster.
@@ -90,6 +94,46 @@ impl BadStripe {
     }
 }
 
+/// Lists the records of the volume page by page, because all of them may not fit into the memory.
+fn records(context: &TransferContext) -> impl Stream<Item = Result<EncodingRecord, MountError>> {
+    let pages = stream::try_unfold(DatafileId(0), move |after| async move {
+        let page = context
+            .cluster
+            .list_records(context.volume, None, after, RECORDS_PER_PAGE);
+        let page = page
+            .await
+            .map_err(MountError::metad("list the volume's records"))?;
+        let last = page.last().map(|record| record.datafile);
+        Ok::<_, MountError>(last.map(|last| (stream::iter(page).map(Ok), last)))
+    });
+    pages.try_flatten()
+}
+
+/// Returns the size of every datafile that has a record.
+pub(super) async fn recorded_sizes(
+    context: &TransferContext,
+) -> Result<BTreeMap<DatafileId, u64>, MountError> {
+    let sizes = records(context).map_ok(|record| (record.datafile, record.plain_bytes));
+    sizes.try_collect().await
+}
+
+/// Chooses `percent` percent of the datafiles, rounded up. With the same seed, the choice hardly changes when datafiles
+/// are added or released.
+fn sample(sizes: &BTreeMap<DatafileId, u64>, percent: f64, seed: u64) -> BTreeSet<DatafileId> {
+    let mut ids: Vec<_> = sizes.keys().copied().collect();
+    ids.sort_by_cached_key(|id| {
+        let mut hasher = DefaultHasher::new();
+        (seed, id).hash(&mut hasher);
+        hasher.finish()
+    });
+    let wanted = ids.len() as f64 * percent / 100.0;
+    let taken = ids
+        .into_iter()
+        .enumerate()
+        .take_while(|(taken, _)| (*taken as f64) < wanted);
+    taken.map(|(_, id)| id).collect()
+}
+
 pub(super) struct StripeChecker<'a> {
     pub(super) context: &'a TransferContext,
     pub(super) options: &'a FsckOptions<'a>,
@@ -108,22 +152,22 @@ impl StripeChecker<'_> {
     pub(super) async fn run(
         &self,
         report: &mut FsckReport,
+        progress: &mut FsckProgress,
     ) -> Result<BTreeMap<DatafileId, BadStripe>, MountError> {
         let cluster = &self.context.cluster;
         let clients = self.clients().await?;
-        let records = self.records().await?;
-        let count = (0..records.len())
-            .take_while(|taken| {
-                (*taken as f64) < records.len() as f64 * self.options.read_percent / 100.0
-            })
-            .count();
-        let read: BTreeMap<_, _> = records
-            .choose_multiple(&mut rand::rng(), count)
-            .map(|record| (record.datafile, record.plain_bytes))
-            .collect();
-        report.datafiles = records.len() as u64;
-        report.read_bytes = read.values().sum();
-        let mut bad = self.check_all(&clients, records, &read).await;
+        let mut sizes = recorded_sizes(self.context).await?;
+        let read = sample(&sizes, self.options.read_percent, progress.sample_seed);
+        report.datafiles = sizes.len() as u64;
+        report.read_bytes = read.iter().map(|id| sizes[id]).sum();
+        let all_bytes = sizes.values().sum();
+        sizes.retain(|id, _| !progress.is_intact(*id));
+        let done_bytes = all_bytes - sizes.values().sum::<u64>();
+        let unchecked =
+            records(self.context).try_filter(|record| ready(sizes.contains_key(&record.datafile)));
+        let mut bad = self
+            .check_all(&clients, unchecked, done_bytes..all_bytes, &read, progress)
+            .await?;
         let mut changed_at = Instant::now();
         let mut reported = BTreeSet::new();
         let mut used_bytes = Vec::new();
@@ -131,7 +175,8 @@ impl StripeChecker<'_> {
         while !bad.is_empty() {
             let mut changed = Vec::new();
             let mut before = std::mem::take(&mut bad);
-            for record in self.records().await? {
+            let mut listed = pin!(records(self.context));
+            while let Some(record) = listed.try_next().await? {
                 match before.remove(&record.datafile) {
                     Some(stripe) if stripe.record == record => {
                         drop(bad.insert(record.datafile, stripe))
@@ -141,7 +186,13 @@ impl StripeChecker<'_> {
                 }
             }
             if !changed.is_empty() {
-                bad.append(&mut self.check_all(&clients, changed, &read).await);
+                let bytes = 0..changed.iter().map(|record| record.plain_bytes).sum();
+                let changed = stream::iter(changed).map(Ok);
+                bad.append(
+                    &mut self
+                        .check_all(&clients, changed, bytes, &read, progress)
+                        .await?,
+                );
                 changed_at = Instant::now();
             }
             let repairable: Vec<_> = bad
@@ -206,32 +257,38 @@ impl StripeChecker<'_> {
                 .is_ok_and(|running| running > 0)
     }
 
-    async fn records(&self) -> Result<Vec<EncodingRecord>, MountError> {
-        all_records(self.context.cluster.as_ref(), self.context.volume, None)
-            .await
-            .map_err(MountError::metad("list the volume's records"))
-    }
-
+    /// Checks the stripes of these records, and returns the bad ones. The progress that is shown runs through `bytes`.
     async fn check_all(
         &self,
         clients: &ShardClients,
-        records: Vec<EncodingRecord>,
-        read: &BTreeMap<DatafileId, u64>,
-    ) -> BTreeMap<DatafileId, BadStripe> {
-        let total = records.iter().map(|record| record.plain_bytes).sum();
-        let mut done = 0;
+        records: impl Stream<Item = Result<EncodingRecord, MountError>>,
+        bytes: Range<u64>,
+        read: &BTreeSet<DatafileId>,
+        progress: &mut FsckProgress,
+    ) -> Result<BTreeMap<DatafileId, BadStripe>, MountError> {
+        let mut done = bytes.start;
         let mut bad = BTreeMap::new();
-        let mut checks = stream::iter(records)
-            .map(|record| self.check(clients, read.contains_key(&record.datafile), record))
-            .buffer_unordered(STRIPES_MAX);
-        while let Some(stripe) = checks.next().await {
+        let checks = records.map_ok(|record| async move {
+            Ok(self
+                .check(clients, read.contains(&record.datafile), record)
+                .await)
+        });
+        let at_once = if read.is_empty() {
+            UNREAD_STRIPES_MAX
+        } else {
+            STRIPES_MAX
+        };
+        let mut checks = pin!(checks.try_buffer_unordered(at_once));
+        while let Some(stripe) = checks.try_next().await? {
             done += stripe.record.plain_bytes;
-            (self.options.progress)(done, total);
+            (self.options.progress)(done, bytes.end);
             if stripe.describe().is_some() {
                 bad.insert(stripe.record.datafile, stripe);
+            } else if stripe.shards.is_empty() {
+                progress.note_intact(stripe.record.datafile);
             }
         }
-        bad
+        Ok(bad)
     }
 
     async fn check(&self, clients: &ShardClients, read: bool, record: EncodingRecord) -> BadStripe {

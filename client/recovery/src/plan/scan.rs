@@ -3,13 +3,17 @@
 use super::WorkDir;
 use futures::future::try_join_all;
 use qsfs_proto::api::{Backend, Intent, Volume};
-use qsfs_shards::scan::{FoundShard, scan};
+use qsfs_shards::known::{KnownRecords, KnownShard};
+use qsfs_shards::scan::{FoundShard, scan_knowing};
 use qsfs_shards::stripes::{FoundStripe, assemble};
 use qsfs_shards::{ShardClients, ShardsError};
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::{BackendId, ClusterId, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, HashMap};
+
+/// Number of known stripes whose records are made at a time, which limits the memory.
+const BATCH_STRIPES: usize = 8192;
 
 /// A scan of all backends in two steps. Both steps continue from the progress in the work directory.
 pub struct BackendScan<'a> {
@@ -27,12 +31,18 @@ pub struct FoundPieces {
     /// The backends that have pieces with a damaged header, with the number of these pieces.
     pub damaged: Vec<(BackendId, u64)>,
     shards: HashMap<Stripe, Vec<FoundShard>>,
+    /// The shards of the stripes that the backup has, sorted by their salts.
+    known: Vec<KnownShard>,
 }
 
 impl FoundPieces {
     /// Returns the number of stripes that the pieces belong to.
     pub fn stripes(&self) -> usize {
-        self.shards.len()
+        self.shards.len() + self.known_stripes().count()
+    }
+
+    fn known_stripes(&self) -> impl Iterator<Item = &[KnownShard]> {
+        self.known.chunk_by(|one, other| one.salt == other.salt)
     }
 }
 
@@ -48,10 +58,22 @@ impl BackendScan<'_> {
         expect: &dyn Fn(u64),
         progress: &dyn Fn(u64),
     ) -> Result<FoundPieces, ShardsError> {
+        self.find_pieces_knowing(&[], expect, progress).await
+    }
+
+    /// Like [`Self::find_pieces`], but reads no header of a piece that fits one of the `known` records. Pass the same
+    /// records to [`Self::make_records`].
+    pub async fn find_pieces_knowing(
+        &self,
+        known: &[EncodingRecord],
+        expect: &dyn Fn(u64),
+        progress: &dyn Fn(u64),
+    ) -> Result<FoundPieces, ShardsError> {
+        let known = KnownRecords::new(known);
         let scan_one = async |id| {
             let info = async { self.clients.client(id)?.nsinfo().await }.await;
             expect(info.map_or(0, |info| info.entries));
-            scan(self.clients, id, self.work_dir.path(), progress).await
+            scan_knowing(self.clients, id, &known, self.work_dir.path(), progress).await
         };
         let scanned =
             try_join_all(self.backends.iter().map(|backend| scan_one(backend.id))).await?;
@@ -60,10 +82,12 @@ impl BackendScan<'_> {
             if contents.damaged > 0 {
                 found.damaged.push((backend.id, contents.damaged));
             }
+            found.known.extend(contents.known);
             for (stripe, shard) in contents.shards {
                 found.shards.entry(stripe).or_default().push(shard);
             }
         }
+        found.known.sort_unstable_by_key(|shard| shard.salt);
         Ok(found)
     }
 
@@ -71,7 +95,7 @@ impl BackendScan<'_> {
     /// `progress` gets the number of stripes that were finished since its last call.
     pub async fn make_records(
         &self,
-        pieces: FoundPieces,
+        mut pieces: FoundPieces,
         known: &[EncodingRecord],
         progress: &dyn Fn(u64),
     ) -> Result<FoundStripes, ShardsError> {
@@ -81,32 +105,58 @@ impl BackendScan<'_> {
             .filter(|backend| backend.intent == Intent::Serve)
             .map(|backend| backend.id)
             .collect();
-        let known = known
-            .iter()
-            .map(|record| (record.salt, record.clone()))
-            .collect();
-        let stripes = assemble(
-            self.clients,
-            pieces.shards,
-            known,
-            &serving,
-            self.work_dir.path(),
-            progress,
-        );
-        Ok(FoundStripes::new(stripes.await?))
+        let known = KnownRecords::new(known);
+        let mut found = FoundStripes::new(Vec::new());
+        let mut make = async |shards: HashMap<Stripe, Vec<FoundShard>>| {
+            let earlier = shards
+                .keys()
+                .filter_map(|stripe| known.get(stripe.ids().salt));
+            let earlier = earlier
+                .map(|record| (record.salt, record.clone()))
+                .collect();
+            let stripes = assemble(
+                self.clients,
+                shards,
+                earlier,
+                &serving,
+                self.work_dir.path(),
+                progress,
+            );
+            stripes.await.map(|stripes| found.extend(stripes))
+        };
+        let mut by_headers = std::mem::take(&mut pieces.shards);
+        let mut batch = HashMap::new();
+        for shards in pieces.known_stripes() {
+            let record = known.get(shards[0].salt);
+            if let Some((record, Ok(stripe))) = record.map(|record| (record, Stripe::of(record))) {
+                let mut all = by_headers.remove(&stripe).unwrap_or_default();
+                all.extend(shards.iter().map(|shard| shard.found(record)));
+                batch.insert(stripe, all);
+            }
+            if batch.len() == BATCH_STRIPES {
+                make(std::mem::take(&mut batch)).await?;
+            }
+        }
+        by_headers.extend(batch);
+        make(by_headers).await?;
+        Ok(found)
     }
 }
 
 impl FoundStripes {
     pub(super) fn new(stripes: Vec<FoundStripe>) -> Self {
-        let mut by_volume = BTreeMap::<_, Vec<_>>::new();
+        let mut found = Self(BTreeMap::new());
+        found.extend(stripes);
+        found
+    }
+
+    fn extend(&mut self, stripes: Vec<FoundStripe>) {
         for found in stripes {
-            by_volume
+            self.0
                 .entry(found.stripe.ids().volume)
                 .or_default()
                 .push(found);
         }
-        Self(by_volume)
     }
 
     /// Returns the stripes of one volume.
