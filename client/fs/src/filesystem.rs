@@ -355,6 +355,14 @@ impl FileSystem {
         })
     }
 
+    /// Joins the extents in a part of a file that follow each other in one datafile.
+    pub fn join_extents(&self, range: FileRange, now: Time) -> Result<(), FsError> {
+        if self.is_restoring() || !self.namespace.can_join(range)? {
+            return Ok(());
+        }
+        self.execute(now, |_| Ok(Action::JoinExtents { range }))
+    }
+
     /// Waits until the journal refers to all data that was stored before the call. Returns false if that takes longer
     /// than `at_most`.
     pub fn wait_for_writes(&self, at_most: Duration) -> bool {

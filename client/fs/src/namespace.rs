@@ -19,6 +19,7 @@ pub mod copies;
 mod edits;
 mod extent_hints;
 pub(crate) mod extents;
+pub mod fragments;
 mod history;
 mod losses;
 mod members;

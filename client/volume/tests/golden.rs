@@ -13,6 +13,8 @@ mod version_3;
 mod version_4;
 #[path = "golden/version_5.rs"]
 mod version_5;
+#[path = "golden/version_6.rs"]
+mod version_6;
 
 use qsfs_disk::datafile::Datafile;
 use qsfs_disk::media::{DiskMedia, Media};

@@ -107,6 +107,7 @@ pub(super) fn check(plan: &PlanContext<'_, '_>, action: &Action) -> Result<(), F
         Action::Reap { .. }
         | Action::Released { .. }
         | Action::Relocate { .. }
+        | Action::JoinExtents { .. }
         | Action::CreateSnapshot { .. }
         | Action::RemoveSnapshot { .. }
         | Action::PruneSnapshot { .. }

@@ -86,6 +86,34 @@ impl MemoryStore {
         }
     }
 
+    /// Copies the bytes of these extents one after the other, as the join of a fragment does.
+    #[cfg(test)]
+    pub(crate) fn copy_together(
+        &self,
+        extents: &[crate::namespace::FileExtent],
+    ) -> Vec<DataExtent> {
+        let mut together = Vec::new();
+        let datafile = DatafileId(self.data.lock().len() as u64 + 1);
+        let mut copy = |extent: &crate::namespace::FileExtent| {
+            let bytes = u32::try_from(extent.bytes).expect("test data is small");
+            let data = self
+                .bytes(extent.datafile, extent.offset, bytes as usize)
+                .expect("data that exists");
+            let offset = together.len() as u64;
+            together.extend_from_slice(&data);
+            DataExtent {
+                datafile,
+                offset,
+                bytes,
+                crc: crc32fast::hash(&data),
+            }
+        };
+        let copies = extents.iter().map(&mut copy).collect();
+        // Files are written to the last datafile.
+        self.data.lock().extend([together, Vec::new()]);
+        copies
+    }
+
     fn bytes(&self, datafile: DatafileId, offset: u64, bytes: usize) -> Option<Vec<u8>> {
         let data = self.data.lock();
         let datafile = data.get(usize::try_from(datafile.0).ok()?.checked_sub(1)?)?;

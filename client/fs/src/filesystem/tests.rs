@@ -4,6 +4,7 @@
 
 mod following;
 mod holes;
+mod joins;
 mod losses;
 mod model;
 mod paths;
@@ -18,7 +19,7 @@ use super::testing::{MemoryStore, at, replayed, scratch};
 use super::{AttributeChange, FileSystem, FileSystemOptions, FsError, NewMode, Relocation};
 use crate::errno::errno;
 use crate::namespace::copies::{PlannedCopy, References};
-use crate::namespace::{Ino, Namespace, RenameMode, XattrMode};
+use crate::namespace::{FileRange, Ino, Namespace, Owner, RenameMode, XattrMode};
 use model::{Acl, Model, Node};
 use nix::errno::Errno;
 use proptest::prelude::*;
@@ -58,6 +59,8 @@ enum Step {
     PlanCompaction(u64),
     /// Carries out the planned compaction, although files may have changed since.
     Compact,
+    /// Copies the extents of a file next to each other, and joins them.
+    Join(usize),
     Snapshot(u8),
     RemoveSnapshot(u8),
     /// Removes what only removed snapshots needed.
@@ -123,6 +126,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => Just(Step::Checkpoint),
         3 => (1..4u64).prop_map(Step::PlanCompaction),
         3 => Just(Step::Compact),
+        2 => (0..12usize).prop_map(Step::Join),
         3 => (0..4u8).prop_map(Step::Snapshot),
         1 => (0..4u8).prop_map(Step::RemoveSnapshot),
         1 => Just(Step::Prune),
@@ -238,6 +242,7 @@ impl Run {
             }
             Step::PlanCompaction(part) => self.plan_compaction(*part),
             Step::Compact => self.compact(),
+            Step::Join(index) => self.join(*index),
             Step::Snapshot(name) => {
                 let made = code(self.filesystem.create_snapshot(
                     &[b'0' + name],
@@ -325,6 +330,32 @@ impl Run {
             let live = self.filesystem.namespace().live_bytes(copy.datafile);
             assert_eq!(live.unwrap(), 0, "{} is still used", copy.datafile);
         }
+    }
+
+    fn join(&mut self, index: usize) {
+        let Some(ino) = self.other(index).map(Ino) else {
+            return;
+        };
+        let now = at(self.clock).now;
+        let extents = self.filesystem.namespace().extents_of(ino).unwrap();
+        let mut relocation = Relocation::default();
+        for (extent, copy) in extents.iter().zip(self.store.copy_together(&extents)) {
+            let owner = Owner::File(FileRange {
+                ino,
+                offset: extent.start,
+                bytes: extent.bytes,
+            });
+            relocation.add((extent.datafile, extent.offset), copy, &[owner]);
+        }
+        self.filesystem.relocate(relocation, now).unwrap();
+        self.history
+            .push((self.store.journal().len(), self.model.dump()));
+        let whole = FileRange {
+            ino,
+            offset: 0,
+            bytes: u64::MAX,
+        };
+        self.filesystem.join_extents(whole, now).unwrap();
     }
 
     fn make(&mut self, step: &Step) {

@@ -175,8 +175,11 @@ pub(super) fn apply(draft: &mut Draft<'_>, meta: &mut MetaRow, operation: &Opera
     if meta.quotas {
         count_usage(draft)?;
     }
-    // A relocation changes no contents, so snapshots can keep using the current rows.
-    if !matches!(operation.action, Action::Relocate { .. }) {
+    // These actions change no contents, so snapshots can keep using the current rows.
+    if !matches!(
+        operation.action,
+        Action::Relocate { .. } | Action::JoinExtents { .. }
+    ) {
         history::keep_former_rows(draft, &before)?;
     }
     meta.format = meta.format.max(operation.version());
@@ -225,6 +228,7 @@ impl Application<'_, '_> {
                 files,
                 former,
             } => self.relocate(copies, sources, files, former),
+            Action::JoinExtents { range } => self.join_extents(*range),
             Action::CreateSnapshot { name, scheduled } => self.create_snapshot(name, *scheduled),
             Action::RemoveSnapshot { number } => self.remove_snapshot(*number),
             Action::PruneSnapshot { number } => self.prune_snapshot(*number),

@@ -16,7 +16,9 @@ use qsfs_zstor::id::DatafileId;
 use serde::{Deserialize, Serialize};
 
 /// Highest version of records that can be read and written.
-pub const RECORD_VERSION: u8 = 5;
+pub const RECORD_VERSION: u8 = 6;
+/// First version in which extents can be joined.
+pub(super) const FORMAT_JOIN: u8 = 6;
 /// First version with shared mounts, and with several writes in one operation.
 const FORMAT_SHARED: u8 = 5;
 /// First version in which an inode without a name can be linked.
@@ -363,6 +365,11 @@ pub enum Action {
         /// What the new writer says.
         term: WriterTerm,
     },
+    /// Joins the extents in a part of a file that follow each other in one datafile. Requires format version 6.
+    JoinExtents {
+        /// The part of the file.
+        range: FileRange,
+    },
 }
 
 /// Limits of the quota of a directory. A limit of 0 means unlimited.
@@ -440,6 +447,7 @@ impl Action {
             Self::SetMember { .. } | Self::NoteResult { .. } | Self::BeginTerm { .. } => {
                 FORMAT_SHARED
             }
+            Self::JoinExtents { .. } => FORMAT_JOIN,
             Self::SetFlags { .. } | Self::Share { .. } => FORMAT_GROUPS,
             // An ACL needs the newer format, because older versions of qsfs would keep the ACL but not update it
             // together with the mode.

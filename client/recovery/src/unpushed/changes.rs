@@ -73,6 +73,7 @@ impl JournalChanges {
             | Action::Reap { .. }
             | Action::Released { .. }
             | Action::Relocate { .. }
+            | Action::JoinExtents { .. }
             | Action::CreateSnapshot { .. }
             | Action::RemoveSnapshot { .. }
             | Action::PruneSnapshot { .. }

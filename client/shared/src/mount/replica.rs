@@ -116,6 +116,7 @@ impl Replica {
                 Action::Reap { .. }
                 | Action::Released { .. }
                 | Action::Relocate { .. }
+                | Action::JoinExtents { .. }
                 | Action::PruneSnapshot { .. }
                 | Action::SetKeepRule { .. }
                 | Action::HoldSnapshot { .. }

@@ -1,4 +1,4 @@
-//! Applies the relocation of data that compaction has copied.
+//! Applies the relocation of data that compaction has copied, and the joining of extents.
 //!
 //! Files may change while their data is copied. So a relocation only changes extents that still refer to the copied
 //! bytes. Any other reference to the old datafile keeps it alive. Only the place of an extent changes, not its start or
@@ -6,10 +6,10 @@
 
 use super::{Application, ApplyError, Outcome};
 use crate::namespace::extents::{self, FileExtent};
-use crate::namespace::history;
 use crate::namespace::operation::{FileRange, FormerExtent};
 use crate::namespace::rows::{extent_key, history_key};
 use crate::namespace::table::ReadRows;
+use crate::namespace::{fragments, history};
 use crate::store_api::DataExtent;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
@@ -76,6 +76,18 @@ impl Application<'_, '_> {
                 self.draft
                     .put(kept_key, history::encode(Some(&extents::encode(&moved))));
             }
+        }
+        Ok(())
+    }
+
+    /// Replaces each list of joinable extents by one extent. Every snapshot sees either all of a list or none of it.
+    pub(super) fn join_extents(&mut self, range: FileRange) -> Outcome {
+        for list in fragments::joinable(self.draft, range)? {
+            let bytes = list.iter().map(|extent| extent.bytes).sum();
+            for extent in &list[1..] {
+                self.draft.delete(extent_key(range.ino, extent.start));
+            }
+            extents::put(self.draft, range.ino, FileExtent { bytes, ..list[0] });
         }
         Ok(())
     }
