@@ -8,6 +8,7 @@ use anyhow::bail;
 use clap::Args;
 use qsfs_link::{Limit, LimitError};
 use qsfs_volume::backlog::LIMIT_BYTES_MIN;
+use qsfs_volume::compaction::CompactionLimit;
 use qsfs_volume::control::{
     BacklogStatus, Client, ControlError, Limits, LimitsChange, MaxAtRisk, Report, requests,
 };
@@ -40,6 +41,9 @@ pub(crate) struct LimitOptions {
     /// duration (2h), a size (5GB), or what the cache holds (off) [a new mount has: 20min]
     #[arg(long, value_name = "DURATION|SIZE|off", value_parser = parse_max_at_risk)]
     max_at_risk: Option<MaxAtRisk>,
+    /// Maximum rate at which compaction copies data, written like --upload-limit, or pause [a new mount has: off]
+    #[arg(long, value_name = "RATE|pause")]
+    compaction_limit: Option<CompactionLimit>,
 }
 
 impl LimitOptions {
@@ -65,6 +69,10 @@ impl LimitOptions {
             match name.replace('-', "_").as_str() {
                 "upload_limit" => found.upload_limit = Some(rate()?),
                 "download_limit" => found.download_limit = Some(rate()?),
+                "compaction_limit" => {
+                    found.compaction_limit =
+                        Some(value.parse().map_err(|error: LimitError| wrong(&error))?);
+                }
                 "max_at_risk" => {
                     found.max_at_risk =
                         Some(parse_max_at_risk(value).map_err(|error| wrong(&error))?)
@@ -79,6 +87,7 @@ impl LimitOptions {
             upload: self.upload_limit.clone().or(found.upload_limit),
             download: self.download_limit.clone().or(found.download_limit),
             max_at_risk: self.max_at_risk.or(found.max_at_risk),
+            compaction: self.compaction_limit.clone().or(found.compaction_limit),
         })
     }
 
@@ -94,6 +103,9 @@ impl LimitOptions {
             rate("upload-limit", &self.upload_limit),
             rate("download-limit", &self.download_limit),
             at_risk,
+            self.compaction_limit
+                .as_ref()
+                .map(|limit| format!("--compaction-limit={limit}")),
         ]
         .into_iter()
         .flatten()
@@ -106,7 +118,13 @@ const TIMETABLE_ALONE: &str =
 /// Whether a mount option sets a limit, or continues the timetable of one.
 pub(crate) fn is_mount_option(option: &str) -> bool {
     let name = option.split_once('=').unwrap_or_default().0;
-    ["upload_limit", "download_limit", "max_at_risk"].contains(&name.replace('-', "_").as_str())
+    [
+        "upload_limit",
+        "download_limit",
+        "max_at_risk",
+        "compaction_limit",
+    ]
+    .contains(&name.replace('-', "_").as_str())
         || is_timetable_entry(option)
 }
 
@@ -156,17 +174,19 @@ pub(crate) async fn run(arguments: &LimitArguments) -> anyhow::Result<()> {
 
 /// Changes the limits of a running mount, and returns its report.
 pub(crate) async fn change(client: &Client, change: LimitsChange) -> anyhow::Result<Report> {
+    let limits_compaction = change.compaction.is_some();
+    let has_limits = |limits: &Limits| limits.compaction.is_some() || !limits_compaction;
     let answer = match change == LimitsChange::default() {
         true => client.call(requests::Report).await,
         false => client.call(requests::Limit { change }).await,
     };
     match answer {
-        Ok(report) if report.limits.is_some() => Ok(report),
+        Ok(report) if report.limits.as_ref().is_some_and(has_limits) => Ok(report),
         Err(error) if !matches!(&error, ControlError::Refused { code, .. } if code == "INVALID") => {
             Err(error.into())
         }
         _ => bail!(
-            "the mount was started by an older version of qsfs, which has no limits: unmount it and mount it again"
+            "the mount was started by an older version of qsfs, which lacks this limit: unmount it and mount it again"
         ),
     }
 }
@@ -177,6 +197,7 @@ pub(crate) fn describe(report: &Report) -> String {
         upload,
         download,
         max_at_risk,
+        compaction,
     }) = &report.limits
     else {
         return String::new();
@@ -197,8 +218,10 @@ pub(crate) fn describe(report: &Report) -> String {
         true => "; writers are slowed down",
         false => "",
     };
+    let compaction = compaction.clone().unwrap_or_default();
     format!(
-        "upload limit: {upload}\ndownload limit: {download}\nbacklog limit: {at_risk}\nto push: {}{slowed}\n",
+        "upload limit: {upload}\ndownload limit: {download}\nbacklog limit: {at_risk}\n\
+         compaction limit: {compaction}\nto push: {}{slowed}\n",
         units::transfer_left(left_bytes, bytes_per_s, eta_s)
     )
 }
@@ -244,9 +267,12 @@ mod tests {
             upload: "08:00=1MB,23:00=off".parse().ok(),
             download: "5MB".parse().ok(),
             max_at_risk: Some(MaxAtRisk::Off),
+            compaction: Some(CompactionLimit::Paused),
         };
         for upload in ["08:00=1MB,23:00=off", "\"8:00=1MB, 23:00=off\""] {
-            let line = format!("rw,upload_limit={upload},nodev,download-limit=5MB,max_at_risk=off");
+            let line = format!(
+                "rw,upload_limit={upload},nodev,download-limit=5MB,max_at_risk=off,compaction_limit=Pause"
+            );
             assert_eq!(parse(&line), Ok(expected.clone()));
         }
         for bad in ["rw,23:00=off", "user=a,23:00=off", "upload_limit=fast"] {

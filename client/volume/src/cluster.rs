@@ -4,6 +4,7 @@ mod retained;
 
 pub(crate) use retained::RetainedCluster;
 
+use crate::compaction::all_can_replay_joins;
 use async_trait::async_trait;
 use qsfs_proto::api::{
     Applied, Backend, BackendFacts, ClusterSettings, FollowerReport, MetadError, Mutation,
@@ -120,6 +121,10 @@ pub trait Cluster: Send + Sync + 'static {
     /// The numbers of the snapshots that followers of the volume have reported to be reading.
     async fn snapshots_being_read(&self, _volume: VolumeId) -> Result<BTreeSet<u64>, MetadError> {
         Ok(BTreeSet::new())
+    }
+    /// Whether all running mounts of a volume are new enough to replay the joining of extents.
+    async fn mounts_can_replay_joins(&self, _volume: VolumeId) -> Result<bool, MetadError> {
+        Ok(true)
     }
     /// Returns the time at which the cluster was last restored from a backup, in seconds since 1970, or 0 if it never
     /// was. The time is known before the first answer of the restored cluster is returned.
@@ -245,6 +250,14 @@ impl Cluster for MetadClient {
 
     async fn running_rebuilds(&self) -> Result<u64, MetadError> {
         Ok(self.status().await?.resilver.running)
+    }
+
+    async fn mounts_can_replay_joins(&self, volume: VolumeId) -> Result<bool, MetadError> {
+        let name = Cluster::volume_by_id(self, volume).await?.name;
+        Ok(all_can_replay_joins(
+            &self.processes().await?,
+            name.as_str(),
+        ))
     }
 
     async fn snapshots_being_read(&self, volume: VolumeId) -> Result<BTreeSet<u64>, MetadError> {

@@ -8,7 +8,8 @@
 //!
 //! A datafile never changes once it is sealed, so dead bytes stay in it until all of it is released. [`mod@choose`]
 //! decides what is rewritten, and [`qsfs_fs::namespace::copies`] in which order. The counters of the namespace count
-//! shared bytes several times, so [`mod@audit`] looks for the dead bytes that they hide.
+//! shared bytes several times, so [`mod@audit`] looks for the dead bytes that they hide. Compaction also copies
+//! the small extents of a file next to each other, and joins them.
 //!
 //! Invariants:
 //! - A copy is closed before the journal refers to it, so it is sealed and committed before the journal is.
@@ -20,8 +21,13 @@
 
 pub mod audit;
 pub mod choose;
+mod join;
+mod limit;
 mod ranges;
 mod rewrite;
+
+pub(crate) use join::all_can_replay_joins;
+pub use limit::CompactionLimit;
 
 use crate::push::committed_data::CommittedData;
 use crate::space_check::VolumeSpace;
@@ -29,9 +35,11 @@ use crate::store::LocalStore;
 use crate::store::layout::Stage;
 use crate::volume_store::VolumeStore;
 use choose::{DatafileUse, IGNORED_PART, Pressure, choose, choose_retained};
+use join::JoinSearch;
+use limit::CopyAllowance;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{FileSystem, FsError};
-use qsfs_fs::namespace::copies::References;
+use qsfs_fs::namespace::copies::{PlannedCopy, References};
 use qsfs_fs::namespace::{LiveBytes, NamespaceError};
 use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::id::{DatafileId, Stream};
@@ -133,6 +141,8 @@ pub struct Compaction {
     /// Held during a compaction, because two compactions at once would share `copying_after`.
     running: Mutex<()>,
     pace: Mutex<Pace>,
+    joins: Mutex<JoinSearch>,
+    allowance: Mutex<CopyAllowance>,
     /// Datafiles with a higher id are being written by compaction; the journal might not refer to them yet.
     copying_after: Mutex<Option<DatafileId>>,
     /// Datafiles that could not be read or copied, and when.
@@ -165,6 +175,8 @@ impl Compaction {
             runtime: Handle::current(),
             running: Mutex::default(),
             pace: Mutex::default(),
+            joins: Mutex::default(),
+            allowance: Mutex::default(),
             copying_after: Mutex::default(),
             left_alone: Mutex::default(),
             required: Mutex::default(),
@@ -175,6 +187,14 @@ impl Compaction {
     /// Bytes that compaction has copied since the mount began.
     pub fn copied_bytes(&self) -> u64 {
         self.copied_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn limit(&self) -> CompactionLimit {
+        self.allowance.lock().limit.clone()
+    }
+
+    pub(crate) fn set_limit(&self, limit: CompactionLimit) {
+        self.allowance.lock().limit = limit;
     }
 
     /// Sets the datafiles that must be rewritten. They are chosen whenever no other datafile is due.
@@ -203,22 +223,40 @@ impl Compaction {
         self.audit_if_due(cancelled)?;
         let begun = Instant::now();
         let copy_bytes_max = self.volume_store.copy_bytes_max();
-        let chosen = match self.local.copies_must_wait() {
-            true => Vec::new(),
-            false => self.choose(pressure, copy_bytes_max)?,
+        let chosen = match self.may_copy() {
+            true => self.choose(pressure, copy_bytes_max)?,
+            false => Vec::new(),
         };
         let last_scan = self.pace.lock().last_scan;
         let none_dead = self.committed.unconfirmed()?.is_empty();
         self.pace.lock().last_look = Some(TimedWork::since(begun));
-        if (chosen.is_empty() && none_dead) || !self.may_scan(last_scan, SCAN_SHARE) {
-            return Ok(false);
+        let mut is_worth_sealing = false;
+        if (!chosen.is_empty() || !none_dead) && self.may_scan(last_scan, SCAN_SHARE) {
+            let (references, unused_bytes) = self.scan(chosen, cancelled)?;
+            is_worth_sealing = self.copy_and_relocate(references.into_copies(), cancelled)?
+                || self.is_worth_a_journal(unused_bytes);
         }
-        let (references, unused_bytes) = self.scan(chosen, cancelled)?;
-        let copies = references.into_copies();
-        let bytes = copy_bytes_max.min(copies.iter().map(|copy| copy.bytes).sum());
+        Ok(self.join_if_due(cancelled)? || is_worth_sealing)
+    }
+
+    /// Whether the push queue and the limit allow the next copies.
+    fn may_copy(&self) -> bool {
+        !self.local.copies_must_wait() && self.allowance.lock().wait().is_zero()
+    }
+
+    /// Makes as many of these copies as the time allows. Returns false if there are none, or no space for them.
+    fn copy_and_relocate(
+        &self,
+        copies: Vec<PlannedCopy>,
+        cancelled: &CancellationToken,
+    ) -> Result<bool, CompactionError> {
+        let bytes = self
+            .volume_store
+            .copy_bytes_max()
+            .min(copies.iter().map(|copy| copy.bytes).sum());
         let claim = self.volume_store.claim_for_copies(bytes);
         let Some(claim) = claim.filter(|_| !copies.is_empty()) else {
-            return Ok(self.is_worth_a_journal(unused_bytes));
+            return Ok(false);
         };
         let time = REWRITE_TIME.max(self.expected_scan() * self.share(SCAN_SHARE));
         self.rewrite(copies, claim, Instant::now() + time, cancelled)?;

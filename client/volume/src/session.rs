@@ -591,6 +591,7 @@ impl Session {
             upload: scheduler().upload().limit(),
             download: scheduler().download().limit(),
             max_at_risk: self.local().backlog().max_at_risk(),
+            compaction: Some(self.mount.compaction.limit()),
         }
     }
 
@@ -599,6 +600,9 @@ impl Session {
         change.set_rates();
         if let Some(limit) = change.max_at_risk {
             self.local().backlog().set_max_at_risk(limit);
+        }
+        if let Some(limit) = &change.compaction {
+            self.mount.compaction.set_limit(limit.clone());
         }
         // Wake the push task, so that it samples the backlog again with the new upload limit.
         self.mount.notify_pusher();

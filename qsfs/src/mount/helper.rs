@@ -44,7 +44,8 @@ pub(crate) struct HelperArguments {
     dir: OsString,
     /// The options of `qsfs mount -o`, and cluster=FILE, kit=FILE, state_dir=DIR, cache_limit=SIZE,
     /// cache_max_age=DURATION, shutdown_timeout=S, log_level=LEVEL, metrics=ADDRESS:PORT, takeover, standby,
-    /// fsync=MODE, tail_rate=SIZE, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT
+    /// fsync=MODE, tail_rate=SIZE, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT,
+    /// compaction_limit=RATE
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',')]
     options: Vec<String>,
     /// Ignore unknown options

@@ -9,7 +9,7 @@ use std::path::Path;
 const KNOWN: &str = "ro, rw, noatime, relatime, strictatime, nodiratime, lazytime, allow_other, allow_root, dev, \
                      nodev, suid, nosuid, exec, noexec, sync, async, dirsync, nosymfollow, nosnapdir, remount, \
                      allow_offline, retained, shared, leader_async, writeback, noopen, max_read=BYTES, \
-                     upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT";
+                     upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT, compaction_limit=RATE";
 
 /// Options that need no action here: mount(8) or systemd carries them out, or they describe what every mount does.
 const HANDLED_ELSEWHERE: [&str; 11] = [

@@ -1,13 +1,18 @@
 //! Clusters that have become full, and volumes that have very many files.
 
 use crate::harness::{dev_cluster, patient_cluster};
+use qsfs_fs::namespace::Namespace;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for};
 use qsfs_proto::status::{BackendStatus, Status};
+use qsfs_volume::store::layout::StateDir;
 use rustix::fs::XattrFlags;
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 
 fn at<'a>(status: &'a Status, location: &'a str) -> impl Iterator<Item = &'a BackendStatus> {
     status
@@ -142,6 +147,95 @@ fn the_status_warns_weeks_before_the_backends_are_full() {
     cluster.wait_finding("SPACE_RUNS_OUT");
     let shown = cluster.run("status").stdout;
     assert!(shown.contains("space: full in 19 days"), "{shown}");
+}
+
+/// Appends this many lines to each of two logs in turn, in the mount and beside it.
+fn write_logs(cluster: &DevCluster, lines: u32) {
+    let open = |path: PathBuf| {
+        File::options()
+            .create(true)
+            .append(true)
+            .open(path)
+            .unwrap()
+    };
+    let dirs = [cluster.mount(), cluster.base()];
+    let mut logs = dirs.map(|dir| ["a", "b"].map(|name| open(dir.join(name))));
+    for line in 0..lines {
+        for (number, log) in logs.iter_mut().flatten().enumerate() {
+            log.write_all(format!("line {line} of log {}\n", number % 2).as_bytes())
+                .unwrap();
+        }
+    }
+}
+
+/// Returns the number of extents in the state directory of a mount that has ended.
+fn extents(state: &Path) -> usize {
+    let mut extents = 0;
+    let namespace = Namespace::open(&StateDir::new(state).names()).unwrap();
+    let mut count = |_, _: &_| {
+        extents += 1;
+        ControlFlow::Continue(())
+    };
+    namespace.references(&mut count).unwrap();
+    extents
+}
+
+fn copied_bytes(cluster: &DevCluster) -> u64 {
+    let space: serde_json::Value =
+        serde_json::from_str(&cluster.run("gc dev --json").ok().stdout).unwrap();
+    space["space"]["copied_bytes"].as_u64().unwrap()
+}
+
+/// Each line of two logs that were written in turns stayed a row of the namespace for ever.
+#[test]
+fn the_lines_of_logs_are_joined_unless_compaction_is_paused() {
+    let Some(cluster) = patient_cluster("--datafile-size 1MiB") else {
+        return;
+    };
+    cluster.stop_snapshot_schedule();
+    let follower = ClientMachine::mount(&cluster, 1, &["-o", "ro"]);
+    let paused = cluster
+        .run("limit ~/mnt --compaction-limit pause")
+        .ok()
+        .stdout;
+    assert!(paused.contains("compaction limit: pause"), "{paused}");
+    write_logs(&cluster, 1_000);
+    cluster.run("snapshot create ~/mnt half").ok();
+    shell(cluster.base(), "cp a half");
+    write_logs(&cluster, 1_000);
+    cluster.sync();
+    // Unused datafiles are released during a pause, which shows that compaction has had its turn.
+    shell(cluster.base(), "head -c 2M /dev/urandom > mnt/unused");
+    cluster.sync();
+    fs::remove_file(cluster.mount().join("unused")).unwrap();
+    wait_for("the release", || {
+        cluster.sync();
+        holds(cluster.volume()?.bytes < 1 << 20, "still stored")
+    });
+    assert_eq!(copied_bytes(&cluster), 0);
+
+    cluster.evict();
+    cluster.run("limit ~/mnt --compaction-limit 1MB").ok();
+    wait_for("the copies", || holds(copied_bytes(&cluster) > 0, "none"));
+    shell(cluster.base(), "cp a mnt/marker");
+    wait_for("the follower", || fs::metadata(follower.dir.join("marker")));
+    for dir in ["mnt", "client-1"] {
+        cluster.run(&format!("cache evict --all ~/{dir}")).ok();
+        shell(
+            cluster.base(),
+            &format!("cmp a {dir}/a && cmp b {dir}/b && cmp half {dir}/.snapshots/half/a"),
+        );
+    }
+    cluster
+        .run("fsck dev --kit ~/dev/volume.kit --read-data")
+        .ok();
+    cluster.on_mount(&["umount"], &[]).ok();
+    let state = cluster.data().join("mount/data");
+    wait_for("the mount to end", || {
+        holds(cluster.pid("mount").is_none(), "running")
+    });
+    // Each log has one extent before the snapshot and one after it, and the marker has one or two.
+    assert!(extents(&state) <= 6, "{}", extents(&state));
 }
 
 /// A standby fetched each checkpoint before it showed a later change or took over, although it had all that is in it.

@@ -84,7 +84,8 @@ impl Compaction {
             working_since: Instant::now(),
         };
         let mut copies = copies.into_iter().peekable();
-        while copies.peek().is_some() && Instant::now() < deadline {
+        while copies.peek().is_some() && self.wait_for_allowance(deadline, cancelled)? {
+            let begun = tokio::time::Instant::now();
             *self.copying_after.lock() = Some(self.local.last_id());
             let _journaled = Journaled(&self.copying_after);
             let mut target = self.local.write_copies()?;
@@ -108,6 +109,7 @@ impl Compaction {
                 break;
             }
             let bytes = target.bytes();
+            self.allowance.lock().note_copied(begun, bytes);
             target.close()?;
             // Push before relocating: if the journal referred to uncommitted copies, the tail would have to carry them.
             let pushed = self.wait_for_push(cancelled)?;
@@ -118,6 +120,25 @@ impl Compaction {
             }
         }
         Ok(())
+    }
+
+    /// Waits until the limit allows the next datafile of copies. Returns false if that is not before the deadline.
+    fn wait_for_allowance(
+        &self,
+        deadline: Instant,
+        cancelled: &CancellationToken,
+    ) -> Result<bool, CompactionError> {
+        while !cancelled.is_cancelled() {
+            let wait = self.allowance.lock().wait();
+            if wait >= deadline.saturating_duration_since(Instant::now()) {
+                return Ok(false);
+            }
+            if wait.is_zero() {
+                return Ok(true);
+            }
+            std::thread::sleep(PUSH_LOOK_EVERY);
+        }
+        Err(CompactionError::Cancelled)
     }
 
     /// Skips each datafile that has an oversized extent. An extent is oversized if it is larger than a new datafile and

@@ -1,6 +1,7 @@
 //! The limits that the owner of a mount chooses: its rates, and how much may wait to be pushed.
 
 use crate::backlog::MaxAtRisk;
+use crate::compaction::CompactionLimit;
 use qsfs_link::{Limit, scheduler};
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,9 @@ pub struct Limits {
     pub download: Limit,
     /// The limit on the data that waits to be pushed.
     pub max_at_risk: MaxAtRisk,
+    /// The limit on what compaction copies. `None` if the mount is too old to have one.
+    #[serde(default, with = "optional_text")]
+    pub compaction: Option<CompactionLimit>,
 }
 
 /// New values of [`Limits`]. A limit that is absent stays as it is.
@@ -29,6 +33,9 @@ pub struct LimitsChange {
     pub download: Option<Limit>,
     /// See [`Limits::max_at_risk`].
     pub max_at_risk: Option<MaxAtRisk>,
+    /// See [`Limits::compaction`].
+    #[serde(with = "optional_text")]
+    pub compaction: Option<CompactionLimit>,
 }
 
 impl LimitsChange {
@@ -57,19 +64,20 @@ mod text {
 }
 
 mod optional_text {
-    use qsfs_link::Limit;
+    use qsfs_link::LimitError;
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+    use std::str::FromStr;
 
     pub(super) fn serialize<S: Serializer>(
-        limit: &Option<Limit>,
+        limit: &Option<impl ToString>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
-        limit.as_ref().map(Limit::to_string).serialize(to)
+        limit.as_ref().map(ToString::to_string).serialize(to)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+    pub(super) fn deserialize<'de, D: Deserializer<'de>, T: FromStr<Err = LimitError>>(
         from: D,
-    ) -> Result<Option<Limit>, D::Error> {
+    ) -> Result<Option<T>, D::Error> {
         let text = Option::<String>::deserialize(from)?;
         text.map(|text| text.parse().map_err(Error::custom))
             .transpose()

@@ -29,6 +29,9 @@ const REFRESH_EVERY: Duration = Duration::from_secs(10);
 /// room.
 const IDLE_REFRESH_AFTER: Duration = Duration::from_secs(25);
 
+/// Time limit for asking metad whether extents may be joined.
+const JOIN_PERMIT_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// What the loop reacts to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MountEvent {
@@ -230,6 +233,15 @@ async fn run(
     if job == MountJob::EvictOld {
         let asking = time_for_ageing(&mount, context);
         ageing_us = cancelled.run_until_cancelled(asking).await.flatten();
+    }
+    if job == MountJob::Compact && mount.compaction.wants_join_permit() {
+        let asking = context.cluster.mounts_can_replay_joins(context.volume);
+        // Without an answer, the other work of compaction goes on, and the question is asked again.
+        let answer =
+            cancelled.run_until_cancelled(tokio::time::timeout(JOIN_PERMIT_WAIT_MAX, asking));
+        if let Some(Ok(Ok(true))) = answer.await {
+            mount.compaction.permit_joins();
+        }
     }
     let work = move || match job {
         MountJob::MakeRoom => mount.cache.make_room(),

@@ -1,12 +1,49 @@
 //! Events that a cluster meets only in the course of months.
 
 use super::MixedSoak;
-use crate::soak::plan::SoakStep;
+use crate::soak::plan::{FilePlace, SoakStep};
+use crate::wait::{holds, wait_for};
 
 /// More than the journals after which a small volume gets a checkpoint.
 const PUSHES: usize = 140;
 
+/// More than the extents from which compaction joins them.
+const SMALL_WRITES: u64 = 2_100;
+const SMALL_WRITE_BYTES: u64 = 16;
+
 impl MixedSoak {
+    fn copied_bytes(&self) -> u64 {
+        let report = self.qsfs_patiently("gc ~/mnt --json").stdout;
+        let report: serde_json::Value = serde_json::from_str(&report).expect("it is JSON");
+        report["space"]["copied_bytes"].as_u64().expect("a number")
+    }
+
+    pub(super) fn join_extents(&mut self) -> anyhow::Result<()> {
+        let file = FilePlace {
+            directory: 0,
+            name: 0,
+        };
+        self.qsfs_patiently("limit ~/mnt --compaction-limit pause");
+        self.carry_out(&SoakStep::Truncate { file, bytes: 0 })?;
+        // A file that is written backwards has an extent for each write.
+        for number in (0..SMALL_WRITES).rev() {
+            self.carry_out(&SoakStep::Write {
+                file,
+                offset: number * SMALL_WRITE_BYTES,
+                bytes: SMALL_WRITE_BYTES,
+                seed: number,
+            })?;
+        }
+        self.sync();
+        let before = self.copied_bytes();
+        self.qsfs_patiently("limit ~/mnt --compaction-limit off");
+        wait_for("the copies", || {
+            let copied = self.copied_bytes() - before;
+            holds(copied >= (SMALL_WRITES - 50) * SMALL_WRITE_BYTES, copied)
+        });
+        self.expect_no_loss()
+    }
+
     pub(super) fn push_until_checkpoint(&mut self) -> anyhow::Result<()> {
         let mut head = self.status().volumes[0].head;
         let mut pushes = 0;

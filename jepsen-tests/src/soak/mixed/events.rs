@@ -75,6 +75,8 @@ pub enum SoakEvent {
     Age,
     /// The absence of a location is announced, and its agent stops
     Away,
+    /// A file is written in small parts while compaction is paused, and compaction then joins its extents
+    Join,
 }
 
 impl SoakEvent {
@@ -150,6 +152,7 @@ impl SoakEvent {
             Self::Offline => soak.mount_offline(),
             Self::Replace => soak.replace_processes(),
             Self::Age => soak.push_until_checkpoint(),
+            Self::Join => soak.join_extents(),
             Self::Away => soak.carry_location_away(),
         }
     }
