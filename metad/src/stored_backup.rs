@@ -1,11 +1,14 @@
 //! Backups of the metadata on the backends. A backup file is cut into parts, and each part is stored like a datafile,
 //! with the id of the cluster as its volume id. The records of the parts are in the [label](crate::label), not in the
-//! replicated state. Damaged parts are not repaired: the leader writes a new backup instead.
+//! replicated state. Most backups are differential. Damaged parts are not repaired: the leader writes a new full backup
+//! instead.
 
+mod differential;
 mod fingerprint;
+mod outgoing;
 pub(crate) mod writer;
 
-use crate::label::{ClusterLabel, LabelError, StoredBackup};
+use crate::label::{ClusterLabel, LabelError, StoredBackup, other};
 use crate::state::row::{Table, decode};
 use crate::state_machine::{StateMachineError, snapshot};
 use qsfs_disk::media::DiskMedia;
@@ -25,15 +28,49 @@ pub async fn fetch(
     clients: &ShardClients,
     path: &Path,
 ) -> Result<(), LabelError> {
+    match backup.base_ms() {
+        None => fetch_parts(label, backup, clients, &[], path).await?,
+        Some(base_ms) => {
+            let base = label.backups.iter().find(|other| other.time_ms == base_ms);
+            let base = base.ok_or_else(|| other("the full backup that it continues is gone"))?;
+            let [base_path, difference] =
+                ["base", "difference"].map(|name| path.with_added_extension(name));
+            let combined = async {
+                fetch_parts(label, backup, clients, differential::MAGIC, &difference).await?;
+                fetch_parts(label, base, clients, &[], &base_path).await?;
+                Ok::<_, LabelError>(differential::apply(&base_path, &difference, path)?)
+            };
+            let combined = combined.await;
+            for temporary in [base_path, difference] {
+                let _ = std::fs::remove_file(temporary);
+            }
+            combined?;
+        }
+    }
+    label.save_key(path)
+}
+
+/// Writes the parts of a backup to a file, without the `prefix` with which they must begin.
+async fn fetch_parts(
+    label: &ClusterLabel,
+    backup: &StoredBackup,
+    clients: &ShardClients,
+    mut prefix: &[u8],
+    path: &Path,
+) -> Result<(), LabelError> {
     let mut file = File::create(path).map_err(StateMachineError::io("create", path))?;
     for part in &backup.parts {
         let object = StoredObject::open(clients, part, &label.key()).await?;
         for chunk in 0..object.header.chunks() {
-            file.write_all(&object.chunk(chunk).await?)
+            let plain = object.chunk(chunk).await?;
+            let rest = plain.strip_prefix(std::mem::take(&mut prefix));
+            let rest =
+                rest.ok_or_else(|| other("it has an unknown format; use a newer version of qsfs"))?;
+            file.write_all(rest)
                 .map_err(StateMachineError::io("write", path))?;
         }
     }
-    label.save_key(path)
+    Ok(())
 }
 
 /// Reads the encoding records and the heads of the volumes from a backup file.

@@ -1,12 +1,13 @@
 //! The task of the leader that keeps the label current and stores backups.
 
 use super::fingerprint::fingerprint;
+use super::outgoing::{OutgoingBackup, has_base};
 use crate::backup::INTERVAL;
 use crate::label::{ClusterLabel, LabelError, StoredBackup, one_per_agent, other};
 use crate::node::planning::leader_memory::LeaderMemory;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
-use crate::state_machine::{StateMachine, StateMachineError};
+use crate::state_machine::StateMachine;
 use futures::future::join_all;
 use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, Secret, Verdict};
@@ -16,10 +17,9 @@ use qsfs_zstor::codec::ObjectIds;
 use qsfs_zstor::id::{DatafileId, Epoch, Salt, Stream, VolumeId};
 use qsfs_zstor::placement::{Candidate, choose, narrowed_geometry};
 use qsfs_zstor::policy::Policy;
+use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
-use std::fs;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt;
@@ -29,10 +29,13 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Delay of the next backup after a failure, or after a change of the cluster's setup. Such changes often come in
 /// groups, and one backup then covers the whole group.
 const BACKUP_DELAY: Duration = Duration::from_secs(60);
-/// Age at which a backup is repeated although nothing has changed, because backups are neither scrubbed nor repaired.
+/// Time after which a backup is repeated although nothing has changed, and its base is verified, because backups are
+/// neither scrubbed nor repaired.
 const REPEAT_AFTER: Duration = Duration::from_secs(24 * 3_600);
 /// Time for which a backup is kept after the next one was made.
 const KEPT_MS: u64 = 24 * 3_600_000;
+/// The feature level from which every leader keeps the base of a differential backup.
+const DIFFERENTIAL_LEVEL: u32 = 9;
 const PART_BYTES: u64 = 32 << 20;
 /// Maximum number of stored backups. At most one is kept per hour.
 const KEPT: usize = 24;
@@ -55,6 +58,14 @@ pub(crate) struct BackupWriter {
     pub(crate) memory: Arc<LeaderMemory>,
     pub(crate) authority_key: Secret,
     pub(crate) data: PathBuf,
+}
+
+/// The last full backup of this leader, as it was when its pieces were last known to be intact.
+#[derive(Debug, Clone, Copy)]
+struct VerifiedBase {
+    time_ms: u64,
+    policy: Policy,
+    at: Instant,
 }
 
 /// Hashes the parts of the state whose change calls for a new label. Heads and leases are left out, because they change
@@ -109,6 +120,7 @@ impl BackupWriter {
         // The fingerprint and the time of the last backup, unless the label has changed since.
         let mut stored: Option<(blake3::Hash, Instant)> = None;
         let mut due = Instant::now() + BACKUP_DELAY;
+        let mut base = None;
         loop {
             next_tick(LOOK_EVERY).await;
             let backends = self.connected_backends();
@@ -136,7 +148,7 @@ impl BackupWriter {
                 due = Instant::now() + INTERVAL;
                 continue;
             }
-            let outcome = self.update(&backends, with_backup).await;
+            let outcome = self.update(&backends, with_backup, &mut base).await;
             stored = content
                 .filter(|_| outcome.is_ok())
                 .map(|hash| (hash, Instant::now()));
@@ -187,7 +199,12 @@ impl BackupWriter {
         backends
     }
 
-    async fn update(&self, backends: &[Backend], with_backup: bool) -> Result<(), LabelError> {
+    async fn update(
+        &self,
+        backends: &[Backend],
+        with_backup: bool,
+        base: &mut Option<VerifiedBase>,
+    ) -> Result<(), LabelError> {
         let mut label = self
             .machine
             .read(|state| ClusterLabel::new(state, self.authority_key.clone()))?;
@@ -215,8 +232,21 @@ impl BackupWriter {
         self.show(&label)?;
         if let Some(policy) = policy.filter(|_| with_backup) {
             delete_garbage(&mut label, &clients).await?;
-            self.store_backup(&mut label, policy, backends, &clients)
+            *base = self
+                .usable_base(&label, *base, policy, backends, &clients)
+                .await;
+            let base_ms = base.map(|base| base.time_ms);
+            let backup = self
+                .store_backup(&mut label, base_ms, policy, backends, &clients)
                 .await?;
+            if backup.base_ms().is_none() {
+                *base = Some(VerifiedBase {
+                    time_ms: backup.time_ms,
+                    policy,
+                    at: Instant::now(),
+                });
+            }
+            label.backups.push(backup);
             label.garbage.extend(
                 surplus(&mut label.backups)
                     .into_iter()
@@ -237,26 +267,73 @@ impl BackupWriter {
         Ok(())
     }
 
-    async fn store_backup(
+    /// Returns the newest full backup if a differential backup may depend on it: it is as safe as a new backup would
+    /// be, and its pieces were intact at most [`REPEAT_AFTER`] ago.
+    async fn usable_base(
         &self,
-        label: &mut ClusterLabel,
+        label: &ClusterLabel,
+        verified: Option<VerifiedBase>,
         policy: Policy,
         backends: &[Backend],
         clients: &ShardClients,
-    ) -> Result<(), LabelError> {
+    ) -> Option<VerifiedBase> {
+        let base = label
+            .backups
+            .iter()
+            .rfind(|backup| backup.base_ms().is_none())?;
+        let level = self.memory.with_term(|term| term.facts.feature_level)?;
+        let candidates = self.candidates(backends);
+        let geometry = narrowed_geometry(policy.geometry, candidates.len());
+        let is_placed_well = |part: &EncodingRecord| {
+            let is_candidate = |id| candidates.iter().any(|candidate| candidate.backend == id);
+            part.geometry == geometry && part.shards.iter().all(|shard| is_candidate(shard.backend))
+        };
+        let verified = verified.filter(|verified| verified.time_ms == base.time_ms);
+        if level < DIFFERENTIAL_LEVEL
+            || !has_base(&self.data, base.time_ms)
+            || !base.parts.iter().all(is_placed_well)
+            || verified.is_some_and(|verified| verified.policy != policy)
+        {
+            return None;
+        }
+        if verified.is_some_and(|verified| verified.at.elapsed() < REPEAT_AFTER) {
+            return verified;
+        }
+        for part in &base.parts {
+            clients
+                .is_intact(part)
+                .await
+                .ok()
+                .filter(|is_intact| *is_intact)?;
+        }
+        Some(VerifiedBase {
+            time_ms: base.time_ms,
+            policy,
+            at: Instant::now(),
+        })
+    }
+
+    async fn store_backup(
+        &self,
+        label: &mut ClusterLabel,
+        base_ms: Option<u64>,
+        policy: Policy,
+        backends: &[Backend],
+        clients: &ShardClients,
+    ) -> Result<StoredBackup, LabelError> {
         let machine = self.machine.clone();
         let data = self.data.clone();
-        let mut file = tokio::fs::File::from(
-            spawn_blocking(move || copy_state(&machine, &data))
-                .await
-                .map_err(other)??,
-        );
+        let time_ms = label.time_ms;
+        let outgoing =
+            spawn_blocking(move || OutgoingBackup::prepare(&machine, &data, base_ms, time_ms));
+        let outgoing = outgoing.await.map_err(other)??;
+        let (prefix, file) = outgoing.open()?;
+        let mut file = prefix.chain(tokio::fs::File::from(file));
         let cluster = label
             .state()
             .cluster()?
             .ok_or_else(|| other("there is no cluster"))?
             .id;
-        let time_ms = label.time_ms;
         let first_part = label.garbage.len();
         loop {
             let mut plain = Vec::new();
@@ -271,9 +348,9 @@ impl BackupWriter {
             }
             let ids = ObjectIds {
                 volume: VolumeId::from_bytes(*cluster.as_bytes()),
-                stream: Stream::Data,
+                stream: outgoing.base_ms.map_or(Stream::Data, |_| Stream::Meta),
                 datafile: DatafileId(time_ms),
-                epoch: Epoch(0),
+                epoch: Epoch(outgoing.base_ms.unwrap_or(0)),
                 salt: Salt::random(&mut rand::rng()),
             };
             let key = label.key();
@@ -295,11 +372,13 @@ impl BackupWriter {
             publish(label, backends, clients).await?;
             object.store(clients, &record).await?;
         }
-        label.backups.push(StoredBackup {
+        spawn_blocking(move || outgoing.finish(time_ms))
+            .await
+            .map_err(other)?;
+        Ok(StoredBackup {
             time_ms,
             parts: label.garbage.split_off(first_part),
-        });
-        Ok(())
+        })
     }
 
     fn candidates(&self, backends: &[Backend]) -> Vec<Candidate> {
@@ -318,25 +397,6 @@ impl BackupWriter {
     }
 }
 
-/// Writes and verifies a backup, and returns the open file, which is already unlinked.
-fn copy_state(machine: &StateMachine, data: &Path) -> Result<fs::File, LabelError> {
-    let dir = data.join("backups/outgoing");
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&dir)
-        .map_err(StateMachineError::io("create", &dir))?;
-    let path = dir.join("backup");
-    let copy = || {
-        machine.copy_to(&path)?;
-        crate::backup::verify(&path).map_err(other)?;
-        Ok(fs::File::open(&path).map_err(StateMachineError::io("open", &path))?)
-    };
-    let file = copy();
-    let _ = fs::remove_dir_all(&dir);
-    file
-}
-
 async fn delete_garbage(
     label: &mut ClusterLabel,
     clients: &ShardClients,
@@ -352,17 +412,20 @@ async fn delete_garbage(
     Ok(())
 }
 
-/// Keeps the last backup of each hour, up to [`KEPT`] backups and for [`KEPT_MS`]. Removes the other backups from the
-/// list and returns them.
+/// Keeps the last backup of each hour, up to [`KEPT`] backups and for [`KEPT_MS`], and the bases of these backups.
+/// Removes the other backups from the list and returns them.
 fn surplus(backups: &mut Vec<StoredBackup>) -> Vec<StoredBackup> {
     let mut hours = BTreeSet::new();
+    let mut bases = BTreeSet::new();
     let newest_ms = backups.last().map_or(0, |backup| backup.time_ms);
     let mut next_ms = newest_ms;
     let is_kept = |backup: &StoredBackup| {
         let replaced_ms = std::mem::replace(&mut next_ms, backup.time_ms);
-        newest_ms.saturating_sub(replaced_ms) < KEPT_MS
+        let is_recent = newest_ms.saturating_sub(replaced_ms) < KEPT_MS
             && hours.insert(u128::from(backup.time_ms) / INTERVAL.as_millis())
-            && hours.len() <= KEPT
+            && hours.len() <= KEPT;
+        bases.extend(backup.base_ms().filter(|_| is_recent));
+        is_recent || bases.contains(&backup.time_ms)
     };
     let (kept, surplus): (Vec<_>, _) = backups.drain(..).rev().partition(is_kept);
     backups.extend(kept.into_iter().rev());

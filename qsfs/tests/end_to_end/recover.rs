@@ -3,11 +3,13 @@
 mod history;
 
 use crate::filled_cluster::assert_has;
-use crate::harness::three_locations;
+use crate::harness::{patient_three_locations, three_locations};
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::losses::{Backends, Loss, ThreeLocations};
 use qsfs_jepsen_tests::wait::{holds, wait_for};
+use qsfs_metad::label::{ClusterLabel, key_of};
 use qsfs_zstor::piece::encode_piece;
+use std::fs;
 
 fn lose_metads_and_client(cluster: &mut ThreeLocations) {
     cluster.cause(&Loss {
@@ -113,6 +115,67 @@ fn a_loss_beyond_the_policy_must_be_accepted_and_its_files_are_named() {
     cluster.change_files();
     cluster.check_files();
     cluster.run("fsck files").ok();
+}
+
+/// Every hour with a change, the leader stored all records again, and a recovery read the header of every piece.
+#[test]
+fn backups_store_what_has_changed_and_spare_a_recovery_the_seeks() {
+    let Some(mut cluster) = patient_three_locations() else {
+        return;
+    };
+    let mut settings = 0..;
+    let mut store_backup = |cluster: &mut ThreeLocations| {
+        cluster.change_files();
+        // A change of the setup brings the next backup forward.
+        let minutes = 10 + settings.next().unwrap();
+        cluster
+            .run(&format!("volume set files --push-interval {minutes}m"))
+            .ok();
+        let changed_ms = qsfs_proto::clock::now_ms();
+        cluster.wait_status("a backup", |status| {
+            status["last_stored_backup_ms"].as_u64() > Some(changed_ms)
+        });
+    };
+    // The volume has at least 288 pieces in large shards, and many small datafiles.
+    cluster.shell("head -c 96M /dev/urandom | tee expected/large > mnt/large");
+    for number in 0..30 {
+        cluster.shell(&format!(
+            "echo {number} | tee expected/{number} > mnt/{number}"
+        ));
+        cluster.run("sync ~/mnt").ok();
+    }
+    store_backup(&mut cluster);
+    store_backup(&mut cluster);
+    let sealed = fs::read(cluster.path(&format!("{}/a/qsfs-label", cluster.agents[0]))).unwrap();
+    let key = key_of(&fs::read_to_string(cluster.path("m0/ca-key.pem")).unwrap());
+    let backups = ClusterLabel::open(&sealed, &key).unwrap().backups;
+    let bytes: Vec<_> = backups
+        .iter()
+        .map(|backup| backup.parts[0].plain_bytes)
+        .collect();
+    assert!(
+        matches!(bytes[..], [.., full, last] if last < full / 3),
+        "{bytes:?}"
+    );
+
+    cluster.shell("cp m0/ca-key.pem .");
+    lose_metads_and_client(&mut cluster);
+    let (agent, node) = (cluster.agent_address(1), cluster.metad_options(0));
+    let before = crate::fsck::disk_reads(&cluster);
+    let plan = cluster.run(&format!(
+        "recover --from-backends {agent} --authority-key ~/ca-key.pem {node}"
+    ));
+    assert_has(&plan.ok().stdout, &["records of the last backup"]);
+    let reads = crate::fsck::disk_reads(&cluster) - before;
+    assert!(reads < 288 / 2, "{reads} reads");
+    cluster
+        .run(&format!(
+            "metad restore --from-backends {agent} {node} --kit ~/files.kit --apply"
+        ))
+        .ok();
+    cluster.serve_first_metad();
+    cluster.mount();
+    cluster.check_files();
 }
 
 #[test]

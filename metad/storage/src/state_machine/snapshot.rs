@@ -388,25 +388,52 @@ pub fn read_rows(
     path: &Path,
     mut load: impl FnMut(Changes) -> Result<(), KvError>,
 ) -> Result<Meta, StateMachineError> {
-    let (mut reader, meta) = SnapshotReader::open(media, path)?;
+    let (mut rows, meta) = SnapshotRows::open(media, path)?;
     let mut batch = Changes::default();
-    let mut rows = 0u64;
-    while let Some((key, value)) = reader.row()? {
-        rows += 1;
+    while let Some((key, value)) = rows.next_row()? {
         batch.insert(&key, Some(value));
-        if rows.is_multiple_of(LOAD_ROWS) {
+        if rows.read.is_multiple_of(LOAD_ROWS) {
             load(std::mem::take(&mut batch))?;
         }
     }
-    if u64::from_le_bytes(reader.array()?) != rows {
-        return Err(reader.damaged("rows are missing"));
-    }
-    let expected = reader.input.hasher.finalize();
-    if reader.array::<32>()? != *expected.as_bytes() {
-        return Err(reader.damaged("its hash is wrong"));
-    }
     load(batch)?;
     Ok(meta)
+}
+
+/// Reads the rows of a snapshot one by one. They are verified only when the end is reached.
+pub struct SnapshotRows {
+    /// `None` after the end.
+    reader: Option<SnapshotReader>,
+    read: u64,
+}
+
+impl SnapshotRows {
+    /// Opens a snapshot, and returns its header too.
+    pub fn open(media: &dyn Media, path: &Path) -> Result<(Self, Meta), StateMachineError> {
+        let (reader, meta) = SnapshotReader::open(media, path)?;
+        let reader = Some(reader);
+        Ok((Self { reader, read: 0 }, meta))
+    }
+
+    /// Returns the next row, or `None` at the end of an intact file.
+    pub fn next_row(&mut self) -> Result<Option<Pair>, StateMachineError> {
+        let Some(reader) = &mut self.reader else {
+            return Ok(None);
+        };
+        if let Some(row) = reader.row()? {
+            self.read += 1;
+            return Ok(Some(row));
+        }
+        if u64::from_le_bytes(reader.array()?) != self.read {
+            return Err(reader.damaged("rows are missing"));
+        }
+        let expected = reader.input.hasher.finalize();
+        if reader.array::<32>()? != *expected.as_bytes() {
+            return Err(reader.damaged("its hash is wrong"));
+        }
+        self.reader = None;
+        Ok(None)
+    }
 }
 
 /// Opens a snapshot for openraft.
