@@ -183,14 +183,22 @@ impl KeyGroup {
         (member.bits == bits).then_some(member.entry)
     }
 
-    /// Replaces, adds or removes the entry of a member, and returns its former entry. `other` is called with the entry
-    /// of every other member, and `scratch` is working memory.
+    /// Adds a member after `last`, which must be the last one so far. This decodes nothing.
+    pub(super) fn push(&mut self, last: &Member, new: &Member, scratch: &mut Vec<u8>) {
+        scratch.clear();
+        scratch.extend_from_slice(&self.0);
+        new.encode(&mut expected_after(last.numbers()), scratch);
+        self.0 = scratch.as_slice().into();
+    }
+
+    /// Replaces, adds or removes the entry of a member, and returns its former entry. `other` is called with every
+    /// other member in order, and `scratch` is working memory.
     pub(super) fn set(
         &mut self,
         bits: u8,
         entry: Option<IndexEntry>,
         scratch: &mut Vec<u8>,
-        mut other: impl FnMut(&IndexEntry),
+        mut other: impl FnMut(&Member),
     ) -> Option<IndexEntry> {
         let mut members = self.members();
         // Only the member and its successor are encoded again, because the others do not depend on it.
@@ -198,7 +206,7 @@ impl KeyGroup {
             let unchanged = self.0.len() - members.rest.len();
             let expected = members.expected;
             match members.next() {
-                Some(member) if member.bits < bits => other(&member.entry),
+                Some(member) if member.bits < bits => other(&member),
                 next => break (unchanged, expected, next),
             }
         };
@@ -212,7 +220,7 @@ impl KeyGroup {
         }
         scratch.extend_from_slice(members.rest);
         for member in successor.into_iter().chain(members) {
-            other(&member.entry);
+            other(&member);
         }
         self.0 = scratch.as_slice().into();
         old.map(|member| member.entry)

@@ -114,6 +114,32 @@ proptest! {
         assert_ordered(&table, &model);
     }
 
+    /// The keys of a few groups mostly arrive in order, as the pieces of shards do.
+    #[test]
+    fn pieces_that_arrive_nearly_in_order_are_all_found(
+        steps in prop::collection::vec((0..4_usize, 0..12_u8, 1..40_u64), 1..400),
+    ) {
+        let mut table = UserKeyTable::new();
+        let mut model = Model::new();
+        let mut next = [0_u8; 4];
+        let mut version = 0;
+        for (shard, what, skipped) in steps {
+            version += skipped;
+            next[shard] = next[shard].wrapping_add(1);
+            let key = vec![shard.to_le_bytes()[0], next[shard].wrapping_sub(if what < 3 { what + 1 } else { 0 })];
+            if what == 0 {
+                assert_eq!(table.set(&key, None), model.remove(&key));
+            } else {
+                let entry = entry(version, what == 1 || what == 3);
+                assert_eq!(table.set(&key, Some(entry)), model.insert(key, entry));
+            }
+        }
+        for (key, entry) in &model {
+            assert_eq!(table.get(key), Some(*entry));
+        }
+        assert_ordered(&table, &model);
+    }
+
     #[test]
     fn the_paged_table_behaves_like_a_map(
         steps in prop::collection::vec((0..2000_u64, 0..4_u8), 1..1500),

@@ -5,7 +5,7 @@
 //! mark is the lowest of these versions. A scan sorts the entries of one span at a time.
 
 use super::OrderedKey;
-use super::group::{GroupName, KeyGroup};
+use super::group::{GroupName, KeyGroup, Member};
 use super::order::ScanOrder;
 use super::record::IndexEntry;
 use hashbrown::HashTable;
@@ -18,6 +18,9 @@ const TABLES: usize = 256;
 const CHUNK_GROUPS: usize = 256;
 /// Number of versions in a span.
 const SPAN_VERSIONS: u64 = 256;
+
+/// Number of groups whose ends are remembered.
+const ENDS: usize = 64;
 
 /// The number of a group in [`Groups`].
 pub(super) type GroupSlot = u32;
@@ -61,12 +64,22 @@ impl Groups {
     }
 }
 
+/// The end of a group that was changed lately. The next piece of a shard is added without decoding its group, which
+/// halves the time of a start.
+#[derive(Debug, Clone, Copy)]
+struct GroupEnd {
+    slot: GroupSlot,
+    /// A live member with the highest key and the highest live version.
+    last: Member,
+}
+
 #[derive(Debug)]
 pub(super) struct UserKeyTable {
     tables: Vec<HashTable<GroupSlot>>,
     groups: Groups,
     hasher: RandomState,
     order: ScanOrder,
+    ends: [Option<GroupEnd>; ENDS],
     scratch: Vec<u8>,
 }
 
@@ -92,6 +105,7 @@ impl UserKeyTable {
             groups: Groups::default(),
             hasher: RandomState::new(),
             order: ScanOrder::default(),
+            ends: [None; ENDS],
             scratch: Vec::new(),
         }
     }
@@ -117,12 +131,32 @@ impl UserKeyTable {
         let (hash, found) = self.find(&name);
         let slot = found.unwrap_or_else(|| self.insert_group(hash, &name));
         let group = self.groups.get_mut(slot);
+        let mut last = entry
+            .filter(|entry| !entry.deleted)
+            .map(|entry| Member { bits, entry });
+        let follows = |new: &Member, other: &Member| {
+            new.bits > other.bits && new.entry.version > other.entry.version
+        };
+        let end = &mut self.ends[slot as usize % ENDS];
+        if let Some((new, end)) = last.zip(end.as_mut())
+            && end.slot == slot
+            && follows(&new, &end.last)
+        {
+            group.push(&end.last, &new, &mut self.scratch);
+            if !is_same_span(end.last.entry.version, new.entry.version) {
+                self.order.insert(new.entry.version, slot);
+            }
+            end.last = new;
+            return None;
+        }
         let mut others = [0; 64];
         let mut count = 0;
         let old = group.set(bits, entry, &mut self.scratch, |other| {
-            others[count] = other.version;
-            count += usize::from(!other.deleted);
+            last = last.filter(|new| follows(new, other));
+            others[count] = other.entry.version;
+            count += usize::from(!other.entry.deleted);
         });
+        *end = last.map(|last| GroupEnd { slot, last });
         if group.is_empty() {
             if let Ok(found) = self.tables[table_of(hash)].find_entry(hash, |other| *other == slot)
             {
