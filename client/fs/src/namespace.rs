@@ -461,6 +461,7 @@ impl Namespace {
     pub fn dump(&self) -> Result<RowDump, NamespaceError> {
         let meta = self.writer.lock();
         self.table.flush()?;
+        self.table.drop_former_values();
         Ok(RowDump::new(&meta, &self.table))
     }
 

@@ -295,6 +295,15 @@ impl NamespaceTable {
         })
     }
 
+    /// Lets fjall write its memtable to a file in the background, and so drop removed and overwritten rows sooner. Every
+    /// scan must step over them, and a quiet volume would collect them for a year before the memtable is full.
+    pub(super) fn drop_former_values(&self) {
+        // After a failure, the next write fails too, and that is handled.
+        if let Ok(base) = self.base() {
+            let _ = base.rows.rotate_memtable();
+        }
+    }
+
     /// Makes flushed rows survive a power failure.
     pub(super) fn persist(&self) -> Result<(), TableError> {
         self.base()?
