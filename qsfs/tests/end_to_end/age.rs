@@ -1,6 +1,6 @@
 //! Clusters that have become full, and volumes that have very many files.
 
-use crate::harness::{dev_cluster, patient_cluster};
+use crate::harness::{dev_cluster, patient_cluster, patient_three_locations};
 use qsfs_fs::namespace::Namespace;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
@@ -77,6 +77,65 @@ fn repairs_give_their_space_back_to_writes_during_an_outage() {
     cluster
         .run("fsck dev --kit ~/dev/volume.kit --read-data")
         .ok();
+}
+
+#[test]
+fn a_cluster_that_is_nine_tenths_full_keeps_writing_during_an_outage() {
+    let Some(cluster) = dev_cluster(
+        "--locations 3 --backends 2 --policy 4+2 --capacity 32MiB --datafile-size 512KiB --down-after 8s \
+         --lost-after 10s",
+    ) else {
+        return;
+    };
+    shell(cluster.base(), "head -c 114M /dev/urandom > mnt/old");
+    cluster.sync_in_full();
+    let full = cluster.binary().wait_status("the usage", |status| {
+        status
+            .backends
+            .iter()
+            .all(|backend| backend.used_bytes * 100 > backend.capacity_bytes * 89)
+    });
+    cluster.kill(&["agent-loc3-1", "agent-loc3-2"]);
+    cluster
+        .binary()
+        .wait_status("the repairs to wait", |status| {
+            at(status, "loc3").all(|backend| backend.state == "lost")
+                && status.resilver.waiting_for.is_some()
+        });
+    for number in 0..8 {
+        shell(
+            cluster.base(),
+            &format!("head -c 256K /dev/urandom > mnt/new{number}"),
+        );
+        cluster.sync_degraded();
+    }
+    assert_eq!(
+        shards_at(&cluster.status().unwrap(), "loc3"),
+        shards_at(&full, "loc3")
+    );
+}
+
+/// The steps of `docs/guide/carrying-disks.md`.
+#[test]
+fn a_machine_is_carried_to_another_address() {
+    let Some(mut cluster) = patient_three_locations() else {
+        return;
+    };
+    cluster.change_files();
+    let agent = cluster.agents[1].clone();
+    cluster.run("heal away par 3d").ok();
+    cluster.kill(&agent);
+    cluster.shell("echo meanwhile | tee expected/new > mnt/new");
+    cluster.run("sync ~/mnt --allow-degraded").ok();
+    let address = cluster.agent_address(1).replace(":2", ":3");
+    cluster.spawn(
+        &agent,
+        &format!("agent serve --data ~/{agent}/data --listen {address} --advertise {address}"),
+    );
+    cluster.wait_until_healed();
+    cluster.run("heal back par").ok();
+    cluster.run("fsck files --read-data").ok();
+    cluster.check_files();
 }
 
 #[test]
