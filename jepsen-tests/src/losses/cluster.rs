@@ -6,7 +6,9 @@ use crate::dev_cluster::shell;
 use crate::process;
 use crate::wait::{holds, wait_for};
 use nix::sys::signal::Signal;
+use qsfs_metad::label::{ClusterLabel, key_of};
 use serde_json::Value;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 const LOCATIONS: [&str; 3] = ["ams", "par", "fra"];
@@ -142,6 +144,15 @@ impl ThreeLocations {
                 && volume["below_policy"] == 0
                 && volume["kit_recovers_cluster"] == true
         });
+    }
+
+    /// The label on the first agent, opened with the key of the first metadata node.
+    pub fn label(&self) -> ClusterLabel {
+        let sealed =
+            fs::read(self.path(&format!("{}/a/qsfs-label", self.agents[0]))).expect("a label");
+        let key = fs::read_to_string(self.path(&format!("{}/ca-key.pem", self.metads[0])))
+            .expect("a key");
+        ClusterLabel::open(&sealed, &key_of(&key)).expect("the key opens the label")
     }
 
     /// Name, location, address and directory of a metadata node.

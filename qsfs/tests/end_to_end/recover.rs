@@ -7,9 +7,7 @@ use crate::harness::{patient_three_locations, three_locations};
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::losses::{Backends, Loss, ThreeLocations};
 use qsfs_jepsen_tests::wait::{holds, wait_for};
-use qsfs_metad::label::{ClusterLabel, key_of};
 use qsfs_zstor::piece::encode_piece;
-use std::fs;
 
 fn lose_metads_and_client(cluster: &mut ThreeLocations) {
     cluster.cause(&Loss {
@@ -146,9 +144,7 @@ fn backups_store_what_has_changed_and_spare_a_recovery_the_seeks() {
     }
     store_backup(&mut cluster);
     store_backup(&mut cluster);
-    let sealed = fs::read(cluster.path(&format!("{}/a/qsfs-label", cluster.agents[0]))).unwrap();
-    let key = key_of(&fs::read_to_string(cluster.path("m0/ca-key.pem")).unwrap());
-    let backups = ClusterLabel::open(&sealed, &key).unwrap().backups;
+    let backups = cluster.label().backups;
     let bytes: Vec<_> = backups
         .iter()
         .map(|backup| backup.parts[0].plain_bytes)

@@ -1,0 +1,195 @@
+//! `just bench-office [--tenth] [drill]`: what the routine work and the checks cost with 30 million files and a million
+//! records. Every record has real shards, but of 3 kB instead of 64 MiB.
+//!
+//! A drill looks at every file through a mount, which takes long, so it runs only if it is named.
+
+mod namespace;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use namespace::{FILE_BYTES, Tree};
+use qsfs_jepsen_tests::losses::{Backends, Loss, ThreeLocations};
+use qsfs_jepsen_tests::process::{all_naming, resident_bytes};
+use qsfs_jepsen_tests::wait::{holds, wait_within};
+use qsfs_proto::api::Mutation;
+use qsfs_proto::context::Context;
+use qsfs_shards::NewObject;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::store::layout::StateDir;
+use qsfs_zstor::codec::ObjectIds;
+use qsfs_zstor::id::{ClientId, DatafileId, Salt, Stream};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+const RECORDS_PER_COMMIT: usize = 256;
+const PATIENCE: Duration = Duration::from_secs(1800);
+/// Compaction would merge the small datafiles.
+const MOUNT: &str =
+    "mount files ~/mnt --kit ~/files.kit --compaction-limit pause --takeover --state-dir";
+
+fn peak_mib(pid: i32) -> u64 {
+    resident_bytes(pid).map_or(0, |(_, peak)| peak >> 20)
+}
+
+/// Runs a command, and prints its time and the highest memory that it and the mounts it has started had together.
+fn measure(cluster: &ThreeLocations, what: &str, line: &str) -> Result<()> {
+    let before = all_naming(&cluster.path(""));
+    let begun = Instant::now();
+    let mut child = cluster
+        .admin
+        .command()
+        .args(cluster.words(line))
+        .stdout(Stdio::null())
+        .spawn()?;
+    let mut peak = 0;
+    let status = loop {
+        let started = all_naming(&cluster.path(""))
+            .into_iter()
+            .filter(|process| !before.contains(process));
+        peak = peak.max(started.map(|(pid, _)| peak_mib(pid)).sum());
+        match child.try_wait()? {
+            Some(status) => break status,
+            None => std::thread::sleep(Duration::from_millis(100)),
+        }
+    };
+    ensure!(status.success(), "qsfs {line}: {status}");
+    println!(
+        "| {what} | {:.0} s, {peak} MiB |",
+        begun.elapsed().as_secs_f64()
+    );
+    Ok(())
+}
+
+/// Stores and commits the datafiles of a tree. The volume must not be mounted.
+async fn store_datafiles(cluster: &ThreeLocations, backends: &Backends, tree: &Tree) -> Result<()> {
+    let kit = RecoveryKit::load(&cluster.path("files.kit"))?;
+    let client = ClientId::random(&mut rand::rng());
+    let metad = Context::load(&cluster.path("admin/cluster.toml"))?.client(client)?;
+    let volume = backends.volume.id;
+    let lease = qsfs_volume::lease::acquire(&metad, volume, client, true).await?;
+    let model = metad
+        .list_records(volume, None, DatafileId(0), 1)
+        .await?
+        .pop()
+        .context("no journal")?;
+    let places: Vec<_> = model.shards.iter().map(|shard| shard.backend).collect();
+    let plain = vec![b'x'; usize::try_from(tree.files_per_datafile() * FILE_BYTES)?];
+    let store = async |id| {
+        let ids = ObjectIds {
+            volume,
+            stream: Stream::Data,
+            datafile: DatafileId(id),
+            epoch: lease.epoch.get(),
+            salt: Salt::random(&mut rand::rng()),
+        };
+        let object = NewObject::encode(&kit.key, ids, model.geometry, &plain)?;
+        let record = object.record(&places)?;
+        object.store(&backends.clients, &record).await?;
+        anyhow::Ok(record)
+    };
+    let stored = stream::iter(tree.datafiles.clone())
+        .map(store)
+        .buffered(RECORDS_PER_COMMIT);
+    let mut batches = std::pin::pin!(stored.try_chunks(RECORDS_PER_COMMIT));
+    while let Some(records) = batches.next().await {
+        let commit = Mutation::CommitDatafiles {
+            volume,
+            epoch: lease.epoch.get(),
+            records: records.map_err(|failed| failed.1)?,
+            head: None,
+        };
+        metad.mutate_within(commit, Duration::from_secs(60)).await?;
+    }
+    qsfs_volume::lease::release(&metad, &lease).await;
+    Ok(())
+}
+
+/// Fills the volume, and pushes until a checkpoint has all its files.
+fn fill(cluster: &mut ThreeLocations, files: u64, records: u64) -> Result<()> {
+    cluster.run("umount ~/mnt").ok();
+    let backends = Backends::of(cluster);
+    let first = backends.volume.head.datafile.0 + 100;
+    let tree = Tree {
+        files,
+        datafiles: first..first + records,
+    };
+    backends
+        .runtime
+        .block_on(store_datafiles(cluster, &backends, &tree))?;
+    tree.write(&StateDir::new(cluster.path("client")).names())?;
+    cluster.run(&format!("{MOUNT} ~/client")).ok();
+    wait_within(PATIENCE, "a checkpoint", || {
+        cluster.shell("touch mnt");
+        cluster.run("sync ~/mnt --timeout 30");
+        holds(
+            Backends::of(cluster).volume.head.recover_from.0 > first,
+            "none",
+        )
+    });
+    Ok(())
+}
+
+/// Causes a stored backup of the metadata, and prints its size before compression and parity.
+fn store_backup(cluster: &mut ThreeLocations, what: &str, minutes: u32) -> Result<()> {
+    cluster
+        .run(&format!("volume set files --push-interval {minutes}m"))
+        .ok();
+    let changed_ms = qsfs_proto::clock::now_ms();
+    wait_within(PATIENCE, "a stored backup", || {
+        holds(
+            cluster.status()["last_stored_backup_ms"].as_u64() > Some(changed_ms),
+            "none",
+        )
+    });
+    let parts = cluster.label().backups.pop().context("no backup")?.parts;
+    println!(
+        "| {what} | {} kB |",
+        parts.iter().map(|part| part.plain_bytes).sum::<u64>() / 1000
+    );
+    Ok(())
+}
+
+fn main() -> Result<()> {
+    let named = |word| std::env::args().any(|argument| argument == word);
+    let divisor = if named("--tenth") { 10 } else { 1 };
+    let (files, records) = (30_000_000 / divisor, 1_000_000 / divisor);
+    let mut cluster = ThreeLocations::start(env!("CARGO_BIN_EXE_qsfs").as_ref());
+    fill(&mut cluster, files, records)?;
+    println!("| {files} files, {records} records | result |\n| --- | ---: |");
+    // A new leader begins with a full backup.
+    cluster.run("metad transfer").ok();
+    store_backup(&mut cluster, "a full stored backup", 14)?;
+    cluster.shell("head -c 1M /dev/urandom > 'mnt/document 0000000002.pdf/new'");
+    cluster.run("sync ~/mnt").ok();
+    store_backup(&mut cluster, "the stored backup after one more push", 13)?;
+    let metads = cluster
+        .metads
+        .iter()
+        .map(|name| peak_mib(cluster.pid(name)));
+    println!(
+        "| highest memory of a metadata node | {} MiB |",
+        metads.max().unwrap_or(0)
+    );
+    cluster.run("umount ~/mnt").ok();
+    cluster.shell("rm -r client");
+    measure(&cluster, "a new mount", &format!("{MOUNT} ~/other"))?;
+    if named("drill") {
+        measure(&cluster, "`qsfs drill`", "drill files --kit ~/files.kit")?;
+    }
+    cluster.run("umount ~/mnt").ok();
+    cluster.shell("rm -r other");
+    measure(&cluster, "`qsfs fsck`", "fsck files --kit ~/files.kit")?;
+    cluster.cause(&Loss {
+        metads: vec![0, 1, 2],
+        ..Loss::default()
+    });
+    let (agent, node) = (cluster.agent_address(0), cluster.metad_options(0));
+    let line = format!("recover --from-backends {agent} --kit ~/files.kit {node} --apply");
+    measure(&cluster, "`qsfs recover --from-backends`", &line)?;
+    cluster.serve_first_metad();
+    ensure!(
+        cluster.status()["volumes"][0]["datafiles"].as_u64() > Some(records),
+        "records are missing"
+    );
+    Ok(())
+}
