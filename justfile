@@ -49,6 +49,10 @@ bench-growth *ARGS:
 bench-recovery *ARGS:
     cargo bench -p qsfs --bench recovery -- {{ARGS}}
 
+# Measure backups, a new mount, fsck and a recovery with 30 million files and a million records; --tenth, drill
+bench-office *ARGS:
+    cargo bench -p qsfs --bench office -- {{ARGS}}
+
 # Compare commits per second of three metadata nodes and three etcd nodes (needs Debian package etcd-server). ARGS: see metad/examples/commit_speed
 bench-metad *ARGS:
     cargo build --release && cargo run --release -p qsfs-metad --example commit_speed -- --program target/release/qsfs --etcd {{ARGS}}
@@ -68,6 +72,10 @@ jepsen *ARGS:
 # Use a mounted volume as people and programs do, and compare everything with a model; --help lists ARGS
 soak-volume *ARGS:
     cargo build -p qsfs && cargo run -p qsfs-jepsen-tests --bin qsfs-soak -- {{ARGS}}
+
+# Let a cluster live through three years in compressed time, and print what it costs at each age
+life PUSHES="100000":
+    cargo build --release && cargo run --release -p qsfs-jepsen-tests --bin qsfs-soak -- --life {{PUSHES}}
 
 # Make writers fail under load, check their standbys and print the times; needs root; --help lists ARGS
 failover *ARGS:

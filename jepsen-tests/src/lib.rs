@@ -18,6 +18,7 @@
 //! - [`crash_consistency`]: checks what a crash left of a sequence of operations
 //! - [`sim`]: a metad cluster in virtual time, reproducible from a seed
 //! - [`soak`]: a long test of a mounted volume
+//! - [`life`]: three years of a cluster in compressed time
 //! - [`failover`]: makes writers fail under load, and checks what their standbys have
 //! - [`shared`]: histories of shared mounts under faults, and their checker
 //! - [`s3`]: gateways, their access keys, and a client
@@ -32,6 +33,7 @@ pub mod daemons;
 pub mod dev_cluster;
 pub mod failover;
 pub mod lab;
+pub mod life;
 pub mod losses;
 pub mod metad;
 mod order_search;

@@ -3,12 +3,14 @@
 //! ```text
 //! qsfs-soak [--seed N] [--seconds N] [--program FILE] [--events KIND,…] [--without KIND,…]
 //! qsfs-soak [--seed N] [--seconds N] [--program FILE] --capacity [SIZE]
+//! qsfs-soak [--seed N] [--program FILE] --life [PUSHES]
 //! ```
 //!
 //! See `qsfs_jepsen_tests::soak`.
 
 use anyhow::Context as _;
 use clap::Parser;
+use qsfs_jepsen_tests::life::{self, Costs, LifeOptions};
 use qsfs_jepsen_tests::soak::mixed::{self, MixedOptions, SoakEvent};
 use qsfs_jepsen_tests::soak::{SMALL_CAPACITY, SoakOptions, run};
 use std::path::PathBuf;
@@ -38,6 +40,10 @@ struct Arguments {
     #[arg(long, value_name = "SIZE", num_args = 0..=1, default_missing_value = SMALL_CAPACITY)]
     #[arg(conflicts_with_all = ["events", "without"])]
     capacity: Option<String>,
+    /// Instead of events, live through three years with this many pushes, and print the costs at each age
+    #[arg(long, value_name = "PUSHES", num_args = 0..=1, default_missing_value = "100000")]
+    #[arg(conflicts_with_all = ["events", "without", "capacity", "seconds"])]
+    life: Option<u64>,
     /// The `qsfs` to test [default: the one beside this program]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
@@ -59,6 +65,17 @@ fn main() -> anyhow::Result<()> {
         .seed
         .unwrap_or_else(|| rand::random::<u32>().into());
     println!("seed {seed}");
+    if let Some(pushes) = arguments.life {
+        print!(
+            "{}",
+            Costs::table(&life::run(&LifeOptions {
+                seed,
+                pushes,
+                binary
+            })?)
+        );
+        return Ok(());
+    }
     let time = Duration::from_secs(arguments.seconds);
     if let Some(capacity) = arguments.capacity {
         let options = SoakOptions {
