@@ -295,8 +295,8 @@ impl NamespaceTable {
         })
     }
 
-    /// Lets fjall write its memtable to a file in the background, and so drop removed and overwritten rows sooner. Every
-    /// scan must step over them, and a quiet volume would collect them for a year before the memtable is full.
+    /// Lets fjall write its memtable to a file in the background, and so drop removed and overwritten rows sooner.
+    /// Every scan must step over them, and a quiet volume would collect them for a year before the memtable is full.
     pub(super) fn drop_former_values(&self) {
         // After a failure, the next write fails too, and that is handled.
         if let Ok(base) = self.base() {

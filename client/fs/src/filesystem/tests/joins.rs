@@ -7,7 +7,8 @@ use proptest::test_runner::RngSeed;
 /// Small writes to one file, between snapshots and joins.
 fn small_steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
-        12 => (0..10_u64, 1..3_usize, any::<u8>()).prop_map(|(at, tens, byte)| Step::Write(0, at * 10, tens * 10, byte)),
+        12 => (0..10_u64, 1..3_usize, any::<u8>())
+            .prop_map(|(at, tens, byte)| Step::Write(0, at * 10, tens * 10, byte)),
         1 => (0..100_u64).prop_map(|size| Step::Truncate(0, size)),
         5 => Just(Step::Join(0)),
         3 => (0..4_u8).prop_map(Step::Snapshot),
