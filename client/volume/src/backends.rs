@@ -285,7 +285,8 @@ impl Backends {
         }
         {
             let mut free_space = self.free_space.write();
-            for facts in facts {
+            // A backend that starts or has failed cannot measure its space. It counts like one that is silent.
+            for facts in facts.into_iter().filter(|facts| facts.problem.is_empty()) {
                 let age = facts.age_ms.map(Duration::from_millis);
                 let free_space = free_space.entry(facts.backend).or_default();
                 free_space.update(facts.free_bytes, age, asked);
@@ -641,6 +642,22 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(free(&backends), [1_000; 4]);
+    }
+
+    /// While an agent opened a large backend, its 0 free bytes made every write to a 2+1 volume fail with ENOSPC.
+    #[tokio::test]
+    async fn a_backend_that_cannot_measure_its_space_does_not_count_as_full() {
+        let fake = FakeCluster::new("2+2", 1, 1);
+        let backends = Backends::new(Arc::new(fake.clone()), Arc::new(fake.clone()));
+        fake.0.lock().facts = (1..=4).map(|id| facts(id, FREE, 0)).collect();
+        backends.refresh(Duration::ZERO).await.unwrap();
+        fake.0.lock().facts[0] = BackendFacts {
+            healthy: false,
+            problem: "it is starting".to_owned(),
+            ..facts(1, 0, 0)
+        };
+        backends.refresh(Duration::ZERO).await.unwrap();
+        assert_eq!(free(&backends), [FREE; 4]);
     }
 
     /// Free space that metad reported right after a push was older than the push, and replaced what the client had
