@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 
 /// Costs depend on the number of journals since the last checkpoint, so they are always measured with about as many.
 const JOURNALS: Range<u64> = 60..68;
-/// Time for which the traffic of the idle cluster is counted.
-const QUIET_TIME: Duration = Duration::from_secs(10);
+/// The traffic of the idle cluster is counted this often, for this long each time. The median leaves out the backup and
+/// the deletions that follow the last push.
+const QUIET_PERIODS: usize = 5;
+const QUIET_TIME: Duration = Duration::from_secs(6);
 
 /// A figure that has a budget.
 #[derive(Debug, Clone, Copy)]
@@ -70,15 +72,15 @@ pub(super) fn judge(ages: &[Costs]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn median(
-    mut measure: impl FnMut() -> anyhow::Result<Duration>,
+fn median<T: Ord>(
+    mut measure: impl FnMut() -> anyhow::Result<T>,
     runs: usize,
-) -> anyhow::Result<Duration> {
-    let mut times = (0..runs)
+) -> anyhow::Result<T> {
+    let mut values = (0..runs)
         .map(|_| measure())
         .collect::<Result<Vec<_>, _>>()?;
-    times.sort();
-    Ok(times[runs / 2])
+    values.sort();
+    Ok(values.swap_remove(runs / 2))
 }
 
 fn memory_mib(pid: i32) -> u64 {
@@ -123,7 +125,7 @@ impl Life {
             ("descriptors of a metadata node", descriptors(metad), 200),
             (
                 "sent on a quiet day by all processes, MB",
-                self.quiet_megabytes(),
+                median(|| Ok(self.quiet_megabytes()), QUIET_PERIODS)?,
                 2000,
             ),
         ];
