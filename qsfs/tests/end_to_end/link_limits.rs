@@ -68,7 +68,7 @@ fn a_writer_that_is_faster_than_its_link_slows_down_and_stays_within_its_limits(
     .ok();
     assert_eq!(
         ask(&format!("info {dir}/film --json"))["file"]["mount"]["limits"],
-        json!({"upload": "off", "download": "50MB/s", "max_at_risk": "off"})
+        json!({"upload": "off", "download": "50MB/s", "max_at_risk": "off", "compaction": "off"})
     );
     run(&format!("sync {dir}")).ok();
     run(&format!("cache evict {dir} --all")).ok();
