@@ -144,10 +144,14 @@ fn newest_segment(data: &Path) -> PathBuf {
     segments.max().unwrap()
 }
 
+/// Flips a bit in the payload of an entry. No checksum covers the padding between two frames.
 fn flip_in_the_middle(segment: &Path) {
+    const HEADER_BYTES: usize = 32;
     let mut bytes = fs::read(segment).unwrap();
-    let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-    bytes[used / 2] ^= 1;
+    let is_entry =
+        |at: &usize| bytes[*at..].starts_with(b"QFRM") && (1..240).contains(&bytes[at + 4]);
+    let entries: Vec<_> = (0..bytes.len()).step_by(8).filter(is_entry).collect();
+    bytes[entries[entries.len() / 2] + HEADER_BYTES] ^= 1;
     fs::write(segment, bytes).unwrap();
 }
 
