@@ -248,7 +248,8 @@ impl KnownNodes {
                     if sent {
                         history.no_leader = Some(reason.clone());
                         history.uncertain = Some(reason);
-                    } else {
+                    } else if history.unreachable.is_none() || Instant::now() < deadline {
+                        // An attempt that the deadline has cut short says less than the earlier ones.
                         history.unreachable = Some(reason);
                     }
                 }
