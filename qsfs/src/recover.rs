@@ -153,12 +153,12 @@ async fn make_plan(
     )
     .await?;
     let state = label.state();
-    let planner = VolumePlanner {
+    let mut planner = VolumePlanner {
         label,
         history: &history,
         kits,
         clients,
-        stripes: &stripes,
+        stripes,
         work_dir,
     };
     let mut volumes = state.kept_volumes()?;
@@ -182,7 +182,7 @@ async fn make_plan(
         volumes.push(volume);
     }
     let cluster = state.cluster()?.context("the label names no cluster")?.id;
-    for (id, count) in stripes.unknown_volumes(&volumes, cluster) {
+    for (id, count) in planner.stripes.unknown_volumes(&volumes, cluster) {
         print(&format!(
             "not placed: {count} stripes of volume {id}, which was deleted or is only seconds old; its recovery \
              kit brings it back\n"

@@ -5,10 +5,11 @@ use crate::known::{KnownPieces, KnownRecords, KnownShard, KnownShards};
 use crate::progress::ProgressFile;
 use crate::{PieceFault, ShardClients, ShardsError};
 use bytes::Bytes;
+use futures::future::join_all;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{ShardHashes, Stripe};
 use qsfs_zstor::id::{BackendId, ShardHash};
-use qsfs_zstor::piece::PieceHeader;
+use qsfs_zstor::piece::{PieceHeader, PieceKey};
 use std::collections::HashMap;
 use std::path::Path;
 
@@ -40,6 +41,18 @@ pub struct BackendContents {
 }
 
 impl BackendContents {
+    /// Adds the shards of which only some pieces were found.
+    fn add_incomplete(&mut self, backend: BackendId) {
+        let found = |shard| FoundShard {
+            backend,
+            shard,
+            hash: None,
+        };
+        let incomplete = self.incomplete.drain();
+        self.shards
+            .extend(incomplete.map(|((stripe, shard), _)| (stripe, found(shard))));
+    }
+
     fn add(&mut self, backend: BackendId, headers: Vec<Bytes>) {
         for header in headers {
             let Ok(header) = PieceHeader::decode(&header) else {
@@ -121,18 +134,49 @@ pub async fn scan_knowing(
         }
     }
     contents.known = known.finish(backend);
-    let incomplete = contents.incomplete.drain().map(|((stripe, shard), _)| {
-        (
-            stripe,
-            FoundShard {
-                backend,
-                shard,
-                hash: None,
-            },
-        )
-    });
-    contents.shards.extend(incomplete);
+    contents.add_incomplete(backend);
     Ok(contents)
+}
+
+/// Returns the stripe that a piece belongs to, or `None` if its header cannot be read.
+#[doc(hidden)]
+pub async fn stripe_of(
+    clients: &ShardClients,
+    backend: BackendId,
+    key: PieceKey,
+) -> Option<Stripe> {
+    let (header, _) = clients.headers(backend, &[key]).await.pop()?.ok()?;
+    Some(*header.stripe())
+}
+
+/// Finds the shards of one stripe on these backends, as far as they have their first pieces.
+#[doc(hidden)]
+pub async fn locate(
+    clients: &ShardClients,
+    stripe: &Stripe,
+    backends: &[BackendId],
+) -> Vec<FoundShard> {
+    let shards = (0..).take(stripe.layout().geometry().total());
+    let first: Vec<_> = shards.map(|shard| stripe.piece_key(shard, 0)).collect();
+    let on = async |backend: BackendId| {
+        let begun = clients.headers(backend, &first).await.into_iter().flatten();
+        let keys: Vec<_> = begun
+            .flat_map(|(header, _)| stripe.shard_keys(header.shard()))
+            .collect();
+        let headers = clients.headers(backend, &keys).await.into_iter().flatten();
+        let mut contents = BackendContents::default();
+        contents.add(backend, headers.map(|(_, bytes)| bytes).collect());
+        contents.add_incomplete(backend);
+        contents.shards
+    };
+    let found = join_all(backends.iter().copied().map(on))
+        .await
+        .into_iter()
+        .flatten();
+    found
+        .filter(|(of, _)| of == stripe)
+        .map(|(_, shard)| shard)
+        .collect()
 }
 
 async fn next_page(

@@ -50,42 +50,8 @@ pub async fn assemble(
         let earlier = known
             .get(&stripe.ids().salt)
             .filter(|record| Stripe::of(record) == Ok(stripe));
-        let agreed = agreed_hashes(&stripe, &shards);
-        let hashes: Option<Vec<_>> = match earlier {
-            Some(record) => Some(record.shards.iter().map(|shard| shard.hash).collect()),
-            None => agreed.iter().copied().collect(),
-        };
-        let must_read =
-            hashes.is_none() || agreed.iter().flatten().count() < stripe.layout().geometry().data();
-        let read = if must_read {
-            read_hashes(clients, &stripe, &shards, &agreed).await
-        } else {
-            None
-        };
-        let readable = !must_read || read.is_some();
-        let is_new = hashes.is_none();
-        let mut found = FoundStripe {
-            stripe,
-            record: None,
-            readable,
-            complete: agreed.iter().flatten().count(),
-            contradicting: Vec::new(),
-        };
-        if let Some(hashes) = hashes.or(read) {
-            let (contradicting, fitting): (_, Vec<_>) = shards.into_iter().partition(|copy| {
-                copy.hash
-                    .is_some_and(|hash| hash != hashes[copy.shard as usize])
-            });
-            found.contradicting = contradicting;
-            found.record = place(
-                &stripe,
-                &hashes,
-                &fitting,
-                earlier,
-                backends,
-                &clients.failed().into_keys().collect(),
-            );
-        }
+        let is_new = earlier.is_none() && agreed_hashes(&stripe, &shards).contains(&None);
+        let found = assemble_one(clients, stripe, shards, earlier, backends).await;
         (found, is_new)
     };
     let mut stripes = stream::iter(found).map(one).buffer_unordered(READS_MAX);
@@ -98,6 +64,53 @@ pub async fn assemble(
         progress(1);
     }
     Ok(all)
+}
+
+/// Makes the record of one stripe, as [`assemble`] does.
+#[doc(hidden)]
+pub async fn assemble_one(
+    clients: &ShardClients,
+    stripe: Stripe,
+    shards: Vec<FoundShard>,
+    earlier: Option<&EncodingRecord>,
+    backends: &[BackendId],
+) -> FoundStripe {
+    let agreed = agreed_hashes(&stripe, &shards);
+    let hashes: Option<Vec<_>> = match earlier {
+        Some(record) => Some(record.shards.iter().map(|shard| shard.hash).collect()),
+        None => agreed.iter().copied().collect(),
+    };
+    let must_read =
+        hashes.is_none() || agreed.iter().flatten().count() < stripe.layout().geometry().data();
+    let read = if must_read {
+        read_hashes(clients, &stripe, &shards, &agreed).await
+    } else {
+        None
+    };
+    let readable = !must_read || read.is_some();
+    let mut found = FoundStripe {
+        stripe,
+        record: None,
+        readable,
+        complete: agreed.iter().flatten().count(),
+        contradicting: Vec::new(),
+    };
+    if let Some(hashes) = hashes.or(read) {
+        let (contradicting, fitting): (_, Vec<_>) = shards.into_iter().partition(|copy| {
+            copy.hash
+                .is_some_and(|hash| hash != hashes[copy.shard as usize])
+        });
+        found.contradicting = contradicting;
+        found.record = place(
+            &stripe,
+            &hashes,
+            &fitting,
+            earlier,
+            backends,
+            &clients.failed().into_keys().collect(),
+        );
+    }
+    found
 }
 
 /// For each shard, the hash that all its complete copies have.

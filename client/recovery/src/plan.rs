@@ -104,17 +104,24 @@ impl RecoveryPlan {
     /// because those volumes were deleted after the backup.
     pub fn from_backup(
         volumes: &[Volume],
-        records: Vec<EncodingRecord>,
+        mut records: Vec<EncodingRecord>,
         heads: BTreeMap<VolumeId, Head>,
     ) -> Self {
         let mut by_volume: BTreeMap<_, _> = volumes
             .iter()
             .map(|volume| (volume.id, Vec::new()))
             .collect();
-        for record in records {
-            if let Some(records) = by_volume.get_mut(&record.volume) {
-                records.push(record);
-            }
+        // Each volume takes the end of the list, so that the records do not exist twice.
+        records.sort_unstable_by_key(|record| (record.volume, record.datafile));
+        while let Some(volume) = records.last().map(|record| record.volume) {
+            let of_volume = match records.partition_point(|record| record.volume < volume) {
+                0 => std::mem::take(&mut records),
+                first => records.split_off(first),
+            };
+            records.shrink_to_fit();
+            by_volume
+                .entry(volume)
+                .and_modify(|records| *records = of_volume);
         }
         Self {
             records: by_volume,

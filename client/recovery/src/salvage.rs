@@ -11,6 +11,7 @@ mod history;
 
 pub use history::{HistorySources, SalvagedHistory};
 
+use crate::plan::FoundStripes;
 use chain::{MetaSpan, chain_to, predecessors};
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::namespace::{Namespace, Operation};
@@ -71,8 +72,10 @@ type DataUses = BTreeMap<DatafileId, (Epoch, Option<DataExtent>)>;
 
 /// The newest complete state.
 #[derive(Default)]
-struct NewestState {
+struct NewestState<'a> {
+    /// The state, still without its records.
     state: Salvaged,
+    records: Vec<&'a EncodingRecord>,
     /// The epoch of its head.
     epoch: Epoch,
     /// The datafiles that its files and snapshots use.
@@ -147,7 +150,7 @@ impl<'a> Search<'a> {
         versions.rev().map(|(_, one)| *one).collect()
     }
 
-    async fn newest(&mut self) -> Result<NewestState, MountError> {
+    async fn newest(&mut self) -> Result<NewestState<'a>, MountError> {
         let volume = self.salvage.volume;
         let known = volume.head;
         let spans = self.spans_from(known.recover_from).await?;
@@ -267,7 +270,7 @@ impl<'a> Search<'a> {
         Ok(found)
     }
 
-    async fn state_at(&mut self, chain: &[MetaSpan]) -> Result<NewestState, MountError> {
+    async fn state_at(&mut self, chain: &[MetaSpan]) -> Result<NewestState<'a>, MountError> {
         let (uses, time_s) = self.replay(chain)?;
         let head = Head {
             datafile: chain[chain.len() - 1].id,
@@ -278,11 +281,8 @@ impl<'a> Search<'a> {
             time_s,
             ..Salvaged::default()
         };
-        state.records.extend(
-            chain
-                .iter()
-                .filter_map(|span| self.metas[&(span.id, span.epoch)].record.clone()),
-        );
+        let metas = chain.iter().map(|span| self.metas[&(span.id, span.epoch)]);
+        let mut records: Vec<_> = metas.filter_map(|one| one.record.as_ref()).collect();
         let mut ids: BTreeSet<_> = self
             .data
             .keys()
@@ -303,9 +303,7 @@ impl<'a> Search<'a> {
                         && (id < head.datafile
                             || one.stripe.ids().epoch >= self.salvage.volume.epoch)
                 });
-                state
-                    .records
-                    .extend(unused.and_then(|one| one.record.clone()));
+                records.extend(unused.and_then(|one| one.record.as_ref()));
                 continue;
             };
             let chosen = self.salvage.choose(&versions, epoch, extent).await;
@@ -321,12 +319,11 @@ impl<'a> Search<'a> {
                     "datafile {id} has too few shards; `qsfs fsck` will list the affected files"
                 ));
             }
-            state
-                .records
-                .extend(chosen.and_then(|one| one.record.clone()));
+            records.extend(chosen.and_then(|one| one.record.as_ref()));
         }
         Ok(NewestState {
             state,
+            records,
             epoch: chain[chain.len() - 1].epoch,
             used: uses.into_keys().collect(),
         })
@@ -336,7 +333,21 @@ impl<'a> Search<'a> {
 impl Salvage<'_> {
     /// Searches the stripes of the volume for its newest complete state. Blocks while it replays journals.
     pub async fn run(&self, found: &[&FoundStripe]) -> Result<Salvaged, MountError> {
-        Ok(Search::new(self, found).newest().await?.state)
+        let newest = Search::new(self, found).newest().await?;
+        let records = newest.records.into_iter().cloned().collect();
+        Ok(Salvaged {
+            records,
+            ..newest.state
+        })
+    }
+
+    /// As [`Self::run`], but moves the records out of the stripes, because copies would double the memory.
+    pub async fn run_taking(&self, stripes: &mut FoundStripes) -> Result<Salvaged, MountError> {
+        let found = stripes.of(self.volume.id);
+        let NewestState { state, records, .. } = Search::new(self, &found).newest().await?;
+        let salts = records.iter().map(|record| record.salt).collect();
+        let records = stripes.take_records(self.volume.id, salts);
+        Ok(Salvaged { records, ..state })
     }
 
     fn meta_file(&self, id: DatafileId, epoch: Epoch) -> MetaDatafile {

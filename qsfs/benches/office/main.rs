@@ -1,7 +1,8 @@
-//! `just bench-office [--tenth] [drill]`: what the routine work and the checks cost with 30 million files and a million
-//! records. Every record has real shards, but of 3 kB instead of 64 MiB.
+//! `just bench-office [--tenth] [CHECK...]`: what the routine work and the checks cost with 30 million files and a
+//! million records. Every record has real shards, but of 3 kB instead of 64 MiB.
 //!
-//! A drill looks at every file through a mount, which takes long, so it runs only if it is named.
+//! The checks are `drill`, `fsck` and `recover`. A drill looks at every file through a mount, which takes long, so it
+//! runs only if it is named.
 
 mod namespace;
 
@@ -178,7 +179,13 @@ fn main() -> Result<()> {
     }
     cluster.run("umount ~/mnt").ok();
     cluster.shell("rm -r other");
-    measure(&cluster, "`qsfs fsck`", "fsck files --kit ~/files.kit")?;
+    let is_wanted = |check| named(check) || !["drill", "fsck", "recover"].into_iter().any(named);
+    if is_wanted("fsck") {
+        measure(&cluster, "`qsfs fsck`", "fsck files --kit ~/files.kit")?;
+    }
+    if !is_wanted("recover") {
+        return Ok(());
+    }
     cluster.cause(&Loss {
         metads: vec![0, 1, 2],
         ..Loss::default()

@@ -23,7 +23,7 @@ pub(super) struct VolumePlanner<'a> {
     pub(super) history: &'a MemoryKv,
     pub(super) kits: &'a [RecoveryKit],
     pub(super) clients: &'a ShardClients,
-    pub(super) stripes: &'a FoundStripes,
+    pub(super) stripes: FoundStripes,
     pub(super) work_dir: &'a WorkDir,
 }
 
@@ -54,16 +54,16 @@ impl VolumePlanner<'_> {
 
     /// Adds a volume of the label.
     pub(super) async fn add(
-        &self,
+        &mut self,
         volume: &Volume,
         plan: &mut RecoveryPlan,
     ) -> anyhow::Result<VolumePlan> {
-        let found = self.stripes.of(volume.id);
         let known = self.known_history(volume, plan)?;
         let former_kit = known
             .as_ref()
             .and_then(|_| newest_kit(self.kits, volume.id));
         let Some(kit) = choose_kit(self.kits, volume).or(former_kit) else {
+            let found = self.stripes.of(volume.id);
             return Ok(match known {
                 Some(known) => plan.keep_history(volume, &known, &found),
                 None => plan.keep_backup(volume.id, &found),
@@ -73,7 +73,9 @@ impl VolumePlanner<'_> {
             // The journals replace the records of the backup, which would only take memory meanwhile.
             plan.leave_out(volume.id);
         }
-        Ok(match self.read_journals(volume, kit, known, plan).await? {
+        let contents = self.read_journals(volume, kit, known, plan).await?;
+        let found = self.stripes.of(volume.id);
+        Ok(match contents {
             JournalContents::Present(state) => plan.use_salvaged(volume.id, state, &found),
             JournalContents::History(history) => plan.use_history(history.0, &history.1, &found),
         })
@@ -82,18 +84,19 @@ impl VolumePlanner<'_> {
     /// Adds one of the [deleted volumes](Self::deleted_volumes). Returns `None` if its deletion has gone too far: an
     /// old kit among the others must not stop the recovery.
     pub(super) async fn add_deleted(
-        &self,
+        &mut self,
         volume: &Volume,
         accept_loss: bool,
         plan: &mut RecoveryPlan,
     ) -> anyhow::Result<Option<VolumePlan>> {
-        let found = self.stripes.of(volume.id);
         let known = self.known_history(volume, plan)?;
         let kit = newest_kit(self.kits, volume.id).context("a deleted volume has a kit")?;
         let is_wanted = |state: &Salvaged| {
             !state.records.is_empty() && (accept_loss || state.problems.is_empty())
         };
-        let mut planned = match self.read_journals(volume, kit, known, plan).await? {
+        let contents = self.read_journals(volume, kit, known, plan).await?;
+        let found = self.stripes.of(volume.id);
+        let mut planned = match contents {
             JournalContents::Present(state) if is_wanted(&state) => {
                 plan.use_deleted(volume, state, &found)
             }
@@ -126,7 +129,7 @@ impl VolumePlanner<'_> {
     }
 
     async fn read_journals(
-        &self,
+        &mut self,
         volume: &Volume,
         kit: &RecoveryKit,
         known: Option<KnownHistory>,
@@ -134,7 +137,6 @@ impl VolumePlanner<'_> {
     ) -> anyhow::Result<JournalContents> {
         let name = &volume.name;
         let spinner = progress::spinner(&format!("reading the journals of {name}"));
-        let found = self.stripes.of(volume.id);
         let salvage = Salvage {
             volume,
             key: &kit.key,
@@ -142,7 +144,10 @@ impl VolumePlanner<'_> {
             scratch: &self.work_dir.clear_scratch()?,
         };
         let contents = match known {
-            None => salvage.run(&found).await.map(JournalContents::Present),
+            None => salvage
+                .run_taking(&mut self.stripes)
+                .await
+                .map(JournalContents::Present),
             Some(known) => {
                 let sources = HistorySources {
                     known: &known,
@@ -150,6 +155,7 @@ impl VolumePlanner<'_> {
                     label_ms: self.label.time_ms,
                     now_ms: now_ms().max(self.label.time_ms),
                 };
+                let found = self.stripes.of(volume.id);
                 let history = salvage.run_with_history(&found, sources).await;
                 history.map(|history| JournalContents::History(Box::new((history, known))))
             }

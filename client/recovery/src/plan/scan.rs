@@ -8,7 +8,7 @@ use qsfs_shards::scan::{FoundShard, scan_knowing};
 use qsfs_shards::stripes::{FoundStripe, assemble};
 use qsfs_shards::{ShardClients, ShardsError};
 use qsfs_zstor::codec::Stripe;
-use qsfs_zstor::id::{BackendId, ClusterId, VolumeId};
+use qsfs_zstor::id::{BackendId, ClusterId, Salt, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, HashMap};
 
@@ -38,11 +38,11 @@ pub struct FoundPieces {
 impl FoundPieces {
     /// Returns the number of stripes that the pieces belong to.
     pub fn stripes(&self) -> usize {
-        self.shards.len() + self.known_stripes().count()
-    }
-
-    fn known_stripes(&self) -> impl Iterator<Item = &[KnownShard]> {
-        self.known.chunk_by(|one, other| one.salt == other.salt)
+        self.shards.len()
+            + self
+                .known
+                .chunk_by(|one, other| one.salt == other.salt)
+                .count()
     }
 }
 
@@ -126,14 +126,19 @@ impl BackendScan<'_> {
         };
         let mut by_headers = std::mem::take(&mut pieces.shards);
         let mut batch = HashMap::new();
-        for shards in pieces.known_stripes() {
-            let record = known.get(shards[0].salt);
-            if let Some((record, Ok(stripe))) = record.map(|record| (record, Stripe::of(record))) {
+        while let Some(&KnownShard { salt, .. }) = pieces.known.last() {
+            let first = pieces.known.partition_point(|shard| shard.salt < salt);
+            let shards = pieces.known.split_off(first);
+            if let Some((record, Ok(stripe))) =
+                known.get(salt).map(|record| (record, Stripe::of(record)))
+            {
                 let mut all = by_headers.remove(&stripe).unwrap_or_default();
                 all.extend(shards.iter().map(|shard| shard.found(record)));
                 batch.insert(stripe, all);
             }
             if batch.len() == BATCH_STRIPES {
+                // The new records need the memory.
+                pieces.known.shrink_to_fit();
                 make(std::mem::take(&mut batch)).await?;
             }
         }
@@ -162,6 +167,22 @@ impl FoundStripes {
     /// Returns the stripes of one volume.
     pub fn of(&self, volume: VolumeId) -> Vec<&FoundStripe> {
         self.0.get(&volume).into_iter().flatten().collect()
+    }
+
+    /// Moves the records with these salts out of the stripes of a volume, and returns them in the order of their ids.
+    pub(crate) fn take_records(
+        &mut self,
+        volume: VolumeId,
+        mut salts: Vec<Salt>,
+    ) -> Vec<EncodingRecord> {
+        salts.sort_unstable();
+        let is_wanted = |record: &mut EncodingRecord| salts.binary_search(&record.salt).is_ok();
+        let stripes = self.0.get_mut(&volume).into_iter().flatten();
+        let mut records: Vec<_> = stripes
+            .filter_map(|one| one.record.take_if(is_wanted))
+            .collect();
+        records.sort_unstable_by_key(|record| record.datafile);
+        records
     }
 
     /// Returns the volumes that have stripes but are not among `volumes`, with the number of their stripes.

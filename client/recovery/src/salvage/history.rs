@@ -202,7 +202,7 @@ impl Salvage<'_> {
         if has_present {
             let records = &mut timeline.recovered.records;
             let mut present = BTreeSet::new();
-            for record in std::mem::take(&mut newest.state.records) {
+            for record in std::mem::take(&mut newest.records).into_iter().cloned() {
                 let id = record.datafile;
                 let is_used = record.stream == Stream::Meta || newest.used.contains(&id);
                 if is_used || sources.may_be_needed(&record, head, records.contains_key(&id)) {
