@@ -665,6 +665,9 @@ impl MetadClient {
         });
         let reply = reply.await?;
         shared.applied.fetch_max(reply.applied, Ordering::Relaxed);
+        if let Some(time_ms) = reply.time_ms {
+            crate::cluster_clock::note(time_ms);
+        }
         if let Some(observed) = &self.observed {
             observed.add(Freshness {
                 applied: reply.applied,

@@ -398,8 +398,20 @@ impl Identity {
 
     /// Whether this is a newer certificate of the same identity.
     pub fn supersedes(&self, other: &Self) -> bool {
-        let ends = |identity: &Self| identity.expires_ms().unwrap_or(0);
-        self.peer == other.peer && self.pem.ca == other.pem.ca && ends(self) > ends(other)
+        let rank = |identity: &Self| {
+            (
+                !identity.was_signed_ahead(),
+                identity.expires_ms().unwrap_or(0),
+            )
+        };
+        self.peer == other.peer && self.pem.ca == other.pem.ca && rank(self) > rank(other)
+    }
+
+    /// Whether a metadata node has signed this certificate for itself while its clock was ahead. The others refuse it.
+    pub(crate) fn was_signed_ahead(&self) -> bool {
+        let has_not_begun =
+            |validity: Validity| validity.begins_ms > crate::cluster_clock::now_ms();
+        self.role() == Role::Metad && self.validity().is_ok_and(has_not_begun)
     }
 
     /// Period in which the certificate is valid.

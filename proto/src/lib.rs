@@ -23,6 +23,8 @@
 pub mod agent_probe;
 pub mod ca;
 pub mod client;
+#[doc(hidden)]
+pub mod cluster_clock;
 pub mod context;
 pub mod dial;
 pub mod identity;

@@ -12,9 +12,9 @@
 
 use crate::api::{MetadError, Role};
 use crate::client::MetadClient;
-use crate::clock;
 use crate::context::{Context, ContextError};
 use crate::identity::{Identity, IdentityError, KeyRequest, LiveIdentity, Validity};
+use crate::{clock, cluster_clock};
 use async_trait::async_trait;
 use rand::Rng;
 use std::error::Error;
@@ -188,7 +188,7 @@ pub async fn request(signer: &dyn Signer, current: &Identity) -> Result<Identity
         .into());
     }
     identity.check_not_ended(
-        clock::now_ms(),
+        cluster_clock::now_ms(),
         "the new certificate has expired already; compare the clocks",
     )?;
     Ok(identity)
@@ -244,7 +244,7 @@ impl Renewal {
     /// Renews the certificate if it is due. Returns the time until the next check.
     pub async fn step(&mut self, renewed: &(impl Fn(&Identity) + Send)) -> Duration {
         let before = self.live.generation();
-        let stepped = self.try_step(clock::now_ms()).await;
+        let stepped = self.try_step(cluster_clock::now_ms()).await;
         if self.live.generation() != before {
             let identity = self.live.current();
             tracing::info!(peer = %identity.peer(), "using a new certificate");
@@ -256,7 +256,7 @@ impl Renewal {
             Ok(pause) => pause.clamp(PAUSE_MIN, CHECK_INTERVAL_MAX),
             Err(error) => {
                 self.failures = self.failures.saturating_add(1);
-                self.failed_ms = clock::now_ms();
+                self.failed_ms = cluster_clock::now_ms();
                 let current = self.live.current();
                 match current.check_not_ended(self.failed_ms, self.advice) {
                     Err(expired) => {
@@ -295,7 +295,11 @@ impl Renewal {
             failed_ms: self.failed_ms,
             spread: self.spread,
         };
-        let identity = match plan(state, now_ms) {
+        let step = match current.was_signed_ahead() {
+            true => RenewalStep::Renew,
+            false => plan(state, now_ms),
+        };
+        let identity = match step {
             RenewalStep::Wait(pause) => return Ok(pause),
             RenewalStep::Keep => current,
             RenewalStep::Renew => {

@@ -299,6 +299,11 @@ pub trait MetadService: Send + Sync + 'static {
     /// to recognize and ignore nodes from before a restore that were started again.
     fn began_anew(&self) -> Option<u64>;
 
+    /// Returns the time of day on which a majority of the nodes agrees, in ms since the epoch, if this node knows it.
+    fn agreed_time_ms(&self) -> Option<u64> {
+        None
+    }
+
     /// Starts a scrub of one backend, or of all.
     async fn scrub(
         &self,

@@ -364,6 +364,7 @@ impl pb::metad_server::Metad for GrpcService {
             applied: fresh.applied,
             answer: answer.to_wire(),
             age_ms: fresh.age_ms,
+            time_ms: self.service.agreed_time_ms(),
         }))
     }
 

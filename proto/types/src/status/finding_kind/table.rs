@@ -364,8 +364,8 @@ findings! {
     MetadClock {
         name: "METAD_CLOCK",
         section: Metadata,
-        meaning: "The clocks of two metadata nodes differ by more than 30 seconds. Leases and the order of commits do \
-            not depend on clocks. Certificates do, and a leader whose clock is a day ahead ends grace periods early.",
+        meaning: "The clocks of two metadata nodes differ by more than 30 seconds. The cluster follows the majority \
+            of the clocks, so a second wrong clock can end retention and grace periods early.",
         advice: "Compare `date` on these machines, and let an NTP service (chrony, systemd-timesyncd) correct the \
             wrong clock.",
     }
