@@ -211,9 +211,18 @@ fn write_one(machine: &StateMachine, data: &Path) -> Result<(BackupFacts, Shrunk
     let dir = folder(data);
     fs::create_dir_all(&dir).map_err(io("create", &dir))?;
     remove_unfinished(&dir)?;
-    let before = kept(data)?;
     let now_ms = clock::now_ms();
-    let path = dir.join(format!("{now_ms:020}.{EXTENSION}"));
+    let path_at = |time_ms: u64| dir.join(format!("{time_ms:020}.{EXTENSION}"));
+    // Backups that a wrong clock has dated in the future would count as the newest, and push the right ones out.
+    let misdated = kept(data)?
+        .into_iter()
+        .rev()
+        .take_while(|old| started_ms(old) > now_ms);
+    for (old, earlier_ms) in misdated.zip(1..) {
+        fs::rename(&old, path_at(now_ms.saturating_sub(earlier_ms))).map_err(io("rename", &old))?;
+    }
+    let before = kept(data)?;
+    let path = path_at(now_ms);
     let part = path.with_extension("part");
     machine.copy_to(&part)?;
     fs::set_permissions(&part, fs::Permissions::from_mode(0o600)).map_err(io("protect", &part))?;

@@ -234,7 +234,12 @@ pub(crate) struct NodeTasks {
 impl NodeTasks {
     fn start(core: &Core, authority: CertificateAuthority, stop: &CancellationToken) -> Self {
         let clock = Arc::clone(&core.machine.environment().clock);
-        let consensus = Consensus::start(core.raft.clone(), core.machine.clone(), clock);
+        let consensus = Consensus::start_with(
+            core.raft.clone(),
+            core.machine.clone(),
+            clock,
+            core.network.clocks.clone(),
+        );
         let memory = Arc::new(LeaderMemory::default());
         let leader_task =
             planning::leader::run(consensus.clone(), Arc::clone(&memory), stop.clone());
@@ -295,6 +300,7 @@ async fn serve(
     shutdown: &CancellationToken,
 ) -> Result<(), NodeError> {
     let authority_key = authority.key_pem().clone();
+    let searching_authority = CertificateAuthority::from_pem(authority.ca_pem(), &authority_key)?;
     let stop = shutdown.child_token();
     let NodeTasks {
         consensus,
@@ -310,6 +316,13 @@ async fn serve(
         identity.clone(),
         stop.clone(),
     ));
+    let search = planning::shard_search::ShardSearch {
+        consensus: consensus.clone(),
+        memory: Arc::clone(&memory),
+        authority: searching_authority,
+        path: dir.path().join("searched-backends"),
+    };
+    tokio::spawn(stop.clone().run_until_cancelled_owned(search.run()));
     let reencoder = Reencoder {
         consensus,
         memory: Arc::clone(&memory),

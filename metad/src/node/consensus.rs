@@ -6,6 +6,7 @@
 //! (`consensus/proposer.rs`).
 
 pub mod clock;
+pub(super) mod majority_clock;
 mod proposer;
 
 use super::peers::node_info::require_level;
@@ -15,6 +16,7 @@ use crate::state::command::{Command, Entry, Reply};
 use crate::state::kv::KvError;
 use crate::state_machine::StateMachine;
 use clock::LeaderClock;
+use majority_clock::{MajorityClock, PeerClocks};
 use openraft::error::{CheckIsLeaderError, RaftError};
 use parking_lot::Mutex;
 use proposer::Proposer;
@@ -22,6 +24,7 @@ use qsfs_proto::api::MetadError;
 use qsfs_proto::server::CallError;
 use qsfs_proto::server::RequestId;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -56,13 +59,31 @@ pub struct Consensus {
     rounds: Arc<Mutex<Rounds>>,
     proposer: Proposer,
     cluster_level: watch::Sender<u32>,
-    /// How far the clocks of a majority are at least ahead of the wall clock of this node, if that is known.
-    majority_ahead_ms: Arc<Mutex<Option<i64>>>,
+    wall: Arc<dyn WallClock>,
+    majority: Arc<MajorityClock>,
+    /// Whether `clock` was started for the present term.
+    has_term_begun: Arc<AtomicBool>,
 }
 
 impl Consensus {
     /// Starts the tasks that handle reads and proposals; they end when the last clone is dropped.
     pub fn start(raft: Raft, machine: StateMachine, wall: Arc<dyn WallClock>) -> Self {
+        Self::start_with(raft, machine, wall, PeerClocks::default())
+    }
+
+    /// As [`Self::start`], with the clocks of the peers.
+    pub(super) fn start_with(
+        raft: Raft,
+        machine: StateMachine,
+        wall: Arc<dyn WallClock>,
+        peers: PeerClocks,
+    ) -> Self {
+        let server = raft.server_metrics();
+        let majority = Arc::new(MajorityClock::new(Arc::clone(&wall), peers, move || {
+            let server = server.borrow();
+            let voters = server.membership_config.voter_ids().collect();
+            (server.id, server.vote.leader_id().term, voters)
+        }));
         let (readers, waiting) = mpsc::channel(READERS_MAX);
         let rounds = Arc::default();
         tokio::spawn(handle_reads(raft.clone(), waiting, Arc::clone(&rounds)));
@@ -70,11 +91,13 @@ impl Consensus {
             proposer: Proposer::start(raft.clone()),
             raft,
             machine,
-            clock: Arc::new(LeaderClock::new(wall)),
+            clock: Arc::new(LeaderClock::new(majority.clone())),
             readers,
             rounds,
             cluster_level: watch::Sender::new(1),
-            majority_ahead_ms: Arc::default(),
+            wall,
+            majority,
+            has_term_begun: Arc::default(),
         }
     }
 
@@ -88,17 +111,14 @@ impl Consensus {
         *self.cluster_level.borrow()
     }
 
-    /// Records how far the clock of each member is ahead of the wall clock of this node, where that is known.
-    pub(super) fn set_clocks_ahead_ms(&self, mut ahead_ms: Vec<Option<i64>>) {
-        ahead_ms.sort_unstable_by(|one, other| other.cmp(one));
-        *self.majority_ahead_ms.lock() = ahead_ms.get(ahead_ms.len() / 2).copied().flatten();
+    /// A time of day that the clocks of a majority of the voters have reached; 0 if too few are known.
+    pub(super) fn agreed_ms(&self) -> u64 {
+        self.majority.reached_ms()
     }
 
-    /// A time of day that the clocks of a majority of the members have reached; 0 if too few have reported.
-    pub(super) fn agreed_ms(&self) -> u64 {
-        let wall_ms = self.machine.environment().clock.now_ms();
-        let ahead_ms = *self.majority_ahead_ms.lock();
-        ahead_ms.map_or(0, |ahead_ms| wall_ms.saturating_add_signed(ahead_ms))
+    /// The time of day, if the clocks of a majority of the voters vouch for it.
+    pub(super) fn certain_ms(&self) -> Option<u64> {
+        self.majority.certain_ms()
     }
 
     /// Whether every member can apply the command. If the log proves that, a new leader waits until it knows it too.
@@ -124,16 +144,29 @@ impl Consensus {
         drop(tokio::time::timeout(LEVEL_WAIT, reached).await);
     }
 
-    /// Current leader time, ms since the epoch ([`LeaderClock`]).
+    /// Current leader time, ms since the epoch ([`LeaderClock`]). Outside of a term it is this node's own clock.
     pub fn now_ms(&self) -> u64 {
-        self.clock.now_ms()
+        self.term_ms().unwrap_or_else(|| self.wall.now_ms())
+    }
+
+    fn term_ms(&self) -> Option<u64> {
+        self.has_term_begun
+            .load(Ordering::Acquire)
+            .then(|| self.clock.now_ms())
     }
 
     /// Starts leader time for a new term, not before the newest time in the log.
     pub(super) fn begin_term(&self) -> Result<(), KvError> {
         let log_ms = self.machine.read(|state| state.log_time_ms())?;
+        self.majority.continue_from(log_ms);
         self.clock.begin_term(log_ms);
+        self.has_term_begun.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// Stops leader time.
+    pub(super) fn end_term(&self) {
+        self.has_term_begun.store(false, Ordering::Release);
     }
 
     /// Returns the openraft handle, for its metrics and for changes of the membership.
@@ -185,7 +218,7 @@ impl Consensus {
         )
         .map_err(|too_low| MetadError::Invalid(too_low.to_string()))?;
         let entry = Entry {
-            time_ms: self.now_ms(),
+            time_ms: self.term_ms().unwrap_or_else(|| self.agreed_ms()),
             request,
             command,
         };

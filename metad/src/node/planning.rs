@@ -14,3 +14,5 @@ pub mod leader_memory;
 pub(crate) mod reencode;
 pub(crate) mod repair_progress;
 mod retention;
+pub(crate) mod shard_search;
+mod time_watch;

@@ -432,6 +432,14 @@ impl MetadService for Service {
         known.ok().flatten().map(|(_, began_s)| began_s)
     }
 
+    fn agreed_time_ms(&self) -> Option<u64> {
+        let certain_ms = self
+            .consensus
+            .certain_ms()
+            .filter(|_| self.consensus.leads())?;
+        Some(certain_ms.min(self.consensus.now_ms()))
+    }
+
     fn heard_certificate(&self, caller: &PeerIdentity, expires_ms: u64) {
         self.expiries.record(caller, expires_ms);
     }

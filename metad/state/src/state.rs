@@ -37,6 +37,7 @@ pub mod sessions;
 pub mod settings;
 pub mod stranded;
 mod tails;
+mod time_correction;
 pub mod tokens;
 pub mod tombstones;
 pub mod volumes;
@@ -364,6 +365,10 @@ fn run<K: Kv>(
         }
         Command::ReportSpareShards(reports) => {
             records::report(state, reports, records::Markable::Spare).map(Reply::Applied)
+        }
+        Command::SetTimeBack(to_ms) => {
+            time_correction::set_back(state, now_ms, *to_ms)?;
+            Ok(Reply::Applied(Applied::Done))
         }
         Command::Group(_) => Err(MetadError::Invalid("a group within a group".into()).into()),
     }

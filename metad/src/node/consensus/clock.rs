@@ -1,4 +1,5 @@
-//! Leader time: the timestamps of log entries. It follows the wall clock but never goes back, stands still or jumps.
+//! Leader time: the timestamps of log entries. It follows a wall clock, that of the majority, but never goes back,
+//! stands still or jumps within a term.
 //!
 //! Leases, verdicts and grace periods compare two readings of this time. Setting the wall clock while a node leads must
 //! not end all of them at once, or never. Leader time therefore runs at 0.9 to 2 times real speed (to within a second)

@@ -151,7 +151,11 @@ impl Inbound {
                 let request: VoteRequest<u64> = decode(&payload)?;
                 check_sender(from, &request.vote)?;
                 self.check_member(from)?;
-                Ok(encode(&self.raft.vote(request).await))
+                let vote = self.raft.vote(request).await;
+                Ok(encode(&(
+                    vote,
+                    self.consensus.machine().environment().clock.now_ms(),
+                )))
             }
             RaftRpc::Snapshot => {
                 let request: InstallSnapshotRequest<TypeConfig> = decode(&payload)?;
@@ -175,6 +179,10 @@ impl Inbound {
                 if !info.is_empty() {
                     let info: NodeInfo = serde_json::from_str(&info)?;
                     let now_ms = self.consensus.machine().environment().clock.now_ms();
+                    if info.clock_ms > 0 {
+                        let term = self.raft.metrics().borrow().current_term;
+                        self.network.clocks.record(from.0, term, info.clock_ms);
+                    }
                     self.network.record_info(from, info.heard_at(now_ms));
                 }
                 let index = self.consensus.barrier().await;

@@ -9,6 +9,7 @@ use super::heartbeats::{self, FollowerState, HeartbeatAction};
 use super::node_info::NodeInfo;
 use super::staleness::ReadIndexAnswer;
 use crate::log::storage::LogStore;
+use crate::node::consensus::majority_clock::PeerClocks;
 use crate::node::elections::prevote::{PreVoteReply, PreVoteRequest};
 use crate::node::membership::members::HEALTHY_WITHIN;
 use crate::node::membership::removal::RemovalNotices;
@@ -141,6 +142,7 @@ pub struct Network {
     removal_notices: RemovalNotices,
     own_info: Arc<Mutex<NodeInfo>>,
     peer_infos: PeerInfos,
+    pub(in crate::node) clocks: PeerClocks,
 }
 
 /// The newest report of each peer, and when it arrived.
@@ -182,6 +184,7 @@ impl Network {
             removal_notices: RemovalNotices::default(),
             own_info: Arc::default(),
             peer_infos: PeerInfos::default(),
+            clocks: PeerClocks::default(),
         }
     }
 
@@ -657,9 +660,15 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         rpc: VoteRequest<u64>,
         _: RPCOption,
     ) -> CallResult<VoteResponse<u64>, RaftError<u64>> {
-        self.link
-            .call(RaftRpc::Vote, encode(&rpc), VOTE_TIMEOUT, RPCTypes::Vote)
-            .await
+        let link = &self.link;
+        let reply = link.exchange(RaftRpc::Vote, encode(&rpc), VOTE_TIMEOUT, RPCTypes::Vote);
+        let (vote, rest) = link.parse(&reply.await?)?;
+        // Older programs do not add their clock.
+        if let Ok(clock_ms) = postcard::from_bytes(&rest) {
+            let term = rpc.vote.leader_id().term;
+            link.network.clocks.record(link.target, term, clock_ms);
+        }
+        Ok(vote)
     }
 
     fn backoff(&self) -> Backoff {

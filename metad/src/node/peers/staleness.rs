@@ -124,8 +124,6 @@ fn update_from_members(consensus: &Consensus, network: &Network) {
     let in_use = consensus.machine().read(|state| state.level_in_use()).ok();
     let level = cluster_level(levels.map(|info| info.map(|info| info.feature_level).or(in_use)));
     consensus.set_cluster_level(level);
-    let infos = members.iter().map(|row| network.info_of(row.id));
-    consensus.set_clocks_ahead_ms(infos.map(|info| Some(info?.clock_ahead_ms)).collect());
 }
 
 /// Like [`commit_index`], but gives up when another node leads. A request to a dead leader can take many seconds on a

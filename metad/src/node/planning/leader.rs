@@ -3,6 +3,7 @@
 
 use super::agents;
 use super::leader_memory::{LeaderMemory, LeaderTerm};
+use super::time_watch::{self, TimeError};
 use crate::environment::run_blocking;
 use crate::node::consensus::Consensus;
 use crate::node::membership::members;
@@ -67,6 +68,7 @@ pub(crate) async fn run(consensus: Consensus, memory: Arc<LeaderMemory>, stop: C
             continue;
         }
         tracing::info!(term, "this metad became the leader");
+        let was_certain = consensus.certain_ms().is_some();
         match begin(&consensus).await {
             Ok(begun) => memory.begin_term(begun),
             Err(error) => {
@@ -78,16 +80,24 @@ pub(crate) async fn run(consensus: Consensus, memory: Arc<LeaderMemory>, stop: C
                 continue;
             }
         }
-        tokio::select! {
-            () = lead(&consensus, &memory, term, &stop) => {}
-            () = super::retention::run(&consensus) => {}
-        }
+        let time_error = tokio::select! {
+            () = lead(&consensus, &memory, term, &stop) => None,
+            () = super::retention::run(&consensus) => None,
+            error = time_watch::until_wrong(&consensus, was_certain) => Some(error),
+        };
         memory.end_term();
+        consensus.end_term();
         consensus.machine().stop_tracking_changed_keys();
         if stop.is_cancelled() {
             return;
         }
-        tracing::info!(term, "this metad is no longer the leader");
+        match time_error {
+            None => tracing::info!(term, "this metad is no longer the leader"),
+            Some(TimeError::Behind) => {
+                tracing::info!(term, "the clocks of a majority agree on a later time now")
+            }
+            Some(TimeError::Ahead) => time_watch::set_back(&consensus).await,
+        }
     }
 }
 

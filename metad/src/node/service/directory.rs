@@ -60,7 +60,7 @@ impl Service {
             name: name.to_owned(),
             role,
             subject: subject.to_owned(),
-            since_ms: self.wall_ms(),
+            since_ms: self.consensus.now_ms(),
             fenced: false,
             kits: kit.map(str::to_owned).into_iter().collect(),
         }))

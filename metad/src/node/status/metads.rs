@@ -201,8 +201,8 @@ fn check_certificate(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut 
     certificates::check_expiry((&whose, subject), (ends_ms, life_ms), now_ms, advice, found);
 }
 
-/// Adds a finding if the clock of a node is off. A wrong clock loses no data. But certificates are checked against the
-/// clock, and a leader whose clock is a day ahead ends sessions and grace periods early.
+/// Adds a finding if the clock of a node is off. The other nodes outvote it, but it checks certificates against its own
+/// clock, and a second wrong clock may make a majority.
 fn check_clock(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
     let off_ms = info.clock_ahead_ms.unsigned_abs();
     if off_ms < millis(CLOCK_OFF) {

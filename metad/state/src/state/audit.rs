@@ -3,8 +3,9 @@
 
 use super::State;
 use super::kv::{Kv, KvError, RowKey, prefix_end};
-use super::row::{Key, Table, decode};
+use super::row::{Key, PAGE_ROWS, Table, decode};
 use super::settings::single;
+use super::time_correction::Correction;
 use qsfs_types::api::{AuditAction, AuditEvent};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -77,6 +78,24 @@ pub(super) fn append<K: Kv>(
     state.put_row(key(stored.number), &stored);
     state.put_row(single("audit"), &counters);
     Ok(())
+}
+
+pub(super) fn correct<K: Kv>(state: &mut State<K>, correction: Correction) -> Result<(), KvError> {
+    let mut after = state.last_audit_event_before(correction.to_ms + 1)?;
+    let mut before_ms = state
+        .row::<AuditEvent>(&key(after))?
+        .map_or(0, |event| event.time_ms);
+    loop {
+        let page = state.audit_events(after, PAGE_ROWS)?;
+        if page.is_empty() {
+            return Ok(());
+        }
+        for mut event in page {
+            event.time_ms = correction.shifted(event.time_ms).max(before_ms);
+            (after, before_ms) = (event.number, event.time_ms);
+            state.put_row(key(event.number), &event);
+        }
+    }
 }
 
 impl<K: Kv> State<K> {

@@ -207,7 +207,7 @@ impl<K: Kv> State<K> {
         self.put_row(load_key(id), &load);
     }
 
-    fn put_backend(&mut self, backend: &Backend) {
+    pub(super) fn put_backend(&mut self, backend: &Backend) {
         self.put_row(backend_key(backend.id), backend);
         self.changed_keys().backends.insert(backend.id);
     }

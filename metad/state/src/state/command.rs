@@ -24,13 +24,13 @@ pub use crate::compat::command::*;
 /// can change. Level 6: volumes have tails, drills and secrets for the label of the cluster. Level 7: repairs can be
 /// paused and limited, writers can replace records and push to the last backend, and clients report stranded data.
 /// Level 8: volumes retain states, changes are audited, tokens can be for one volume, and writers prove their key.
-/// Level 9: absences can be announced.
-pub const FEATURE_LEVEL: u32 = 9;
+/// Level 9: absences can be announced. Level 10: log time can be set back.
+pub const FEATURE_LEVEL: u32 = 10;
 
 /// A command with its time and its request, as proposed to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The leader's clock, in ms since the epoch. Log time is the highest value so far.
+    /// The leader's clock, in ms since the epoch. Log time is the highest value since it was last set back.
     pub time_ms: u64,
     /// The client request, so that a retry is not applied again. `None`: the cluster itself proposed the command.
     pub request: Option<RequestId>,
@@ -96,12 +96,14 @@ pub enum Command {
     /// Adds an event to the audit log.
     Audit(Box<AuditEvent>),
     /// Does the next step of what is due for the retention of a volume. The number is a time that the clocks of a
-    /// majority have reached. Protection ends by that time, because one wrong clock can move log time ahead for good.
+    /// majority have reached. Protection ends by that time, because log time may be ahead.
     AdvanceRetention(VolumeId, u64),
     /// Applies the shorter graces whose delay is over by such a time.
     ApplyDelayedGraces(u64),
     /// Like `Mutation::ReportShards`, but never marks a shard without which its datafile could not be read.
     ReportSpareShards(Vec<ShardReport>),
+    /// Sets log time back to this time, which the clocks of a majority show, and corrects all later times.
+    SetTimeBack(u64),
 }
 
 impl Command {
@@ -113,6 +115,7 @@ impl Command {
                 | Mutation::AbandonStripes { records, .. },
             ) if records.iter().any(crate::placement::is_on_last_backend) => 7,
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
+            Self::SetTimeBack(_) => 10,
             Self::Mutation(Mutation::SetCertificateLife { .. }) => 2,
             Self::OrderEarlyDeletes(_) => 3,
             Self::ExpireVolume(_)

@@ -5,6 +5,7 @@ use super::State;
 use super::kv::{Kv, KvError};
 use super::retention::shorten_later;
 use super::settings::single;
+use super::time_correction::Correction;
 use qsfs_types::api::DelayedChange;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -51,6 +52,15 @@ pub(super) fn apply_due<K: Kv>(state: &mut State<K>, now_ms: u64) -> Result<(), 
         }
     }
     state.put_row(single("delayed-graces"), &waiting);
+    Ok(())
+}
+
+pub(super) fn correct<K: Kv>(state: &mut State<K>, correction: Correction) -> Result<(), KvError> {
+    let (mut delayed, delay_ms) = (state.delayed_graces()?, state.longest_retention_ms()?);
+    for change in delayed.values_mut() {
+        correction.limit(&mut change.effective_ms, delay_ms);
+    }
+    state.put_row(single("delayed-graces"), &delayed);
     Ok(())
 }
 

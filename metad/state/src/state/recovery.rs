@@ -3,6 +3,7 @@
 
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
+use super::time_correction::Correction;
 use super::{ApplyCommandError, State};
 use qsfs_types::api::{Applied, DrillResult, Drills, MetadError, Mutation, Secret};
 use qsfs_zstor::id::VolumeId;
@@ -61,6 +62,21 @@ pub(super) fn change<K: Kv>(
     }
     state.put_row(key(id), &row);
     Ok(Applied::Done)
+}
+
+pub(super) fn correct<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    correction: Correction,
+) -> Result<(), KvError> {
+    if let Some(mut row) = state.row::<VolumeRecovery>(&key(id))? {
+        row.drills.scheduled_ms = correction.shifted(row.drills.scheduled_ms);
+        if let Some(last) = &mut row.drills.last {
+            last.ended_ms = correction.shifted(last.ended_ms);
+        }
+        state.put_row(key(id), &row);
+    }
+    Ok(())
 }
 
 impl<K: Kv> State<K> {

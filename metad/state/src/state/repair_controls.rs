@@ -2,6 +2,7 @@
 
 use super::kv::{Kv, KvError, RowKey};
 use super::settings::single;
+use super::time_correction::Correction;
 use super::{ApplyCommandError, State};
 use qsfs_types::api::{Absence, Applied, MetadError, RepairChange, RepairControls};
 use qsfs_zstor::id::{LocationName, NodeName};
@@ -86,6 +87,18 @@ fn set_absence<K: Kv>(
     absences.retain(|old| (&old.location, &old.node) != (location, node));
     absences.push(new);
     absences.retain(|absence| absence.until_ms > now_ms);
+    state.put_row(absences_key(), &absences);
+    state.changed_keys().settings = true;
+    Ok(())
+}
+
+pub(super) fn correct<K: Kv>(state: &mut State<K>, correction: Correction) -> Result<(), KvError> {
+    let mut absences = state.absences()?;
+    for absence in &mut absences {
+        let length_ms = absence.until_ms.saturating_sub(absence.since_ms);
+        absence.since_ms = correction.shifted(absence.since_ms);
+        absence.until_ms = absence.since_ms.saturating_add(length_ms);
+    }
     state.put_row(absences_key(), &absences);
     state.changed_keys().settings = true;
     Ok(())

@@ -18,6 +18,7 @@
 pub mod alarms;
 pub mod import;
 mod lifetime;
+pub(super) mod redating;
 pub(super) mod rollback;
 mod view;
 
@@ -255,9 +256,12 @@ fn next_step<K: Kv>(
         let datafiles = unneeded.into_iter().map(|(_, datafile)| datafile);
         return Ok(Some(Step::Free(datafiles.collect())));
     }
+    let age_start = redating::age_start(state)?;
     let is_old_enough = |number| {
         let found = state.retained_state(id, number)?;
-        Ok(found.is_some_and(|found| found.time_ms.saturating_add(row.retain_ms) <= agreed_ms))
+        Ok(found.is_some_and(|found| {
+            age_start(found.time_ms).saturating_add(row.retain_ms) <= agreed_ms
+        }))
     };
     let last = row.next.min(row.oldest + STEP_ROWS as u64);
     let first_kept = match row.retain_ms {

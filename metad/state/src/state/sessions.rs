@@ -6,6 +6,7 @@
 
 use super::kv::{Kv, KvError, RowKey, after, prefix_end};
 use super::row::{Key, PAGE_ROWS, Table, decode};
+use super::time_correction::Correction;
 use super::{Outcome, State, tokens};
 use qsfs_types::api::{MetadError, RequestId};
 use serde::{Deserialize, Serialize};
@@ -130,6 +131,17 @@ pub(super) fn sweep<K: Kv>(state: &mut State<K>, now_ms: u64) -> Result<(), KvEr
             Some((last, _)) if page.len() == PAGE_ROWS => from = after(last),
             _ => break,
         }
+    }
+    Ok(())
+}
+
+pub(super) fn correct<K: Kv>(state: &mut State<K>, correction: Correction) -> Result<(), KvError> {
+    state.put_last_sweep_ms(correction.to_ms);
+    let prefix = Key::of(Table::Session).done();
+    for (key, value) in state.range(&prefix, &prefix_end(&prefix), usize::MAX)? {
+        let mut session: SessionRow = decode(&key, &value)?;
+        session.last_ms = correction.shifted(session.last_ms);
+        state.put_row(key, &session);
     }
     Ok(())
 }

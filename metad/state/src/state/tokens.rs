@@ -6,6 +6,7 @@
 
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, PAGE_ROWS, Table, decode};
+use super::time_correction::Correction;
 use super::{ApplyCommandError, State};
 use qsfs_types::api::{Applied, MetadError, Mutation, Role, TokenInfo};
 use qsfs_zstor::id::VolumeId;
@@ -185,6 +186,15 @@ pub(super) fn sweep<K: Kv>(state: &mut State<K>, now_ms: u64) -> Result<(), KvEr
             }
             state.delete(key);
         }
+    }
+    Ok(())
+}
+
+/// Keeps the time that each token has left, so that none becomes valid again.
+pub(super) fn correct<K: Kv>(state: &mut State<K>, correction: Correction) -> Result<(), KvError> {
+    for (key, mut token) in all(state)? {
+        token.expires_ms = correction.shifted(token.expires_ms);
+        state.put_row(key, &token);
     }
     Ok(())
 }

@@ -25,6 +25,9 @@ use std::collections::BTreeMap;
 /// Maximum number of deletions in one `OrderDeletes` or `OrderEarlyDeletes`.
 pub const ORDER_PLACES_MAX: usize = 1_024;
 
+/// Maximum number of deletions whose due time one log entry corrects.
+const CORRECTED_MAX: usize = 32_768;
+
 /// A shard of one encoding attempt on a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Place {
@@ -235,6 +238,29 @@ pub(super) fn forget_backend<K: Kv>(
             return Ok(());
         }
     }
+}
+
+/// Makes deletions due no later than at this time. Those beyond [`CORRECTED_MAX`] wait until their space is needed.
+pub(super) fn correct<K: Kv>(state: &mut State<K>, due_ms: u64) -> Result<(), KvError> {
+    let mut left = CORRECTED_MAX;
+    for backend in state.backends()? {
+        let prefix = Key::of(Table::TombstoneDue).number(backend.id.0);
+        let from = prefix.clone().number(due_ms.saturating_add(1)).done();
+        for (late_key, _) in state.range(&from, &prefix_end(&prefix.done()), left.max(1))? {
+            let (place, _) = place_of(&late_key)?;
+            if let Some(mut tombstone) = state.tombstone(&place)?
+                && let Some(due) = tombstone.places.get_mut(&(place.backend, place.shard))
+            {
+                due.due_ms = due_ms;
+                state.delete(late_key);
+                state.put(due_key(&place, due_ms), Vec::new());
+                state.put_row(key(place.volume, place.datafile, place.salt), &tombstone);
+            }
+            left = left.saturating_sub(1);
+        }
+    }
+    state.changed_keys().tombstones = true;
+    Ok(())
 }
 
 impl<K: Kv> State<K> {

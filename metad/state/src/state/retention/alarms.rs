@@ -7,6 +7,7 @@ use super::lifetime::Lifetime;
 use super::{VolumeRetention, key};
 use crate::state::kv::{Kv, KvError};
 use crate::state::row::last_number_where;
+use crate::state::time_correction::Correction;
 use crate::state::{ApplyCommandError, State};
 use qsfs_types::api::{Applied, REWRITE_WINDOW_MS, RetainedState, Rewrite};
 use qsfs_zstor::id::{Epoch, Stream, VolumeId};
@@ -64,6 +65,14 @@ impl Alarms {
     pub(super) fn end_undone(&mut self, target: &RetainedState) {
         self.raised
             .retain(|alarm| alarm.state_ms / 1_000 < target.time_ms / 1_000);
+        self.releases = None;
+    }
+
+    pub(super) fn correct(&mut self, correction: Correction) {
+        for alarm in &mut self.raised {
+            alarm.raised_ms = correction.shifted(alarm.raised_ms);
+            alarm.state_ms = correction.shifted(alarm.state_ms);
+        }
         self.releases = None;
     }
 

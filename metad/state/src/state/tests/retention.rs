@@ -318,3 +318,56 @@ fn a_leader_whose_clock_is_ahead_ends_no_protection() {
     assert_eq!((retention.retain_ms, retention.states), (30 * DAY_MS, 2));
     assert!(is_stored(&cluster, 1));
 }
+
+#[test]
+fn a_cluster_that_a_wrong_clock_has_misdated_recovers() {
+    let (mut cluster, epoch) = retained(2);
+    let begun_ms = cluster.now_ms;
+    cluster.now_ms += 20 * DAY_MS;
+    for journal in [10, 11] {
+        push_journal(&mut cluster, epoch, journal);
+        wait(&mut cluster, HOUR_MS);
+    }
+    cluster.mutate(release(epoch, [1])).unwrap();
+    retain(&mut cluster, DAY_MS);
+    let abandoned = Box::new(record(20, Stream::Data, &BACKENDS));
+    cluster.internal(Command::DiscardStripe(abandoned)).unwrap();
+    let [expired, valid] = [(1, 1), (2, HOUR_MS)].map(|(byte, ttl_ms)| {
+        let (hash, role) = ([byte; 32], qsfs_types::api::Role::Client);
+        cluster
+            .mutate(Mutation::CreateToken { hash, role, ttl_ms })
+            .unwrap();
+        let csr = [0; 32];
+        Command::ConsumeToken { hash, role, csr }
+    });
+    wait(&mut cluster, 2);
+
+    cluster.now_ms -= 20 * DAY_MS;
+    let now_ms = cluster.now_ms;
+    cluster.internal(Command::SetTimeBack(now_ms)).unwrap();
+    let state = cluster.state();
+    assert_eq!(state.log_time_ms().unwrap(), now_ms);
+    let states = state.retained_states(VOLUME, 0, 10).unwrap();
+    let ages: Vec<_> = states
+        .iter()
+        .map(|state| state.time_ms - begun_ms)
+        .collect();
+    assert_eq!(ages, [0, 0, HOUR_MS]);
+    let shortening = state.retention(VOLUME).unwrap().shortening.unwrap();
+    assert_eq!(shortening.effective_ms, now_ms + 50 * DAY_MS - 2);
+    let (_, due_ms) = state.tombstones_due(BackendId(1), 1).unwrap()[0];
+    assert!(due_ms <= now_ms + HOUR_MS);
+    assert_eq!(
+        state.audit_events(0, 10).unwrap().last().unwrap().time_ms,
+        now_ms
+    );
+    assert!(cluster.internal(expired).is_err() && cluster.internal(valid).is_ok());
+
+    // No state expires earlier than it would have without the correction.
+    retain(&mut cluster, 30 * DAY_MS);
+    wait(&mut cluster, 50 * DAY_MS - 1);
+    assert!(cluster.state().retained_state(VOLUME, 1).unwrap().is_some());
+    wait(&mut cluster, 1);
+    assert!(cluster.state().retained_state(VOLUME, 1).unwrap().is_none());
+    assert!(cluster.acquire(2, false).is_some());
+}

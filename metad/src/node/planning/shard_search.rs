@@ -1,0 +1,257 @@
+//! Finds the shards that were moved or re-encoded after the backup from which the cluster was restored.
+//!
+//! ```text
+//! keys of a backend -> a shard that its record does not name, while the record's own shards are missing
+//!     -> the same stripe on other backends: SwapShard
+//!     -> too few of them, and another stripe of the same object: ReplaceStripe
+//! ```
+//!
+//! No key of a volume is needed, so this covers the records that only retained states have. Each backend is searched
+//! once, when its agent has connected. Only keys are listed; headers are read only for shards that have moved.
+
+use super::leader_memory::LeaderMemory;
+use crate::node::consensus::Consensus;
+use crate::state::command::Command;
+use futures::future::join_all;
+use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_link::Class;
+use qsfs_proto::api::{Intent, Mutation, RESTORED_GRACE_MS, Role, ShardReport, Verdict};
+use qsfs_proto::ca::CertificateAuthority;
+use qsfs_proto::ticks::next_tick;
+use qsfs_shards::ShardClients;
+use qsfs_shards::scan::{locate, stripe_of};
+use qsfs_shards::stripes::assemble_one;
+use qsfs_zstor::codec::Stripe;
+use qsfs_zstor::id::BackendId;
+use qsfs_zstor::piece::PieceKey;
+use qsfs_zstor::record::{EncodingRecord, ShardState};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Pause after the search of a backend has failed.
+const FAILURE_PAUSE: Duration = Duration::from_secs(30);
+/// The life of the certificate for the search of one backend.
+const CERTIFICATE_LIFE: Duration = Duration::from_secs(7 * 24 * 3_600);
+
+type SearchFailure = Box<dyn std::error::Error + Send + Sync>;
+
+/// The time of a restore in seconds since the epoch, and the backends that were searched since.
+type Searched = (u64, BTreeSet<BackendId>);
+
+/// The task that searches. It works only while this node leads a cluster that was restored recently.
+pub(crate) struct ShardSearch {
+    pub(crate) consensus: Consensus,
+    pub(crate) memory: Arc<LeaderMemory>,
+    pub(crate) authority: CertificateAuthority,
+    /// The file that keeps a restart from repeating the search.
+    pub(crate) path: PathBuf,
+}
+
+/// The search of one backend.
+struct BackendSearch<'a> {
+    consensus: &'a Consensus,
+    memory: &'a LeaderMemory,
+    clients: ShardClients,
+    /// The backends that are not retired.
+    backends: Vec<BackendId>,
+}
+
+impl ShardSearch {
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self) {
+        let saved = std::fs::read(&self.path).unwrap_or_default();
+        let mut searched: Searched = serde_json::from_slice(&saved).unwrap_or_default();
+        loop {
+            next_tick(LOOK_EVERY).await;
+            for backend in self.unsearched(&mut searched).unwrap_or_default() {
+                if let Err(error) = self.search(backend).await {
+                    tracing::info!(%backend, %error, "the search for moved shards has failed; it is tried again");
+                    tokio::time::sleep(FAILURE_PAUSE).await;
+                    continue;
+                }
+                searched.1.insert(backend);
+                let bytes = serde_json::to_vec(&searched).expect("numbers always encode");
+                if let Err(error) = atomic_file::replace(&self.path, &bytes, FileMode::Private) {
+                    tracing::debug!(%error, "cannot note which backends were searched");
+                }
+            }
+        }
+    }
+
+    /// Returns the backends that can be searched now. A cluster that was restored as a test has no connected agents.
+    fn unsearched(&self, searched: &mut Searched) -> Option<Vec<BackendId>> {
+        let machine = self.consensus.machine();
+        let restored_s = machine.read(|state| state.restarted_at_s()).ok()?;
+        if self.consensus.now_ms() >= restored_s.saturating_mul(1_000) + RESTORED_GRACE_MS {
+            return None;
+        }
+        if searched.0 != restored_s {
+            *searched = (restored_s, BTreeSet::new());
+        }
+        let mut backends = machine.read(|state| state.backends()).ok()?;
+        self.memory.with_term(|term| {
+            backends.retain(|backend| term.sessions.contains_key(&backend.agent));
+        })?;
+        backends
+            .retain(|backend| backend.verdict == Verdict::Up && backend.intent != Intent::Retire);
+        let ids = backends.iter().map(|backend| backend.id);
+        Some(ids.filter(|id| !searched.1.contains(id)).collect())
+    }
+
+    async fn search(&self, backend: BackendId) -> Result<(), SearchFailure> {
+        let mut backends = self.consensus.machine().read(|state| state.backends())?;
+        backends.retain(|backend| backend.intent != Intent::Retire);
+        let admin = self
+            .authority
+            .issue_for(Role::Admin, "search", CERTIFICATE_LIFE)?;
+        let search = BackendSearch {
+            consensus: &self.consensus,
+            memory: &self.memory,
+            clients: ShardClients::new(&backends, &admin)?.in_class(Class::Background),
+            backends: backends.iter().map(|backend| backend.id).collect(),
+        };
+        let mut cursor = None;
+        while let Some(page) = search
+            .clients
+            .client(backend)?
+            .scan(cursor.as_deref())
+            .await?
+        {
+            let keys = page
+                .entries
+                .iter()
+                .filter_map(|entry| PieceKey::from_bytes(&entry.key));
+            for key in keys.filter(|key| key.piece == 0).collect::<Vec<_>>() {
+                search.check(backend, key).await?;
+            }
+            cursor = Some(page.cursor);
+        }
+        Ok(())
+    }
+}
+
+impl BackendSearch<'_> {
+    fn record(&self, key: PieceKey) -> Result<Option<EncodingRecord>, SearchFailure> {
+        let machine = self.consensus.machine();
+        Ok(machine.read(|state| state.record(key.volume, key.datafile))?)
+    }
+
+    /// Corrects the record of the shard that begins with this piece, if need be.
+    async fn check(&self, backend: BackendId, key: PieceKey) -> Result<(), SearchFailure> {
+        let Some(record) = self.record(key)? else {
+            return Ok(());
+        };
+        let shard = record.shards.get(key.shard as usize);
+        if record.salt == key.salt && shard.is_none_or(|shard| shard.backend == backend) {
+            return Ok(());
+        }
+        let name = (key.volume, key.datafile);
+        let is_rebuilt = self
+            .memory
+            .with_term(|term| term.facts.running.contains_key(&name));
+        if is_rebuilt.ok_or("this node does not lead any more")? {
+            return Ok(());
+        }
+        let stripe = Stripe::of(&record)?;
+        let missing = self.missing_shards(&record, &stripe).await;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let missing = self.follow_moves(record.clone(), &stripe, missing).await;
+        if record.salt != key.salt && missing > record.geometry.parity() {
+            self.follow_reencoding(backend, key).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the shards that are not where the record says, or whose backend does not answer.
+    async fn missing_shards(&self, record: &EncodingRecord, stripe: &Stripe) -> Vec<u32> {
+        let probe = async |index, backend| {
+            let key = stripe.piece_key(index, 0);
+            stripe_of(&self.clients, backend, key)
+                .await
+                .is_none()
+                .then_some(index)
+        };
+        let probes = (0..)
+            .zip(&record.shards)
+            .map(|(index, shard)| probe(index, shard.backend));
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// Points the missing shards of a record to their copies on other backends. Returns how many are still missing.
+    async fn follow_moves(
+        &self,
+        mut record: EncodingRecord,
+        stripe: &Stripe,
+        mut missing: Vec<u32>,
+    ) -> usize {
+        let mut copies = locate(&self.clients, stripe, &self.backends).await;
+        copies.retain(|copy| copy.hash == Some(record.shards[copy.shard as usize].hash));
+        // A swap is refused while its backend still seems to have another shard, so each copy is tried twice.
+        for copy in [&copies[..], &copies[..]].concat() {
+            let swap = Mutation::SwapShard {
+                volume: record.volume,
+                datafile: record.datafile,
+                shard: copy.shard,
+                from: record.shards[copy.shard as usize].backend,
+                to: copy.backend,
+                version: record.version,
+            };
+            if missing.contains(&copy.shard) && self.commit(Command::Mutation(swap)).await {
+                record.version += 1;
+                missing.retain(|shard| *shard != copy.shard);
+            }
+        }
+        missing.len()
+    }
+
+    /// Gives a record whose shards are lost the stripe of this piece, if that is readable.
+    async fn follow_reencoding(
+        &self,
+        backend: BackendId,
+        key: PieceKey,
+    ) -> Result<(), SearchFailure> {
+        let Some((old, stripe)) = self
+            .record(key)?
+            .zip(stripe_of(&self.clients, backend, key).await)
+        else {
+            return Ok(());
+        };
+        let shards = locate(&self.clients, &stripe, &self.backends).await;
+        let found = assemble_one(&self.clients, stripe, shards, None, &self.backends).await;
+        let Some(mut new) = found.record.filter(|_| found.readable) else {
+            return Ok(());
+        };
+        new.version = old.version;
+        let mut reports = Vec::new();
+        for (index, shard) in (0..).zip(&mut new.shards) {
+            let state = std::mem::replace(&mut shard.state, ShardState::Stored);
+            reports.extend((state != ShardState::Stored).then_some(ShardReport {
+                volume: key.volume,
+                datafile: key.datafile,
+                shard: index,
+                backend: shard.backend,
+                state,
+                by_scrub: false,
+            }));
+        }
+        // The state refuses a stripe of other contents.
+        if self.commit(Command::ReplaceStripe(Box::new(new))).await && !reports.is_empty() {
+            self.commit(Command::Mutation(Mutation::ReportShards { reports }))
+                .await;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the command was applied. If it was not, another shard of the stripe leads to another attempt.
+    async fn commit(&self, command: Command) -> bool {
+        let outcome = self.consensus.propose_internal(command).await;
+        outcome
+            .inspect_err(|error| tracing::debug!(?error, "a record was not corrected"))
+            .is_ok()
+    }
+}

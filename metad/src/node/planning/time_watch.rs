@@ -1,0 +1,87 @@
+//! Notices that leader time is not the time of the majority. Leader time cannot jump within a term, because the leader
+//! compares its readings. So the leader begins its planning again, as after an election.
+
+use crate::node::consensus::Consensus;
+use crate::node::consensus::majority_clock::TOLERANCE_MS;
+use crate::state::command::Command;
+use qsfs_proto::clock::format_utc;
+use qsfs_proto::cluster_clock;
+use qsfs_proto::ticks::next_tick;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// How leader time is wrong.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum TimeError {
+    /// The term has begun before the time of day was known.
+    Behind,
+    /// A wrong clock has moved log time ahead.
+    Ahead,
+}
+
+/// Completes when leader time must be set. `was_certain` says whether the term has begun at a certain time.
+///
+/// In a term that has begun at a certain time, leader time never jumps ahead. Nodes may share one clock, and a jump of
+/// that clock would end all retention at once.
+pub(super) async fn until_wrong(consensus: &Consensus, mut was_certain: bool) -> TimeError {
+    let mut ahead_since = None;
+    loop {
+        let (certain_ms, now_ms) = (consensus.certain_ms(), consensus.now_ms());
+        cluster_clock::note(certain_ms.map_or(now_ms, |certain_ms| certain_ms.min(now_ms)));
+        if let Some(certain_ms) = certain_ms
+            && !std::mem::replace(&mut was_certain, true)
+            && certain_ms > now_ms + TOLERANCE_MS
+        {
+            return TimeError::Behind;
+        }
+        match certain_ms.filter(|certain_ms| {
+            now_ms > certain_ms + TOLERANCE_MS && is_credible(consensus, *certain_ms)
+        }) {
+            None => ahead_since = None,
+            Some(certain_ms) => {
+                // After a power cut, all clocks may be behind until they have reached their time servers.
+                let settings = consensus.machine().read(|state| state.settings());
+                let patience = Duration::from_millis(settings.unwrap_or_default().lost_after_ms);
+                if ahead_since.get_or_insert_with(Instant::now).elapsed() >= patience
+                    && consensus
+                        .can_propose(&Command::SetTimeBack(certain_ms))
+                        .await
+                {
+                    return TimeError::Ahead;
+                }
+            }
+        }
+        next_tick(LOOK_EVERY).await;
+    }
+}
+
+/// Whether log time may be set back to this time. The word of one clock is not enough, and machines without a battery
+/// for their clocks agree on a time before the cluster existed.
+fn is_credible(consensus: &Consensus, time_ms: u64) -> bool {
+    let server = consensus.raft().server_metrics();
+    let voters = server.borrow().membership_config.voter_ids().count();
+    let cluster = consensus.machine().read(|state| state.cluster());
+    voters > 1 && matches!(cluster, Ok(Some(cluster)) if cluster.created_ms <= time_ms)
+}
+
+/// Sets log time back to the time of the majority. Leader time must be stopped.
+pub(super) async fn set_back(consensus: &Consensus) {
+    let Some(time_ms) = consensus.certain_ms() else {
+        return;
+    };
+    let time = format_utc(time_ms);
+    match consensus
+        .propose_internal(Command::SetTimeBack(time_ms))
+        .await
+    {
+        Ok(_) => {
+            tracing::warn!(%time, "a wrong clock had moved the time of the cluster ahead; it is set back")
+        }
+        Err(error) => tracing::warn!(
+            ?error,
+            "the time of the cluster is ahead, and cannot be set back yet"
+        ),
+    }
+}
