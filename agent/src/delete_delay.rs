@@ -8,6 +8,8 @@
 //! A deletion is answered as soon as it is in the list. So metad does not repeat the order, and no longer counts the
 //! space as returning. The piece stays where it is, and a recovery finds it.
 //!
+//! The delay must be over by the clock of this machine and by that of the cluster, so neither can shorten it.
+//!
 //! Invariants: every deletion and every change of a valid piece by the agent goes through a [`DelayingStore`]; a piece
 //! is deleted only while its entry is locked and unchanged, so a rebuild that reuses the piece either keeps it or finds
 //! it gone.
@@ -23,7 +25,7 @@ use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::api::MetadError;
-use qsfs_proto::clock::now_ms;
+use qsfs_proto::cluster_clock::{self, earliest_ms, latest_ms};
 use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use qsfs_zstor::piece::PieceKey;
@@ -40,6 +42,8 @@ use waiting_list::{WaitingList, WaitingPiece, WaitingReason};
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Pause after metad or the list has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// The time of the cluster can seem to go back by this much, because some answers are on their way for longer.
+const CLOCK_SLACK_MS: u64 = 10_000;
 /// Maximum number of pieces that are deleted in one round.
 const ROUND_PIECES_MAX: usize = 256;
 /// Maximum number of concurrent deletions.
@@ -154,9 +158,9 @@ impl DeleteDelay {
         }
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         if let Ok(told_ms) = text.parse::<u64>() {
-            return told_ms.saturating_add(self.delay_ms()) <= now_ms();
+            return told_ms.saturating_add(self.delay_ms()) <= earliest_ms();
         }
-        match atomic_file::replace(&path, now_ms().to_string().as_bytes(), FileMode::Private) {
+        match atomic_file::replace(&path, latest_ms().to_string().as_bytes(), FileMode::Private) {
             Ok(()) => {
                 tracing::info!(%backend, "the backend is retired, and is closed after the delay of deletions")
             }
@@ -178,7 +182,7 @@ impl DeleteDelay {
             self.open_list(&data);
         }
         loop {
-            match self.delete_due(cluster.as_ref(), now_ms()).await {
+            match self.delete_due(cluster.as_ref(), earliest_ms()).await {
                 Ok(ROUND_PIECES_MAX) => {}
                 Ok(_) => next_tick(LOOK_EVERY).await,
                 Err(error) => {
@@ -214,7 +218,10 @@ impl DeleteDelay {
                 records.insert((volume, record.datafile), record);
             }
         }
-        if is_restored() {
+        // The first answers of metad may have shown that the clock of this machine is ahead.
+        let is_early =
+            cluster_clock::heard_ms().is_some_and(|heard_ms| heard_ms + CLOCK_SLACK_MS < now_ms);
+        if is_restored() || is_early {
             return Ok(0);
         }
         let count = due.len();

@@ -7,6 +7,7 @@
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::api::LABEL_FILE;
 use qsfs_proto::clock::format_rfc3339;
+use qsfs_proto::cluster_clock;
 use qsfs_zdb::server::FORMER_LABEL_PREFIX;
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -29,7 +30,9 @@ pub(crate) fn replace_label(
 ) -> io::Result<()> {
     let dir = path.parent().ok_or(ErrorKind::NotFound)?;
     let period_ms = delay_ms / PERIODS;
-    let oldest = name_at(now_ms.saturating_sub(delay_ms.saturating_add(period_ms)));
+    // The cluster can only keep old labels for longer, because it may be in hostile hands.
+    let reached_ms = cluster_clock::heard_ms().map_or(now_ms, |heard_ms| heard_ms.min(now_ms));
+    let oldest = name_at(reached_ms.saturating_sub(delay_ms.saturating_add(period_ms)));
     let period = name_at(now_ms.saturating_sub(period_ms))..=name_at(now_ms);
     let prefix = format!("{LABEL_FILE}.until-");
     let mut has_recent = false;

@@ -5,7 +5,7 @@ use super::waiting_list::{LockedEntry, WaitingReason};
 use crate::backends::store::{BackendStore, BackendStoreError, DamagedPiece, StoredKeyPage};
 use async_trait::async_trait;
 use bytes::Bytes;
-use qsfs_proto::clock::now_ms;
+use qsfs_proto::cluster_clock::latest_ms;
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::piece::{PieceKey, verify_piece};
 use std::sync::Arc;
@@ -62,7 +62,9 @@ impl BackendStore for DelayingStore {
             let entry = entry.as_mut().ok_or_else(no_list)?;
             // A repeated attempt does not prolong the wait.
             if entry.reason() != Some(WaitingReason::Replace) {
-                entry.put(WaitingReason::Replace, bytes, now_ms()).await?;
+                entry
+                    .put(WaitingReason::Replace, bytes, latest_ms())
+                    .await?;
             }
             return Err(BackendStoreError::Unavailable(
                 "it keeps a valid piece with other bytes until its --delete-delay is over"
@@ -86,7 +88,7 @@ impl BackendStore for DelayingStore {
         // The piece may have been in use again since an earlier order, so the newest order counts. The exception is the
         // cleanup after each rebuild that a piece has blocked, which would keep that piece forever.
         if entry.reason() != Some(WaitingReason::Replace) {
-            entry.put(WaitingReason::Delete, bytes, now_ms()).await?;
+            entry.put(WaitingReason::Delete, bytes, latest_ms()).await?;
         }
         Ok(true)
     }

@@ -4,6 +4,7 @@ use crate::jobs::JobOutcome;
 use crate::jobs::leftovers::Leftovers;
 use crate::jobs::rebuild::Rebuilder;
 use crate::testing::Bench;
+use qsfs_proto::clock::now_ms;
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::piece::encode_piece;
 use tokio_util::sync::CancellationToken;

@@ -150,6 +150,8 @@ pub struct ScrubPlanner {
     interval_ms: u64,
     bytes_per_s: u64,
     not_before_ms: u64,
+    /// The time of the last step.
+    stepped_ms: u64,
     retry: Backoff,
     found: u64,
 }
@@ -168,6 +170,7 @@ impl ScrubPlanner {
             interval_ms: 0,
             bytes_per_s: ClusterSettings::default().scrub_bytes_per_s,
             not_before_ms: 0,
+            stepped_ms: 0,
             retry: Backoff::new(
                 Duration::from_millis(RETRY_MS_MIN),
                 Duration::from_millis(RETRY_MS_MAX),
@@ -196,6 +199,11 @@ impl ScrubPlanner {
 
     /// Handles an event and returns the resulting actions.
     pub fn step(&mut self, now_ms: u64, event: ScrubEvent) -> Vec<ScrubAction> {
+        // A clock that is set back must delay neither the next shard nor the next scrub.
+        let back_ms = std::mem::replace(&mut self.stepped_ms, now_ms).saturating_sub(now_ms);
+        self.not_before_ms = self.not_before_ms.saturating_sub(back_ms);
+        self.cursor.last_scrub_ms = self.cursor.last_scrub_ms.min(now_ms);
+        self.cursor.since_ms = self.cursor.since_ms.min(now_ms);
         let mut actions = Vec::new();
         match event {
             ScrubEvent::Tick => {}

@@ -284,7 +284,9 @@ impl ObjectStore {
         let Some(all) = self.directory(Ino::ROOT, UPLOADS_NAME).await? else {
             return Ok(());
         };
-        let oldest = SystemTime::now().checked_sub(age_max).map(Time::from);
+        let now = SystemTime::UNIX_EPOCH
+            + Duration::from_millis(qsfs_proto::cluster_clock::earliest_ms());
+        let oldest = now.checked_sub(age_max).map(Time::from);
         for entry in self.entries(all.ino).await? {
             let Ok(bucket) = String::from_utf8_lossy(&entry.name).parse().map(Ino) else {
                 continue;
