@@ -305,6 +305,7 @@ impl Session {
             session.fetcher().set_shared();
             session.stranded.set_awaits_term(true);
             session.answers_from_tail = !sharing.leader_async;
+            session.follow_rolled_back_key(&view.volume)?;
         }
         if let Some(lease) = &lease {
             session.agree_on_key(lease, &view.volume).await?;

@@ -120,13 +120,28 @@ impl Session {
         lease: &HeldLease,
         volume: &Volume,
     ) -> Result<(), MountError> {
-        let dir = self.local().dir();
-        let key = self.context.key.lock().clone();
-        if !self.rollbacks.is_after_restore() {
-            return keys::announce(self.context.cluster.as_ref(), lease, dir, &key).await;
+        if self.rollbacks.is_after_restore() {
+            return self.follow_rolled_back_key(volume);
         }
-        if key.generations().count() > 1 {
-            let key = key_up_to(&RecoveryKit::load(&dir.kit())?, volume.key_id);
+        let key = self.context.key.lock().clone();
+        keys::announce(
+            self.context.cluster.as_ref(),
+            lease,
+            self.local().dir(),
+            &key,
+        )
+        .await
+    }
+
+    /// After a rollback, makes the key of the volume the key of this session. Shared mounts that do not lead need it
+    /// for their link.
+    pub(super) fn follow_rolled_back_key(&self, volume: &Volume) -> Result<(), MountError> {
+        let is_rotated = self.context.key.lock().generations().count() > 1;
+        if self.rollbacks.is_after_restore() && is_rotated {
+            let key = key_up_to(
+                &RecoveryKit::load(&self.local().dir().kit())?,
+                volume.key_id,
+            );
             *self.context.key.lock() = key.ok_or_else(|| MountError::WrongKey {
                 volume: volume.name.to_string(),
                 reason: KitError::FormerKey.to_string(),
