@@ -10,12 +10,14 @@ use parking_lot::Mutex;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Maximum number of datafiles whose losses wait to be taken. Further losses count for the oldest of them.
 const DATAFILES_MAX: usize = 65_536;
 /// Maximum number of compaction's datafiles whose origin is remembered. The oldest are forgotten.
 const ORIGINS_MAX: usize = 4_096;
+/// A file that is freed is dated back to the loss of its name by at most this time.
+const REAP_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// What the files have lost since the losses were last taken.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -33,6 +35,8 @@ struct CountedLosses {
     losses: Losses,
     /// For each datafile that compaction has written, the oldest datafile from which its bytes came.
     origins: BTreeMap<DatafileId, DatafileId>,
+    /// When the first name was removed since files were last freed. On shared mounts, they are freed seconds later.
+    unlinked_at: Option<Instant>,
 }
 
 impl CountedLosses {
@@ -115,6 +119,22 @@ impl Namespace {
                 counted.add_copy(*source, copy.datafile);
             }
             return;
+        }
+        match operation.action {
+            Action::Unlink { reap: false, .. } | Action::Rename { reap: false, .. } => {
+                counted
+                    .unlinked_at
+                    .take_if(|at| at.elapsed() > REAP_DELAY_MAX);
+                counted.unlinked_at.get_or_insert_with(Instant::now);
+            }
+            Action::Reap { .. } => {
+                let unlinked_at = counted
+                    .unlinked_at
+                    .take()
+                    .filter(|at| at.elapsed() <= REAP_DELAY_MAX);
+                counted.losses.since = counted.losses.since.into_iter().chain(unlinked_at).min();
+            }
+            _ => {}
         }
         let is_share = matches!(operation.action, Action::Share { .. });
         // The operation is in the journal already, so it cannot fail any more.
