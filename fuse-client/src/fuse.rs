@@ -49,7 +49,7 @@ pub use qsfs_volume::error::FuseError;
 pub(crate) use connection::SavedConnection;
 
 use crate::replace::InheritedMount;
-use adapter::{Adapter, KnownInodes, SharedAdapter};
+use adapter::{Adapter, KnownInodes, LocalProcesses, SharedAdapter};
 use caller_identity::CallerIds;
 use connection::KernelOffer;
 use fuser::{Config, Filesystem, INodeNo, MountOption, Notifier, SessionACL};
@@ -210,16 +210,18 @@ pub fn mount_shared(
         .map(Arc::downgrade)
         .unwrap_or_default();
     let adapter = SharedAdapter::new(
-        mount,
+        Arc::clone(&mount),
         runtime.clone(),
         options.flags,
         starting.parts.clone(),
     );
     let invalidating = adapter.invalidate_mappings();
     let ended = starting.parts.ended.subscribe();
-    starting.finish(adapter, filesystem, |_| {
+    let handle = starting.finish(adapter, filesystem, |_| {
         spawn_until_ended(&runtime, invalidating.boxed(), ended)
-    })
+    })?;
+    mount.know_processes(Box::new(LocalProcesses::of(&handle.mount_point)));
+    Ok(handle)
 }
 
 /// What an adapter shares with the handle of its mount.

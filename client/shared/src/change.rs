@@ -105,22 +105,24 @@ impl Change {
         }
     }
 
-    /// Returns the files whose buffered writes must reach the leader before this change. That includes a file that
-    /// gets a name, so that the name never shows the file half written.
-    pub(crate) fn files(&self, filesystem: &FileSystem) -> Vec<Ino> {
+    /// Whether this change may free space.
+    pub(crate) const fn may_free_space(&self) -> bool {
+        match self {
+            Self::SetAttr { change, .. } => change.size.is_some(),
+            Self::Unlink { .. } | Self::Rename { .. } | Self::RemovePath(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns the files whose buffered writes must reach the leader before this change, apart from those that get a
+    /// name.
+    pub(crate) fn files(&self) -> Vec<Ino> {
         match self {
             Self::Create { .. } | Self::Unlink { .. } | Self::Rmdir { .. } => Vec::new(),
+            Self::Rename { .. } | Self::Link { .. } => Vec::new(),
             // These name the version of their file, which is known only after a flush.
             Self::PutPath(_) | Self::RemovePath(_) => Vec::new(),
-            Self::Rename {
-                from: (parent, name),
-                ..
-            } => {
-                let found = filesystem.lookup(*parent, name).ok().flatten();
-                found.map(|file| file.ino).into_iter().collect()
-            }
-            Self::Link { ino, .. }
-            | Self::SetAttr { ino, .. }
+            Self::SetAttr { ino, .. }
             | Self::SetXattr { ino, .. }
             | Self::SetAcl { ino, .. }
             | Self::RemoveXattr { ino, .. }

@@ -15,9 +15,9 @@ pub enum SharedError {
     /// The mount has given up waiting for the leader. A change may have taken effect or not.
     #[error("{0}")]
     Unavailable(String),
-    /// This machine has lost its locks on the file, so another machine may have changed it.
+    /// This machine has lost its locks on the file, or a lock of the program, so another machine may have made changes.
     #[error(
-        "this mount was cut off and has lost its locks on the file; close the file and open it again"
+        "this mount was cut off and has lost its locks; close the locked files and open them again"
     )]
     LocksLost,
 }

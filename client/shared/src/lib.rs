@@ -34,6 +34,8 @@ pub use locks::{FileLock, LockFamily};
 pub use mount::{
     FileHandle, MountIdentity, SharedMount, SharedOptions, WRITE_BYTES_MAX, WriteMode,
 };
+#[doc(hidden)]
+pub use mount::{Processes, on_behalf_of};
 #[cfg(feature = "seeded-bugs")]
 pub use seeded_bugs::SeededBug;
 

@@ -6,11 +6,15 @@ mod files;
 mod link;
 mod locking;
 mod names;
+mod programs;
+mod publishing;
 mod replica;
+mod space_waits;
 mod write_buffer;
 mod writes;
 
 pub use files::FileHandle;
+pub use programs::{Processes, on_behalf_of};
 pub use writes::{WRITE_BYTES_MAX, WriteMode};
 
 use crate::error::SharedError;
@@ -22,14 +26,17 @@ use crate::recent_records::RecentRecords;
 use calls::CallSlots;
 use contact::Contact;
 use files::OpenFiles;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
+use programs::LostLocks;
+use publishing::{FailedFiles, RecentParents};
 use qsfs_fs::filesystem::FileSystem;
 use qsfs_fs::namespace::{MountId, Operation, OperationListener};
 use qsfs_types::api::SharedReport;
 use qsfs_types::clock::millis;
 use qsfs_zstor::id::ClientId;
 use replica::Replica;
-use std::sync::{Arc, Weak};
+use space_waits::SpaceWaits;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -76,6 +83,12 @@ pub struct SharedMount {
     /// Makes the link begin again.
     greeting_outdated: Notify,
     files: Mutex<OpenFiles>,
+    failed_files: Mutex<FailedFiles>,
+    recent_parents: Mutex<RecentParents>,
+    /// This lock is taken after that of a buffer, and before that of `state`.
+    lost_locks: RwLock<LostLocks>,
+    processes: OnceLock<Box<dyn Processes>>,
+    space_waits: SpaceWaits,
     slots: CallSlots,
     /// One permit for each byte that may still be buffered.
     buffer_room: Arc<Semaphore>,
@@ -131,6 +144,11 @@ impl SharedMount {
             settled: Notify::new(),
             greeting_outdated: Notify::new(),
             files: Mutex::default(),
+            failed_files: Mutex::default(),
+            recent_parents: Mutex::default(),
+            lost_locks: RwLock::default(),
+            processes: OnceLock::new(),
+            space_waits: SpaceWaits::default(),
             slots: CallSlots::default(),
             buffer_room: Arc::new(Semaphore::new(BUFFERED_BYTES_MAX)),
         })

@@ -10,7 +10,7 @@ mod shared;
 mod writes;
 
 pub(super) use known_inodes::{KnownInodes, SavedKnownInodes};
-pub(super) use shared::SharedAdapter;
+pub(super) use shared::{LocalProcesses, SharedAdapter};
 
 use super::caller_identity::{CallerIds, readable_xattrs};
 use super::connection::KernelOffer;

@@ -169,6 +169,22 @@ impl Following {
                 self.outdated.add_attributes(*ino);
                 return Ok(());
             }
+            // A program in a moved directory must ask for its attributes before it follows `..`.
+            Action::Rename {
+                parent,
+                name,
+                new_parent,
+                new_name,
+                ..
+            } if parent != new_parent => {
+                for (parent, name) in [(parent, name), (new_parent, new_name)] {
+                    let found = namespace.lookup(*parent, name)?;
+                    if let Some(moved) = found.filter(|file| file.kind() == libc::S_IFDIR) {
+                        self.outdated.add_attributes(moved.ino);
+                    }
+                }
+                return Ok(());
+            }
             Action::ContinueRestore => return self.settle(namespace),
             _ => return Ok(()),
         };

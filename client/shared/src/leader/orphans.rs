@@ -31,13 +31,21 @@ impl Leader {
 
     async fn reap_closed(&self) -> Result<(), FsError> {
         let orphans = blocking(|| self.filesystem.namespace().orphans())?;
+        // A file that is linked and unlinked again meanwhile may have had a name when its mount reported.
+        let changed_at = |ino: Ino| self.filesystem.getattr(ino).ok().map(|file| file.ctime);
+        let orphans: Vec<_> = blocking(|| {
+            orphans
+                .into_iter()
+                .map(|ino| (ino, changed_at(ino)))
+                .collect()
+        });
         let sequence = self.applied();
         let open = match orphans.is_empty() {
             true => BTreeSet::new(),
             false => self.open_orphans_at(sequence).await,
         };
         let (kept, closed): (Vec<_>, Vec<_>) =
-            orphans.into_iter().partition(|ino| open.contains(ino));
+            orphans.into_iter().partition(|(ino, _)| open.contains(ino));
         for files in closed.chunks(REAPED_AT_ONCE) {
             if !self.has_lease() {
                 return Err(FsError::ReadOnly("the lease may have ended"));
@@ -46,13 +54,14 @@ impl Leader {
             let reaped = blocking(|| {
                 files
                     .iter()
-                    .try_for_each(|ino| self.filesystem.reap(*ino, Time::now()))
+                    .filter(|(ino, before)| changed_at(*ino) == *before)
+                    .try_for_each(|(ino, _)| self.filesystem.reap(*ino, Time::now()))
             });
             self.state.lock().reaped_at = Some(self.host.now());
             reaped?;
             tokio::task::yield_now().await;
         }
-        self.state.lock().open_orphans = kept.into_iter().collect();
+        self.state.lock().open_orphans = kept.into_iter().map(|(ino, _)| ino).collect();
         Ok(())
     }
 

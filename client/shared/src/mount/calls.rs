@@ -3,6 +3,7 @@
 
 use super::files::LockWitness;
 use super::link::Link;
+use super::space_waits::Waiter;
 use super::{Result, SharedMount};
 use crate::error::SharedError;
 use crate::protocol::{Answer, Call, Reply, Request};
@@ -83,25 +84,28 @@ impl Drop for Slot<'_> {
 pub(super) trait PreparedCall: Send {
     /// Returns the call as it is sent on this link, or `None` if the link has ended.
     fn on(&mut self, link: &Arc<Link>) -> impl Future<Output = Result<Option<Call>>> + Send;
+
+    /// Returns those with whom the call shares its deadline if there is no space.
+    fn waiter(&self) -> Option<Waiter>;
 }
 
-impl PreparedCall for Call {
+/// A change that is not a buffered write.
+pub(super) struct ChangeCall<'a> {
+    pub(super) mount: &'a SharedMount,
+    pub(super) call: Call,
+    pub(super) thread: Option<u32>,
+}
+
+impl PreparedCall for ChangeCall<'_> {
     async fn on(&mut self, _link: &Arc<Link>) -> Result<Option<Call>> {
-        Ok(Some(self.clone()))
+        // The program may have lost a lock while the call has waited for this link.
+        self.mount.check_program(self.thread)?;
+        Ok(Some(self.call.clone()))
     }
-}
 
-/// Returns true after a pause if a request that was first sent at `begun` is to be sent again after this answer.
-pub(super) async fn is_repeated(answer: &Answer, begun: Instant) -> bool {
-    let repeats = match answer {
-        Answer::Again => true,
-        Answer::Failed { patience, .. } => begun.elapsed() < *patience,
-        _ => false,
-    };
-    if repeats {
-        tokio::time::sleep(RETRY_PAUSE).await;
+    fn waiter(&self) -> Option<Waiter> {
+        Waiter::of(self.thread)
     }
-    repeats
 }
 
 /// Returns the error that an answer stands for. An answer that does not fit the request is an error too.
@@ -113,6 +117,27 @@ pub(super) fn failure(answer: &Answer) -> SharedError {
 }
 
 impl SharedMount {
+    /// Returns true after a pause if a request that was first sent at `begun` is to be sent again after this answer.
+    pub(super) async fn is_repeated(
+        &self,
+        answer: &Answer,
+        begun: Instant,
+        waiter: Option<Waiter>,
+    ) -> bool {
+        let repeats = match answer {
+            Answer::Again => true,
+            Answer::Failed { patience, .. } if !patience.is_zero() => {
+                let waited = waiter.map(|waiter| self.space_waits.note_refusal(waiter));
+                waited.unwrap_or_else(|| begun.elapsed()) < *patience
+            }
+            _ => false,
+        };
+        if repeats {
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        repeats
+    }
+
     /// Has the leader carry out a change, and returns its result when the replica shows the change. The change is not
     /// sent any more once the locks that `witness` watches are lost.
     pub(super) async fn call(
@@ -139,7 +164,7 @@ impl SharedMount {
             else {
                 continue;
             };
-            if is_repeated(&answer, begun).await {
+            if self.is_repeated(&answer, begun, prepared.waiter()).await {
                 continue;
             }
             // A refusal waits too, because its cause may be an operation that is not settled.

@@ -1,6 +1,7 @@
 //! The open files of a mount, and reading them.
 
 use super::calls::failure;
+use super::programs::calling_thread;
 use super::replica::Subject;
 use super::write_buffer::WriteBuffer;
 use super::{Result, SharedMount};
@@ -23,11 +24,13 @@ pub(super) type OpenFiles = BTreeMap<Ino, (Arc<OpenFile>, usize)>;
 #[derive(Debug)]
 pub(super) struct OpenFile {
     pub(super) ino: Ino,
+    /// The directory in which the file was last seen, if that is known.
+    pub(super) parent: Mutex<Option<Ino>>,
     pub(super) buffer: Mutex<WriteBuffer>,
     /// The number of batches of writes that are settled or have failed.
     pub(super) finished: watch::Sender<u64>,
     /// Counts how often the mount has lost its locks on this file.
-    pub(super) lock_losses: Arc<AtomicU64>,
+    lock_losses: Arc<AtomicU64>,
     /// The owners that have asked for locks, each with the number of the handle that it has used last. The kernel
     /// gives the id of an owner that has ended to the next one at once, perhaps before its handle is released.
     pub(super) lock_owners: Mutex<BTreeMap<(LockFamily, u64), u64>>,
@@ -44,6 +47,11 @@ impl OpenFile {
             losses: Arc::clone(&self.lock_losses),
             seen: self.lock_losses.load(Ordering::Acquire),
         }
+    }
+
+    /// Makes all present handles and batches of the file fail.
+    pub(super) fn lose_locks(&self) {
+        self.lock_losses.fetch_add(1, Ordering::AcqRel);
     }
 
     pub(super) fn is_unnamed(&self) -> bool {
@@ -82,6 +90,8 @@ pub struct FileHandle {
     pub(super) has_written: AtomicBool,
     /// Tells the handles of one file apart.
     pub(super) number: u64,
+    /// The thread that has opened the file.
+    pub(super) opener: Option<u32>,
 }
 
 impl FileHandle {
@@ -102,6 +112,7 @@ impl SharedMount {
         let (file, handles) = files.entry(ino).or_insert_with(|| {
             let file = OpenFile {
                 ino,
+                parent: Mutex::default(),
                 buffer: Mutex::default(),
                 finished: watch::Sender::default(),
                 lock_losses: Arc::default(),
@@ -113,6 +124,9 @@ impl SharedMount {
             (Arc::new(file), 0)
         });
         *handles += 1;
+        if let Some(parent) = self.recent_parents.lock().of(ino) {
+            *file.parent.lock() = Some(parent);
+        }
         let failures = file.buffer.lock().failures;
         Ok(FileHandle {
             file: Arc::clone(file),
@@ -120,6 +134,7 @@ impl SharedMount {
             failures_seen: failures.into(),
             has_written: AtomicBool::default(),
             number: file.last_handle.fetch_add(1, Ordering::Relaxed),
+            opener: calling_thread(),
         })
     }
 

@@ -7,7 +7,6 @@ use super::{Result, SharedMount};
 use crate::error::SharedError;
 use crate::locks::{FileLock, LockFamily};
 use crate::protocol::{Answer, LockMode, Reply, Request, ToLeader};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio_util::sync::CancellationToken;
@@ -117,8 +116,8 @@ impl SharedMount {
     /// Waits until the writes to the file are settled. Fails if they are given up with EIO, as on a mount that is cut
     /// off. Only `close` and `fsync` report other failures, because programs do not expect such an errno here.
     async fn publish_writes(self: &Arc<Self>, handle: &FileHandle) -> Result<()> {
-        match self.failure_of_flush(&handle.file).await {
-            Some(libc::EIO) => Err(SharedError::Refused(libc::EIO)),
+        match self.try_flush(&handle.file).await {
+            Err(error) if error.errno() == libc::EIO => Err(error),
             _ => self.settle_answered().await,
         }
     }
@@ -127,13 +126,18 @@ impl SharedMount {
     pub async fn unlock(self: &Arc<Self>, handle: &FileHandle, range: FileLock) -> Result<()> {
         let mount = self.identity.mount;
         if self.state.lock().locks.held(mount, range).is_none() {
+            self.lost_locks.write().give_up(range);
             return handle.witness.check();
         }
         let published = self.publish_writes(handle).await;
+        // A mount that is cut off must first learn whether the lock is lost. If it is, the writes that the program has
+        // buffered for other files must be dropped.
+        drop(self.view().await);
         let link = self.update(|state| {
             state.locks.unlock(mount, range);
             state.contact.link.clone()
         });
+        self.lost_locks.write().give_up(range);
         // The link is used even without a read lease, so that the leader never keeps a lock that is gone here.
         let mut is_told = match link {
             Some(link) => link.ask(Request::Unlock(range)).await.is_some(),
@@ -183,21 +187,5 @@ impl SharedMount {
         file.closing
             .send_modify(|handles| *handles -= usize::from(!owners.is_empty()));
         flushed
-    }
-
-    /// Forgets all locks, because the leader has given them up. Every handle of a file that had locks fails from now
-    /// on, and what was written to such a file is dropped.
-    pub(super) fn lose_locks(&self) {
-        let locks = std::mem::take(&mut self.state.lock().locks);
-        let inodes: BTreeSet<_> = locks.all().map(|lock| lock.ino).collect();
-        for file in inodes.into_iter().filter_map(|ino| self.open_file(ino)) {
-            tracing::warn!(
-                ino = file.ino.0,
-                "this mount was cut off, and has lost its locks on a file"
-            );
-            let mut buffer = file.buffer.lock();
-            file.lock_losses.fetch_add(1, Ordering::AcqRel);
-            buffer.discard();
-        }
     }
 }

@@ -1,8 +1,11 @@
 //! The calls of programs that concern names and attributes.
 
+use super::calls::ChangeCall;
 use super::contact::View;
 use super::files::FileHandle;
+use super::programs::calling_thread;
 use super::replica::Subject;
+use super::space_waits::Waiter;
 use super::{Result, SharedMount};
 use crate::change::{Change, NewFile};
 use crate::error::SharedError;
@@ -20,6 +23,7 @@ impl SharedMount {
                 return Ok(None);
             };
             if self.until_current(&view, Subject::File(found.ino)).await? {
+                self.recent_parents.lock().note(found.ino, parent);
                 return Ok(Some(
                     self.attributes(&view.filesystem, found.ino)
                         .unwrap_or(found),
@@ -94,15 +98,23 @@ impl SharedMount {
         caller: Caller,
         through: Option<&FileHandle>,
     ) -> Result<u64> {
-        let files = change.files(&self.view().await?.filesystem);
-        for ino in files {
+        self.prepare_publishing(&change).await?;
+        for ino in change.files() {
             self.flush_inode(ino).await;
         }
+        let thread = calling_thread();
+        if let Some(waiter) = Waiter::of(thread).filter(|_| change.may_free_space()) {
+            self.space_waits.end(waiter);
+        }
         let content_bytes = change.content_bytes();
-        let call = Call::Change {
-            change,
-            uid: caller.uid,
-            gid: caller.gid,
+        let call = ChangeCall {
+            mount: self,
+            call: Call::Change {
+                change,
+                uid: caller.uid,
+                gid: caller.gid,
+            },
+            thread,
         };
         match content_bytes {
             0 => self.call(call, through.map(|handle| &handle.witness)).await,
@@ -120,6 +132,9 @@ impl SharedMount {
         if change != AttributeChange::default() {
             self.change(Change::SetAttr { ino, change }, caller, through)
                 .await?;
+        }
+        if change.size == Some(0) {
+            self.failed_files.lock().take(ino);
         }
         self.getattr(ino).await
     }
@@ -148,6 +163,7 @@ impl SharedMount {
                 None,
             )
             .await?);
+        self.recent_parents.lock().note(ino, parent);
         match self.getattr(ino).await {
             // The call has succeeded even if another machine has removed the new directory at once.
             Err(SharedError::Local(FsError::NotFound | FsError::Stale)) => {

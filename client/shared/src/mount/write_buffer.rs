@@ -1,10 +1,11 @@
 //! The writes to one file that are not settled. They are collected in batches, and each batch becomes one operation.
 //! There is no I/O here.
 
+use crate::error::SharedError;
 use bytes::Bytes;
 use qsfs_fs::filesystem::WriteRange;
 use qsfs_fs::namespace::{Attributes, Time};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -28,6 +29,8 @@ pub(super) struct Batch<Data> {
     pub(super) data: Data,
     pub(super) clear_privileges: bool,
     pub(super) written_at: Time,
+    /// The threads that have made the writes, as far as they are known.
+    pub(super) writers: BTreeSet<u32>,
     /// The room that the data takes in the buffers of the mount.
     room: OwnedSemaphorePermit,
     /// See [`WriteBuffer::needs_turn`].
@@ -53,7 +56,7 @@ pub(super) struct WriteBuffer {
     end: u64,
     /// The number of batches that have failed, and the errno of the last one.
     pub(super) failures: u64,
-    pub(super) errno: i32,
+    errno: i32,
 }
 
 /// How buffered writes change the attributes of their file.
@@ -102,6 +105,7 @@ pub(super) struct BufferedWrite<'a> {
     pub(super) clear_privileges: bool,
     /// The size of the file in the replica.
     pub(super) size: u64,
+    pub(super) thread: Option<u32>,
     pub(super) room: OwnedSemaphorePermit,
 }
 
@@ -113,6 +117,7 @@ impl WriteBuffer {
             data,
             clear_privileges,
             size,
+            thread,
             room,
         } = write;
         let start = range.offset.unwrap_or(self.end.max(size));
@@ -124,6 +129,7 @@ impl WriteBuffer {
                 data: data.to_vec(),
                 clear_privileges,
                 written_at,
+                writers: thread.into_iter().collect(),
                 room,
                 turn: None,
             });
@@ -140,6 +146,7 @@ impl WriteBuffer {
         batch.data.extend_from_slice(data);
         batch.clear_privileges |= clear_privileges;
         batch.written_at = written_at;
+        batch.writers.extend(thread);
         batch.room.merge(room);
         false
     }
@@ -174,6 +181,7 @@ impl WriteBuffer {
             data,
             clear_privileges,
             written_at,
+            writers,
             room,
             turn,
         } = self.open.take()?;
@@ -185,6 +193,7 @@ impl WriteBuffer {
             data: data.into(),
             clear_privileges,
             written_at,
+            writers,
             room,
             turn,
         });
@@ -201,6 +210,14 @@ impl WriteBuffer {
             self.errno = errno;
         }
         self.forget_end_if_empty();
+    }
+
+    /// Returns the last failure, if there have been more than `seen`.
+    pub(super) const fn failure_since(&self, seen: u64) -> super::Result<()> {
+        match self.failures > seen {
+            true => Err(SharedError::Refused(self.errno)),
+            false => Ok(()),
+        }
     }
 
     /// Drops the writes that are not sealed, and hides the sealed batches until their tasks have given them up.
@@ -227,6 +244,13 @@ impl WriteBuffer {
                 .iter()
                 .map(|batch| (&batch.ranges[..], &batch.data[..])),
         )
+    }
+
+    /// Returns the threads that have made the buffered writes.
+    pub(super) fn writers(&self) -> impl Iterator<Item = u32> {
+        let sealed = self.sealed.range(self.discarded..);
+        let open = self.open.iter().flat_map(|batch| &batch.writers);
+        sealed.flat_map(|batch| &batch.writers).chain(open).copied()
     }
 
     pub(super) fn has_appends(&self) -> bool {
@@ -296,6 +320,7 @@ mod tests {
                 data: b"x",
                 clear_privileges: false,
                 size: 2,
+                thread: None,
                 room: Arc::clone(&room).try_acquire_owned().expect("it fits"),
             });
             buffer.seal();
@@ -328,6 +353,7 @@ mod tests {
                 data: &vec![0; bytes as usize],
                 clear_privileges: false,
                 size: 0,
+                thread: None,
                 room: Arc::clone(&room)
                     .try_acquire_many_owned(bytes)
                     .expect("it fits"),
@@ -367,6 +393,7 @@ mod tests {
                     data: &data,
                     clear_privileges: false,
                     size: replica.len() as u64,
+                    thread: None,
                     room: Arc::clone(&room).try_acquire_many_owned(bytes.into()).expect("it fits"),
                 });
                 if seals {

@@ -3,13 +3,14 @@
 //! A small batch travels with its call, and then through the tail. A large batch is uploaded first, and the leader
 //! pushes it before the call puts it into the journal. Uploads overlap, but the calls of a file keep their order.
 
-use super::calls::{PreparedCall, WRITE_SLOTS, failure, is_repeated};
+use super::calls::{ChangeCall, PreparedCall, WRITE_SLOTS, failure};
 use super::files::{FileHandle, LockWitness, OpenFile};
 use super::link::{Link, STAGING_MAX};
+use super::programs::calling_thread;
+use super::space_waits::Waiter;
 use super::write_buffer::{BufferedWrite, LEADER_BATCH_BYTES, SealedBatch, WriteBuffer};
 use super::{Result, SharedMount};
 use crate::error::SharedError;
-use crate::host::SharedHost;
 use crate::protocol::{Answer, Call, Request, ToLeader, Write, WriteData};
 use futures::FutureExt;
 use parking_lot::MutexGuard;
@@ -65,7 +66,7 @@ impl Drop for Upload {
 
 /// A batch on its way to the leader.
 struct BatchCall<'a> {
-    host: &'a dyn SharedHost,
+    mount: &'a SharedMount,
     ino: Ino,
     batch: Arc<SealedBatch>,
     inline_bytes_max: usize,
@@ -76,7 +77,7 @@ impl BatchCall<'_> {
     /// Keeps the upload limit. The leader's own data counts only when it is pushed.
     async fn admit(&self, link: &Link, data: &[u8]) {
         if link.local.is_none() {
-            self.host.admit_upload(data.len()).await;
+            self.mount.host.admit_upload(data.len()).await;
         }
     }
 
@@ -113,7 +114,7 @@ impl BatchCall<'_> {
                         number,
                     })
                 }
-                Some(answer) if is_repeated(&answer, begun).await => {}
+                Some(answer) if self.mount.is_repeated(&answer, begun, self.waiter()).await => {}
                 Some(answer) => return Err(failure(&answer)),
             }
         }
@@ -140,6 +141,10 @@ impl PreparedCall for BatchCall<'_> {
             })
         }))
     }
+
+    fn waiter(&self) -> Option<Waiter> {
+        Waiter::of(self.batch.writers.first().copied()).or(Some(Waiter::File(self.ino)))
+    }
 }
 
 impl SharedMount {
@@ -150,9 +155,55 @@ impl SharedMount {
         mode: WriteMode,
         data: &[u8],
     ) -> Result<()> {
+        self.check_failures(handle)?;
+        let had_privileges = self
+            .buffer_write(handle, mode, data, calling_thread())
+            .await?;
+        // The file must not keep its privileges while it shows the new contents.
+        match mode.is_synchronous || (mode.clear_privileges && had_privileges) {
+            true => self.sync(handle).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Writes pages that were changed through a mapping, and waits until they are settled, because `munmap` waits for
+    /// nothing else. A failure does not count as reported, because the kernel may tell no program of it.
+    pub async fn write_back(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        mode: WriteMode,
+        data: &[u8],
+    ) -> Result<()> {
+        let file = &handle.file;
+        let before = file.buffer.lock().failures;
+        // The kernel writes pages back in a thread of its own.
+        if let Err(error) = self.buffer_write(handle, mode, data, handle.opener).await {
+            self.failed_files.lock().add(file, error.errno());
+            return Err(error);
+        }
+        // The pages that arrive while a batch is on its way share the next batch.
+        let earlier = file.buffer.lock().batches;
+        file.until_finished(earlier).await;
+        let batches = match file.buffer.lock() {
+            buffer if buffer.batches == earlier => self.seal(file, buffer),
+            buffer => buffer.batches,
+        };
+        file.until_finished(batches).await;
+        handle.witness.check()?;
+        file.buffer.lock().failure_since(before)
+    }
+
+    /// Adds a write of this thread to the buffer. Returns whether the file is set-user-id or set-group-id.
+    async fn buffer_write(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        mode: WriteMode,
+        data: &[u8],
+        thread: Option<u32>,
+    ) -> Result<bool> {
         let file = &handle.file;
         let bytes = match u32::try_from(data.len()) {
-            Ok(0) => return Ok(()),
+            Ok(0) => return Ok(false),
             Ok(bytes) if data.len() <= WRITE_BYTES_MAX => bytes,
             _ => return Err(FsError::Invalid("the write is too long").into()),
         };
@@ -175,7 +226,7 @@ impl SharedMount {
             let mut buffer = file.buffer.lock();
             // The locks are lost under the lock of the buffer, so no write slips in afterwards.
             handle.witness.check()?;
-            handle.check_failures(&buffer)?;
+            self.check_program(thread)?;
             handle.has_written.store(true, Ordering::Release);
             let range = WriteRange {
                 offset: mode.offset,
@@ -187,6 +238,7 @@ impl SharedMount {
                 data,
                 clear_privileges,
                 size: found.size,
+                thread,
                 room,
             });
             if let Some(turn) = turn {
@@ -200,13 +252,7 @@ impl SharedMount {
                 tokio::spawn(Arc::clone(self).seal_soon(Arc::clone(file), buffer.batches));
             }
         }
-        // The file must not keep its privileges while it shows the new contents.
-        let loses_privileges =
-            mode.clear_privileges && found.mode & (libc::S_ISUID | libc::S_ISGID) != 0;
-        match mode.is_synchronous || loses_privileges {
-            true => self.sync(handle).await,
-            false => Ok(()),
-        }
+        Ok(found.mode & (libc::S_ISUID | libc::S_ISGID) != 0)
     }
 
     /// Waits until a large write may begin its next batch. Returns `None` if no turn is needed, or none comes in time.
@@ -269,7 +315,13 @@ impl SharedMount {
                 tracing::warn!(ino = file.ino.0, %error, "buffered writes have failed");
             }
             file.until_finished(earlier).await;
-            file.buffer.lock().finish(errno);
+            {
+                let mut buffer = file.buffer.lock();
+                buffer.finish(errno);
+                if let Some(errno) = errno {
+                    mount.failed_files.lock().add(&file, errno);
+                }
+            }
             file.finished.send_replace(earlier + 1);
         });
         if sending.as_mut().now_or_never().is_none() {
@@ -290,7 +342,7 @@ impl SharedMount {
         let is_rest = buffered
             .is_some_and(|buffered| buffered.bytes > (batch.data.len() + INLINE_BYTES_MAX) as u64);
         let mut call = BatchCall {
-            host: self.host.as_ref(),
+            mount: self,
             ino: file.ino,
             batch,
             inline_bytes_max: if is_rest {
@@ -314,7 +366,11 @@ impl SharedMount {
     }
 
     /// Sends a change that carries `bytes` bytes of a file, within the same limits as a write.
-    pub(super) async fn change_with_contents(&self, call: Call, bytes: usize) -> Result<u64> {
+    pub(super) async fn change_with_contents(
+        &self,
+        call: ChangeCall<'_>,
+        bytes: usize,
+    ) -> Result<u64> {
         if bytes > WRITE_BYTES_MAX {
             return Err(FsError::Invalid("the write is too long").into());
         }
@@ -339,7 +395,11 @@ impl SharedMount {
             .for_writes
             .acquire_many(slots.clamp(1, WRITE_SLOTS))
             .await;
+        let waiter = call.waiter();
         let result = self.call(call, witness).await?;
+        if let Some(waiter) = waiter {
+            self.space_waits.end(waiter);
+        }
         // Without the wait for the tail, only this slows down a program that writes faster than the push.
         if let Some(filesystem) = self.filesystem().filter(|_| link.answers_early) {
             let delay = filesystem.store().write_delay(inline_bytes as u64);
@@ -356,12 +416,11 @@ impl SharedMount {
         file.until_finished(batches).await;
     }
 
-    /// As [`Self::flush_file`], and returns the errno if writes fail meanwhile.
-    pub(super) async fn failure_of_flush(self: &Arc<Self>, file: &Arc<OpenFile>) -> Option<i32> {
+    /// As [`Self::flush_file`], and fails if writes fail meanwhile.
+    pub(super) async fn try_flush(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<()> {
         let before = file.buffer.lock().failures;
         self.flush_file(file).await;
-        let buffer = file.buffer.lock();
-        (buffer.failures > before).then_some(buffer.errno)
+        file.buffer.lock().failure_since(before)
     }
 
     pub(super) async fn flush_inode(self: &Arc<Self>, ino: Ino) {
@@ -372,19 +431,32 @@ impl SharedMount {
 
     /// Waits until all writes so far are settled. Fails if some of them fail meanwhile.
     pub async fn flush_all(self: &Arc<Self>) -> Result<()> {
-        let flush = async |file: Arc<OpenFile>| self.failure_of_flush(&file).await;
+        let flush = async |file: Arc<OpenFile>| self.try_flush(&file).await;
         let outcomes = futures::future::join_all(self.open_files().into_iter().map(flush)).await;
-        match outcomes.into_iter().flatten().next() {
-            Some(errno) => Err(SharedError::Refused(errno)),
-            None => self.settle_answered().await,
-        }
+        outcomes.into_iter().collect::<Result<()>>()?;
+        self.settle_answered().await
     }
 
     /// Waits until the writes to the file so far have been carried out, and reports those that have failed.
     pub async fn flush(self: &Arc<Self>, handle: &FileHandle) -> Result<()> {
         self.flush_file(&handle.file).await;
-        handle.witness.check()?;
-        handle.check_failures(&handle.file.buffer.lock())
+        self.check_failures(handle)?;
+        // As on Linux, a failure of which nobody was told is reported to a handle that is younger than the failure.
+        let errno = self.failed_files.lock().take(handle.ino());
+        errno.map_or(Ok(()), |errno| Err(SharedError::Refused(errno)))
+    }
+
+    /// Reports failed writes once for each handle, as Linux does, and lost locks every time.
+    fn check_failures(&self, handle: &FileHandle) -> Result<()> {
+        let buffer = handle.file.buffer.lock();
+        let seen = handle.failures_seen.swap(buffer.failures, Ordering::AcqRel);
+        handle
+            .witness
+            .check()
+            .and(buffer.failure_since(seen))
+            .inspect_err(|_| {
+                self.failed_files.lock().take(handle.ino());
+            })
     }
 
     /// As [`Self::flush`], but a failure does not count as reported. Each copy of a descriptor is closed, for example
@@ -392,11 +464,8 @@ impl SharedMount {
     pub(super) async fn flush_for_close(self: &Arc<Self>, handle: &FileHandle) -> Result<()> {
         self.flush_file(&handle.file).await;
         handle.witness.check()?;
-        let buffer = handle.file.buffer.lock();
-        match handle.failures_seen.load(Ordering::Acquire) < buffer.failures {
-            true => Err(SharedError::Refused(buffer.errno)),
-            false => Ok(()),
-        }
+        let seen = handle.failures_seen.load(Ordering::Acquire);
+        handle.file.buffer.lock().failure_since(seen)
     }
 
     /// Implements `fsync`: waits until the writes to the file so far are settled, and reports those that have failed.
@@ -415,16 +484,6 @@ impl OpenFile {
                 .subscribe()
                 .wait_for(|finished| *finished >= batches)
                 .await;
-        }
-    }
-}
-
-impl FileHandle {
-    /// Reports failed writes once for each handle, as Linux does.
-    fn check_failures(&self, buffer: &WriteBuffer) -> Result<()> {
-        match self.failures_seen.swap(buffer.failures, Ordering::AcqRel) < buffer.failures {
-            true => Err(SharedError::Refused(buffer.errno)),
-            false => Ok(()),
         }
     }
 }

@@ -2,9 +2,14 @@
 //!
 //! Other machines change the volume at any time, and the kernel cannot be told in time. So the kernel caches no names,
 //! no attributes of files and no contents, except the pages of mappings. The replica answers instead, without the
-//! network. Locks are passed on too. Only with `leader_async` are some names cached; see [`DIRECTORY_NAME_TTL`].
+//! network. Locks are passed on too. Only with `leader_async` are some names cached; see [`entries`].
 
+mod directories;
+mod entries;
+mod processes;
 mod requests;
+
+pub(in crate::fuse) use processes::LocalProcesses;
 
 use super::kernel::KernelChecks;
 use crate::fuse::convert::{file_attr, logged};
@@ -12,13 +17,17 @@ use crate::fuse::invalidator::drop_pages;
 use crate::fuse::signals::WaitKind;
 use crate::fuse::waits::{SharedReply, Waits};
 use crate::fuse::{AdapterParts, FOLLOWER_TTL, MountFlags};
+use directories::NodeId;
+use entries::{Entries, NameReply};
 use fuser::{Errno, FopenFlags, INodeNo, ReplyCreate, ReplyEmpty, ReplyEntry, Request};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::CONTROL_XATTR;
 use qsfs_fs::namespace::{Attributes, Ino};
-use qsfs_shared::{FileHandle, FileLock, SharedError, SharedMount};
+use qsfs_shared::{FileHandle, FileLock, SharedError, SharedMount, on_behalf_of};
 use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -29,9 +38,6 @@ use tracing::Instrument;
 const INVALIDATION_PAUSE: Duration = Duration::from_millis(10);
 /// Time after which the task that invalidates mappings checks whether the filesystem has been replaced.
 const FILESYSTEM_LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long the kernel of a leader with `leader_async` may cache the name of a directory. That saves a busy program a
-/// request for each component of its paths.
-const DIRECTORY_NAME_TTL: Duration = Duration::from_millis(20);
 /// Files are opened without the page cache.
 const OPEN_FLAGS: FopenFlags = FopenFlags::FOPEN_DIRECT_IO;
 
@@ -44,6 +50,9 @@ pub(in crate::fuse) struct SharedAdapter {
     /// Here, `opened` lists the files that have been mapped.
     parts: AdapterParts,
     kernel_checks: KernelChecks,
+    /// The errors of a lookup after which the kernel would drop a name that exists.
+    harmful_errors: &'static [Errno],
+    entries: Arc<Entries>,
     /// The attributes of the root when they were last asked for.
     last_root: Mutex<Option<Attributes>>,
     /// The value of [`CONTROL_XATTR`], which is needed while the mount has no filesystem too.
@@ -93,7 +102,6 @@ refusable!(
     ReplyData,
     ReplyDirectory,
     ReplyEmpty,
-    ReplyEntry,
     ReplyIoctl,
     ReplyLock,
     ReplyLseek,
@@ -147,6 +155,11 @@ impl<R: Refusable> Serving<'_, R> {
         if let Some(filesystem) = adapter.mount.filesystem() {
             filesystem.store().note_request();
         }
+        let thread = adapter.parts.caller_ids.of(request);
+        // A check of permissions may also ask for the ACL.
+        if !matches!(op, "getattr" | "statx" | "getxattr") {
+            adapter.entries.directories.lock().end_climb(thread);
+        }
         let timer = qsfs_metrics::requests("fuse", op).start_timer();
         let finish = move |reply: R, outcome: Outcome<T>| {
             let _timer = timer;
@@ -155,7 +168,7 @@ impl<R: Refusable> Serving<'_, R> {
                 Err(error) => reply.refuse(logged(op, error.errno(), &error)),
             }
         };
-        let mut work = Box::pin(work(Arc::clone(&adapter.mount)));
+        let mut work = Box::pin(on_behalf_of(thread, work(Arc::clone(&adapter.mount))));
         if let Some(outcome) = work.as_mut().now_or_never() {
             return finish(reply, outcome);
         }
@@ -197,13 +210,9 @@ impl Serving<'_, ReplyEmpty> {
     }
 }
 
-/// Returns how long the kernel may cache these attributes. It needs those of a directory for every path, and gets them
-/// anew with every lookup.
-fn attribute_ttl(file: &Attributes) -> Duration {
-    match file.kind() {
-        libc::S_IFDIR => FOLLOWER_TTL,
-        _ => Duration::ZERO,
-    }
+/// Returns the inode for which a node id stands.
+const fn ino(node: INodeNo) -> Ino {
+    NodeId(node.0).ino()
 }
 
 impl SharedAdapter {
@@ -218,6 +227,12 @@ impl SharedAdapter {
             last_root: Mutex::default(),
             control_socket: filesystem
                 .and_then(|filesystem| filesystem.getxattr(Ino::ROOT, CONTROL_XATTR).ok()),
+            harmful_errors: &[Errno::EIO],
+            entries: Arc::new(Entries {
+                mount: Arc::clone(&mount),
+                directories: Mutex::default(),
+                notifier: Arc::clone(&parts.notifier),
+            }),
             mount,
             runtime,
             flags,
@@ -228,23 +243,35 @@ impl SharedAdapter {
         }
     }
 
-    /// Returns the task that makes the kernel drop the mapped pages that have changed.
+    /// Returns the task that makes the kernel drop the mapped pages that have changed, and the attributes of moved
+    /// directories.
     pub(in crate::fuse) fn invalidate_mappings(&self) -> impl Future<Output = ()> + use<> {
         let mount = Arc::clone(&self.mount);
         let mapped = Arc::clone(&self.parts.opened);
-        let notifier = Arc::clone(&self.parts.notifier);
+        let entries = Arc::clone(&self.entries);
         async move {
             loop {
                 tokio::time::sleep(INVALIDATION_PAUSE).await;
                 let following = mount
                     .filesystem()
                     .and_then(|filesystem| filesystem.watch_replay(FOLLOWER_TTL));
-                let Some((following, kernel)) = following.zip(notifier.get().cloned()) else {
+                let Some((following, kernel)) = following.zip(entries.notifier.get().cloned())
+                else {
                     continue;
                 };
                 let outdated =
                     tokio::time::timeout(FILESYSTEM_LOOK_EVERY, following.outdated.take()).await;
                 let mut outdated = outdated.unwrap_or_default();
+                let directories: Vec<_> = {
+                    let known = entries.directories.lock();
+                    outdated
+                        .keys()
+                        .flat_map(|ino| known.nodes_of(*ino))
+                        .collect()
+                };
+                for node in directories {
+                    entries.drop_attributes(node);
+                }
                 // An invalidation makes the kernel ignore a size that it is just asking for, so other files get none.
                 outdated.retain(|ino, _| mapped.contains(ino.0));
                 if outdated.is_empty() {
@@ -272,9 +299,13 @@ impl SharedAdapter {
         }
     }
 
-    /// Returns the attributes of a file. Those of the root need no read lease, so that `qsfs status` and `umount` work
-    /// on a mount that is cut off.
-    fn attributes(&self, file: INodeNo) -> impl Future<Output = Outcome<Attributes>> + use<> {
+    /// Returns the attributes of a file, and how long the kernel may cache them. Those of the root need no read lease,
+    /// so that `qsfs status` and `umount` work on a mount that is cut off.
+    fn attributes(
+        &self,
+        request: &Request,
+        file: INodeNo,
+    ) -> impl Future<Output = Outcome<(Attributes, Duration)>> + use<> {
         let root = (file.0 == Ino::ROOT.0).then(|| {
             let current = self
                 .mount
@@ -284,29 +315,30 @@ impl SharedAdapter {
             *last = current.or(*last);
             *last
         });
-        let mount = Arc::clone(&self.mount);
+        let (entries, node) = (Arc::clone(&self.entries), NodeId(file.0));
+        let thread = self.parts.caller_ids.of(request);
         async move {
-            match root.flatten() {
-                Some(root) => Ok(root),
-                None => mount.getattr(Ino(file.0)).await,
+            let found = match root.flatten() {
+                Some(root) => root,
+                None => entries.mount.getattr(node.ino()).await?,
+            };
+            // The lifetime is chosen first, so that a move between the two steps is seen by the check.
+            let ttl = entries.attribute_ttl(node, &found);
+            if found.kind() == libc::S_IFDIR {
+                entries.check_climb(thread, node)?;
             }
+            Ok((found, ttl))
         }
     }
 
-    /// Returns the function that answers a request which has found or created a name.
-    fn reply_entry(&self) -> impl FnOnce(ReplyEntry, Attributes) + use<> {
-        let mount = Arc::clone(&self.mount);
-        move |reply, file| {
-            let name_ttl = match file.kind() {
-                libc::S_IFDIR if mount.answers_early() => DIRECTORY_NAME_TTL,
-                _ => Duration::ZERO,
-            };
-            reply.entry_with_ttls(
-                &attribute_ttl(&file),
-                &name_ttl,
-                &file_attr(&file),
-                super::GENERATION,
-            );
+    /// Returns the reply to a request that finds or creates this name.
+    fn name_reply(&self, (parent, name): (INodeNo, &OsStr), reply: ReplyEntry) -> NameReply {
+        NameReply {
+            reply,
+            entries: Arc::clone(&self.entries),
+            parent: NodeId(parent.0),
+            name: name.as_bytes().to_vec(),
+            harmful: &[],
         }
     }
 

@@ -12,7 +12,8 @@
 //!
 //! The slot is a bit field that encodes the snapshot's number. Slots below 128 would give the numbers of current files.
 //! Multiples of 128 are left out as well, so that a file handle from an older version of qsfs, which had the snapshot's
-//! number in the upper 22 bits, cannot refer to another file.
+//! number in the upper 22 bits, cannot refer to another file. Shared mounts, which never gave out such handles, use
+//! these slots for the aliases of directories.
 
 use crate::namespace::Ino;
 
@@ -45,9 +46,30 @@ impl Ino {
             LIST => 0,
             number => number,
         };
-        let slot = SLOT_GROUP + 1 + index + index / (SLOT_GROUP - 1);
+        self.in_slot(SLOT_GROUP + 1 + index + index / (SLOT_GROUP - 1))
+    }
+
+    const fn in_slot(self, slot: u64) -> Self {
+        let own = self.today().0;
         let rest = own >> LOW_BITS;
         Self(low(own, LOW_BITS) | (slot << LOW_BITS) | (rest << (LOW_BITS + SLOT_BITS)))
+    }
+
+    /// Returns the number of a current inode, and then further numbers for it that no other inode has.
+    #[doc(hidden)]
+    pub fn aliases(self) -> impl Iterator<Item = Self> {
+        let further =
+            (1..(1 << SLOT_BITS) / SLOT_GROUP).map(move |index| self.in_slot(index * SLOT_GROUP));
+        std::iter::once(self).chain(further)
+    }
+
+    /// Returns the inode that has this number among its [`Self::aliases`].
+    #[doc(hidden)]
+    pub const fn without_alias(self) -> Self {
+        match self.snapshot() {
+            UNKNOWN => self.today(),
+            _ => self,
+        }
     }
 
     /// Returns the inode number of the hidden directory that lists the snapshots of this directory.

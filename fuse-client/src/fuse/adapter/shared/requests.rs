@@ -1,12 +1,14 @@
 //! Handlers of the kernel's requests on a shared mount.
 
-use super::{OPEN_FLAGS, OnInterrupt, SharedAdapter, attribute_ttl};
+use super::directories::NodeId;
+use super::entries::NameReply;
+use super::{OPEN_FLAGS, OnInterrupt, SharedAdapter, ino};
 use crate::fuse::adapter::answers::{reply_statfs, reply_xattr, reply_xattr_value};
 use crate::fuse::adapter::flags::{self, FlagsRequest};
 use crate::fuse::adapter::{COPY_BYTES_MAX, kernel, setgid};
 use crate::fuse::caller_identity::{readable_xattrs, resolve_caller};
 use crate::fuse::convert::{
-    answer, birth_time, caller, creator, file_attr, file_type, ino, rename_mode, seek_target,
+    answer, birth_time, caller, creator, file_attr, file_type, rename_mode, seek_target,
     time_change, xattr_mode,
 };
 use crate::fuse::holes::reply_offset;
@@ -20,7 +22,7 @@ use fuser::{
 };
 use futures::FutureExt;
 use qsfs_fs::filesystem::{AttributeChange, CONTROL_XATTR, FileSystem, NewMode, is_acl};
-use qsfs_fs::namespace::{Attributes, Ino, NamespaceEntry};
+use qsfs_fs::namespace::{Ino, NamespaceEntry, RenameMode};
 use qsfs_shared::{Change, FileLock, LockFamily, NewFile, SharedError, WriteMode};
 use std::ffi::OsStr;
 use std::ops::ControlFlow;
@@ -33,10 +35,6 @@ use std::time::SystemTime;
 const ENTRIES_PER_REQUEST: usize = 128;
 /// A call whose work must not stop halfway goes on when its program is interrupted.
 const GOES_ON: OnInterrupt = OnInterrupt::Continue(WaitKind::Leader, Errno::EINTR);
-
-fn reply_attr(reply: ReplyAttr, file: Attributes) {
-    reply.attr(&attribute_ttl(&file), &file_attr(&file));
-}
 
 fn bytes(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
@@ -77,14 +75,14 @@ impl SharedAdapter {
         (file, owner): (NewFile, Owner),
         reply: ReplyEntry,
     ) {
-        let name = bytes(name);
+        let (reply, name) = (self.name_reply((parent, name), reply), bytes(name));
         self.serve(request, op, reply).run(
             async move |mount| {
                 mount
                     .create((ino(parent), &name), file, creator(owner))
                     .await
             },
-            self.reply_entry(),
+            NameReply::found,
         );
     }
 }
@@ -96,6 +94,13 @@ impl Filesystem for SharedAdapter {
             | InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
         self.kernel_checks = kernel::negotiate(config, self.parts.allows_idmap, more);
+        // Before Linux 6.5, an interrupted lookup drops the name too. This capability came with Linux 6.6.
+        if !config
+            .capabilities()
+            .contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
+        {
+            self.harmful_errors = &[Errno::EIO, Errno::EINTR];
+        }
         Ok(())
     }
 
@@ -108,6 +113,10 @@ impl Filesystem for SharedAdapter {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let reply = NameReply {
+            harmful: self.harmful_errors,
+            ..self.name_reply((parent, name), reply)
+        };
         let name = bytes(name);
         self.serve(request, "lookup", reply).run(
             async move |mount| {
@@ -116,11 +125,15 @@ impl Filesystem for SharedAdapter {
                     .await?
                     .ok_or(SharedError::Refused(libc::ENOENT))
             },
-            self.reply_entry(),
+            NameReply::found,
         );
     }
 
-    fn forget(&self, _request: &Request, file: INodeNo, _lookups: u64) {
+    fn forget(&self, _request: &Request, file: INodeNo, lookups: u64) {
+        self.entries
+            .directories
+            .lock()
+            .forget(NodeId(file.0), lookups);
         self.parts.opened.forget(file.0);
     }
 
@@ -131,8 +144,10 @@ impl Filesystem for SharedAdapter {
         _handle: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        self.serve(request, "getattr", reply)
-            .run(|_| self.attributes(file), reply_attr);
+        self.serve(request, "getattr", reply).run(
+            |_| self.attributes(request, file),
+            |reply, (found, ttl)| reply.attr(&ttl, &file_attr(&found)),
+        );
     }
 
     fn statx(
@@ -145,13 +160,13 @@ impl Filesystem for SharedAdapter {
         reply: ReplyStatx,
     ) {
         self.serve(request, "statx", reply).run(
-            |_| self.attributes(file),
-            |reply, found| {
+            |_| self.attributes(request, file),
+            |reply, (found, ttl)| {
                 let attributes = StatxAttr {
                     btime: birth_time(&found),
                     ..file_attr(&found).into()
                 };
-                reply.statx(&attribute_ttl(&found), &attributes);
+                reply.statx(&ttl, &attributes);
             },
         );
     }
@@ -193,13 +208,19 @@ impl Filesystem for SharedAdapter {
         let through = handle
             .filter(|_| size.is_some())
             .and_then(|handle| self.handles.get(handle).ok());
+        let entries = Arc::clone(&self.entries);
         self.serve(request, "setattr", reply).run(
             async move |mount| {
                 mount
                     .setattr((ino(file), change), caller, through.as_deref())
                     .await
             },
-            reply_attr,
+            move |reply, found| {
+                reply.attr(
+                    &entries.attribute_ttl(NodeId(file.0), &found),
+                    &file_attr(&found),
+                )
+            },
         );
     }
 
@@ -308,8 +329,19 @@ impl Filesystem for SharedAdapter {
             whiteout,
         };
         let caller = whiteout_owner.map_or_else(|| caller(request), creator);
-        self.serve(request, "rename", reply)
-            .done(async move |mount| mount.change(rename, caller, None).await);
+        let entries = Arc::clone(&self.entries);
+        let place = |parent: INodeNo, name: &OsStr| (NodeId(parent.0), name.as_bytes().into());
+        let (from, to) = (place(parent, name), place(new_parent, new_name));
+        self.serve(request, "rename", reply).run(
+            async move |mount| mount.change(rename, caller, None).await,
+            move |reply, _| {
+                entries
+                    .directories
+                    .lock()
+                    .renamed(from, to, mode == RenameMode::Exchange);
+                reply.ok();
+            },
+        );
     }
 
     fn link(
@@ -320,10 +352,11 @@ impl Filesystem for SharedAdapter {
         name: &OsStr,
         reply: ReplyEntry,
     ) {
+        let reply = self.name_reply((parent, name), reply);
         let (name, caller) = (bytes(name), caller(request));
         self.serve(request, "link", reply).run(
             async move |mount| mount.link(ino(file), (ino(parent), &name), caller).await,
-            self.reply_entry(),
+            NameReply::found,
         );
     }
 
@@ -355,6 +388,10 @@ impl Filesystem for SharedAdapter {
         reply: ReplyCreate,
     ) {
         let (name, mode) = (bytes(name), NewMode { mode, umask });
+        self.entries
+            .directories
+            .lock()
+            .clear(NodeId(parent.0), &name);
         self.serve(request, "create", reply).run(
             async move |mount| {
                 mount
@@ -449,10 +486,12 @@ impl Filesystem for SharedAdapter {
             .on_interrupt(on_interrupt)
             .run(
                 async move |mount| {
-                    mount
-                        .write(&*handle?, mode, &data)
-                        .await
-                        .map(|()| data.len())
+                    let handle = handle?;
+                    match from_mapping {
+                        true => mount.write_back(&handle, mode, &data).await?,
+                        false => mount.write(&handle, mode, &data).await?,
+                    }
+                    Ok(data.len())
                 },
                 |reply, bytes| {
                     qsfs_metrics::transferred("fuse", "write", bytes);
