@@ -27,7 +27,7 @@ pub(crate) struct DrillArguments {
     #[arg(long, value_name = "N", default_value_t = 100)]
     sample: usize,
     /// Let the writer of the volume repeat the drill: daily, weekly, monthly, a duration, or off
-    #[arg(long, value_name = "INTERVAL", value_parser = schedule::parse)]
+    #[arg(long, value_name = "INTERVAL", value_parser = schedule::parse, conflicts_with = "state")]
     schedule: Option<u64>,
     /// Print JSON
     #[arg(long)]
@@ -62,10 +62,14 @@ pub(crate) async fn run(arguments: &DrillArguments, cluster: Option<&Path>) -> a
         print(&format!("drill {}\n", describe(&result)))?
     }
     let passed = result.problem().is_none();
-    connection
-        .apply(Mutation::RecordDrill { volume, result })
-        .await
-        .context("recording the drill")?;
+    // The status and the schedule are about the present.
+    if scratch.options.retained_state.is_none() {
+        let record = Mutation::RecordDrill { volume, result };
+        connection
+            .apply(record)
+            .await
+            .context("recording the drill")?;
+    }
     if passed {
         Ok(())
     } else {
@@ -85,7 +89,7 @@ pub(crate) fn describe(result: &DrillResult) -> String {
     let how = if result.compared {
         "match the live volume"
     } else {
-        "were read; mount the volume on this machine to compare them"
+        "were read; only the present of a volume that is mounted on this machine is compared"
     };
     format!(
         "passed in {:.1} s, first byte after {:.1} s: {} files and directories {how}",

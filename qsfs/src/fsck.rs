@@ -40,8 +40,7 @@ fn parse_percent(text: &str) -> Result<f64, ParseError> {
 pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
     let read_percent = arguments.read_data.unwrap_or(0.0);
-    let path =
-        connection::state_dir(&scratch.context)?.join(format!("fsck-{}", arguments.volume.volume));
+    let path = connection::state_dir(&scratch.context)?.join(format!("fsck-{}", scratch.source()));
     let saved = FsckProgress::open(&path, read_percent, arguments.restart);
     if let checked @ 1.. = saved.datafiles() {
         eprintln!(

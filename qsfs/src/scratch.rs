@@ -4,13 +4,14 @@ use crate::{mount, shutdown_signals, volume_access};
 use anyhow::Context as _;
 use clap::Args;
 use qsfs_admin::connection;
+use qsfs_admin::history::{StateName, find_state};
 use qsfs_admin::local_volume::{self, VolumeFiles};
 use qsfs_fuse_client::fuse::detach_dead_mount;
 use qsfs_proto::context::Context;
 use qsfs_volume::VolumeOptions;
 use qsfs_volume::control::{Client, Report, requests};
 use qsfs_volume::store::layout::StateDir;
-use qsfs_zstor::id::VolumeName;
+use qsfs_zstor::id::{ClientId, VolumeName};
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -26,6 +27,9 @@ pub(crate) struct KitArguments {
     /// Recovery kit [default: that of a mount or a volume created on this machine]
     #[arg(long, value_name = "FILE")]
     kit: Option<PathBuf>,
+    /// Check a retained state instead of the present: a time, or a number from `qsfs history`
+    #[arg(long, value_name = "STATE")]
+    state: Option<StateName>,
 }
 
 /// A mount of the volume on this machine.
@@ -40,6 +44,7 @@ pub(crate) struct ScratchVolume {
     pub(crate) options: VolumeOptions,
     pub(crate) context: Context,
     pub(crate) kit: PathBuf,
+    /// `None` for a retained state too, which cannot be compared with the present.
     pub(crate) live: Option<LiveMount>,
     pub(crate) dir: TempDir,
     _in_use: File,
@@ -49,6 +54,14 @@ impl ScratchVolume {
     /// Returns the path for a mount of the volume. It does not exist yet.
     pub(crate) fn mountpoint(&self) -> PathBuf {
         self.dir.path().join(MOUNT_POINT)
+    }
+
+    /// Returns what is opened, as `qsfs mount` takes it.
+    pub(crate) fn source(&self) -> String {
+        match self.options.retained_state {
+            Some(number) => format!("{}@{number}", self.options.volume),
+            None => self.options.volume.to_string(),
+        }
     }
 
     pub(crate) async fn prepare(
@@ -95,6 +108,12 @@ impl ScratchVolume {
         let parent = connection::state_dir(&context)?.join("scratch");
         let (dir, _in_use) = private_dir(&parent)
             .with_context(|| format!("creating a directory in {}", parent.display()))?;
+        if let Some(state) = arguments.state {
+            let client = context.client(ClientId::random(&mut rand::rng()))?;
+            let volume = client.volume(&arguments.volume).await?;
+            options.retained_state = Some(find_state(&client, &volume, state).await?.number);
+            live = None;
+        }
         options.kit = Some(kit.clone());
         options.state_dir = dir.path().join("state");
         Ok(Self {
