@@ -161,6 +161,26 @@ impl Visit for EventMessage {
     }
 }
 
+/// Closes all descriptors but the standard three in the programs that this process starts. A daemon would otherwise
+/// keep the files that the user's shell has open, and with them their filesystems busy.
+pub(crate) fn keep_descriptors_from_children() {
+    let entries = std::fs::read_dir("/proc/self/fd")
+        .into_iter()
+        .flatten()
+        .flatten();
+    let descriptors = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    for descriptor in descriptors.filter(|descriptor| *descriptor > 2) {
+        #[expect(
+            unsafe_code,
+            reason = "no value of this program owns an inherited descriptor"
+        )]
+        // SAFETY: the call only sets a flag, and fails if the descriptor is not open.
+        unsafe {
+            nix::libc::fcntl(descriptor, nix::libc::F_SETFD, nix::libc::FD_CLOEXEC);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

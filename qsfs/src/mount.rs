@@ -21,6 +21,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use nix::unistd::{Pid, setpgid};
 pub(crate) use options::ParsedOptions;
+use qsfs_admin::cluster_file;
 use qsfs_admin::local_volume::{self, VolumeFiles};
 use qsfs_admin::{MountSource, endpoints};
 use qsfs_fuse_client::fuse::check_mount_point;
@@ -139,6 +140,18 @@ async fn start(
     cluster: Option<&Path>,
     log_level: Option<&str>,
 ) -> anyhow::Result<()> {
+    // The process of the mount may leave the working directory.
+    let cluster = cluster_file::named(cluster)
+        .map(std::path::absolute)
+        .transpose()?;
+    let cluster = cluster.as_deref();
+    for path in arguments.kit.iter_mut().chain(&mut arguments.state_dir) {
+        *path = std::path::absolute(&*path)?;
+    }
+    if arguments.replace {
+        // The working directory may be in the mount, which would then keep itself busy.
+        std::env::set_current_dir("/")?;
+    }
     if arguments.state_dir.is_none()
         && let Some(context) = options(&arguments, cluster)?.context
     {
@@ -427,7 +440,9 @@ async fn background(
         true => Stdio::inherit(),
         false => Stdio::from(log.try_clone()?),
     };
+    crate::daemon::keep_descriptors_from_children();
     let mut child = command
+        .current_dir("/")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(messages)

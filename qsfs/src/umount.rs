@@ -47,8 +47,14 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
     let mounted = MountedVolume::find(&found.root)
         .with_context(|| format!("{} is not mounted any more", found.root.display()))?;
     check_not_in_use(&found.root)?;
-    write_back::write_back(&found, deadline).await?;
     let client = Client::new(found.socket.clone());
+    match tokio::time::timeout_at(deadline.at, client.call(requests::Report)).await {
+        // The kernel has nothing of a shared mount that no process uses, and a blocked one would not answer.
+        Ok(Ok(report)) if report.shared.is_some() => {}
+        // A shared mount takes no commands while it recovers. Its process then ends as after umount(8).
+        Ok(Err(ControlError::Unreachable { .. })) => return Ok(mounted.unmount(false)?),
+        _ => write_back::write_back(&found, deadline).await?,
+    }
     let timeout_ms = deadline.timeout_ms();
     match call_with_progress("pushing", &client, requests::Unmount { timeout_ms }).await {
         Ok(()) => wait_until_ended(&mounted, &found.socket, timeout_ms.is_none()).await,
