@@ -14,6 +14,7 @@
 //! - [`daemons`]: daemons that a test starts one by one, removed in the same way
 //! - [`wait`]: waits for a condition instead of sleeping
 //! - [`requirements`]: skips what a machine cannot run, and says so
+//! - [`clock`]: wrong clocks for single processes
 //! - [`tree`]: creates and compares directory trees
 //! - [`crash_consistency`]: checks what a crash left of a sequence of operations
 //! - [`sim`]: a metad cluster in virtual time, reproducible from a seed
@@ -27,6 +28,7 @@
 //! - [`metad`]: histories of metad clients and their checkers
 
 pub mod binary;
+pub mod clock;
 mod compat;
 pub mod crash_consistency;
 pub mod daemons;

@@ -59,6 +59,11 @@ impl ClientMachine {
         !matches!(self.child.try_wait(), Ok(None))
     }
 
+    /// The id of its process.
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Sends a signal to its process.
     pub fn signal(&self, signal: Signal) {
         process::signal(self.child.id().cast_signed(), signal);

@@ -33,6 +33,8 @@ pub struct Nemesis {
     orders: tokio::sync::mpsc::UnboundedSender<Order>,
     /// Nodes selected by [`Who::Any`], so that the same one is started again.
     lots: BTreeMap<u64, usize>,
+    /// The nodes whose clocks were set far from the true time.
+    wrong_clocks: Vec<usize>,
 }
 
 impl Nemesis {
@@ -50,6 +52,7 @@ impl Nemesis {
             cast: [0, 1, 2],
             orders,
             lots: BTreeMap::new(),
+            wrong_clocks: Vec::new(),
         }
     }
 
@@ -109,6 +112,26 @@ impl Nemesis {
         self.world.nodes.lock()[node].name.clone()
     }
 
+    fn set_clock(&mut self, node: usize, hours: i64) {
+        let leader = self.world.leader();
+        let nodes = self.world.nodes.lock();
+        let handles = leader.and_then(|leader| nodes[leader].handles.as_ref());
+        let voters = handles.map_or(0, |handles| {
+            let server = handles.consensus.raft().server_metrics();
+            server.borrow().membership_config.voter_ids().count()
+        });
+        let is_minority =
+            self.wrong_clocks.is_empty() || 2 * (self.wrong_clocks.len() + 1) < voters;
+        if is_minority && !self.wrong_clocks.contains(&node) {
+            self.wrong_clocks.push(node);
+        }
+        let wrong = self.wrong_clocks.iter().find(|wrong| **wrong == node);
+        let wrong = *wrong.unwrap_or(&self.wrong_clocks[0]);
+        nodes[wrong]
+            .skew_ms
+            .store(hours * 3_600_000, Ordering::Relaxed);
+    }
+
     fn apply_fault(&mut self, sim: &mut Sim<'_>, fault: SimFault) {
         let node = match fault {
             SimFault::Kill(who)
@@ -123,6 +146,7 @@ impl Nemesis {
             | SimFault::RotAtRest(who, _)
             | SimFault::WipeKeepingId(who)
             | SimFault::JumpClock(who, _)
+            | SimFault::SetClock(who, _)
             | SimFault::Cut(who, _)
             | SimFault::CutOneway(who, _) => Some(self.resolve(who)),
             _ => None,
@@ -168,6 +192,7 @@ impl Nemesis {
                 let nodes = self.world.nodes.lock();
                 nodes[at].skew_ms.fetch_add(by_ms, Ordering::Relaxed);
             }
+            SimFault::SetClock(_, hours) => self.set_clock(at, hours),
             SimFault::MessageLoss(percent) => {
                 let chance = f64::from(percent) / 100.0;
                 self.world.set_network_faults(NetworkFaults {

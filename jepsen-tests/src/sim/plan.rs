@@ -80,6 +80,9 @@ pub enum SimFault {
     Grow,
     /// Removes a node other than the leader, whose host then joins as a new one.
     Replace,
+    /// Makes a clock wrong by this many hours. If that could make half of the voters' clocks wrong, the clock that was
+    /// wrong before is set instead.
+    SetClock(Who, i64),
 }
 
 impl fmt::Display for SimFault {
@@ -220,6 +223,14 @@ fn add_fault(builder: &mut PlanBuilder, kind: &str) {
             builder.add(killed, SimFault::Kill(who));
             builder.add(if killed == 0 { 50 } else { 0 }, rotten);
             builder.add(250, SimFault::Start(who));
+        }
+        "clock" if builder.random.random_bool(0.6) => {
+            let hours = [0, 1, -1, 40 * 24, -40 * 24, 3_650 * 24].choose(&mut builder.random);
+            let hours = *hours.unwrap_or(&0);
+            builder.add(0, SimFault::SetClock(who, hours));
+            // A wrong clock matters most at the start of a term.
+            builder.add(100, SimFault::Isolate(Who::Leader));
+            builder.add(100 + span, SimFault::HealNetwork);
         }
         "clock" => {
             let jump = builder.random.random_range(-3_000..3_000);

@@ -313,6 +313,16 @@ impl SimWorld {
         }
     }
 
+    /// Reports a violation if log time is as far from the true time as only a wrong clock can have moved it.
+    pub(super) fn check_time(&self, time_ms: u64) {
+        /// More than a run lasts, and than the small jumps of the clocks add up to.
+        const ERROR_MAX_MS: u64 = 300_000;
+        let error_ms = time_ms.abs_diff(EPOCH_MS + self.now_ns() / 1_000_000);
+        if error_ms > ERROR_MAX_MS {
+            self.violation(format!("time: log time is wrong by {} s", error_ms / 1_000));
+        }
+    }
+
     /// Time according to the clock of a node.
     pub fn own_clock_ms(&self, node: usize) -> u64 {
         let skew = self.nodes.lock()[node].skew_ms.load(Ordering::Relaxed);

@@ -13,7 +13,11 @@ use std::path::{Path, PathBuf};
 /// Bytes that are compared at once.
 const BLOCK_BYTES: usize = 1 << 20;
 /// The directory in the root in which S3 gateways keep their own files. Only a gateway can check its contents.
-pub(super) const GATEWAY_DIRECTORY: &str = ".qsfs-s3";
+const GATEWAY_DIRECTORY: &str = ".qsfs-s3";
+/// The directory of the programs that check their own files.
+pub(super) const PROGRAMS_DIRECTORY: &str = "programs";
+/// The names in the root that the model does not have.
+pub(super) const UNMODELLED: [&str; 2] = [GATEWAY_DIRECTORY, PROGRAMS_DIRECTORY];
 
 /// How a tree differs from the model.
 #[derive(Debug, thiserror::Error)]
@@ -108,7 +112,7 @@ fn same_names<T>(
 
 /// Reads everything in a directory and compares it with the tree. Returns the bytes read.
 pub fn compare(root: &Path, tree: &ExpectedTree) -> Result<u64, Difference> {
-    same_names(root, tree.directories(), &[GATEWAY_DIRECTORY])?;
+    same_names(root, tree.directories(), &UNMODELLED)?;
     let mut bytes = 0;
     let mut inodes: BTreeMap<FileNumber, u64> = BTreeMap::new();
     for (directory, files) in tree.directories() {

@@ -15,7 +15,6 @@
 mod admin;
 mod age;
 mod checks;
-mod clock;
 mod events;
 mod failures;
 mod gateways;
@@ -38,10 +37,10 @@ mod watchdog;
 
 use super::plan::{SoakStep, Steps};
 use super::volume::SoakVolume;
+use crate::clock::{self, FakeClock};
 use crate::wait::{holds, wait_for};
 use crate::{CommandOutput, DevCluster, DevOptions, process};
 use anyhow::{Context as _, ensure};
-use clock::ClientClock;
 pub use events::SoakEvent;
 use gateways::GatewayLeftovers;
 use history::{StateHistory, StateNumber};
@@ -129,7 +128,9 @@ struct MixedSoak {
     steps: Steps,
     /// Chooses among the variants of events.
     random: StdRng,
-    clock: ClientClock,
+    /// The clock of the client machines, and that of one metadata node at a time.
+    clock: FakeClock,
+    metad_clock: FakeClock,
     /// The present name of the volume, and its newest recovery kit.
     name: String,
     kit: String,
@@ -195,7 +196,8 @@ impl MixedSoak {
             committed: StateNumber::default(),
             steps: Steps::new(options.seed),
             random: StdRng::seed_from_u64(options.seed),
-            clock: ClientClock::new(library, cluster.base().join("clock")),
+            metad_clock: FakeClock::new(library.clone(), cluster.base().join("metad-clock")),
+            clock: FakeClock::new(library, cluster.base().join("clock")),
             name: "dev".to_owned(),
             kit: "~/dev/volume.kit".to_owned(),
             has_had_quota: false,

@@ -1,8 +1,8 @@
 //! Events in which an admin changes the volume or the cluster. None of them may lose anything.
 
 use super::MixedSoak;
-use super::clock::HOUR_SECONDS;
 use super::machine::MountMode;
+use crate::clock::HOUR_SECONDS;
 use crate::soak::compare::name;
 use qsfs_proto::status::BackendStatus;
 use rand::Rng as _;
@@ -145,7 +145,39 @@ impl MixedSoak {
             "  an hour begins, and the clock is wrong by {hours} hours"
         ));
         self.clock.set_wrong_by(hours * HOUR_SECONDS);
-        self.write_files()
+        self.write_files()?;
+        self.lead_with_wrong_clock()
+    }
+
+    /// Lets a metadata node lead while its clock is wrong. The audit log must get the right time all the same.
+    fn lead_with_wrong_clock(&mut self) -> anyhow::Result<()> {
+        // After a restore, the dev cluster has only this node.
+        const NODE: &str = "metad-1";
+        let hours = self.choose(&[-12, 40 * 24]);
+        self.say(format_args!(
+            "  {NODE} leads with a clock that is wrong by {hours} hours"
+        ));
+        self.wait_status("all metadata nodes", |status| status.quorum.healthy == 3);
+        self.metad_clock.set_wrong_by(hours * HOUR_SECONDS);
+        self.metad_clock.apply_to_daemon(self.cluster(), NODE);
+        self.qsfs_patiently(format_args!("metad transfer {NODE}"));
+        self.write_files()?;
+        self.qsfs_patiently("token create --role client");
+        let audit: serde_json::Value =
+            serde_json::from_str(&self.qsfs_patiently("audit --json").stdout)?;
+        let newest = audit["events"].as_array().and_then(|events| events.last());
+        let dated_ms = newest
+            .and_then(|event| event["time_ms"].as_u64())
+            .unwrap_or(0);
+        anyhow::ensure!(
+            dated_ms.abs_diff(qsfs_proto::clock::now_ms()) < 600_000,
+            "the newest event is misdated: {newest:?}"
+        );
+        self.metad_clock.set_wrong_by(0);
+        self.cluster().kill(&[NODE]);
+        self.cluster().start_again(&[NODE]);
+        self.wait_status("all metadata nodes", |status| status.quorum.healthy == 3);
+        self.expect_no_loss()
     }
 
     pub(super) fn drain(&mut self) -> anyhow::Result<()> {

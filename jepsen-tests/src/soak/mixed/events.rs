@@ -1,19 +1,21 @@
 //! The kinds of events, and their order in a run.
 
 use super::MixedSoak;
-use super::clock::find_library;
+use crate::clock::find_library;
 use clap::ValueEnum;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use std::fmt;
+use std::path::Path;
 
 /// What happens between file operations. Most kinds have variants, among which the seed chooses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum SoakEvent {
     /// Two S3 gateways and a shared mount write while the leading gateway is stopped or killed
     S3,
-    /// Three shared mounts write together while the leading mount hands over or is killed
+    /// Three shared mounts write together while the leading mount hands over or is killed. Two of them move
+    /// directories, and one sleeps in a transaction of sqlite
     Shared,
     /// The volume is handed over to a standby
     Handover,
@@ -33,7 +35,7 @@ pub enum SoakEvent {
     Hold,
     /// A scrub, gc and fsck run
     Inspect,
-    /// The clock of the clients jumps by hours or by a year
+    /// The clock of the clients jumps by hours or by a year, and a metadata node leads with a wrong clock
     Clock,
     /// A metadata node, an agent or a mount that does not write is killed
     Kill,
@@ -112,6 +114,8 @@ impl SoakEvent {
         let restores_snapshot = matches!(self, Self::SnapshotRestore | Self::SlowRestore);
         if self.moves_clock() && find_library().is_none() {
             Some("libfaketime")
+        } else if self == Self::Shared && !Path::new("/usr/bin/python3").exists() {
+            Some("python3")
         } else if restores_snapshot && !nix::unistd::geteuid().is_root() {
             Some("root")
         } else {

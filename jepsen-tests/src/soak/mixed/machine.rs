@@ -213,6 +213,10 @@ impl SoakMachine {
         (!problem.is_empty()).then(|| problem.to_owned())
     }
 
+    pub(super) fn pid(&self) -> Option<u32> {
+        self.child.as_ref().map(Child::id)
+    }
+
     fn signal(&mut self, signal: Signal) {
         // The id of a process that has ended may belong to another one by now.
         if self.exit_status().is_none()

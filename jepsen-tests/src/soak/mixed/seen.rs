@@ -1,7 +1,7 @@
 //! Reads all that a client shows, and finds out which state of the volume that is.
 
 use super::history::{FileRead, StateHistory, StateNumber, all_bytes};
-use crate::soak::compare::{GATEWAY_DIRECTORY, name, relative_path};
+use crate::soak::compare::{UNMODELLED, name, relative_path};
 use crate::soak::model::{ExpectedTree, VolumeModel};
 use crate::soak::plan::FilePlace;
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ impl TreeSource for Path {
 /// The names in a directory as sorted numbers. A name that no step can have made becomes 255, which no tree has.
 fn list(source: &(impl TreeSource + ?Sized), dir: &Path) -> io::Result<Vec<u8>> {
     let names = source.names(dir)?.into_iter();
-    let names = names.filter(|name| dir.join(name) != Path::new(GATEWAY_DIRECTORY));
+    let names = names.filter(|name| dir != Path::new("") || !UNMODELLED.contains(&name.as_str()));
     let mut numbers: Vec<_> = names.map(|name| name.parse().unwrap_or(u8::MAX)).collect();
     numbers.sort_unstable();
     Ok(numbers)

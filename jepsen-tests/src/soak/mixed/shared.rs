@@ -7,7 +7,8 @@ mod writers;
 use super::checks::compare_state;
 use super::machine::MountMode;
 use super::{MixedSoak, WRITERS};
-use crate::soak::compare::compare;
+use crate::shared::run_programs;
+use crate::soak::compare::{PROGRAMS_DIRECTORY, compare};
 use crate::soak::plan::SoakStep;
 use crate::wait::{holds, wait_for};
 use anyhow::Context as _;
@@ -38,6 +39,7 @@ impl MixedSoak {
         }
         self.write_together()?;
         self.mount_missing_shared()?;
+        self.move_directories_and_sleep()?;
         self.snapshot_without_leading()?;
         for machine in &self.machines[WRITERS] {
             compare_state(&machine.dir, &self.volume.model)
@@ -106,6 +108,25 @@ impl MixedSoak {
         written.add_to(&mut self.volume.model.tree, seeds);
         self.history.record(&self.volume.model);
         Ok(())
+    }
+
+    fn move_directories_and_sleep(&mut self) -> anyhow::Result<()> {
+        let other = self.choose_other();
+        let [awake, sleeping] =
+            [self.writer, other].map(|at| self.machines[at].dir.join(PROGRAMS_DIRECTORY));
+        // A rollback may have brought the directory back.
+        let _ = std::fs::remove_dir_all(&awake);
+        std::fs::create_dir(&awake)?;
+        let pid = self.machines[other]
+            .pid()
+            .context("a shared mount has ended")?;
+        let names = [
+            "directories_move",
+            "sqlite_survives_a_sleep_in_a_transaction",
+        ];
+        run_programs([&awake, &sleeping], pid, &names);
+        std::fs::remove_dir_all(&awake)?;
+        self.find_writer()
     }
 
     fn hand_leadership_over(&mut self) -> anyhow::Result<()> {

@@ -1,9 +1,9 @@
 //! Events with snapshots: removal under a mount, holds, and the return of the whole volume to a snapshot.
 
 use super::MixedSoak;
-use super::clock::HOUR_SECONDS;
 use super::machine::{MountMode, clean_up_after, open_log};
 use super::mounts::MOUNTED_SNAPSHOT;
+use crate::clock::HOUR_SECONDS;
 use crate::process;
 use crate::soak::compare::compare;
 use crate::soak::model::ExpectedTree;

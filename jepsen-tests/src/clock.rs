@@ -1,14 +1,18 @@
-//! The clock of the client machines, which libfaketime moves.
+//! The clock of some machines, which libfaketime moves.
 
+use crate::DevCluster;
+use crate::binary::{COMMAND_DEADLINE, run_within};
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::SystemTime;
 
-pub(super) const HOUR_SECONDS: i64 = 3_600;
+/// The seconds of an hour.
+pub const HOUR_SECONDS: i64 = 3_600;
 
-/// Moves the clock of the client machines. The daemons keep the real time.
-pub(super) struct ClientClock {
+/// Moves the time of day of the processes to which it is applied.
+#[derive(Debug)]
+pub struct FakeClock {
     /// `None` if the clock never moves.
     library: Option<PathBuf>,
     file: PathBuf,
@@ -17,14 +21,15 @@ pub(super) struct ClientClock {
 }
 
 /// The path of libfaketime, if it is installed.
-pub(super) fn find_library() -> Option<PathBuf> {
+pub fn find_library() -> Option<PathBuf> {
     let platforms = fs::read_dir("/usr/lib").ok()?.flatten();
     let mut paths = platforms.map(|entry| entry.path().join("faketime/libfaketimeMT.so.1"));
     paths.find(|path| path.exists())
 }
 
-impl ClientClock {
-    pub(super) fn new(library: Option<PathBuf>, file: PathBuf) -> Self {
+impl FakeClock {
+    /// Creates a clock that is right, and keeps its error in `file`.
+    pub fn new(library: Option<PathBuf>, file: PathBuf) -> Self {
         let clock = Self {
             library,
             file,
@@ -35,7 +40,7 @@ impl ClientClock {
     }
 
     /// Makes a command use this clock.
-    pub(super) fn apply_to(&self, command: &mut Command) {
+    pub fn apply_to(&self, command: &mut Command) {
         if let Some(library) = &self.library {
             command
                 .env("LD_PRELOAD", library)
@@ -46,7 +51,20 @@ impl ClientClock {
         }
     }
 
-    pub(super) fn set_wrong_by(&self, seconds: i64) {
+    /// Starts a process of a dev cluster again, with this clock.
+    pub fn apply_to_daemon(&self, cluster: &DevCluster, name: &str) {
+        cluster.kill(&[name]);
+        let mut command = cluster.binary().command();
+        self.apply_to(
+            command
+                .args(["dev", "start", name, "--data-dir"])
+                .arg(cluster.data()),
+        );
+        run_within(&mut command, COMMAND_DEADLINE).ok();
+    }
+
+    /// Sets the error of the clock. Processes notice it within a second.
+    pub fn set_wrong_by(&self, seconds: i64) {
         let new = self.file.with_extension("new");
         fs::write(&new, format!("{:+}\n", self.ahead_seconds + seconds))
             .and_then(|()| fs::rename(&new, &self.file))
@@ -54,7 +72,7 @@ impl ClientClock {
     }
 
     /// Corrects the clock and moves it to the beginning of the next hour, which is returned in Unix time.
-    pub(super) fn begin_next_hour(&mut self) -> i64 {
+    pub fn begin_next_hour(&mut self) -> i64 {
         let real = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let real = real.as_secs().cast_signed();
         let hour = ((real + self.ahead_seconds) / HOUR_SECONDS + 1) * HOUR_SECONDS;
