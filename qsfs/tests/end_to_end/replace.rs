@@ -104,6 +104,20 @@ fn programs_notice_nothing_when_a_writer_is_replaced() {
     }
 }
 
+/// The new process kept the working directory and the descriptors of the user's shell, and so kept its mount busy.
+#[test]
+fn a_mount_that_is_replaced_from_inside_can_be_unmounted() {
+    let Some(cluster) = start() else { return };
+    let mount = ClientMachine::mount(&cluster, 1, &[]);
+    let (base, kit) = (cluster.base().display(), "../dev/volume.kit");
+    let environment = format!("HOME={base} QSFS_CLUSTER=../dev/cluster.toml");
+    shell(
+        &mount.dir,
+        &format!("exec 7> open; {environment} {PROGRAM} mount dev . --replace --kit {kit}"),
+    );
+    cluster.run("umount ~/client-1").ok();
+}
+
 /// A new process in another PID namespace looked the callers up in its own `/proc`, where their ids mean other programs
 /// or none. So root no longer saw the attributes that only administrators may list.
 fn callers_are_hidden_from_another_pid_namespace(cluster: &DevCluster, mount: &ClientMachine) {

@@ -22,7 +22,9 @@ use std::sync::Barrier;
 use std::thread;
 
 /// Starts a cluster with shared mounts that have these further options. The first mount leads.
-fn start<const N: usize>(options: [&[&str]; N]) -> Option<(DevCluster, [ClientMachine; N])> {
+pub(crate) fn start<const N: usize>(
+    options: [&[&str]; N],
+) -> Option<(DevCluster, [ClientMachine; N])> {
     let cluster = patient_cluster("--locations 3 --backends 1 --policy 2+1 --lease-ttl 6s")?;
     cluster.run("umount ~/mnt").ok();
     let mut number = 0;
@@ -33,7 +35,7 @@ fn start<const N: usize>(options: [&[&str]; N]) -> Option<(DevCluster, [ClientMa
     Some((cluster, mounts))
 }
 
-fn report(cluster: &DevCluster, mount: &ClientMachine) -> Result<SharedReport, String> {
+pub(crate) fn report(cluster: &DevCluster, mount: &ClientMachine) -> Result<SharedReport, String> {
     serde_json::from_value(mount.status(cluster)["shared"].take())
         .map_err(|error| error.to_string())
 }
@@ -48,7 +50,7 @@ fn read(mount: &ClientMachine, name: &str) -> String {
     fs::read_to_string(mount.dir.join(name)).unwrap()
 }
 
-fn errno<T>(outcome: io::Result<T>) -> Option<i32> {
+pub(crate) fn errno<T>(outcome: io::Result<T>) -> Option<i32> {
     outcome.err().and_then(|error| error.raw_os_error())
 }
 
@@ -281,7 +283,7 @@ fn contents_follow_close_and_an_open_file_survives_its_removal() {
 }
 
 /// Creates the directory `small` with a quota of this many bytes.
-fn make_small_directory(cluster: &DevCluster, mount: &ClientMachine, bytes: usize) {
+pub(crate) fn make_small_directory(cluster: &DevCluster, mount: &ClientMachine, bytes: usize) {
     let dir = mount.dir.join("small");
     fs::create_dir(&dir).unwrap();
     cluster
@@ -429,6 +431,8 @@ fn open_files_and_locks_outlive_a_leader_that_is_paused_or_killed() {
     first.signal(Signal::SIGCONT);
     assert_eq!(read(first, "meanwhile"), "new");
     assert_eq!(errno(files[0].write_all_at(b"x", 0)), Some(libc::EIO));
+    assert_eq!(errno(unlocked.write_all_at(b"x", 0)), Some(libc::EIO));
+    assert_eq!(errno(files[0].unlock()), Some(libc::EIO));
     unlocked.write_all_at(b"still open", 0).unwrap();
     unlocked.sync_all().unwrap();
     assert_eq!(read(&mounts[2], "unlocked"), "still open");

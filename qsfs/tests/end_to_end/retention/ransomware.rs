@@ -2,6 +2,7 @@
 
 use super::states;
 use crate::filled_cluster::{FilledCluster, assert_has};
+use qsfs_jepsen_tests::s3::{GatewayProcess, S3Credentials};
 use qsfs_jepsen_tests::tree::compare;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::wait_for;
@@ -21,6 +22,16 @@ fn commands() -> Vec<&'static str> {
 
 #[test]
 fn the_manual_brings_a_volume_back_after_ransomware() {
+    attack_and_recover("");
+}
+
+#[test]
+fn the_manual_brings_a_shared_volume_back_after_ransomware() {
+    attack_and_recover(" --shared");
+}
+
+/// `sharing` is added to the commands that mount the present.
+fn attack_and_recover(sharing: &str) {
     let Some(test) = FilledCluster::start() else {
         return;
     };
@@ -33,8 +44,11 @@ fn the_manual_brings_a_volume_back_after_ransomware() {
         &format!("client join {} --name laptop", token.trim()),
     )
     .ok();
-    test.run_as(&laptop, "mount photos ~/m/infected --kit ~/photos.kit")
-        .ok();
+    test.run_as(
+        &laptop,
+        &format!("mount photos ~/m/infected --kit ~/photos.kit{sharing}"),
+    )
+    .ok();
     test.shell(
         "mkdir good && for i in $(seq 20); do head -c 200000 /dev/urandom > good/$i.jpg; done && cp -a good m/infected",
     );
@@ -88,6 +102,10 @@ fn the_manual_brings_a_volume_back_after_ransomware() {
             .replace("30d", "10m")
             .replace("3fa9c1d2", &token.unwrap_or_default())
             .replace("/var/lib/qsfs/metad", "~/dev/metad-1/data")
+            .replace(
+                "mount photos /mnt/photos",
+                &format!("mount photos /mnt/photos{sharing}"),
+            )
             .replace("/mnt/", "~/m/")
             .replace(" photos.kit", " ~/photos.kit")
             .replace(" photos-new.kit", " ~/photos-new.kit");
@@ -123,4 +141,28 @@ fn the_manual_brings_a_volume_back_after_ransomware() {
         "{findings:?}"
     );
     test.output("umount ~/m/photos");
+    if !sharing.is_empty() {
+        share_with_later_kit(&test, time);
+    }
+}
+
+/// Rolls the volume back across the owner's rotation too. Mounts and gateways then work with the newest kit.
+fn share_with_later_kit(test: &FilledCluster, time: &str) {
+    test.output(&format!(
+        "--local-admin volume rollback photos {time} --apply"
+    ));
+    for name in ["one", "two"] {
+        test.shell(&format!("mkdir m/{name}"));
+        test.output(&format!(
+            "mount photos ~/m/{name} --shared --state-dir ~/{name} --kit ~/photos-new.kit"
+        ));
+    }
+    test.shell("cp good/1.jpg m/two/copy && cmp m/one/copy m/one/good/1.jpg");
+    let mut serve = test.cluster.binary().command();
+    serve.args(test.cluster.words("s3 serve photos --kit ~/photos-new.kit"));
+    let gateway = GatewayProcess::spawn(serve, &test.cluster.scratch("gateway"));
+    let create = "s3 key create photos --state-dir ~/gateway/state --all-buckets --json";
+    let key = S3Credentials::from_output(test.run(create));
+    gateway.client(&key).put("good/object", b"stored").ok();
+    test.shell("grep -q stored m/two/good/object");
 }
