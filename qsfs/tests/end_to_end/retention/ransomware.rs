@@ -5,7 +5,7 @@ use crate::filled_cluster::{FilledCluster, assert_has};
 use qsfs_jepsen_tests::s3::{GatewayProcess, S3Credentials};
 use qsfs_jepsen_tests::tree::compare;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::wait_for;
+use qsfs_jepsen_tests::{Binary, wait_for};
 
 const PAGE: &str = include_str!("../../../../docs/guide/after-an-attack.md");
 
@@ -28,6 +28,26 @@ fn the_manual_brings_a_volume_back_after_ransomware() {
 #[test]
 fn the_manual_brings_a_shared_volume_back_after_ransomware() {
     attack_and_recover(" --shared");
+}
+
+/// The ransomware encrypts all files, removes the snapshots, and keeps the new key of the volume to itself. It has
+/// also found a copy of the admin's file.
+fn attack(test: &FilledCluster, laptop: &Binary) {
+    test.shell(
+        "cd m/infected/good && for f in *.jpg; do openssl enc -aes-256-ctr -pbkdf2 -k x -in $f -out $f.locked; rm $f; \
+         done && echo pay > README",
+    );
+    test.run_as(laptop, "snapshot rm ~/m/infected safe").ok();
+    test.run_as(
+        laptop,
+        "key rotate ~/m/infected --new-kit ~/laptop/stolen.kit --apply",
+    )
+    .ok();
+    test.run_as(laptop, "key reencrypt ~/m/infected").ok();
+    test.output("volume set photos --retain off");
+    test.output("token create --role client");
+    test.run("token create --role metad")
+        .fails_naming(&["--local-admin"]);
 }
 
 /// `sharing` is added to the commands that mount the present.
@@ -66,23 +86,7 @@ fn attack_and_recover(sharing: &str) {
         )
     });
 
-    // The ransomware encrypts all files, removes the snapshots, and keeps the new key of the volume to itself. It has
-    // also found a copy of the admin's file.
-    test.shell(
-        "cd m/infected/good && for f in *.jpg; do openssl enc -aes-256-ctr -pbkdf2 -k x -in $f -out $f.locked; rm $f; \
-         done && echo pay > README",
-    );
-    test.run_as(&laptop, "snapshot rm ~/m/infected safe").ok();
-    test.run_as(
-        &laptop,
-        "key rotate ~/m/infected --new-kit ~/laptop/stolen.kit --apply",
-    )
-    .ok();
-    test.run_as(&laptop, "key reencrypt ~/m/infected").ok();
-    test.output("volume set photos --retain off");
-    test.output("token create --role client");
-    test.run("token create --role metad")
-        .fails_naming(&["--local-admin"]);
+    attack(&test, &laptop);
 
     let subject = test.cluster.wait_finding("UNUSUAL_CHANGE").remove(0);
     let time = subject.strip_prefix("photos@").unwrap();
