@@ -12,10 +12,10 @@ fn repository(path: &str) -> String {
 #[test]
 fn every_documented_difference_from_0_db_has_a_test() {
     let sources: String = [
-        "zdb/tests/protocol/commands.rs",
-        "zdb/tests/protocol/framing.rs",
-        "zdb/tests/protocol/namespaces.rs",
-        "zdb/tests/protocol/sessions.rs",
+        "storage/zdb/tests/protocol/commands.rs",
+        "storage/zdb/tests/protocol/framing.rs",
+        "storage/zdb/tests/protocol/namespaces.rs",
+        "storage/zdb/tests/protocol/sessions.rs",
         "qsfs/tests/end_to_end/zdb_server.rs",
     ]
     .map(repository)

@@ -1,4 +1,4 @@
-//! Root module of the library in `zdb/fuzz`; not part of this crate. It compiles the fuzzed modules
+//! Root module of the library in `storage/zdb/fuzz`; not part of this crate. It compiles the fuzzed modules
 //! without client, sockets and TLS, whose C library alone takes longer to build than a short fuzz
 //! run. It is in this directory so that the modules find their files.
 
