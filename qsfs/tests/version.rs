@@ -1,4 +1,4 @@
-//! The version tells builds apart: it rises with every format and protocol, and the packaging agrees with it.
+//! The version tells builds apart: each release records its formats and protocols, and the packaging agrees with it.
 //! These tests only read files of the repository.
 
 #![expect(clippy::unwrap_used, reason = "tests")]
@@ -93,7 +93,7 @@ fn recorded_constants() -> Constants {
 
 /// Two releases with different formats both called themselves 0.1.0, so `doctor` could not tell them apart.
 #[test]
-fn the_version_rises_with_every_format_and_protocol() {
+fn every_format_and_protocol_is_recorded_with_its_release() {
     let found = constants_in_sources();
     let recorded = recorded_constants();
     let changed: Vec<_> = found
@@ -103,8 +103,8 @@ fn the_version_rises_with_every_format_and_protocol() {
         .collect();
     assert!(
         changed.is_empty(),
-        "formats have changed: raise the version in Cargo.toml, and add a section for the new version to \
-         qsfs/tests/formats.txt with these lines (if a constant was only renamed or moved, correct its line):\n{}",
+        "formats have changed: add these lines to the section of the next release in qsfs/tests/formats.txt (if a \
+         constant was only renamed or moved, correct its line):\n{}",
         changed.join("\n")
     );
     for name in recorded.keys() {

@@ -139,7 +139,7 @@ impl Namespace {
         Ok(!joinable(&self.table.view(), range)?.is_empty())
     }
 
-    /// Whether the volume already has the format that joining extents needs, which programs before 0.9.0 refuse.
+    /// Whether the volume already has the format that joining extents needs, which programs before 0.8.0 refuse.
     pub fn has_joined_extents(&self) -> bool {
         self.writer.lock().format >= FORMAT_JOIN
     }

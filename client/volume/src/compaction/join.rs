@@ -23,7 +23,7 @@ const FETCHED_BYTES: u64 = 1 << 20;
 /// A fragment is left alone if fewer of its extents share each fetched part, on average.
 const EXTENTS_PER_FETCH_MIN: usize = 8;
 /// The first version of the program that can replay a join.
-const JOINING_VERSION: [u64; 2] = [0, 9];
+const JOINING_VERSION: [u64; 2] = [0, 8];
 
 /// Whether the other mounts of the volume can replay a join.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -204,13 +204,13 @@ mod tests {
             all_can_replay_joins(&mounts.iter().map(report).collect::<Vec<_>>(), "a")
         };
         assert!(can_replay(&[
-            ("a", "0.9.0+g1234abc"),
+            ("a", "0.8.0+g1234abc"),
             ("a", "0.10.1"),
             ("a", "1.0.0"),
             ("b", "0.7.0")
         ]));
-        assert!(!can_replay(&[("a", "0.9.0"), ("a", "0.7.0+g1234abc")]));
-        assert!(!can_replay(&[("a", "0.9.0"), ("a", "")]));
-        assert!(!can_replay(&[("b", "0.9.0")]));
+        assert!(!can_replay(&[("a", "0.8.0"), ("a", "0.7.0+g1234abc")]));
+        assert!(!can_replay(&[("a", "0.8.0"), ("a", "")]));
+        assert!(!can_replay(&[("b", "0.8.0")]));
     }
 }
