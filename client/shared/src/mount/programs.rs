@@ -1,8 +1,8 @@
 //! Fences the programs that have lost a lock.
 //!
 //! A lock usually guards more than its own file: a journal, temporary files, names. So a program changes nothing for as
-//! long as it believes that it holds a lock that the mount has lost. That belief ends as the lock would have ended: when
-//! the program unlocks or closes the file. A *program* is a process that holds the lock, with all its descendants.
+//! long as it believes that it holds a lock that the mount has lost. That belief ends as the lock would have ended:
+//! when the program unlocks or closes the file. A *program* is a process that holds the lock, with all its descendants.
 
 use super::{Result, SharedMount};
 use crate::error::SharedError;

@@ -1,8 +1,8 @@
 //! Sets log time back after a wrong clock has moved it ahead, and corrects the times that are then in the future.
 //!
-//! How wrong the time was when a row was written is not known. So a date moves back by the present error, but not before
-//! the date of the row before it. Protections keep their ends, because the clocks that are believed now may turn out to
-//! be the wrong ones.
+//! How wrong the time was when a row was written is not known. So a date moves back by the present error, but not
+//! before the date of the row before it. Protections keep their ends, because the clocks that are believed now may turn
+//! out to be the wrong ones.
 
 use super::kv::{Kv, KvError};
 use super::settings::single;
