@@ -25,7 +25,7 @@ use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::api::MetadError;
-use qsfs_proto::cluster_clock::{self, earliest_ms, latest_ms};
+use qsfs_proto::internal::cluster_clock::{self, earliest_ms, latest_ms};
 use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use qsfs_zstor::piece::PieceKey;

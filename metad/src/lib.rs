@@ -22,7 +22,6 @@ pub mod node;
 pub mod options;
 pub mod stored_backup;
 
-mod certificate;
 mod compat;
 mod create;
 mod disaster_recovery;
@@ -30,7 +29,6 @@ mod disaster_recovery;
 pub use qsfs_metad_state::{placement, plan, state};
 pub use qsfs_metad_storage::{durable, environment, log, raft, state_machine};
 
-pub use certificate::{authority, configured_life, renew_certificate, renew_certificate_for};
 pub use create::{bootstrap, join, serve, serve_on};
 pub use disaster_recovery::history::{add_history, read_history};
 pub use disaster_recovery::{look_at_backup, recover, restore};
@@ -38,6 +36,10 @@ pub use node::NodeError;
 pub use options::{
     BootstrapOptions, Bootstrapped, JoinOptions, Joined, RecoverOptions, Recovery, RestoreOptions,
     Restored, ServeOptions,
+};
+#[doc(inline)]
+pub use qsfs_metad_storage::internal::certificate::{
+    authority, configured_life, renew_certificate, renew_certificate_for,
 };
 
 #[doc(hidden)]

@@ -12,10 +12,8 @@
 //! metads.
 
 pub mod consensus;
-pub mod datadir;
 mod disk_space;
 pub mod elections;
-mod error;
 pub mod log_compaction;
 pub mod membership;
 mod metrics;
@@ -26,8 +24,9 @@ pub mod simulated_node;
 mod startup;
 pub mod status;
 
-pub use error::NodeError;
 pub use membership::rejoin::is_damage;
+#[doc(inline)]
+pub use qsfs_metad_storage::internal::{NodeError, datadir};
 pub(crate) use startup::{Core, open_stopped, start};
 
 #[doc(hidden)]

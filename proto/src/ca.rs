@@ -165,7 +165,7 @@ impl CertificateAuthority {
             let usage = ExtendedKeyUsagePurpose::ServerAuth;
             params.extended_key_usages.push(usage);
         }
-        let now_ms = crate::cluster_clock::now_ms();
+        let now_ms = crate::internal::cluster_clock::now_ms();
         let life_ms = clock::millis(life).min(self.expires_ms.saturating_sub(now_ms));
         set_validity(&mut params, Validity::for_life(now_ms, life_ms));
         Ok(params.signed_by(&request.public_key, &self.issuer)?.pem())

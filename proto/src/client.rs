@@ -666,7 +666,7 @@ impl MetadClient {
         let reply = reply.await?;
         shared.applied.fetch_max(reply.applied, Ordering::Relaxed);
         if let Some(time_ms) = reply.time_ms {
-            crate::cluster_clock::note(time_ms);
+            crate::internal::cluster_clock::note(time_ms);
         }
         if let Some(observed) = &self.observed {
             observed.add(Freshness {

@@ -410,7 +410,7 @@ impl Identity {
     /// Whether a metadata node has signed this certificate for itself while its clock was ahead. The others refuse it.
     pub(crate) fn was_signed_ahead(&self) -> bool {
         let has_not_begun =
-            |validity: Validity| validity.begins_ms > crate::cluster_clock::now_ms();
+            |validity: Validity| validity.begins_ms > crate::internal::cluster_clock::now_ms();
         self.role() == Role::Metad && self.validity().is_ok_and(has_not_begun)
     }
 

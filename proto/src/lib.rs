@@ -23,11 +23,11 @@
 pub mod agent_probe;
 pub mod ca;
 pub mod client;
-#[doc(hidden)]
-pub mod cluster_clock;
 pub mod context;
 pub mod dial;
 pub mod identity;
+#[doc(hidden)]
+pub mod internal;
 pub mod join;
 pub mod key_proof;
 pub mod process;

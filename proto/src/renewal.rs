@@ -12,9 +12,10 @@
 
 use crate::api::{MetadError, Role};
 use crate::client::MetadClient;
+use crate::clock;
 use crate::context::{Context, ContextError};
 use crate::identity::{Identity, IdentityError, KeyRequest, LiveIdentity, Validity};
-use crate::{clock, cluster_clock};
+use crate::internal::cluster_clock;
 use async_trait::async_trait;
 use rand::Rng;
 use std::error::Error;

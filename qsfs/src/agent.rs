@@ -2,12 +2,12 @@
 
 use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::output::print_plan;
-use crate::parse_error::ParseError;
 use crate::service_user::ServiceUser;
 use crate::shutdown_signals;
 use crate::token::TokenArgument;
 use clap::{Args, Subcommand};
 use qsfs_admin::address::{self, DaemonAddresses};
+use qsfs_admin::internal::ParseError;
 use qsfs_agent::control::{self, AgentChange};
 use qsfs_agent::{AgentJoinOptions, AgentServeOptions, AttachSpec, BackendSpec};
 use qsfs_zstor::id::{LocationName, NodeName};

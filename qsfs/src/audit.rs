@@ -1,12 +1,12 @@
 //! `qsfs audit`: who changed what in the cluster, and when.
 
 use crate::output::{TextTable, print_json};
-use crate::parse_error::ParseError;
 use crate::units;
 use anyhow::Context as _;
 use clap::Args;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::history::parse_time;
+use qsfs_admin::internal::ParseError;
 use std::path::Path;
 
 #[derive(Debug, Args)]

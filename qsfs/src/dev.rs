@@ -19,7 +19,6 @@ mod running;
 mod start;
 mod stop;
 
-use crate::metad::notify::NotifyArguments;
 use crate::output::{TextTable, print, print_json};
 use crate::units::parse_duration;
 use crate::units::parse_size;
@@ -27,6 +26,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use layout::{DevLayout, DevMember, MemberKind};
 use process::DevProcess;
+use qsfs_metad_notify::internal::NotifyArguments;
 use qsfs_zstor::policy::Geometry;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -1,10 +1,10 @@
 //! `qsfs fsck`: verify a whole volume.
 
 use crate::output::{print, print_json, printable};
-use crate::parse_error::ParseError;
 use crate::scratch::{KitArguments, ScratchVolume, until_interrupted};
 use crate::{progress, units};
 use clap::Args;
+use qsfs_admin::internal::ParseError;
 use qsfs_admin::local_volume::with_session;
 use qsfs_admin::{CommandError, connection};
 use qsfs_proto::ErrorKind;

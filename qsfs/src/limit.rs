@@ -2,10 +2,10 @@
 //! be pushed.
 
 use crate::output::{print, print_json};
-use crate::parse_error::ParseError;
 use crate::units::{self, parse_duration, parse_size};
 use anyhow::bail;
 use clap::Args;
+use qsfs_admin::internal::ParseError;
 use qsfs_link::{Limit, LimitError};
 use qsfs_volume::backlog::LIMIT_BYTES_MIN;
 use qsfs_volume::compaction::CompactionLimit;

@@ -34,7 +34,6 @@ mod metrics;
 mod mount;
 mod mount_users;
 mod output;
-mod parse_error;
 mod progress;
 mod quota;
 mod recover;

@@ -2,7 +2,6 @@
 
 pub(crate) mod backup;
 mod members;
-pub(crate) mod notify;
 mod set_address;
 mod watch;
 
@@ -12,12 +11,12 @@ use crate::token::TokenArgument;
 use crate::{shutdown_signals, units};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use notify::NotifyArguments;
 use qsfs_admin::address::{self, DaemonAddresses};
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_metad::state::settings::{check, check_certificate_life};
 use qsfs_metad::{BootstrapOptions, Bootstrapped, JoinOptions, NodeError, ServeOptions};
+use qsfs_metad_notify::internal::{self as notify, NotifyArguments};
 use qsfs_proto::api::{ClusterSettings, MetadError, Mutation};
 use qsfs_proto::context::{CONTEXT_VARIABLE, Context};
 use qsfs_web::HttpAddress;
@@ -35,7 +34,7 @@ const PORT: u16 = 7400;
 pub(crate) const CLUSTER_FILE_LABEL: &str = "cluster file: ";
 
 /// Data directory of the node that the service runs.
-pub(crate) const DATA_DIR: &str = "/var/lib/qsfs/metad";
+pub(crate) const DATA_DIR: &str = qsfs_admin::internal::METAD_DATA_DIR;
 
 /// Name of the cluster file in a data directory.
 const CLUSTER_FILE: &str = "cluster.toml";
@@ -77,7 +76,13 @@ pub(crate) enum MetadCommand {
         notify: NotifyArguments,
     },
     /// Send a test message to the webhook or command of the node on this machine, or to the one that is given
-    NotifyTest(notify::NotifyTestArguments),
+    NotifyTest {
+        /// Data directory of the node
+        #[arg(long, default_value = DATA_DIR)]
+        data: PathBuf,
+        #[command(flatten)]
+        notify: NotifyArguments,
+    },
     #[command(flatten)]
     Backup(backup::BackupCommand),
     #[command(flatten)]
@@ -284,7 +289,7 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
             }
             serve(data, listener, http).await
         }
-        MetadCommand::NotifyTest(arguments) => notify::test(&arguments).await,
+        MetadCommand::NotifyTest { data, notify } => notify::send_test(&data, &notify, print).await,
         MetadCommand::Backup(command) => backup::run(command, cluster).await,
         MetadCommand::Members(command) => members::run(&command, cluster).await,
         MetadCommand::Watch(arguments) => {

@@ -1,11 +1,11 @@
 //! `qsfs snapshot`: make, list, compare, hold, restore and remove snapshots.
 
 use crate::output::{TextTable, print, print_json};
-use crate::parse_error::ParseError;
 use crate::units;
 use crate::volume_access::VolumeAccess;
 use anyhow::bail;
 use clap::Subcommand;
+use qsfs_admin::internal::ParseError;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::filesystem::snapshots::SNAPSHOTS_NAME;
 use qsfs_volume::control::{

@@ -1,29 +1,9 @@
 //! Parses durations and sizes, and gives commands one place for the formats of these units.
 
-use crate::parse_error::ParseError;
+use qsfs_admin::internal::ParseError;
+pub(crate) use qsfs_admin::internal::parse_duration;
 pub(crate) use qsfs_admin::units::{bytes, seconds, since, transfer_left, until};
 pub(crate) use qsfs_proto::clock::{format_utc as date, millis, now_ms};
-use std::time::Duration;
-
-/// Parses a duration such as `250ms`, `15 min` or `1h30m`. A number alone means seconds.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, ParseError> {
-    // The library would read `15M` as months.
-    let mut lower = text.trim().to_lowercase();
-    if lower
-        .chars()
-        .all(|char| char.is_ascii_digit() || char == '.')
-    {
-        lower.push('s');
-    }
-    let parsed = humantime::parse_duration(&lower)
-        .ok()
-        .filter(|time| u64::try_from(time.as_millis()).is_ok());
-    parsed.ok_or_else(|| {
-        ParseError::new(format!(
-            "{text:?} is not a duration: write 250ms, 90, 15 min, 1h30m or 7d"
-        ))
-    })
-}
 
 /// Like [`parse_duration`], but returns whole seconds, rounded up.
 pub(crate) fn parse_seconds(text: &str) -> Result<u64, ParseError> {
@@ -39,6 +19,7 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, ParseError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     #[test]
     fn valid_durations_are_parsed_and_others_refused() {

@@ -9,13 +9,13 @@ mod retention;
 pub(crate) use retention::parse_retain;
 
 use crate::output::{TextTable, notice, print, print_json, print_plan};
-use crate::parse_error::ParseError;
 use crate::units;
 use crate::units::parse_size;
 use anyhow::Context as _;
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ParseError;
 use qsfs_admin::policy;
 pub(crate) use qsfs_admin::volume::NewVolume;
 use qsfs_admin::volume::SettingsChange;

@@ -4,11 +4,11 @@ mod import;
 
 use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::output::print;
-use crate::parse_error::ParseError;
 use crate::shutdown_signals;
 use crate::units::parse_size;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
+use qsfs_admin::internal::ParseError;
 use qsfs_zdb::client::Password;
 use qsfs_zdb::data_dir;
 use qsfs_zdb::engine::{DEFAULT_NAMESPACE, Engine, EngineError, EngineOptions, Mode, SyncPolicy};

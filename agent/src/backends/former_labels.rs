@@ -7,7 +7,7 @@
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::api::LABEL_FILE;
 use qsfs_proto::clock::format_rfc3339;
-use qsfs_proto::cluster_clock;
+use qsfs_proto::internal::cluster_clock;
 use qsfs_zdb::server::FORMER_LABEL_PREFIX;
 use std::fs;
 use std::io::{self, ErrorKind};

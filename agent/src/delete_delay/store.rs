@@ -5,7 +5,7 @@ use super::waiting_list::{LockedEntry, WaitingReason};
 use crate::backends::store::{BackendStore, BackendStoreError, DamagedPiece, StoredKeyPage};
 use async_trait::async_trait;
 use bytes::Bytes;
-use qsfs_proto::cluster_clock::latest_ms;
+use qsfs_proto::internal::cluster_clock::latest_ms;
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::piece::{PieceKey, verify_piece};
 use std::sync::Arc;

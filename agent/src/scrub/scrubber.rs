@@ -17,7 +17,7 @@ use futures::StreamExt;
 use futures::stream;
 use parking_lot::Mutex;
 use qsfs_proto::api::{ClusterSettings, MetadError, ShardReport};
-use qsfs_proto::cluster_clock::now_ms;
+use qsfs_proto::internal::cluster_clock::now_ms;
 use qsfs_zstor::codec::{ShardHashes, Stripe};
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use qsfs_zstor::piece::PieceKey;

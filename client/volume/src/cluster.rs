@@ -11,7 +11,7 @@ use qsfs_proto::api::{
     PlacementAnswer, RESTORED_GRACE_MS, Retention, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
-use qsfs_proto::cluster_clock::now_ms;
+use qsfs_proto::internal::cluster_clock::now_ms;
 use qsfs_proto::status::{Finding, FindingKind};
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;

@@ -9,6 +9,8 @@
 mod compat;
 pub mod durable;
 pub mod environment;
+#[doc(hidden)]
+pub mod internal;
 pub mod log;
 pub mod raft;
 pub mod state_machine;

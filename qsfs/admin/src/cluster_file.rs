@@ -2,7 +2,8 @@
 
 use crate::units;
 use anyhow::Context as _;
-use qsfs_metad::node::datadir::DataDir;
+use qsfs_metad_storage::internal::certificate::configured_life;
+use qsfs_metad_storage::internal::datadir::DataDir;
 use qsfs_proto::api::Role;
 use qsfs_proto::context::{CONTEXT_VARIABLE, Context, ContextError};
 use qsfs_proto::identity::{Identity, KeyRequest, LOCAL_ADMIN, local_admin_name};
@@ -112,7 +113,7 @@ pub async fn create(
 /// Returns the lifetime of a certificate signed with the authority of a local metad: the cluster's setting, or, if the
 /// cluster does not answer, the lifetime of the current certificate.
 pub async fn certificate_lifetime(data: &Path, present: &Identity) -> anyhow::Result<Duration> {
-    if let Some(lifetime) = qsfs_metad::configured_life(data).await? {
+    if let Some(lifetime) = configured_life(data).await? {
         return Ok(lifetime);
     }
     let life_ms = present.validity()?.life_ms();

@@ -1,7 +1,7 @@
 //! The kind and the message of an error. Exit codes and gRPC codes follow from the kind.
 
 use anyhow::Error;
-use qsfs_metad::NodeError;
+use qsfs_metad_storage::internal::NodeError;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_volume::control::ControlError;

@@ -9,6 +9,8 @@ pub mod connection;
 pub mod endpoints;
 mod error;
 pub mod history;
+#[doc(hidden)]
+pub mod internal;
 pub mod last_push;
 pub mod local_volume;
 pub mod policy;

@@ -2,7 +2,7 @@
 
 /// Pairs of log targets: a target that users may give in a filter, and the target of the library that does the
 /// corresponding work.
-const LIBRARY_TARGETS: [(&str, &str); 15] = [
+const LIBRARY_TARGETS: [(&str, &str); 16] = [
     ("qsfs::address", "qsfs_admin::address"),
     ("qsfs::certificate", "qsfs_admin::cluster_file"),
     ("qsfs::connection", "qsfs_admin::connection"),
@@ -11,6 +11,7 @@ const LIBRARY_TARGETS: [(&str, &str); 15] = [
     ("qsfs::http", "qsfs_web::http"),
     ("qsfs::key::endpoints", "qsfs_admin::endpoints"),
     ("qsfs::kubernetes", "qsfs_csi::kubernetes"),
+    ("qsfs::metad::notify", "qsfs_metad_notify"),
     ("qsfs::metrics", "qsfs_web::metrics"),
     ("qsfs::mount", "qsfs_admin::local_volume"),
     ("qsfs::web", "qsfs_web"),

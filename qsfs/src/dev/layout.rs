@@ -2,8 +2,8 @@
 //! and the same at every start.
 
 use super::DevClusterOptions;
-use crate::metad::notify::NotifyChange;
 use anyhow::{Context as _, bail};
+use qsfs_metad_notify::internal::NotifyChange;
 use qsfs_proto::identity::write_private;
 use qsfs_wan::AddressPlan;
 use serde::{Deserialize, Serialize};

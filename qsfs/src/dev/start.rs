@@ -3,12 +3,12 @@
 use super::layout::{DevLayout, DevMember, MemberKind, VOLUME};
 use super::process::{DevProcess, is_running_for, read_pid};
 use super::{UpArguments, gateway, links, requirements, stop, table};
-use crate::metad::notify::NotifyArguments;
 use crate::output::print;
 use crate::shutdown_signals::ShutdownSignals;
 use crate::volume::{self, NewVolume};
 use anyhow::{Context as _, bail};
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_metad_notify::internal::NotifyArguments;
 use qsfs_proto::api::{Role, Verdict, VolumeSettings};
 use std::future::Future;
 use std::path::{Path, PathBuf};

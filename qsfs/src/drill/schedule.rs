@@ -1,7 +1,7 @@
 //! The value of `qsfs drill --schedule`, and the command with which a mount carries out a scheduled drill.
 
-use crate::parse_error::ParseError;
 use crate::units::parse_duration;
+use qsfs_admin::internal::ParseError;
 use qsfs_admin::program;
 use qsfs_fuse_client::run::MountOptions;
 use qsfs_proto::clock::millis;

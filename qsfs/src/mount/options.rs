@@ -1,7 +1,7 @@
 //! Mount options (`-o`) as for mount(8), including those that `/etc/fstab` and `mount -o remount` pass.
 
-use crate::parse_error::ParseError;
 use nix::unistd::{getgid, getuid};
+use qsfs_admin::internal::ParseError;
 use qsfs_fuse_client::fuse::{Access, MoreMountFlags, MountFlags};
 use std::path::Path;
 

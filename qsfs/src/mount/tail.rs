@@ -1,8 +1,8 @@
 //! The options of `qsfs mount` for tail and failover.
 
-use crate::parse_error::ParseError;
 use crate::units::{millis, parse_duration, parse_size};
 use clap::Args;
+use qsfs_admin::internal::ParseError;
 use qsfs_proto::api::FsyncMode;
 use qsfs_volume::tail::TailOptions;
 

@@ -2,11 +2,11 @@
 
 use crate::exit::CommandError;
 use crate::output::{TextTable, notice, print, print_json};
-use crate::parse_error::ParseError;
 use crate::units;
 use crate::volume_access::VolumeAccess;
 use anyhow::Context as _;
 use clap::Subcommand;
+use qsfs_admin::internal::ParseError;
 use qsfs_volume::access_keys::{AccessKey, AccessKeyAction};
 use qsfs_volume::control::requests;
 use std::path::Path;

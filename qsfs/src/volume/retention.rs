@@ -1,12 +1,12 @@
 //! `qsfs volume rollback`, and the option `--retain`.
 
 use crate::output::{print, print_plan};
-use crate::parse_error::ParseError;
 use crate::{history, units};
 use anyhow::Context as _;
 use clap::Args;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::history::{StateName, find_state};
+use qsfs_admin::internal::ParseError;
 use qsfs_proto::api::{Applied, Mutation, Volume};
 use qsfs_zstor::id::VolumeName;
 use std::time::Duration;

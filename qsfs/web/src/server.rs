@@ -12,7 +12,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use qsfs_admin::ClusterConnection;
-use qsfs_metad::node::datadir::{DataDir, NodeFile};
+use qsfs_metad_storage::internal::datadir::{DataDir, NodeFile};
 use qsfs_proto::api::{MetadError, Role};
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::clock::now_ms;

@@ -2,8 +2,8 @@
 
 use qsfs_proto::api::MetadError;
 use qsfs_proto::backoff::Backoff;
-use qsfs_proto::cluster_clock::now_ms;
 use qsfs_proto::context::{Context, ContextError};
+use qsfs_proto::internal::cluster_clock::now_ms;
 use qsfs_volume::control::{Client, ControlError, requests};
 use qsfs_volume::kit::{KitError, RecoveryKit};
 use qsfs_volume::store::layout::StateDir;

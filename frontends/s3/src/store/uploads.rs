@@ -285,7 +285,7 @@ impl ObjectStore {
             return Ok(());
         };
         let now = SystemTime::UNIX_EPOCH
-            + Duration::from_millis(qsfs_proto::cluster_clock::earliest_ms());
+            + Duration::from_millis(qsfs_proto::internal::cluster_clock::earliest_ms());
         let oldest = now.checked_sub(age_max).map(Time::from);
         for entry in self.entries(all.ino).await? {
             let Ok(bucket) = String::from_utf8_lossy(&entry.name).parse().map(Ino) else {

@@ -5,7 +5,7 @@ use crate::node::consensus::Consensus;
 use crate::node::consensus::majority_clock::TOLERANCE_MS;
 use crate::state::command::Command;
 use qsfs_proto::clock::format_utc;
-use qsfs_proto::cluster_clock;
+use qsfs_proto::internal::cluster_clock;
 use qsfs_proto::ticks::next_tick;
 use std::time::Duration;
 use tokio::time::Instant;

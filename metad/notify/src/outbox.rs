@@ -3,7 +3,7 @@
 //! Every node with a destination has an outbox, and they all get the same news. Only one node sends. The others hold
 //! each notice for a while, and send what they hold if that node fails: a duplicate is better than a lost message.
 
-use super::message::{Notice, NoticeEvent};
+use crate::message::{Notice, NoticeEvent};
 use qsfs_proto::api::{AuditAction, AuditEvent};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use serde::{Deserialize, Serialize};
@@ -41,24 +41,24 @@ struct Waiting {
 
 /// The position in the audit log up to which events were taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct AuditCursor {
-    pub(super) number: u64,
-    pub(super) since_ms: u64,
+pub(crate) struct AuditCursor {
+    pub(crate) number: u64,
+    pub(crate) since_ms: u64,
     /// The last restore of the metadata. A restore may use numbers again.
-    pub(super) began_anew: u64,
+    pub(crate) began_anew: u64,
 }
 
 /// What a node remembers across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Outbox {
+pub(crate) struct Outbox {
     tracked: Vec<Tracked>,
     waiting: Vec<Waiting>,
-    pub(super) audit: AuditCursor,
+    pub(crate) audit: AuditCursor,
 }
 
 /// The outcome of an attempt to deliver a notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Delivery {
+pub(crate) enum Delivery {
     Done,
     Failed,
     /// The destination works, but objects to the notice.
@@ -84,7 +84,7 @@ const fn is_grave(action: AuditAction) -> bool {
 impl Outbox {
     /// Takes the findings of a status. A finding is announced when it is seen `after_ms` after it was first seen, and
     /// ends when it has been absent for that time. So a finding that comes and goes is announced once.
-    pub(super) fn observe(&mut self, findings: &[Finding], after_ms: u64, now_ms: u64) {
+    pub(crate) fn observe(&mut self, findings: &[Finding], after_ms: u64, now_ms: u64) {
         let is_same =
             |one: &Finding, other: &Finding| one.name == other.name && one.subject == other.subject;
         let mut news = Vec::new();
@@ -157,7 +157,7 @@ impl Outbox {
     }
 
     /// Forgets how long the findings that were not announced have lasted, because nobody has watched them.
-    pub(super) fn resume(&mut self) {
+    pub(crate) fn resume(&mut self) {
         self.tracked.retain(|tracked| tracked.announced.is_some());
         self.tracked
             .iter_mut()
@@ -165,7 +165,7 @@ impl Outbox {
     }
 
     /// Takes the next events of the audit log, as far as there is room.
-    pub(super) fn observe_audit(&mut self, events: &[AuditEvent], now_ms: u64) {
+    pub(crate) fn observe_audit(&mut self, events: &[AuditEvent], now_ms: u64) {
         for event in events {
             if is_grave(event.action) {
                 let audited = self
@@ -208,26 +208,26 @@ impl Outbox {
         });
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
     /// Whether a notice that this node must send has waited for long.
-    pub(super) fn is_behind(&self, now_ms: u64) -> bool {
+    pub(crate) fn is_behind(&self, now_ms: u64) -> bool {
         self.waiting
             .iter()
             .any(|waiting| waiting.is_own && now_ms.abs_diff(waiting.queued_ms) >= BEHIND_AFTER_MS)
     }
 
     /// Makes this node the sender of all that waits.
-    pub(super) fn take_over(&mut self) {
+    pub(crate) fn take_over(&mut self) {
         self.waiting
             .iter_mut()
             .for_each(|waiting| waiting.is_own = true);
     }
 
     /// Forgets what another node must have sent by now.
-    pub(super) fn stand_by(&mut self, now_ms: u64) {
+    pub(crate) fn stand_by(&mut self, now_ms: u64) {
         self.waiting
             .retain(|waiting| waiting.is_own || now_ms.abs_diff(waiting.queued_ms) < HOLD_MS);
     }
@@ -244,12 +244,12 @@ impl Outbox {
     }
 
     /// The notice that this node sends next.
-    pub(super) fn next(&self) -> Option<&Notice> {
+    pub(crate) fn next(&self) -> Option<&Notice> {
         self.next_index().map(|at| &self.waiting[at].notice)
     }
 
     /// Records what has become of [`Self::next`].
-    pub(super) fn record(&mut self, delivery: Delivery) {
+    pub(crate) fn record(&mut self, delivery: Delivery) {
         let Some(at) = self.next_index() else { return };
         let waiting = &mut self.waiting[at];
         waiting.objections += u32::from(delivery == Delivery::Objected);

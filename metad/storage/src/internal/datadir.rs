@@ -36,7 +36,9 @@ const NODE_FILE: &str = "node.toml";
 const CA_KEY_FILE: &str = "ca-key.pem";
 const IDENTITY_DIR: &str = "identity";
 const PEERS_FILE: &str = "peers";
-pub(super) const USAGE_FILE: &str = "usage-history";
+/// The name of the file with the history of the usage.
+#[doc(hidden)]
+pub const USAGE_FILE: &str = "usage-history";
 const NEW_FILE: &str = "new";
 const RENEWING_FILE: &str = "renewing";
 const DAMAGED_DIR: &str = "damaged";

@@ -1,9 +1,10 @@
 //! The options for notifications, and the file `notify.toml` in which a node keeps them.
 
-use super::destination::Destination;
-use crate::units;
+use crate::destination::Destination;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
+use qsfs_admin::internal::parse_duration;
+use qsfs_proto::clock::millis;
 use qsfs_proto::identity::write_private;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
@@ -23,7 +24,7 @@ const DEFAULT_AFTER: Duration = Duration::from_secs(60);
 
 /// Where a metadata node sends notifications.
 #[derive(Clone, Args)]
-pub(crate) struct NotifyArguments {
+pub struct NotifyArguments {
     /// Webhook to which findings are sent from now on, or off. Other users can see a command line: prefer the variable
     /// or --notify-file
     // This is checked later, because clap would repeat the secret in its error.
@@ -36,7 +37,7 @@ pub(crate) struct NotifyArguments {
     #[arg(long, env = COMMAND_VARIABLE, value_name = "PROGRAM")]
     notify_command: Option<OsString>,
     /// Time for which a finding must last, or be gone, before that is sent [default: 1m]
-    #[arg(long, env = AFTER_VARIABLE, value_parser = units::parse_duration, value_name = "DURATION")]
+    #[arg(long, env = AFTER_VARIABLE, value_parser = parse_duration, value_name = "DURATION")]
     notify_after: Option<Duration>,
 }
 
@@ -48,7 +49,7 @@ impl fmt::Debug for NotifyArguments {
 
 /// The contents of `notify.toml`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct NotifySettings {
+pub(crate) struct NotifySettings {
     url: Option<String>,
     command: Option<PathBuf>,
     after_ms: Option<u64>,
@@ -56,7 +57,7 @@ pub(super) struct NotifySettings {
 
 /// The options that were given, after their check.
 #[derive(Clone, Default)]
-pub(crate) struct NotifyChange {
+pub struct NotifyChange {
     given: NotifySettings,
     /// Whether the destination is replaced or removed.
     sets_destination: bool,
@@ -70,10 +71,10 @@ impl fmt::Debug for NotifyChange {
 
 impl NotifyArguments {
     /// The environment variables that stand for these options.
-    pub(crate) const VARIABLES: [&str; 3] = [URL_VARIABLE, COMMAND_VARIABLE, AFTER_VARIABLE];
+    pub const VARIABLES: [&str; 3] = [URL_VARIABLE, COMMAND_VARIABLE, AFTER_VARIABLE];
 
     /// Checks the options. Empty ones count as not given.
-    pub(crate) fn check(&self) -> anyhow::Result<NotifyChange> {
+    pub fn check(&self) -> anyhow::Result<NotifyChange> {
         let url = match &self.notify_file {
             Some(file) => {
                 let bytes =
@@ -104,7 +105,7 @@ impl NotifyArguments {
                 .filter(|program| *program != "off")
                 .map(|name| find_program(name.as_ref()))
                 .transpose()?,
-            after_ms: self.notify_after.map(units::millis),
+            after_ms: self.notify_after.map(millis),
         };
         given.destination()?;
         Ok(NotifyChange {
@@ -134,12 +135,13 @@ fn find_program(name: &Path) -> anyhow::Result<PathBuf> {
 }
 
 impl NotifyChange {
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Whether no option was given.
+    pub fn is_empty(&self) -> bool {
         !self.sets_destination && self.given.after_ms.is_none()
     }
 
     /// Saves the options in the data directory of a node.
-    pub(crate) fn save(&self, data: &Path) -> anyhow::Result<()> {
+    pub fn save(&self, data: &Path) -> anyhow::Result<()> {
         if self.is_empty() {
             return Ok(());
         }
@@ -166,7 +168,7 @@ impl NotifyChange {
     }
 
     /// Returns the options as environment variables for another process, which keeps them out of process lists.
-    pub(crate) fn environment(&self) -> Vec<(&'static str, OsString)> {
+    pub fn environment(&self) -> Vec<(&'static str, OsString)> {
         let given = &self.given;
         let off = (self.sets_destination && given.command.is_none()).then(|| "off".to_owned());
         let values = [
@@ -181,13 +183,13 @@ impl NotifyChange {
     }
 
     /// Returns settings with the given destination, if one was given.
-    pub(super) fn destination_only(self) -> Option<NotifySettings> {
+    pub(crate) fn destination_only(self) -> Option<NotifySettings> {
         self.sets_destination.then_some(self.given)
     }
 }
 
 impl NotifySettings {
-    pub(super) fn load(data: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn load(data: &Path) -> anyhow::Result<Self> {
         let file = data.join(FILE);
         let text = match std::fs::read_to_string(&file) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::default()),
@@ -212,7 +214,7 @@ impl NotifySettings {
         Ok(settings)
     }
 
-    pub(super) fn destination(&self) -> anyhow::Result<Option<Destination>> {
+    pub(crate) fn destination(&self) -> anyhow::Result<Option<Destination>> {
         Ok(match (&self.url, &self.command) {
             (None, None) => None,
             (Some(url), None) => Some(Destination::Webhook(url.parse()?)),
@@ -223,7 +225,7 @@ impl NotifySettings {
         })
     }
 
-    pub(super) fn after(&self) -> Duration {
+    pub(crate) fn after(&self) -> Duration {
         self.after_ms.map_or(DEFAULT_AFTER, Duration::from_millis)
     }
 }

@@ -3,10 +3,10 @@
 //! The service runs as its own user, and cannot gain privileges. A mailer that needs its setuid or setgid bit fails
 //! there, although it works in the shell of the admin.
 
-use crate::metad::DATA_DIR;
 use anyhow::Context as _;
 use nix::sys::prctl;
 use nix::unistd::{self, User};
+use qsfs_admin::internal::METAD_DATA_DIR;
 use std::ffi::CString;
 use std::path::Path;
 use std::process::Command;
@@ -17,8 +17,8 @@ const UNIT: &str = "qsfs-metad.service";
 /// the name of the user that runs commands from now on, or `None` if there is no such sandbox.
 ///
 /// The ban holds only for the calling thread, so that thread must start the command.
-pub(super) fn enter(data: &Path) -> anyhow::Result<Option<String>> {
-    if data != Path::new(DATA_DIR) {
+pub(crate) fn enter(data: &Path) -> anyhow::Result<Option<String>> {
+    if data != Path::new(METAD_DATA_DIR) {
         return Ok(None);
     }
     // systemd is asked, because a drop-in may have changed the unit.
@@ -53,7 +53,7 @@ fn become_user(user: &User) -> anyhow::Result<()> {
 }
 
 /// Returns what to add to the failure of a command, if the ban on new privileges may be the cause.
-pub(super) fn advice() -> &'static str {
+pub(crate) fn advice() -> &'static str {
     if prctl::get_no_new_privs().unwrap_or(false) {
         "; it cannot gain privileges here, which sendmail and sudo need (see \"Mail\" in docs/guide/monitoring.md)"
     } else {

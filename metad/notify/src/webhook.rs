@@ -1,6 +1,6 @@
 //! Posts JSON to a URL. Everything after the host is a secret, and appears in no message.
 
-use super::trust;
+use crate::trust;
 use anyhow::{Context as _, anyhow, ensure};
 use hyper::{HeaderMap, Request, StatusCode, Uri, header, http};
 use hyper_util::rt::TokioIo;
@@ -18,7 +18,7 @@ const RETRY_AFTER_MIN_S: f64 = 1.0;
 const RETRY_AFTER_MAX_S: f64 = 3_600.0;
 
 /// The URL of a webhook.
-pub(super) struct Webhook {
+pub(crate) struct Webhook {
     url: String,
     is_tls: bool,
     /// The host and the port as they were written.
@@ -34,7 +34,7 @@ pub(super) struct Webhook {
 /// The webhook has answered with a status other than success.
 #[derive(Debug, thiserror::Error)]
 #[error("it answered {status}{advice}", advice = self.advice())]
-pub(super) struct HttpRefusal {
+pub(crate) struct HttpRefusal {
     status: StatusCode,
     retry_after: Option<Duration>,
 }
@@ -54,7 +54,7 @@ fn read_retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
 }
 
 impl HttpRefusal {
-    pub(super) const fn new(status: StatusCode, retry_after: Option<Duration>) -> Self {
+    pub(crate) const fn new(status: StatusCode, retry_after: Option<Duration>) -> Self {
         Self {
             status,
             retry_after,
@@ -72,18 +72,18 @@ impl HttpRefusal {
     }
 
     /// Whether the webhook works, but takes no message now. A 503 that names no time may come from a broken proxy.
-    pub(super) fn is_rate_limit(&self) -> bool {
+    pub(crate) fn is_rate_limit(&self) -> bool {
         self.status == StatusCode::TOO_MANY_REQUESTS
             || (self.status == StatusCode::SERVICE_UNAVAILABLE && self.retry_after.is_some())
     }
 
     /// The pause for which a rate limit asks.
-    pub(super) fn retry_after(&self) -> Option<Duration> {
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
         self.retry_after.filter(|_| self.is_rate_limit())
     }
 
     /// Whether the webhook objects to this message, so that it may accept the next one.
-    pub(super) fn is_about_message(&self) -> bool {
+    pub(crate) fn is_about_message(&self) -> bool {
         matches!(self.status.as_u16(), 400 | 413 | 422)
     }
 }
@@ -164,12 +164,12 @@ impl fmt::Display for Webhook {
 
 impl Webhook {
     /// Returns the whole URL, with its secret.
-    pub(super) fn expose(&self) -> &str {
+    pub(crate) fn expose(&self) -> &str {
         &self.url
     }
 
     /// Sends one request over a new connection. A redirection is a failure.
-    pub(super) async fn post(&self, json: String) -> anyhow::Result<()> {
+    pub(crate) async fn post(&self, json: String) -> anyhow::Result<()> {
         let mut request = Request::post(&self.target)
             .header(header::HOST, &self.authority)
             .header(header::CONTENT_TYPE, "application/json")

@@ -1,15 +1,15 @@
 //! The task of a node that reads the status and the audit log, and delivers what its outbox has.
 
-use super::destination::{CommandOutput, Destination};
-use super::outbox::{AuditCursor, Outbox};
-use super::sender::{Moment, NoticeSender};
-use crate::units::{millis, now_ms};
+use crate::destination::{CommandOutput, Destination};
+use crate::outbox::{AuditCursor, Outbox};
+use crate::sender::{Moment, NoticeSender};
 use anyhow::Context as _;
 use qsfs_admin::{ClusterConnection, message};
-use qsfs_metad::node::datadir::{DataDir, NodeFile};
+use qsfs_metad_storage::internal::datadir::{DataDir, NodeFile};
 use qsfs_proto::api::Role;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::MetadClient;
+use qsfs_proto::clock::{millis, now_ms};
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::{KeyRequest, METAD_CLIENT_NAME, write_private};
 use qsfs_proto::process;
@@ -30,7 +30,7 @@ const READER_LIFE: Duration = Duration::from_secs(24 * 3_600);
 /// Age at which the connection gets a new certificate.
 const RECONNECT_AFTER: Duration = Duration::from_secs(3_600);
 
-pub(super) struct Watcher {
+pub(crate) struct Watcher {
     data: PathBuf,
     node: NodeFile,
     authority: CertificateAuthority,
@@ -44,7 +44,7 @@ fn look_interval(after: Duration) -> Duration {
 }
 
 impl Watcher {
-    pub(super) fn new(
+    pub(crate) fn new(
         data: &Path,
         (node, authority): (NodeFile, CertificateAuthority),
         destination: Destination,
@@ -81,7 +81,7 @@ impl Watcher {
     }
 
     /// Runs until it is dropped.
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let mut connection = None;
         let mut saved = Outbox::default();
         let mut look_at = Instant::now() + look_interval(self.after);

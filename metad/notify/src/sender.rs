@@ -4,13 +4,13 @@
 //! rate limit: the other nodes would meet the same limit, and then repeat all that they hold. Instead, a sender that is
 //! behind says so in its report, and the other nodes hold their notices until it has caught up.
 
-use super::message::Notice;
-use super::outbox::{Delivery, Outbox};
-use super::webhook::HttpRefusal;
-use crate::units::now_ms;
+use crate::message::Notice;
+use crate::outbox::{Delivery, Outbox};
+use crate::webhook::HttpRefusal;
 use qsfs_admin::message;
 use qsfs_proto::api::ProcessReport;
 use qsfs_proto::backoff::Backoff;
+use qsfs_proto::clock::now_ms;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -23,13 +23,13 @@ const BEHIND: &str = "notifications are delayed: ";
 
 /// One moment on both clocks. Notices outlive the process, so they need the wall clock. Pauses do not.
 #[derive(Clone, Copy)]
-pub(super) struct Moment {
-    pub(super) wall_ms: u64,
-    pub(super) instant: Instant,
+pub(crate) struct Moment {
+    pub(crate) wall_ms: u64,
+    pub(crate) instant: Instant,
 }
 
 impl Moment {
-    pub(super) fn now() -> Self {
+    pub(crate) fn now() -> Self {
         Self {
             wall_ms: now_ms(),
             instant: Instant::now(),
@@ -38,7 +38,7 @@ impl Moment {
 }
 
 /// Returns the warning of a node whose deliveries fail.
-pub(super) fn failure_warning(error: &anyhow::Error) -> String {
+pub(crate) fn failure_warning(error: &anyhow::Error) -> String {
     format!(
         "{FAILING}{}; try `qsfs metad notify-test` on this node",
         message(error)
@@ -46,8 +46,8 @@ pub(super) fn failure_warning(error: &anyhow::Error) -> String {
 }
 
 /// The outbox of a node, and the state of its deliveries.
-pub(super) struct NoticeSender {
-    pub(super) outbox: Outbox,
+pub(crate) struct NoticeSender {
+    pub(crate) outbox: Outbox,
     name: String,
     destination_id: String,
     /// Since when the deliveries succeed.
@@ -62,7 +62,7 @@ pub(super) struct NoticeSender {
 
 impl NoticeSender {
     /// `first_pause` follows the first failure, and doubles with each further one.
-    pub(super) fn new(
+    pub(crate) fn new(
         outbox: Outbox,
         name: String,
         destination_id: String,
@@ -83,7 +83,7 @@ impl NoticeSender {
 
     /// Takes over all that waits, unless another node has delivered to the same destination for longer. A node that
     /// restarts does not take over, so it does not repeat what happened while it was away.
-    pub(super) fn choose_role(&mut self, processes: &[ProcessReport], now_ms: u64) {
+    pub(crate) fn choose_role(&mut self, processes: &[ProcessReport], now_ms: u64) {
         let seniors: Vec<_> = processes
             .iter()
             .filter(|other| {
@@ -103,17 +103,17 @@ impl NoticeSender {
     }
 
     /// The notice to send now, if there is one and no pause is running.
-    pub(super) fn due(&self, now: Moment) -> Option<&Notice> {
+    pub(crate) fn due(&self, now: Moment) -> Option<&Notice> {
         self.outbox.next().filter(|_| now.instant >= self.retry_at)
     }
 
     /// The end of the running pause, if a notice waits for it.
-    pub(super) fn paused_until(&self, now: Moment) -> Option<Instant> {
+    pub(crate) fn paused_until(&self, now: Moment) -> Option<Instant> {
         (self.outbox.next().is_some() && now.instant < self.retry_at).then_some(self.retry_at)
     }
 
     /// Records the outcome of sending [`Self::due`].
-    pub(super) fn record(&mut self, outcome: anyhow::Result<()>, now: Moment) {
+    pub(crate) fn record(&mut self, outcome: anyhow::Result<()>, now: Moment) {
         let Err(error) = outcome else {
             self.outbox.record(Delivery::Done);
             self.backoff.reset();
@@ -147,7 +147,7 @@ impl NoticeSender {
     }
 
     /// Writes into the report of this process what the other nodes and `qsfs doctor` must know.
-    pub(super) fn describe(&self, own: &mut ProcessReport, now_ms: u64) {
+    pub(crate) fn describe(&self, own: &mut ProcessReport, now_ms: u64) {
         own.warnings
             .retain(|warning| !warning.starts_with(FAILING) && !warning.starts_with(BEHIND));
         if let Some(warning) = &self.failure {

@@ -1,7 +1,8 @@
 //! Delivers one message, to a webhook or to a program.
 
-use super::webhook::Webhook;
-use super::{NotifyArguments, sandbox};
+use crate::sandbox;
+use crate::settings::NotifyArguments;
+use crate::webhook::Webhook;
 use anyhow::{Context as _, anyhow, ensure};
 use aws_lc_rs::hmac;
 use nix::sys::signal::{Signal, killpg};
@@ -18,14 +19,14 @@ use tokio::process::{Child, Command};
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Where notifications go. `Display` shows no secret.
-pub(super) enum Destination {
+pub(crate) enum Destination {
     Webhook(Webhook),
     Command(PathBuf),
 }
 
 /// What happens to the output of a command.
 #[derive(Clone, Copy)]
-pub(super) enum CommandOutput {
+pub(crate) enum CommandOutput {
     Shown,
     /// A node keeps the output out of its log, because it may contain the secrets of the command.
     Discarded,
@@ -42,7 +43,7 @@ impl fmt::Display for Destination {
 
 impl Destination {
     /// Returns a text that is equal on all nodes with this destination. Without `key`, it confirms no guess of a URL.
-    pub(super) fn id(&self, key: &[u8]) -> String {
+    pub(crate) fn id(&self, key: &[u8]) -> String {
         let name = match self {
             Self::Webhook(webhook) => webhook.expose().as_bytes(),
             Self::Command(program) => program.as_os_str().as_bytes(),
@@ -51,7 +52,7 @@ impl Destination {
         data_encoding::HEXLOWER.encode(&tag.as_ref()[..8])
     }
 
-    pub(super) async fn send(&self, json: String, output: CommandOutput) -> anyhow::Result<()> {
+    pub(crate) async fn send(&self, json: String, output: CommandOutput) -> anyhow::Result<()> {
         match self {
             Self::Webhook(webhook) => {
                 let posted = tokio::time::timeout(DEADLINE, webhook.post(json)).await;

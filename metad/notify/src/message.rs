@@ -20,7 +20,7 @@ const SUPPRESS_EMBEDS: u32 = 4;
 /// Why a notification is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum NoticeEvent {
+pub(crate) enum NoticeEvent {
     /// A finding has begun.
     Began,
     /// The severity of a finding has risen.
@@ -34,10 +34,10 @@ pub(super) enum NoticeEvent {
 
 /// One notification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Notice {
-    pub(super) event: NoticeEvent,
+pub(crate) struct Notice {
+    pub(crate) event: NoticeEvent,
     /// The name of a finding, or the action of an audit event.
-    pub(super) name: String,
+    pub(crate) name: String,
     subject: String,
     severity: StatusVerdict,
     detail: String,
@@ -92,7 +92,7 @@ fn quoted(text: &str, chars_max: usize) -> String {
 }
 
 impl Notice {
-    pub(super) fn of_finding(event: NoticeEvent, finding: &Finding, time_ms: u64) -> Self {
+    pub(crate) fn of_finding(event: NoticeEvent, finding: &Finding, time_ms: u64) -> Self {
         Self {
             event,
             name: finding.name.clone(),
@@ -108,7 +108,7 @@ impl Notice {
         }
     }
 
-    pub(super) fn of_audit(event: &AuditEvent) -> Self {
+    pub(crate) fn of_audit(event: &AuditEvent) -> Self {
         Self {
             event: NoticeEvent::Audit,
             name: event.action.to_string(),
@@ -120,7 +120,7 @@ impl Notice {
         }
     }
 
-    pub(super) fn test(time_ms: u64) -> Self {
+    pub(crate) fn test(time_ms: u64) -> Self {
         Self {
             event: NoticeEvent::Test,
             name: "test".to_owned(),
@@ -155,7 +155,7 @@ impl Notice {
     }
 
     /// The body of the request. `node` is the name of the metadata node that sends it.
-    pub(super) fn to_json(&self, cluster: &str, node: &str) -> String {
+    pub(crate) fn to_json(&self, cluster: &str, node: &str) -> String {
         let text = self.text(node);
         let body = json!({
             "schema_version": SCHEMA_VERSION,

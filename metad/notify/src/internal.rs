@@ -1,45 +1,19 @@
-//! Notifications: a metadata node sends findings and grave events to a webhook or a command.
-//!
-//! ```text
-//! status, audit log -> watcher -> outbox (what is news) -> sender (who sends, and when) -> webhook or command
-//! ```
-//!
-//! The destination is a setting of the node, in its data directory. So the admin's cluster file can neither redirect
-//! nor silence notifications, and cannot make a node run a program.
+//! The entry points for the program `qsfs`. They are not offered to other programs, and may change at any time.
 
-mod destination;
-mod message;
-mod outbox;
-mod sandbox;
-mod sender;
-mod settings;
-mod trust;
-mod watcher;
-mod webhook;
+pub use crate::settings::{NotifyArguments, NotifyChange};
 
-pub(crate) use settings::{NotifyArguments, NotifyChange};
-
-use crate::output::print;
+use crate::destination::{CommandOutput, Destination};
+use crate::message::Notice;
+use crate::settings::NotifySettings;
+use crate::watcher::Watcher;
+use crate::{sandbox, sender};
 use anyhow::Context as _;
-use clap::Args;
-use destination::{CommandOutput, Destination};
-use message::Notice;
-use qsfs_metad::node::datadir::DataDir;
-use settings::NotifySettings;
-use std::path::{Path, PathBuf};
-use watcher::Watcher;
-
-#[derive(Debug, Args)]
-pub(crate) struct NotifyTestArguments {
-    /// Data directory of the node
-    #[arg(long, default_value = super::DATA_DIR)]
-    data: PathBuf,
-    #[command(flatten)]
-    notify: NotifyArguments,
-}
+use qsfs_metad_storage::internal::datadir::DataDir;
+use qsfs_proto::clock::now_ms;
+use std::path::Path;
 
 /// Sends notifications for as long as the process runs, if the node has a destination.
-pub(super) fn start(data: &Path) {
+pub fn start(data: &Path) {
     // If the directory cannot be read, the node itself reports why.
     let Ok((node, _, authority)) = DataDir::read(data) else {
         return;
@@ -61,10 +35,13 @@ pub(super) fn start(data: &Path) {
     }
 }
 
-/// Runs `qsfs metad notify-test`. Options are tried, and not saved.
-pub(super) async fn test(arguments: &NotifyTestArguments) -> anyhow::Result<()> {
-    let data = &arguments.data;
-    let settings = match arguments.notify.check()?.destination_only() {
+/// Sends a test message, and tells the user through `print`. The options are tried, and not saved.
+pub async fn send_test(
+    data: &Path,
+    options: &NotifyArguments,
+    print: impl Fn(&str) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let settings = match options.check()?.destination_only() {
         Some(given) => given,
         None => NotifySettings::load(data)?,
     };
@@ -78,7 +55,7 @@ pub(super) async fn test(arguments: &NotifyTestArguments) -> anyhow::Result<()> 
         Ok((node, ..)) => (node.cluster.to_string(), node.name.to_string()),
         Err(_) => (String::new(), qsfs_admin::address::host_name()),
     };
-    let body = Notice::test(crate::units::now_ms()).to_json(&sender.0, &sender.1);
+    let body = Notice::test(now_ms()).to_json(&sender.0, &sender.1);
     if matches!(destination, Destination::Command(_))
         && let Some(user) = sandbox::enter(data)?
     {

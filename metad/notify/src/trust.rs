@@ -26,7 +26,7 @@ const ROOT_FILES: [&str; 4] = [
 ];
 
 /// Trusts what the system trusts. Unlike connections within the cluster, this also allows classical key exchange.
-pub(super) fn tls_config() -> anyhow::Result<Arc<rustls::ClientConfig>> {
+pub(crate) fn tls_config() -> anyhow::Result<Arc<rustls::ClientConfig>> {
     let files = match std::env::var_os("SSL_CERT_FILE") {
         Some(file) => vec![PathBuf::from(file)],
         None => ROOT_FILES.map(PathBuf::from).into(),
@@ -46,7 +46,7 @@ pub(super) fn tls_config() -> anyhow::Result<Arc<rustls::ClientConfig>> {
 }
 
 /// Adds the next step to the error of a handshake, if the certificate is not trusted.
-pub(super) fn explain(error: io::Error) -> anyhow::Error {
+pub(crate) fn explain(error: io::Error) -> anyhow::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             anyhow::anyhow!(
