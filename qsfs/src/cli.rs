@@ -1,5 +1,7 @@
 //! The command tree: arguments and help texts of all commands.
 
+mod help;
+
 use crate::cache::CacheCommand;
 use crate::client::ClientCommand;
 use crate::kubernetes::KubernetesCommand;
@@ -12,17 +14,19 @@ use crate::{
     token, top, umount, version, volume, web, zdb,
 };
 use crate::{audit, bench, csi, drill, fsck, history, kubernetes, limit, local_admin, recover};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use std::ffi::OsString;
 use std::path::PathBuf;
+
+const HELP_COLUMNS_MAX: usize = 100;
 
 /// A filesystem over disks in several places that you do not fully trust.
 #[derive(Debug, Parser)]
 #[command(
     name = "qsfs",
     version = version::VERSION,
-    max_term_width = 100,
+    max_term_width = HELP_COLUMNS_MAX,
     arg_required_else_help = true
 )]
 pub(crate) struct Cli {
@@ -64,7 +68,9 @@ impl Cli {
             }
             return parsed;
         }
-        Self::parse_from(Self::expand_fstab_source(std::env::args_os().collect()))
+        let arguments = Self::expand_fstab_source(std::env::args_os().collect());
+        let matches = help::with_groups(Self::command()).get_matches_from(arguments);
+        Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 
     fn expand_fstab_source(mut arguments: Vec<OsString>) -> Vec<OsString> {
