@@ -5,7 +5,7 @@
 //! ```
 //!
 //! In the first year, the disks also fill up, and more are added. The volume has retention, and a snapshot after every
-//! four pushes, as if they were 15 minutes apart. A model checks the files after each event. The [costs](Costs) are
+//! four pushes, as if they were 15 minutes apart. A model checks the files after each event. The costs are
 //! measured in the first weeks and after each year. They have budgets, and must not grow from the second year to the
 //! third.
 
@@ -13,10 +13,9 @@ mod costs;
 mod events;
 mod files;
 
-pub use costs::Costs;
-
 use crate::{DevCluster, DevOptions, process};
 use anyhow::{Context as _, ensure};
+use costs::Costs;
 use files::FileModel;
 use nix::sys::signal::Signal;
 use qsfs_volume::control::{Client, SnapshotAction, requests};
@@ -64,11 +63,11 @@ struct Life {
     begun: Instant,
 }
 
-/// Runs the test, prints its events, and returns the costs in the first weeks and after each year.
+/// Runs the test. It prints its events, and after each year a table of the costs so far.
 ///
 /// # Panics
 /// If a command fails, or a condition does not hold in time.
-pub fn run(options: &LifeOptions) -> anyhow::Result<Vec<Costs>> {
+pub fn run(options: &LifeOptions) -> anyhow::Result<()> {
     let mut life = Life::begin(options)?;
     life.live_until(options.pushes / 100)?;
     let mut costs = vec![life.measure()?];
@@ -85,6 +84,7 @@ pub fn run(options: &LifeOptions) -> anyhow::Result<Vec<Costs>> {
         life.lose_location_until(quarter(3).midpoint(quarter(4)))?;
         life.live_until(quarter(4))?;
         costs.push(life.measure()?);
+        println!("{}", Costs::table(&costs));
     }
     life.cluster
         .run(&format!("fsck dev --kit {} --read-data", life.kit))
@@ -96,8 +96,7 @@ pub fn run(options: &LifeOptions) -> anyhow::Result<Vec<Costs>> {
         .filter(|line| line.contains("panicked"))
         .collect();
     ensure!(panics.is_empty(), "{panics:?}");
-    costs::judge(&costs).with_context(|| Costs::table(&costs))?;
-    Ok(costs)
+    costs::judge(&costs)
 }
 
 impl Life {

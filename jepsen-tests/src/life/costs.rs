@@ -27,7 +27,7 @@ struct Figure {
 
 /// What was measured at one age.
 #[derive(Debug, Clone)]
-pub struct Costs {
+pub(super) struct Costs {
     pushes: u64,
     figures: Vec<Figure>,
     /// These are shown, but not judged, because they depend on the load of the machine.
@@ -36,7 +36,7 @@ pub struct Costs {
 
 impl Costs {
     /// Returns a table in Markdown, with one column for each age.
-    pub fn table(ages: &[Self]) -> String {
+    pub(super) fn table(ages: &[Self]) -> String {
         let row = |name: &str, cell: &dyn Fn(&Self) -> String| {
             let cells: Vec<_> = ages.iter().map(cell).collect();
             format!("| {name} | {} |\n", cells.join(" | "))

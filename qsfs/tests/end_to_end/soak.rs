@@ -2,7 +2,7 @@
 
 use crate::harness::PROGRAM;
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
-use qsfs_jepsen_tests::life::{self, Costs, LifeOptions};
+use qsfs_jepsen_tests::life::{self, LifeOptions};
 use qsfs_jepsen_tests::requirements::skip;
 use qsfs_jepsen_tests::soak::mixed::{self, MixedOptions, SoakEvent};
 use qsfs_jepsen_tests::soak::{SMALL_CAPACITY, SoakOptions, run};
@@ -51,10 +51,10 @@ fn the_costs_of_a_cluster_level_off_within_three_years() {
     if skip_reason().is_some() {
         return;
     }
-    let costs = life::run(&LifeOptions {
+    life::run(&LifeOptions {
         seed: 1,
         pushes: 1_200,
         binary: PathBuf::from(PROGRAM),
-    });
-    println!("{}", Costs::table(&costs.unwrap()));
+    })
+    .unwrap();
 }

@@ -10,7 +10,7 @@
 
 use anyhow::Context as _;
 use clap::Parser;
-use qsfs_jepsen_tests::life::{self, Costs, LifeOptions};
+use qsfs_jepsen_tests::life::{self, LifeOptions};
 use qsfs_jepsen_tests::soak::mixed::{self, MixedOptions, SoakEvent};
 use qsfs_jepsen_tests::soak::{SMALL_CAPACITY, SoakOptions, run};
 use std::path::PathBuf;
@@ -66,15 +66,11 @@ fn main() -> anyhow::Result<()> {
         .unwrap_or_else(|| rand::random::<u32>().into());
     println!("seed {seed}");
     if let Some(pushes) = arguments.life {
-        print!(
-            "{}",
-            Costs::table(&life::run(&LifeOptions {
-                seed,
-                pushes,
-                binary
-            })?)
-        );
-        return Ok(());
+        return life::run(&LifeOptions {
+            seed,
+            pushes,
+            binary,
+        });
     }
     let time = Duration::from_secs(arguments.seconds);
     if let Some(capacity) = arguments.capacity {
