@@ -92,7 +92,7 @@ async fn serve_with(
     let identity = Identity::load(&data.identity())?;
     certificate::check(&identity)?;
     let identity = LiveIdentity::new(identity);
-    let listener = qsfs_link::listen(config.listen)
+    let listener = qsfs_link::internal::listen(config.listen)
         .await
         .map_err(|source| AgentError::Listen {
             address: config.listen.to_string(),

@@ -9,7 +9,7 @@
 //! The lab mounts filesystems and relies on a [sandbox](crate::metad::sandbox) to remove them, whatever happens.
 //!
 //! - [`LabNetwork`]: the hosts, their links and the bytes between them
-//! - [`NatKind`], [`OverlayKind`]: routers of homes, and the overlay networks that connect homes
+//! - `nat`, `overlay`: routers of homes, and the overlay networks that connect homes
 //! - [`LabCluster`]: a cluster on these hosts, set up with the commands of the README
 //! - [`bare`]: what the links carry without QSFS
 //! - [`mod@bench`]: the figures of `just bench-wan`
@@ -17,14 +17,12 @@
 pub mod bare;
 pub mod bench;
 mod cluster;
-mod nat;
+pub(crate) mod nat;
 mod network;
-mod overlay;
+pub(crate) mod overlay;
 
 pub use cluster::{LabCluster, LabMount};
-pub use nat::{NAT_ENTRY_LIFE_S, NatKind};
 pub use network::{LabHost, LabNetwork, SentBytes};
-pub use overlay::OverlayKind;
 pub use qsfs_wan::{AccessLink, AddressPlan, LinkProfile};
 
 /// For tests that need the lab; see [`is_inside`](crate::metad::sandbox::is_inside). It also checks for the devices.

@@ -28,13 +28,17 @@
 //! - [`metad`]: histories of metad clients and their checkers
 
 pub mod binary;
+#[doc(hidden)]
 pub mod clock;
 mod compat;
 pub mod crash_consistency;
 pub mod daemons;
 pub mod dev_cluster;
 pub mod failover;
+#[doc(hidden)]
+pub mod internal;
 pub mod lab;
+#[doc(hidden)]
 pub mod life;
 pub mod losses;
 pub mod metad;

@@ -7,14 +7,13 @@ mod checker;
 mod history;
 mod mounts;
 mod partition;
-mod programs;
+pub(crate) mod programs;
 mod simulation;
 mod syscalls;
 mod workload;
 
 pub use checker::{SharedRule, SharedViolation};
 pub use mounts::{SharedMountFault, run_on_mounts};
-pub use programs::run_programs;
 pub use simulation::{SimulatedMountFault, simulate_mounts};
 
 use history::MountRecorder;

@@ -92,7 +92,7 @@ async fn run_node(
     let (node, identity, authority) = dir.load()?;
     let listener = match listener {
         Some(listener) => listener,
-        None => qsfs_link::listen(&node.listen)
+        None => qsfs_link::internal::listen(&node.listen)
             .await
             .map_err(|source| NodeError::Io {
                 step: "listen on",

@@ -195,6 +195,7 @@ pub(crate) async fn connect_agent(
 
 /// Connects to several addresses of one name and returns the first connection. Attempts start one after another, after
 /// a failure or a short delay, so that an address that does not answer cannot block the others.
+#[doc(hidden)]
 pub async fn first_of<T, F: Future<Output = io::Result<T>>>(
     mut targets: impl Iterator<Item = SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,

@@ -18,7 +18,7 @@ fn kernel_facts() -> ProcessReport {
     let release = system.map(|system| system.release().to_string_lossy().into_owned());
     ProcessReport {
         kernel: release.unwrap_or_default(),
-        lacks_bbr: qsfs_link::lacks_bbr(),
+        lacks_bbr: qsfs_link::internal::lacks_bbr(),
         ..ProcessReport::default()
     }
 }
@@ -58,6 +58,7 @@ pub fn notify_ready() {
 
 /// Tells systemd that the start makes progress, so that it waits for another half hour. Does nothing if systemd has not
 /// started the process.
+#[doc(hidden)]
 pub fn notify_progress() {
     const PATIENCE_US: u32 = 30 * 60 * 1_000_000;
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(PATIENCE_US)])

@@ -67,12 +67,14 @@ pub fn provider() -> Arc<CryptoProvider> {
 
 /// The crypto provider for connections with other programs, such as browsers: aws-lc-rs with all its key exchanges. On
 /// a processor without AES instructions, it lists ChaCha20 first.
+#[doc(hidden)]
 pub fn compatible_provider() -> Arc<CryptoProvider> {
     Arc::new(CipherPreference::of_this_processor().provider())
 }
 
 /// Makes a server without AES instructions choose ChaCha20, even if the client lists AES first. The configuration must
 /// have one of the providers of this module.
+#[doc(hidden)]
 pub fn with_cipher_preference(config: ServerConfig) -> ServerConfig {
     CipherPreference::of_this_processor().apply_to_server(config)
 }

@@ -8,7 +8,8 @@ use qsfs_admin::internal::ParseError;
 use qsfs_admin::local_volume::with_session;
 use qsfs_admin::{CommandError, connection};
 use qsfs_proto::ErrorKind;
-use qsfs_recovery::fsck::{FsckOptions, FsckProgress, FsckReport, check_from};
+use qsfs_recovery::fsck::{FsckOptions, FsckReport, check_from};
+use qsfs_recovery::internal::FsckProgress;
 use std::path::Path;
 
 #[derive(Debug, Args)]

@@ -8,10 +8,10 @@ use clap::Args;
 use qsfs_admin::internal::ParseError;
 use qsfs_link::{Limit, LimitError};
 use qsfs_volume::backlog::LIMIT_BYTES_MIN;
-use qsfs_volume::compaction::CompactionLimit;
 use qsfs_volume::control::{
     BacklogStatus, Client, ControlError, Limits, LimitsChange, MaxAtRisk, Report, requests,
 };
+use qsfs_volume::internal::CompactionLimit;
 use std::fmt::Display;
 use std::path::PathBuf;
 

@@ -281,7 +281,7 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
             if address.is_some() || !notify.is_empty() {
                 let _locked = DataDir::lock_node(&data)?;
                 if let Some(address) = address {
-                    let bound = qsfs_link::listen(address).await;
+                    let bound = qsfs_link::internal::listen(address).await;
                     listener = Some(bound.with_context(|| cannot_listen(address))?);
                     DataDir::set_addresses(&data, Some(address.to_string()), None)?;
                 }

@@ -311,7 +311,9 @@ async fn open(arguments: &ServeArguments, mode: RunningMode) -> anyhow::Result<A
 
 async fn bind(place: &ListenArgument) -> anyhow::Result<Listener> {
     let path = match place {
-        ListenArgument::Tcp(address) => return Ok(qsfs_link::listen(address).await?.into()),
+        ListenArgument::Tcp(address) => {
+            return Ok(qsfs_link::internal::listen(address).await?.into());
+        }
         ListenArgument::Unix(path) => path,
     };
     match UnixListener::bind(path) {

@@ -8,7 +8,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from .signatures import Writer, type_parameters
-from .workspace import DATA_TYPES
+from .workspace import DATA_TYPES, Item, Workspace
 
 # Rustdoc lists more traits that the compiler implements, but programs do not depend on them.
 IGNORED_TRAITS = {"Freeze", "UnsafeUnpin", "UnwindSafe", "RefUnwindSafe", "StructuralPartialEq", "TrivialClone"}
@@ -17,8 +17,8 @@ IGNORED_TRAITS = {"Freeze", "UnsafeUnpin", "UnwindSafe", "RefUnwindSafe", "Struc
 @dataclass(frozen=True, order=True)
 class Difference:
     path: str
-    # missing, changed, added (a member of an exhaustive type), required (of a trait's implementors), or closed (a
-    # type that users can no longer build or match whole)
+    # missing, changed, added (a member of an exhaustive type), required (of a trait's implementors), closed (a type
+    # that users can no longer build or match whole), or new (an item or method that the documentation shows)
     kind: str
     detail: str = field(compare=False, default="")
 
@@ -42,6 +42,32 @@ def differences(old, new, later_releases=()):
         return difference.kind == "added" and any("::".join(parts[:-depth]) in later_types for depth in (1, 2))
 
     return [difference for difference in Comparison(old, new).run() if not is_reported_later(difference)]
+
+
+def growth(old: Workspace, new: Workspace) -> list[Difference]:
+    """Returns the items and methods that the release lacks, unless they are hidden from the documentation."""
+
+    def is_hidden(item: Item) -> bool:
+        return "#[doc(hidden)]" in str(item.attrs)
+
+    hidden_modules = tuple(f"{path}::" for (path, _), item in new.public.items() if is_hidden(item))
+    released = {new.public[key] for key in old.public if key in new.public}
+    found = {}
+    # An item is reported once, under its shortest path.
+    for key in sorted(new.public, key=lambda key: (key[0].count("::"), key)):
+        path, item = key[0], new.public[key]
+        if is_hidden(item) or path.startswith(hidden_modules):
+            continue
+        if item not in released and "::" in path:
+            found.setdefault(item, path)
+        elif key in old.public and item.kind in DATA_TYPES:
+            known = old.associated_items(old.without_alias(old.public[key]))
+            for name, definitions in new.associated_items(item).items():
+                for method, _ in definitions:
+                    if name not in known and not is_hidden(method):
+                        found.setdefault(method, f"{path}::{name}")
+    advice = "Export it from the module `internal` instead, or mark it #[doc(hidden)]."
+    return sorted(Difference(path, "new", advice) for path in found.values())
 
 
 class Comparison:

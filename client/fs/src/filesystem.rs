@@ -356,6 +356,7 @@ impl FileSystem {
     }
 
     /// Joins the extents in a part of a file that follow each other in one datafile.
+    #[doc(hidden)]
     pub fn join_extents(&self, range: FileRange, now: Time) -> Result<(), FsError> {
         if self.is_restoring() || !self.namespace.can_join(range)? {
             return Ok(());
@@ -370,6 +371,7 @@ impl FileSystem {
     }
 
     /// Whether a change has begun since the last call, whatever its outcome.
+    #[doc(hidden)]
     pub fn take_change_attempt(&self) -> bool {
         self.change_attempted.swap(false, Ordering::Relaxed)
     }

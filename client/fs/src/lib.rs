@@ -6,6 +6,8 @@
 mod compat;
 pub mod errno;
 pub mod filesystem;
+#[doc(hidden)]
+pub mod internal;
 pub mod namespace;
 pub mod read_ahead;
 pub mod reserve;

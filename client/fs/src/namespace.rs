@@ -19,7 +19,7 @@ pub mod copies;
 mod edits;
 mod extent_hints;
 pub(crate) mod extents;
-pub mod fragments;
+pub(crate) mod fragments;
 mod history;
 mod losses;
 mod members;

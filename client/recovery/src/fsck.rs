@@ -6,12 +6,12 @@
 //! ```
 
 mod history;
-mod progress;
+pub(crate) mod progress;
 mod stripes;
 #[cfg(test)]
 mod tests;
 
-pub use progress::FsckProgress;
+use progress::FsckProgress;
 
 use crate::salvage::checksum;
 use qsfs_fs::namespace::{Ino, Owner};
@@ -79,6 +79,7 @@ pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckR
 }
 
 /// Like [`check`], but skips the stripes that `progress` knows to be intact, and saves its own progress there.
+#[doc(hidden)]
 pub async fn check_from(
     session: &Session,
     options: &FsckOptions<'_>,

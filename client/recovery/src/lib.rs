@@ -18,6 +18,8 @@
 mod compat;
 pub mod drill;
 pub mod fsck;
+#[doc(hidden)]
+pub mod internal;
 pub mod plan;
 pub mod salvage;
 pub mod unpushed;

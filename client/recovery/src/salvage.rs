@@ -342,6 +342,7 @@ impl Salvage<'_> {
     }
 
     /// As [`Self::run`], but moves the records out of the stripes, because copies would double the memory.
+    #[doc(hidden)]
     pub async fn run_taking(&self, stripes: &mut FoundStripes) -> Result<Salvaged, MountError> {
         let found = stripes.of(self.volume.id);
         let NewestState { state, records, .. } = Search::new(self, &found).newest().await?;

@@ -20,6 +20,8 @@ mod change;
 mod connection;
 mod error;
 mod host;
+#[doc(hidden)]
+pub mod internal;
 mod leader;
 mod locks;
 mod mount;
@@ -34,8 +36,6 @@ pub use locks::{FileLock, LockFamily};
 pub use mount::{
     FileHandle, MountIdentity, SharedMount, SharedOptions, WRITE_BYTES_MAX, WriteMode,
 };
-#[doc(hidden)]
-pub use mount::{Processes, on_behalf_of};
 #[cfg(feature = "seeded-bugs")]
 pub use seeded_bugs::SeededBug;
 

@@ -22,12 +22,12 @@
 pub mod audit;
 pub mod choose;
 mod join;
-mod limit;
+pub(crate) mod limit;
 mod ranges;
 mod rewrite;
 
 pub(crate) use join::all_can_replay_joins;
-pub use limit::CompactionLimit;
+use limit::CompactionLimit;
 
 use crate::push::committed_data::CommittedData;
 use crate::space_check::VolumeSpace;

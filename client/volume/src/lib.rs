@@ -14,6 +14,8 @@ mod compat;
 pub mod control;
 pub mod error;
 pub mod fetch;
+#[doc(hidden)]
+pub mod internal;
 pub mod kit;
 pub mod lease;
 mod pins;

@@ -60,6 +60,7 @@ impl ClientMachine {
     }
 
     /// The id of its process.
+    #[doc(hidden)]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }

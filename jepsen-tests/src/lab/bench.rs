@@ -12,7 +12,8 @@ mod table;
 pub use table::markdown;
 
 use super::bare::{ping_during, tcp_rate};
-use super::{AddressPlan, LabCluster, LabHost, LabNetwork, LinkProfile, OverlayKind};
+use super::overlay::OverlayKind;
+use super::{AddressPlan, LabCluster, LabHost, LabNetwork, LinkProfile};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::time::Duration;

@@ -223,11 +223,13 @@ impl LabCluster {
     }
 
     /// Kills the `metad` or the `agent` of a site.
+    #[doc(hidden)]
     pub fn kill_daemon(&self, site: LabHost, daemon: &str) {
         self.kill(&format!("{}-{daemon}", site.name()));
     }
 
     /// Kills both daemons of a site, and starts them again.
+    #[doc(hidden)]
     pub fn restart(&self, site: LabHost) {
         for daemon in ["metad", "agent"] {
             self.kill_daemon(site, daemon);

@@ -26,6 +26,7 @@ fn private_address(host: LabHost) -> String {
 /// Each method panics if a tool fails. They need IPv4.
 impl LabNetwork {
     /// From now on, a host accepts no connections, and its own connections come from its public address.
+    #[doc(hidden)]
     pub fn put_behind_nat(&self, host: LabHost, kind: NatKind) {
         let private = private_address(host);
         self.shell(
@@ -50,12 +51,14 @@ impl LabNetwork {
     }
 
     /// The router of a host gets another public address, and loses its entries. The host does not notice.
+    #[doc(hidden)]
     pub fn change_public_address(&self, host: LabHost, kind: NatKind) {
         self.translate(host, kind, 2);
         self.expire_nat_entries(host);
     }
 
     /// All entries in the router of a host expire at once.
+    #[doc(hidden)]
     pub fn expire_nat_entries(&self, host: LabHost) {
         let private = private_address(host);
         // The exit code is 1 if there was no entry.

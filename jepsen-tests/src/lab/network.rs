@@ -1,7 +1,8 @@
 //! The hosts of the lab, their links, and the bytes that they send to each other.
 
+use super::nat::NatKind;
+use super::overlay::OverlayKind;
 use super::overlay::{Overlay, overlay_address};
-use super::{NatKind, OverlayKind};
 use crate::binary::tool;
 use nix::sched::{CloneFlags, unshare};
 use qsfs_wan::{AccessLink, AddressPlan, EmulatedNetwork, LinkProfile};
@@ -116,6 +117,7 @@ impl LabNetwork {
     /// # Panics
     /// If a tool fails, or if the network has no IPv4.
     #[must_use]
+    #[doc(hidden)]
     pub fn behind_nat(mut self, kind: OverlayKind) -> Self {
         for &host in self.hosts.iter().filter(|host| !kind.hubs().contains(host)) {
             let nat = match host {
@@ -134,6 +136,7 @@ impl LabNetwork {
     }
 
     /// Starts the overlay on a host again, if the lab has one.
+    #[doc(hidden)]
     pub fn start_overlay(&self, host: LabHost) {
         if let Some(overlay) = &self.overlay {
             overlay.start(self, host);
@@ -141,6 +144,7 @@ impl LabNetwork {
     }
 
     /// Stops the overlay on a host, which then lacks its [address](Self::address).
+    #[doc(hidden)]
     pub fn stop_overlay(&self, host: LabHost) {
         if let Some(overlay) = &self.overlay {
             overlay.stop(self, host);
@@ -163,6 +167,7 @@ impl LabNetwork {
     }
 
     /// From now on, larger IP packets from and to a host vanish, and nothing tells their sender.
+    #[doc(hidden)]
     pub fn drop_packets_above(&self, host: LabHost, bytes: usize) {
         self.network.drop_packets_above(host.index(), bytes);
     }
@@ -242,6 +247,7 @@ impl LabNetwork {
     }
 
     /// Runs `work` with this round trip between any two hosts, and then returns to the profile.
+    #[doc(hidden)]
     pub fn with_round_trip<T>(&self, round_trip: Duration, work: impl FnOnce() -> T) -> T {
         self.with_links(|link| link.delay = round_trip / 4, work)
     }

@@ -147,6 +147,7 @@ impl ThreeLocations {
     }
 
     /// The label on the first agent, opened with the key of the first metadata node.
+    #[doc(hidden)]
     pub fn label(&self) -> ClusterLabel {
         let sealed =
             fs::read(self.path(&format!("{}/a/qsfs-label", self.agents[0]))).expect("a label");

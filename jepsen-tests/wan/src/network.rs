@@ -53,6 +53,7 @@ impl EmulatedNetwork {
     }
 
     /// From now on, larger IP packets from and to a host vanish, and no ICMP message tells their sender.
+    #[doc(hidden)]
     pub fn drop_packets_above(&self, host: usize, bytes: usize) {
         self.queues.lock().drop_packets_above(host, bytes);
     }

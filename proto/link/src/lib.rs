@@ -10,6 +10,8 @@
 mod class;
 mod clock;
 mod congestion;
+#[doc(hidden)]
+pub mod internal;
 mod limit;
 mod listen;
 mod scheduler;
@@ -20,8 +22,7 @@ mod windows;
 
 pub use class::{Class, SharedClass};
 pub use limit::{Limit, LimitError};
-pub use listen::listen;
 pub use scheduler::{Scheduler, scheduler};
-pub use socket::{TcpState, has_lost_address, lacks_bbr, use_bbr};
+pub use socket::{TcpState, has_lost_address, use_bbr};
 pub use stream::PacedStream;
 pub use throttle::Throttle;

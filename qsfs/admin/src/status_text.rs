@@ -88,6 +88,7 @@ fn held_at(retention: &Retention, now_ms: u64) -> String {
 }
 
 /// Says when the backends will be full, if that is known and within ten years.
+#[doc(hidden)]
 pub fn forecast_line(status: &Status) -> Option<String> {
     let days = status.full_in_s? / (24 * 3_600);
     let days_text = qsfs_proto::units::counted(days, "day");

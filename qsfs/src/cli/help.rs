@@ -47,7 +47,7 @@ pub(super) fn with_groups(program: Command) -> Command {
     for (heading, names) in GROUPS {
         let commands = names.iter().filter_map(|name| {
             let about = program.find_subcommand(name)?.get_about()?;
-            Some(Command::new(name).about(about))
+            Some(Command::new(name).about(about.clone()))
         });
         let mut group = Command::new("")
             .subcommands(commands)

@@ -165,12 +165,14 @@ impl ServeArguments {
 
     /// Returns the listener and its URL.
     async fn bind(&self) -> anyhow::Result<(TcpListener, String)> {
-        let listener = qsfs_link::listen(self.listen).await.with_context(|| {
-            format!(
-                "cannot listen on {}; give another address with --listen",
-                self.listen
-            )
-        })?;
+        let listener = qsfs_link::internal::listen(self.listen)
+            .await
+            .with_context(|| {
+                format!(
+                    "cannot listen on {}; give another address with --listen",
+                    self.listen
+                )
+            })?;
         if self.tls_cert.is_none() && !self.listen.ip().is_loopback() {
             tracing::warn!(
                 "objects cross the network unencrypted; give --tls-cert and --tls-key, or use a TLS proxy"

@@ -123,7 +123,11 @@ fn the_doctor_knows_what_this_kernel_lacks(cluster: &DevCluster) {
     );
     let bbr = texts("congestion control BBR", "problems");
     for name in ["metad metad-1", "agent loc1/", "mount ", "this machine"] {
-        assert_eq!(bbr.contains(name), qsfs_link::lacks_bbr(), "{name}: {bbr}");
+        assert_eq!(
+            bbr.contains(name),
+            qsfs_link::internal::lacks_bbr(),
+            "{name}: {bbr}"
+        );
     }
 }
 

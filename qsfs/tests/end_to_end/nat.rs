@@ -1,11 +1,10 @@
 //! Homes behind NAT, with the overlay networks of `docs/guide/network.md`. `just bench-wan --overlay` measures rates.
 
 use crate::harness::PROGRAM;
+use qsfs_jepsen_tests::internal::NatKind::{KeepsPorts, RandomPorts};
+use qsfs_jepsen_tests::internal::{NAT_ENTRY_LIFE_S, OverlayKind};
 use qsfs_jepsen_tests::lab::LabHost::{self, Ams, C1, C2, Par, Syd};
-use qsfs_jepsen_tests::lab::NatKind::{KeepsPorts, RandomPorts};
-use qsfs_jepsen_tests::lab::{
-    self, AddressPlan, LabCluster, LabMount, LabNetwork, NAT_ENTRY_LIFE_S, OverlayKind,
-};
+use qsfs_jepsen_tests::lab::{self, AddressPlan, LabCluster, LabMount, LabNetwork};
 use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::wait::holds;
 use serde_json::Value;

@@ -84,14 +84,17 @@ impl HttpAddress {
     ) -> anyhow::Result<Option<TcpListener>> {
         match self {
             Self::Off => Ok(None),
-            Self::At(address) => qsfs_link::listen(address).await.map(Some).with_context(|| {
-                format!("cannot listen on {address}; give another address with {option}")
-            }),
+            Self::At(address) => qsfs_link::internal::listen(address)
+                .await
+                .map(Some)
+                .with_context(|| {
+                    format!("cannot listen on {address}; give another address with {option}")
+                }),
             Self::Auto => {
                 let ports = default.port()..default.port() + DEFAULT_PORTS;
                 let mut bound = Err(io::ErrorKind::AddrInUse.into());
                 for port in ports {
-                    bound = qsfs_link::listen(SocketAddr::new(default.ip(), port)).await;
+                    bound = qsfs_link::internal::listen(SocketAddr::new(default.ip(), port)).await;
                     if bound.is_ok() {
                         break;
                     }

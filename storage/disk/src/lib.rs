@@ -8,4 +8,6 @@
 pub mod atomic_file;
 mod compat;
 pub mod datafile;
+#[doc(hidden)]
+pub mod internal;
 pub mod media;

@@ -10,11 +10,10 @@
 //! - Reads see all earlier writes of the same process.
 
 mod disk;
-mod open_files;
+pub(crate) mod open_files;
 mod sim;
 
 pub use disk::DiskMedia;
-pub use open_files::OpenFiles;
 pub use sim::{DiskFault, SimMedia};
 
 #[doc(hidden)]

@@ -4,9 +4,11 @@
 mod chunk_check;
 mod clients;
 mod health;
-pub mod known;
+#[doc(hidden)]
+pub mod internal;
+mod known;
 mod object;
-pub mod progress;
+mod progress;
 pub mod scan;
 pub mod stripes;
 

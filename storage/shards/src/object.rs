@@ -191,6 +191,7 @@ impl ShardClients {
 
     /// Lets the backends verify all pieces of a stripe on their disks, and returns whether all are intact. No payload
     /// crosses the network.
+    #[doc(hidden)]
     pub async fn is_intact(&self, record: &EncodingRecord) -> Result<bool, ShardsError> {
         let stripe = &Stripe::of(record)?;
         let check = async |(index, shard): (u32, &Shard)| {

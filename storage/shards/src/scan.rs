@@ -99,6 +99,7 @@ pub async fn scan(
 }
 
 /// Like [`scan`], but reads no header of a piece whose key and length fit one of the `records`.
+#[doc(hidden)]
 pub async fn scan_knowing(
     clients: &ShardClients,
     backend: BackendId,

@@ -420,6 +420,7 @@ impl ZdbClient {
 
     /// Get from an agent the lengths of the values under `prefix` followed by each big-endian number below `count`. The
     /// agent reads nothing from its disk for this. A value that it knows to be lost has the length 0.
+    #[doc(hidden)]
     pub async fn lengths(
         &self,
         prefix: &[u8],

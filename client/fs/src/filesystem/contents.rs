@@ -378,6 +378,7 @@ impl FileSystem {
     }
 
     /// Like [`Self::seek`], but exact to the byte, for a copy that must not be larger than its original.
+    #[doc(hidden)]
     pub fn seek_exact(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
         self.seek_in_blocks(ino, offset, what, 1)
     }

@@ -94,6 +94,7 @@ pub(super) fn joinable(
 impl Namespace {
     /// Passes the fragments of all files to `visit`, until it returns `Break`. Operations continue in the meantime.
     /// The scan asks `is_cancelled` for every row.
+    #[doc(hidden)]
     pub fn fragments(
         &self,
         is_cancelled: &dyn Fn() -> bool,
@@ -140,6 +141,7 @@ impl Namespace {
     }
 
     /// Whether the volume already has the format that joining extents needs, which programs before 0.8.0 refuse.
+    #[doc(hidden)]
     pub fn has_joined_extents(&self) -> bool {
         self.writer.lock().format >= FORMAT_JOIN
     }

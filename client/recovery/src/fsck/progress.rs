@@ -2,7 +2,7 @@
 //! checked again.
 
 use qsfs_proto::clock::now_ms;
-use qsfs_shards::progress::ProgressFile;
+use qsfs_shards::internal::ProgressFile;
 use qsfs_zstor::id::DatafileId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

@@ -3,7 +3,7 @@
 use super::WorkDir;
 use futures::future::try_join_all;
 use qsfs_proto::api::{Backend, Intent, Volume};
-use qsfs_shards::known::{KnownRecords, KnownShard};
+use qsfs_shards::internal::{KnownRecords, KnownShard};
 use qsfs_shards::scan::{FoundShard, scan_knowing};
 use qsfs_shards::stripes::{FoundStripe, assemble};
 use qsfs_shards::{ShardClients, ShardsError};
@@ -63,6 +63,7 @@ impl BackendScan<'_> {
 
     /// Like [`Self::find_pieces`], but reads no header of a piece that fits one of the `known` records. Pass the same
     /// records to [`Self::make_records`].
+    #[doc(hidden)]
     pub async fn find_pieces_knowing(
         &self,
         known: &[EncodingRecord],

@@ -98,6 +98,7 @@ impl LostLocks {
 impl SharedMount {
     /// Lets the mount fence whole programs that have lost a lock, if their calls are made with [`on_behalf_of`].
     /// Otherwise it fences only the locked files.
+    #[doc(hidden)]
     pub fn know_processes(&self, processes: Box<dyn Processes>) {
         let _ = self.processes.set(processes);
     }

@@ -168,6 +168,7 @@ impl SharedMount {
 
     /// Writes pages that were changed through a mapping, and waits until they are settled, because `munmap` waits for
     /// nothing else. A failure does not count as reported, because the kernel may tell no program of it.
+    #[doc(hidden)]
     pub async fn write_back(
         self: &Arc<Self>,
         handle: &FileHandle,

@@ -5,8 +5,8 @@
 
 use super::{AUDIT_SHARE, Compaction, CompactionError, SCAN_SHARE, TimedWork};
 use crate::space_check::VolumeSpace;
+use qsfs_fs::internal::Fragment;
 use qsfs_fs::namespace::copies::PlannedCopy;
-use qsfs_fs::namespace::fragments::Fragment;
 use qsfs_fs::namespace::{FileRange, Owner, Time};
 use qsfs_proto::api::ProcessReport;
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! The limits that the owner of a mount chooses: its rates, and how much may wait to be pushed.
 
 use crate::backlog::MaxAtRisk;
-use crate::compaction::CompactionLimit;
+use crate::compaction::limit::CompactionLimit;
 use qsfs_link::{Limit, scheduler};
 use serde::{Deserialize, Serialize};
 

@@ -2,8 +2,9 @@
 
 use anyhow::Context as _;
 use clap::{Parser, ValueEnum as _};
+use qsfs_jepsen_tests::internal::OverlayKind;
 use qsfs_jepsen_tests::lab::bench::{BenchOptions, BenchRow, markdown, run};
-use qsfs_jepsen_tests::lab::{AddressPlan, LinkProfile, OverlayKind};
+use qsfs_jepsen_tests::lab::{AddressPlan, LinkProfile};
 use qsfs_jepsen_tests::metad::sandbox;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -7,7 +7,7 @@ mod writers;
 use super::checks::compare_state;
 use super::machine::MountMode;
 use super::{MixedSoak, WRITERS};
-use crate::shared::run_programs;
+use crate::shared::programs::run_programs;
 use crate::soak::compare::{PROGRAMS_DIRECTORY, compare};
 use crate::soak::plan::SoakStep;
 use crate::wait::{holds, wait_for};

@@ -36,12 +36,14 @@ fn key(volume: VolumeId, datafile: DatafileId) -> RowKey {
 }
 
 /// Whether a row belongs to the index of the shards by backend, which follows from the records.
+#[doc(hidden)]
 pub fn is_index_row(key: &[u8]) -> bool {
     key.first() == Some(&(Table::RecordByBackend as u8))
 }
 
 /// Returns all rows in key order, with an index of the shards that is made from the records. The index would take
 /// more memory than the records, so `kv` need not have it.
+#[doc(hidden)]
 pub fn rows_with_index(kv: &MemoryKv) -> Result<impl Iterator<Item = Pair>, KvError> {
     let table = |table: u8| RowKey::from_slice(&[table]);
     let records = move || {

@@ -106,6 +106,7 @@ pub(super) fn correct<K: Kv>(state: &mut State<K>, correction: Correction) -> Re
 
 impl<K: Kv> State<K> {
     /// The announced absences. Some may have ended since the last announcement.
+    #[doc(hidden)]
     pub fn absences(&self) -> Result<Vec<Absence>, KvError> {
         Ok(self.row(&absences_key())?.unwrap_or_default())
     }

@@ -401,6 +401,7 @@ pub fn read_rows(
 }
 
 /// Reads the rows of a snapshot one by one. They are verified only when the end is reached.
+#[doc(hidden)]
 pub struct SnapshotRows {
     /// `None` after the end.
     reader: Option<SnapshotReader>,

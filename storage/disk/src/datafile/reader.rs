@@ -7,7 +7,8 @@ use super::frame::{
 use super::scan::{FrameView, ScanReport, Tail};
 use super::window::{ScanStep, Window};
 use super::{DatafileError, DatafileHeader, DatafileId, KIND_MARK, KIND_VOID};
-use crate::media::{Media, MediaFile, OpenFiles, OpenMode, is_unreadable};
+use crate::media::open_files::OpenFiles;
+use crate::media::{Media, MediaFile, OpenMode, is_unreadable};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::io;
@@ -175,6 +176,7 @@ impl DatafileReader {
 
     /// A reader of a complete and durable datafile, which is opened only when it is read. The file header is not read:
     /// with a wrong `id`, every frame counts as damaged.
+    #[doc(hidden)]
     pub fn on_demand(
         files: &Arc<OpenFiles>,
         path: &Path,
@@ -195,6 +197,7 @@ impl DatafileReader {
 
     /// Returns a reader like [`DatafileReader::on_demand`] for this datafile, to which nothing more may be appended.
     #[must_use]
+    #[doc(hidden)]
     pub fn to_on_demand(&self, files: &Arc<OpenFiles>) -> Self {
         let id = DatafileId {
             salt: self.salt(),
@@ -209,6 +212,7 @@ impl DatafileReader {
     }
 
     /// Keeps the datafile readable through this reader and its clones, even if it is removed.
+    #[doc(hidden)]
     pub fn keep_open(&self) -> Result<(), DatafileError> {
         let kept = self.shared.file.keep_open();
         kept.map_err(|source| self.shared.io("open", source))

@@ -405,6 +405,7 @@ impl Namespace {
     }
 
     /// For how long the oldest read or sync in progress has waited for the disk.
+    #[doc(hidden)]
     pub fn longest_disk_wait(&self) -> std::time::Duration {
         self.shared.disk_waits.longest()
     }

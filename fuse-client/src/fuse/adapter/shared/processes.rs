@@ -2,7 +2,7 @@
 
 use crate::fuse::caller_identity::status_fields;
 use qsfs_fs::namespace::Ino;
-use qsfs_shared::Processes;
+use qsfs_shared::internal::Processes;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
