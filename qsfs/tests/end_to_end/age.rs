@@ -25,11 +25,6 @@ fn shards_at(status: &Status, location: &str) -> u64 {
     at(status, location).map(|backend| backend.shards).sum()
 }
 
-fn free_mib(cluster: &DevCluster) -> u64 {
-    let space = rustix::fs::statvfs(cluster.mount()).unwrap();
-    (space.f_bavail * space.f_frsize) >> 20
-}
-
 /// The shards of a lost location were rebuilt on the other disks until these were full, and then every write failed.
 #[test]
 fn repairs_give_their_space_back_to_writes_during_an_outage() {
@@ -58,10 +53,12 @@ fn repairs_give_their_space_back_to_writes_during_an_outage() {
     // The four backends have room for 28 MiB of new data, but for only 9 beside the repairs.
     shell(cluster.base(), "head -c 2M /dev/urandom > new");
     for number in 0..10 {
-        wait_for("free space", || {
-            holds(free_mib(&cluster) > 2, format!("{:?}", cluster.status()))
+        // The reserve is so small here that a writer can use it up before the repairs have given space back.
+        wait_for("room for a write", || {
+            let copy = cluster.mount().join(format!("new{number}"));
+            fs::copy(cluster.base().join("new"), copy)
+                .map_err(|error| format!("{error}; {:?}", cluster.status()))
         });
-        shell(cluster.base(), &format!("cp new mnt/new{number}"));
         cluster.sync_degraded();
     }
     assert!(shards_at(&cluster.status().unwrap(), "loc3") > shards_at(&repaired, "loc3"));
