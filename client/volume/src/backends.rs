@@ -8,6 +8,7 @@ mod free_space_estimate;
 
 use crate::cluster::Cluster;
 use crate::space_check::VolumeSpace;
+use crate::store::LocalStore;
 use async_trait::async_trait;
 use bytes::Bytes;
 use free_space_estimate::FreeSpaceEstimate;
@@ -539,6 +540,23 @@ impl Backends {
             .read()
             .get(&id)
             .map(|known| known.backend.clone())
+    }
+
+    /// Calculates the volume's space on the backends; `None` while no backend is known.
+    pub(crate) fn volume_space(
+        &self,
+        local: &LocalStore,
+        geometry: Geometry,
+    ) -> Option<VolumeSpace> {
+        // Read the unpushed bytes first, so that data that is pushed meanwhile is not missed.
+        let unpushed_bytes = local.unpushed_bytes();
+        let known = self.plain_room(geometry)?;
+        let taken =
+            unpushed_bytes.saturating_add(known.reserve_bytes(local.settings().datafile_bytes));
+        Some(VolumeSpace {
+            left_bytes: known.left_bytes.saturating_sub(taken),
+            ..known
+        })
     }
 
     /// Returns how much plaintext fits at this geometry, according to the newest known free space. Counts all backends

@@ -1,11 +1,13 @@
 //! Requests of a mount to metad: the trait [`Cluster`], implemented by [`MetadClient`] and by a fake for tests.
 
+mod mount_versions;
+pub(crate) mod reported_reads;
 mod retained;
 
 pub(crate) use retained::RetainedCluster;
 
-use crate::compaction::all_can_replay_joins;
 use async_trait::async_trait;
+use mount_versions::all_can_replay_joins;
 use qsfs_proto::api::{
     Applied, Backend, BackendFacts, ClusterSettings, FollowerReport, MetadError, Mutation,
     PlacementAnswer, RESTORED_GRACE_MS, Retention, Volume, VolumeTail,
@@ -261,10 +263,7 @@ impl Cluster for MetadClient {
     }
 
     async fn snapshots_being_read(&self, volume: VolumeId) -> Result<BTreeSet<u64>, MetadError> {
-        Ok(crate::session::reported_reads::decode(
-            &self.processes().await?,
-            volume,
-        ))
+        Ok(reported_reads::decode(&self.processes().await?, volume))
     }
 
     fn began_anew(&self) -> u64 {

@@ -26,7 +26,6 @@ pub(crate) mod limit;
 mod ranges;
 mod rewrite;
 
-pub(crate) use join::all_can_replay_joins;
 use limit::CompactionLimit;
 
 use crate::push::committed_data::CommittedData;
@@ -54,10 +53,6 @@ use tokio_util::sync::CancellationToken;
 #[doc(hidden)]
 pub use crate::compat::compaction::*;
 
-/// A pause is this many times as long as the step of copying or pushing before it.
-const PAUSE_FACTOR: u32 = 8;
-/// Upper limit of a pause. A step that would cause a longer pause has waited for the network.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Scans for a rewrite or a release may take `1 / SCAN_SHARE` of the time.
 const SCAN_SHARE: u32 = 20;
 /// Audits may take `1 / AUDIT_SHARE` of the time. The share is small because they often find nothing new.
@@ -475,12 +470,6 @@ impl Compaction {
         }
         Ok((references, unused_bytes))
     }
-}
-
-/// Returns how long to pause after a step of copying or of pushing copies, so that programs get the processor and the
-/// disk.
-pub(crate) fn pause_after(step_begun: Instant) -> Duration {
-    (step_begun.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)
 }
 
 /// Returns the datafiles that have no live byte according to both the counters and the scan. Logs each disagreement.

@@ -132,3 +132,20 @@ pub(crate) mod lifecycle {
         }
     }
 }
+
+pub(crate) mod space_check {
+    use crate::backends::Backends;
+    use crate::space_check::VolumeSpace;
+    use crate::store::LocalStore;
+    use qsfs_zstor::policy::Geometry;
+
+    /// Calculates the volume's space on the backends; `None` while no backend is known.
+    #[deprecated = "use `FileSystem::statfs`"]
+    pub fn volume_space(
+        backends: &Backends,
+        local: &LocalStore,
+        geometry: Geometry,
+    ) -> Option<VolumeSpace> {
+        backends.volume_space(local, geometry)
+    }
+}

@@ -1,18 +1,19 @@
 //! The error of opening, serving and closing a volume.
 
 mod fuse;
+pub(crate) mod settle;
 
 pub use fuse::FuseError;
 
 use crate::fetch::FetchError;
 use crate::kit::KitError;
-use crate::push::SettleError;
 use crate::store::open::OpenError;
 use qsfs_fs::namespace::NamespaceError;
 use qsfs_fs::store_api::StoreError;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_tail::TailError;
+use settle::SettleError;
 use std::path::PathBuf;
 
 /// Why a volume could not be opened, served or closed.

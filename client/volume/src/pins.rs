@@ -152,7 +152,7 @@ impl Pins {
         let dir = store.local().dir();
         let mut load_problem = None;
         let paths = file::load(dir).unwrap_or_else(|error| {
-            let path = dir.root().join(file::FILE);
+            let path = dir.pins();
             let problem = format!(
                 "the pins cannot be read from {}: {error}; pin the paths again",
                 path.display()

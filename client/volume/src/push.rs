@@ -21,7 +21,6 @@ mod meter;
 pub mod policy;
 mod release;
 pub(crate) mod rewrites;
-pub mod saved_records;
 pub mod spool;
 mod taken_back;
 pub mod transfer;
@@ -29,10 +28,15 @@ pub(crate) mod unfinished;
 mod upload;
 mod worker;
 
+/// The records of committed datafiles, which are saved in the state directory.
+pub mod saved_records {
+    pub use crate::store::saved_records::{FILE, SavedRecords};
+}
+
+pub use crate::error::settle::SettleError;
 use crate::store::LocalStore;
 use committed_data::{CommitListener, CommittedData};
 use qsfs_fs::store_api::StoreError;
-use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Head;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::collections::BTreeSet;
@@ -89,35 +93,6 @@ pub struct Pusher {
     store_changed: Arc<Notify>,
     commands: mpsc::Sender<PushCommand>,
     pub(crate) status: watch::Receiver<PushStatus>,
-}
-
-/// Why waiting for the queue ended early.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SettleError {
-    /// Another writer took over.
-    #[error("fenced: another writer took over at epoch {0}; what was not pushed is kept aside")]
-    Fenced(Epoch),
-    /// The deadline passed.
-    #[error("not everything is committed yet: {waiting} datafiles wait; {why}")]
-    Deadline {
-        /// Number of datafiles that are not committed.
-        waiting: usize,
-        /// Why the datafiles are not committed, as far as is known.
-        why: String,
-    },
-    /// The push task has ended.
-    #[error("the push task has ended")]
-    Ended,
-}
-
-impl SettleError {
-    /// Returns the kind, from which a front end derives its errno or exit code.
-    pub const fn kind(&self) -> ErrorKind {
-        match self {
-            Self::Fenced(_) => ErrorKind::Held,
-            Self::Deadline { .. } | Self::Ended => ErrorKind::Other,
-        }
-    }
 }
 
 impl Pusher {

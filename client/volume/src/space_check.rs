@@ -4,12 +4,11 @@
 //! The free space is calculated at most a few times a second, and again when it runs out. In between, every write is
 //! subtracted from the last result.
 
-use crate::backends::Backends;
-use crate::store::LocalStore;
+#[doc(hidden)]
+pub use crate::compat::space_check::*;
 use parking_lot::Mutex;
 use qsfs_fs::reserve::RESERVE_PART;
 pub use qsfs_fs::reserve::reserve_bytes;
-use qsfs_zstor::policy::Geometry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -93,22 +92,6 @@ impl VolumeSpace {
 pub(crate) fn scale(bytes: u64, part: u64, whole: u64) -> u64 {
     let scaled = u128::from(bytes) * u128::from(part) / u128::from(whole).max(1);
     u64::try_from(scaled).unwrap_or(u64::MAX)
-}
-
-/// Calculates the volume's space on the backends; `None` while no backend is known.
-pub fn volume_space(
-    backends: &Backends,
-    local: &LocalStore,
-    geometry: Geometry,
-) -> Option<VolumeSpace> {
-    // Read the unpushed bytes first, so that data that is pushed meanwhile is not missed.
-    let unpushed_bytes = local.unpushed_bytes();
-    let known = backends.plain_room(geometry)?;
-    let taken = unpushed_bytes.saturating_add(known.reserve_bytes(local.settings().datafile_bytes));
-    Some(VolumeSpace {
-        left_bytes: known.left_bytes.saturating_sub(taken),
-        ..known
-    })
 }
 
 impl SpaceCheck {

@@ -176,8 +176,8 @@ pub fn set_aside_deleted(dir: &StateDir, volume: VolumeId) -> Result<PathBuf, Mo
     let old = [
         dir.datafiles(),
         dir.synced_point(),
-        dir.root().join(crate::push::saved_records::FILE),
-        dir.root().join(crate::pins::file::FILE),
+        dir.root().join(crate::store::saved_records::FILE),
+        dir.pins(),
         dir.names(),
         dir.aside(),
         dir.exported(),

@@ -31,6 +31,7 @@ pub mod open;
 pub mod pages;
 pub(crate) mod received;
 mod resume;
+pub(crate) mod saved_records;
 mod sealer;
 pub(crate) mod staging;
 mod streaming;

@@ -5,7 +5,7 @@ use crate::cache::Cache;
 use crate::cache::read_cache::ReadCache;
 use crate::fetch::Fetcher;
 use crate::push::committed_data::{CommittedData, DatafileSize};
-use crate::space_check::{self, SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
+use crate::space_check::{SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
 use crate::store::LocalStore;
 use crate::tail::progress::TailProgress;
 use bytes::Bytes;
@@ -142,7 +142,7 @@ impl VolumeStore {
 
     /// The space on the backends; `None` while no backend is known.
     pub fn space(&self) -> Option<VolumeSpace> {
-        space_check::volume_space(&self.backends, &self.local, self.geometry())
+        self.backends.volume_space(&self.local, self.geometry())
     }
 
     /// Returns the space that the volume will have once these dead bytes are released and the backends have done all

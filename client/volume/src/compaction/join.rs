@@ -8,7 +8,6 @@ use crate::space_check::VolumeSpace;
 use qsfs_fs::internal::Fragment;
 use qsfs_fs::namespace::copies::PlannedCopy;
 use qsfs_fs::namespace::{FileRange, Owner, Time};
-use qsfs_proto::api::ProcessReport;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::Instant;
@@ -22,8 +21,6 @@ const JOINED_EXTENTS_MAX: usize = 1 << 18;
 const FETCHED_BYTES: u64 = 1 << 20;
 /// A fragment is left alone if fewer of its extents share each fetched part, on average.
 const EXTENTS_PER_FETCH_MIN: usize = 8;
-/// The first version of the program that can replay a join.
-const JOINING_VERSION: [u64; 2] = [0, 8];
 
 /// Whether the other mounts of the volume can replay a join.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -46,23 +43,6 @@ pub(super) struct JoinSearch {
     finished_at: Option<u64>,
     /// The last scan has found more than one compaction can hold.
     is_behind: bool,
-}
-
-/// Whether all mounts of a volume among these processes can replay a join. A new leader of metad has no reports yet,
-/// so at least one mount must be listed.
-pub(crate) fn all_can_replay_joins(processes: &[ProcessReport], volume: &str) -> bool {
-    let is_recent = |mount: &ProcessReport| {
-        let numbers = mount
-            .version
-            .split('.')
-            .map_while(|number| number.parse::<u64>().ok());
-        numbers.take(2).ge(JOINING_VERSION)
-    };
-    let mut mounts = processes
-        .iter()
-        .filter(|process| process.volume == volume)
-        .peekable();
-    mounts.peek().is_some() && mounts.all(is_recent)
 }
 
 fn copies_of(fragment: &Fragment) -> impl Iterator<Item = PlannedCopy> {
@@ -186,31 +166,5 @@ impl Compaction {
             .map(|extent| (extent.datafile, extent.offset / FETCHED_BYTES))
             .collect();
         fetches.len() * EXTENTS_PER_FETCH_MIN <= fragment.extents.len()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_older_mount_of_the_volume_holds_the_first_join_back() {
-        let can_replay = |mounts: &[(&str, &str)]| {
-            let report = |(volume, version): &(&str, &str)| ProcessReport {
-                volume: (*volume).to_owned(),
-                version: (*version).to_owned(),
-                ..ProcessReport::default()
-            };
-            all_can_replay_joins(&mounts.iter().map(report).collect::<Vec<_>>(), "a")
-        };
-        assert!(can_replay(&[
-            ("a", "0.8.0+g1234abc"),
-            ("a", "0.10.1"),
-            ("a", "1.0.0"),
-            ("b", "0.7.0")
-        ]));
-        assert!(!can_replay(&[("a", "0.8.0"), ("a", "0.7.0+g1234abc")]));
-        assert!(!can_replay(&[("a", "0.8.0"), ("a", "")]));
-        assert!(!can_replay(&[("b", "0.8.0")]));
     }
 }

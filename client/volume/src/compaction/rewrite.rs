@@ -6,9 +6,10 @@
 //! Programs have priority. While they use the mount, copying pauses after every part, unless programs write faster than
 //! compaction copies, or space is low. Copies never fill the push queue, where they would delay the push of new data.
 
-use super::{Compaction, CompactionError, pause_after};
+use super::{Compaction, CompactionError};
 use crate::space_check::{SpaceClaim, VolumeSpace};
 use crate::store::copies::CopyWriter;
+use crate::store::copies::pause_after;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::Relocation;

@@ -7,12 +7,9 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-/// The name of the file in the state directory.
-pub(crate) const FILE: &str = "pins";
-
 /// Reads the paths. Each is stored with a slash before it and a zero byte after it.
 pub(crate) fn load(dir: &StateDir) -> std::io::Result<Vec<PathBuf>> {
-    let bytes = match std::fs::read(dir.root().join(FILE)) {
+    let bytes = match std::fs::read(dir.pins()) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         read => read?,
     };
@@ -29,7 +26,7 @@ pub(crate) fn load(dir: &StateDir) -> std::io::Result<Vec<PathBuf>> {
 pub(super) fn save(dir: &StateDir, paths: &[PathBuf]) -> Result<(), PinError> {
     let entry = |path: &PathBuf| [b"/", path.as_os_str().as_bytes(), b"\0"].concat();
     let bytes: Vec<u8> = paths.iter().flat_map(entry).collect();
-    let file = dir.root().join(FILE);
+    let file = dir.pins();
     Ok(atomic_file::replace(&file, &bytes, FileMode::Private)?)
 }
 
@@ -45,7 +42,7 @@ mod tests {
         assert!(load(&dir).unwrap().is_empty());
         let paths = [&b""[..], b"a b/caf\xe9\n"].map(|path| OsStr::from_bytes(path).into());
         save(&dir, &paths).unwrap();
-        let file = temp.path().join(FILE);
+        let file = StateDir::new(temp.path()).pins();
         assert_eq!(std::fs::read(&file).unwrap(), b"/\0/a b/caf\xe9\n\0");
         assert_eq!(load(&dir).unwrap(), paths);
         for damaged in [&b"/cut"[..], b"\0\0"] {

@@ -2,11 +2,11 @@
 //! threads share the chunks, one group at a time.
 
 use super::spool::Spool;
-use crate::compaction::pause_after;
 use crate::fetch::GROUP_BYTES;
 use crate::store::LocalStore;
 use crate::store::append::meta_header;
 use crate::store::catalog::LocalFile;
+use crate::store::copies::pause_after;
 use parking_lot::Mutex;
 use qsfs_disk::datafile::Datafile;
 use qsfs_fs::store_api::StoreError;

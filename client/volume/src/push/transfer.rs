@@ -5,15 +5,15 @@
 
 use super::encode::{EncodeError, encode_paced};
 use super::interrupted::InterruptedUploads;
-use super::saved_records::SavedRecords;
 use super::unfinished;
 use super::upload::{Conditions, Upload};
 use crate::backends::Backends;
 use crate::cluster::Cluster;
 use crate::lease::HeldEpoch;
-use crate::space_check::{VolumeSpace, volume_space};
+use crate::space_check::VolumeSpace;
 use crate::store::LocalStore;
 use crate::store::catalog::LocalFile;
+use crate::store::saved_records::SavedRecords;
 use parking_lot::Mutex;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::codec::{ObjectIds, PIECE_BYTES, Stripe, StripeError};
@@ -104,7 +104,10 @@ impl TransferContext {
     /// Returns whether the push of this datafile should pause in favour of programs. It should if compaction wrote the
     /// datafile and programs are using the mount, unless other datafiles wait to be pushed or space is low.
     pub(super) fn may_pause(&self, file: &LocalFile) -> bool {
-        let space = || volume_space(&self.backends, &self.store, self.policy().geometry);
+        let space = || {
+            self.backends
+                .volume_space(&self.store, self.policy().geometry)
+        };
         file.copies
             && self.store.is_in_use()
             && self.store.queued_bytes() == 0

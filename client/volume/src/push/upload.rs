@@ -12,8 +12,8 @@ use super::transfer::{
     PLACEMENTS_MAX, ROW_BYTES_MAX, StoredStripe, TransferContext, TransferError,
 };
 use super::unfinished;
-use crate::compaction::pause_after;
 use crate::store::catalog::LocalFile;
+use crate::store::copies::pause_after;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use qsfs_link::Class;

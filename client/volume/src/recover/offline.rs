@@ -6,10 +6,10 @@
 use super::replay::{Loaded, MetaDatafile, load_namespace, visit};
 use super::{Recovered, RecoveryReport, state_file};
 use crate::error::MountError;
-use crate::push::saved_records::SavedRecords;
 use crate::store::append::{KIND_CHECKPOINT_BEGIN, KIND_RECORD, meta_header};
 use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::{OpenContext, local_names, open};
+use crate::store::saved_records::SavedRecords;
 use crate::store::{StoreSettings, received, synced_point};
 use qsfs_disk::datafile::{Datafile, FrameView};
 use qsfs_disk::media::Media;

@@ -1,7 +1,6 @@
 //! Snapshots of a mounted volume, on request. `keeper` follows the schedule.
 
 mod keeper;
-pub(crate) mod reported_reads;
 
 pub(super) use keeper::SnapshotKeeper;
 

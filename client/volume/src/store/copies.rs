@@ -11,9 +11,20 @@ use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::Stream;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 /// The mount counts as in use for this long after a request.
 const IN_USE_MS: u64 = 200;
+/// A pause is this many times as long as the step of copying or pushing before it.
+const PAUSE_FACTOR: u32 = 8;
+/// Upper limit of a pause. A step that would cause a longer pause has waited for the network.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// Returns how long to pause after a step of copying or of pushing copies, so that programs get the processor and the
+/// disk.
+pub(crate) fn pause_after(step_begun: Instant) -> Duration {
+    (step_begun.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)
+}
 
 /// A datafile that compaction writes. It is deleted if it is dropped before [`CopyWriter::close`].
 #[derive(Debug)]

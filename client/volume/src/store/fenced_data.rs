@@ -4,7 +4,7 @@ use super::io_error;
 use super::layout::{DatafileName, Stage, StateDir};
 use super::open::{local_names, names_in};
 use super::synced_point;
-use crate::push::saved_records;
+use crate::store::saved_records;
 use qsfs_disk::media::Media;
 use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::id::Stream;

@@ -128,6 +128,11 @@ impl StateDir {
         self.root.join("volume.kit")
     }
 
+    /// The list of the pinned paths.
+    pub(crate) fn pins(&self) -> PathBuf {
+        self.root().join("pins")
+    }
+
     /// The directory of the read cache.
     pub(crate) fn read_cache(&self) -> PathBuf {
         self.root.join("read-cache")

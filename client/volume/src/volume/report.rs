@@ -1,6 +1,7 @@
 //! Sets the gauges of the mount, and reports its requests to metad for `qsfs top`.
 
-use crate::session::{Session, reported_reads};
+use crate::cluster::reported_reads;
+use crate::session::Session;
 use qsfs_metrics::gauges;
 use qsfs_proto::api::{OperationTotal, ProcessReport};
 use qsfs_proto::client::MetadClient;

@@ -2,9 +2,9 @@
 
 use crate::cluster::{Cluster, RetainedCluster};
 use crate::error::MountError;
-use crate::push::saved_records::SavedRecords;
 use crate::recover::history::LocalHistory;
 use crate::store::layout::StateDir;
+use crate::store::saved_records::SavedRecords;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_proto::api::MetadError;
 use qsfs_proto::client::MetadClient;

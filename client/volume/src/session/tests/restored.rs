@@ -152,7 +152,7 @@ async fn contents_that_are_nowhere_are_named() {
     let (session, backup) = with_backup(&cluster, &dir).await;
     session.evict_all();
     kill(session).await;
-    std::fs::remove_file(dir.join(crate::push::saved_records::FILE)).unwrap();
+    std::fs::remove_file(dir.join(crate::store::saved_records::FILE)).unwrap();
     cluster.restore(&backup);
     for _ in 0..2 {
         let session = begin(&cluster, &dir).await;
