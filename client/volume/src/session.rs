@@ -5,10 +5,10 @@
 //! end:   push the backlog -> stop -> set aside what is left if fenced -> release the lease
 //! ```
 //!
-//! Calls go one way: the session calls the parts in `mount`, and the parts never call the session. The store sends its
-//! events to the `event_loop`, which decides about sealing, pushing, eviction and checkpoints. A separate task renews
-//! the lease (`renewal`). The `role` says whether the session follows or writes. A session can also begin without
-//! the cluster (`offline`). It never continues across a `rollback` of its volume.
+//! Every session begins from a `plan`. Calls go one way: the session calls the parts in `mount`, and the parts never
+//! call the session. The store sends its events to the `event_loop`, which decides about sealing, pushing, eviction and
+//! checkpoints. A separate task renews the lease (`renewal`). The `role` says whether the session follows or writes. A
+//! session can also begin without the cluster (`offline`). It never continues across a `rollback` of its volume.
 
 mod comparison;
 mod deferred_checkpoint;
@@ -24,6 +24,7 @@ mod keys;
 mod lost;
 mod mount;
 mod offline;
+mod plan;
 mod quotas;
 mod reencoded;
 mod renewal;
@@ -48,44 +49,36 @@ use crate::backends::{Backends, Connector};
 use crate::backlog::WaitLimit;
 use crate::cache::{Cache, Evicted};
 use crate::cluster::Cluster;
-use crate::compaction::Compaction;
 use crate::control::{Limits, LimitsChange, Progress, Report};
 use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::fetch::reach::Reach;
-use crate::lease::{self, HeldEpoch, HeldLease};
+use crate::lease::{self, HeldLease};
 use crate::pins::Pins;
 use crate::push::Pusher;
-use crate::push::committed_data::CommittedData;
 use crate::push::transfer::TransferContext;
-use crate::recover::{Recovered, RecoveryReport, log_set_aside};
+use crate::recover::RecoveryReport;
 use crate::state::ClientFile;
 use crate::store::layout::StateDir;
-use crate::store::saved_records::SavedRecords;
 use crate::store::{LocalStore, StoreEvents, StoreSettings};
 use crate::tail::TailOptions;
 use crate::volume_store::VolumeStore;
 use event_loop::EventLoop;
 use follower::{Follower, FollowerAge, FollowerReplica};
-use inputs::MountInputs;
-use mount::{Mount, report_gap};
+use mount::Mount;
 use parking_lot::Mutex;
+pub(crate) use plan::{SessionPlan, Start};
 use qsfs_disk::media::Media;
-use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions, FsError};
-use qsfs_fs::namespace::Namespace;
-use qsfs_fs::store_api::Store;
+use qsfs_fs::filesystem::{Caller, FileSystem};
 use qsfs_link::scheduler;
-use qsfs_proto::api::{Volume, VolumeSettings, shared_holder_id};
-use qsfs_shared::{SharedMount, SharedOptions};
+use qsfs_proto::api::{Volume, VolumeSettings};
+use qsfs_shared::SharedMount;
 use qsfs_zstor::id::{ClientId, Epoch};
 use qsfs_zstor::key::VolumeKey;
-use renewal::KeptLease;
-use role::owner::RoleOwner;
-use role::{RoleEvent, RoleSettings};
 use rollback::RollbackWatch;
 pub use snapshots::snapshot_error;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use stranded::StrandedReporter;
@@ -99,9 +92,6 @@ use view::VolumeView;
 /// The maximum time for which a front end may cache the names and attributes of a follower.
 pub const FOLLOWER_CACHE_MAX: Duration = Duration::from_millis(500);
 
-/// The maximum time that a new follower waits for its first read of the tail. The follower reads the rest while it is
-/// mounted.
-const FIRST_LOOK_MAX: Duration = Duration::from_secs(5);
 /// How long an ending session waits for jobs on the local disk.
 const JOBS_END_MAX: Duration = Duration::from_secs(10);
 
@@ -177,6 +167,8 @@ pub struct Session {
     event_loop: Mutex<Option<SessionTask<StoreEvents>>>,
     /// Cancelling this token ends the background tasks, such as the one that polls the volume from metad.
     tasks: CancellationToken,
+    /// The limits that `qsfs limit` has set, which a process that replaces this one keeps.
+    commanded_limits: Mutex<LimitsChange>,
     /// Held while the key is replaced.
     rotating: tokio::sync::Mutex<()>,
 }
@@ -227,153 +219,11 @@ impl Session {
 
     /// As [`Self::begin`], with these options. A standby must also run [`Self::change_roles`].
     pub async fn begin_with(parts: SessionParts, options: TailOptions) -> Result<Self, MountError> {
-        Self::begin_online(parts, options, None, None, |_| {}).await
-    }
-
-    /// As [`Self::begin_with`], but the cache evicts only for a full disk until [`Self::start_pins`] has found the
-    /// pinned data. A session with `sharing` must be a standby.
-    pub(crate) async fn begin_before_pins(
-        parts: SessionParts,
-        options: TailOptions,
-        sharing: Option<SharedOptions>,
-    ) -> Result<Self, MountError> {
-        Self::begin_online(parts, options, sharing, None, Cache::defer_eviction).await
-    }
-
-    /// As [`Self::begin_before_pins`], in the role and with the open files of a suspended session.
-    pub(crate) async fn begin_after(
-        parts: SessionParts,
-        options: TailOptions,
-        suspended: &SuspendedSession,
-    ) -> Result<Self, MountError> {
-        let session =
-            Self::begin_online(parts, options, None, Some(suspended), Cache::defer_eviction)
-                .await?;
-        session.catch_up_with(suspended).await?;
-        Ok(session)
-    }
-
-    /// `prepare_cache` is called before any task can evict.
-    async fn begin_online(
-        mut parts: SessionParts,
-        options: TailOptions,
-        sharing: Option<SharedOptions>,
-        suspended: Option<&SuspendedSession>,
-        prepare_cache: fn(&Cache),
-    ) -> Result<Self, MountError> {
-        let id = lease::holder_id(parts.client, &parts.dir);
-        let id = if sharing.is_some() {
-            shared_holder_id(id)
-        } else {
-            id
+        let plan = SessionPlan {
+            awaits_pins: false,
+            ..SessionPlan::new(parts, options)
         };
-        let cluster = Arc::clone(&parts.cluster);
-        let volume = parts.volume.id;
-        let lease = if let Some(suspended) = suspended {
-            suspended.check_lease(&parts.volume, id, &parts.dir)?;
-            match suspended.is_writer {
-                true => Some(
-                    lease::acquire_with_key(cluster.as_ref(), volume, id, false, &parts.key)
-                        .await?,
-                ),
-                false => None,
-            }
-        } else if parts.read_only {
-            None
-        } else if parts.takeover {
-            Some(lease::acquire_with_key(cluster.as_ref(), volume, id, true, &parts.key).await?)
-        } else if options.standby {
-            lease::if_free(lease::acquire_at_start(cluster.as_ref(), volume, id, &parts.key).await)?
-        } else {
-            Some(lease::acquire_at_start(cluster.as_ref(), volume, id, &parts.key).await?)
-        };
-        let mut kept = lease.clone().map(|lease| KeptLease::start(&cluster, lease));
-        if let (Some(kept), Some(_)) = (&mut kept, suspended) {
-            // A failure must not release the lease, because the former process then continues.
-            kept.confirm();
-        }
-        let inputs = MountInputs::gather(&mut parts, lease.as_ref(), options.standby).await?;
-        let view = inputs.view.clone();
-        let (mut session, events) = Self::assemble(&parts, options, inputs, id, lease.as_ref())?;
-        prepare_cache(session.cache());
-        if let Some(suspended) = suspended {
-            session.adopt(suspended)?;
-        }
-        if let Some(sharing) = sharing {
-            session.filesystem.set_shared();
-            session.fetcher().set_shared();
-            session.stranded.set_awaits_term(true);
-            session.answers_from_tail = !sharing.leader_async;
-            session.follow_rolled_back_key(&view.volume)?;
-        }
-        if let Some(lease) = &lease {
-            session.agree_on_key(lease, &view.volume).await?;
-        }
-        // A writer that continues has all that is in its tail, so it needs no member of that tail.
-        session.options.discard_unreadable |= suspended.is_some();
-        session.take_first_role(kept, &view).await?;
-        session.options = options;
-        if !session.recovery.set_aside.is_empty() {
-            session.remove_copies();
-            session
-                .recovery
-                .set_aside
-                .retain(|path| parts.media.exists(path));
-            if sharing.is_none() {
-                log_set_aside(&session.recovery);
-            }
-        }
-        session.start_tasks(events, parts.snapshot.is_some());
-        Ok(session)
-    }
-
-    /// Starts the tasks that run in every role.
-    fn start_tasks(&self, events: StoreEvents, is_snapshot: bool) {
-        self.start_event_loop(events);
-        self.watch_volume(is_snapshot);
-        self.watch_retention();
-        self.fetch_deferred_checkpoints();
-        if !self.read_only {
-            self.watch_disk();
-        }
-        let reporting = Arc::clone(&self.stranded).run();
-        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(reporting));
-    }
-
-    fn fetch_deferred_checkpoints(&self) {
-        let mount = Arc::clone(&self.mount);
-        let fetcher = Arc::clone(&self.fetcher);
-        let views = self.views.subscribe();
-        let fetching = async move { mount.deferred.run(&mount.store, &fetcher, views).await };
-        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(fetching));
-    }
-
-    async fn take_first_role(
-        &self,
-        kept: Option<KeptLease>,
-        view: &VolumeView,
-    ) -> Result<(), MountError> {
-        let has_gap = self.mount.gap.is_some();
-        let Some(kept) = kept else {
-            let mut age = self.age.subscribe();
-            self.change_role(RoleEvent::NoLease, view).await?;
-            if !has_gap {
-                let _ = tokio::time::timeout(FIRST_LOOK_MAX, age.changed()).await;
-            }
-            return Ok(());
-        };
-        self.lease_acquired(kept, view).await?;
-        if !has_gap {
-            self.change_role(RoleEvent::Prepared, view).await?;
-            let wanted = must_close_gap(&self.recovery);
-            self.mount
-                .checkpoint_wanted
-                .store(wanted, Ordering::Release);
-            // No front end has cached anything yet.
-            self.change_role(RoleEvent::CachesExpired, view).await?;
-        }
-        self.mount.role.confirm_lease();
-        Ok(())
+        plan.begin().await
     }
 
     fn start_event_loop(&self, events: StoreEvents) {
@@ -385,115 +235,6 @@ impl Session {
     async fn stop_event_loop(&self) -> Option<StoreEvents> {
         let task = self.event_loop.lock().take();
         task?.stop().await
-    }
-
-    /// Makes a session that is read-only and runs nothing yet.
-    fn assemble(
-        parts: &SessionParts,
-        options: TailOptions,
-        inputs: MountInputs,
-        holder_id: ClientId,
-        lease: Option<&HeldLease>,
-    ) -> Result<(Self, StoreEvents), MountError> {
-        let MountInputs {
-            view,
-            backends,
-            fetcher,
-            ..
-        } = inputs;
-        let Recovered {
-            opened,
-            namespace,
-            report,
-        } = inputs.recovered;
-        let local = opened.store;
-        let volume = view.volume.clone();
-        local.set_read_only();
-        let context = transfer_context(parts, &volume, lease, &local, &backends);
-        let cluster = Arc::clone(&context.cluster);
-        let cache = Arc::new(Cache::new(local.clone(), cluster, parts.cache_limit_bytes));
-        let began_anew = inputs.began_anew;
-        local.catalog().unverified().keep_all(&local, began_anew);
-        cache.compared(began_anew);
-        cache.open_read_cache(volume.id, inputs.generation);
-        fetcher.keep_in(&cache);
-        let store = Arc::new(VolumeStore::new(
-            Arc::clone(&local),
-            Arc::clone(&cache),
-            Arc::clone(&fetcher),
-            backends,
-            volume.policy.geometry,
-            volume.settings.quota_bytes,
-            tokio::runtime::Handle::current(),
-        ));
-        store
-            .tail
-            .with(|tail| tail.mode = options.fsync.unwrap_or(view.tail.fsync));
-        let committed = Arc::new(CommittedData::new(Arc::clone(&namespace), []));
-        store.count_contents(&namespace, &committed);
-        let gap = report
-            .gap
-            .filter(|gap| !gap.known_here)
-            .map(|gap| report_gap(gap, &namespace));
-        let rollbacks = RollbackWatch::new(&context.cluster, &volume, inputs.rollback_epoch);
-        let head = volume.head.datafile;
-        let replica = FollowerReplica::new(&context, &namespace);
-        let follower = Follower::new(&context, &fetcher, &namespace, &rollbacks, &replica, head);
-        let filesystem = read_only_filesystem(parts, options, namespace, store.clone())?;
-        let compaction = Compaction::new(filesystem.clone(), store.clone(), committed.clone());
-        let mount = Arc::new(Mount {
-            compaction,
-            volume: volume.id,
-            created_ms: volume.created_ms.into(),
-            keeper: snapshots::SnapshotKeeper::new(&context.cluster),
-            store: local,
-            filesystem: Arc::clone(&filesystem),
-            cache,
-            committed,
-            role: RoleOwner::new(RoleSettings {
-                standby: options.standby,
-                has_gap: gap.is_some(),
-            }),
-            tail: Arc::clone(&store.tail),
-            deferred: Arc::clone(&replica.deferred),
-            disk: disk_watch::DiskHealth::default(),
-            lost: Mutex::default(),
-            gap,
-            checkpoint_wanted: AtomicBool::default(),
-        });
-        let session = Self {
-            filesystem,
-            recovery: report,
-            stranded: StrandedReporter::new(&context, &mount, parts.client),
-            context,
-            store,
-            fetcher,
-            mount,
-            volume,
-            client: parts.client,
-            holder_id,
-            client_file: Arc::new(parts.client_file.clone().into()),
-            options,
-            read_only: parts.read_only,
-            founder: parts.founder,
-            follower: Arc::new(follower.into()),
-            replica,
-            was_handed_over: AtomicBool::default(),
-            is_handing_over: AtomicBool::default(),
-            answers_from_tail: false,
-            shared: OnceLock::new(),
-            rollbacks,
-            age: watch::Sender::new(FollowerAge {
-                current_at: view.asked,
-                problem: String::new(),
-            }),
-            takeover_failure: Mutex::default(),
-            views: watch::Sender::new(view),
-            event_loop: Mutex::default(),
-            tasks: CancellationToken::new(),
-            rotating: tokio::sync::Mutex::default(),
-        };
-        Ok((session, opened.events))
     }
 
     /// Returns the lease, or `None` if this session is not the writer.
@@ -608,6 +349,12 @@ impl Session {
         self.mount.notify_pusher();
     }
 
+    /// As [`Self::change_limits`], for a command. These limits go before the options of the next process.
+    pub(crate) fn command_limits(&self, change: &LimitsChange) {
+        self.commanded_limits.lock().add(change.clone());
+        self.change_limits(change);
+    }
+
     /// Pushes the backlog until the deadline, stops all tasks and releases the lease. An error says what could not be
     /// pushed: it stays in the state directory, and the next mount pushes it.
     pub async fn end(
@@ -699,43 +446,5 @@ impl Drop for Session {
         self.tasks.cancel();
         self.mount.role.abandon();
         self.store.local().stop();
-    }
-}
-
-fn read_only_filesystem(
-    parts: &SessionParts,
-    options: TailOptions,
-    namespace: Arc<Namespace>,
-    store: Arc<dyn Store>,
-) -> Result<Arc<FileSystem>, FsError> {
-    let shown = FileSystemOptions {
-        read_only: true,
-        control_socket: Some(parts.dir.control_socket()),
-        hide_snapshots: parts.hide_snapshots || parts.snapshot.is_some(),
-    };
-    let filesystem = FileSystem::new(namespace, store, shown, parts.founder)?;
-    if options.standby {
-        filesystem.set_standby();
-    }
-    Ok(Arc::new(filesystem))
-}
-
-fn transfer_context(
-    parts: &SessionParts,
-    volume: &Volume,
-    lease: Option<&HeldLease>,
-    store: &Arc<LocalStore>,
-    backends: &Arc<Backends>,
-) -> TransferContext {
-    TransferContext {
-        store: Arc::clone(store),
-        cluster: Arc::clone(&parts.cluster),
-        backends: Arc::clone(backends),
-        volume: volume.id,
-        policy: Arc::new(volume.policy.into()),
-        key: Arc::new(parts.key.clone().into()),
-        epoch: lease.map_or_else(|| HeldEpoch::new(volume.epoch), |lease| lease.epoch.clone()),
-        saved_records: Arc::new(SavedRecords::default()),
-        stored_bytes: Arc::new(AtomicU64::new(0)),
     }
 }

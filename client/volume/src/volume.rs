@@ -92,6 +92,9 @@ impl Volume {
         options.limits.set_rates();
         let (mut volume, services) = Self::recover(&options).await?;
         volume.session.change_limits(&options.limits);
+        if let Some(inherited) = &options.inherited {
+            volume.session.command_limits(&inherited.session.limits);
+        }
         volume.session.cache().set_max_age(options.cache_max_age);
         // Errors of closing are ignored below: the session logs a failed push, and the first error is more useful.
         let frontend = match start(Arc::clone(volume.filesystem())).await {

@@ -80,6 +80,13 @@ fn programs_notice_nothing_when_a_writer_is_replaced() {
     for (number, options) in (0..).zip(["rw", "writeback,noopen"]) {
         let mount = ClientMachine::mount(&cluster, number, &["-o", options]);
         let program = BusyProgram::start(&mount.dir.join(options));
+        let limit = |change| {
+            cluster
+                .run(&format!("limit ~/client-{number} {change}"))
+                .ok()
+                .stdout
+        };
+        let limits = limit("--download-limit 77MB --max-at-risk 3h");
         for _ in 0..3 {
             cluster
                 .run(&format!(
@@ -87,6 +94,7 @@ fn programs_notice_nothing_when_a_writer_is_replaced() {
                 ))
                 .ok();
         }
+        assert_eq!(limit(""), limits);
         program.assert_undisturbed();
         cluster.run(&format!("umount ~/client-{number}")).ok();
         wait_for("all processes of the mount to end", || {

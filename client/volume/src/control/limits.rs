@@ -39,6 +39,16 @@ pub struct LimitsChange {
 }
 
 impl LimitsChange {
+    /// Adds a later change to this one.
+    pub(crate) fn add(&mut self, later: Self) {
+        *self = Self {
+            upload: later.upload.or(self.upload.take()),
+            download: later.download.or(self.download.take()),
+            max_at_risk: later.max_at_risk.or(self.max_at_risk),
+            compaction: later.compaction.or(self.compaction.take()),
+        };
+    }
+
     /// Applies the limits of the rates, which hold for the whole process.
     pub(crate) fn set_rates(&self) {
         if let Some(limit) = &self.upload {

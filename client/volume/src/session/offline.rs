@@ -10,17 +10,16 @@
 //! in which the same inode numbers mean other files. The session cannot do that while programs use it, so it stays as
 //! it is, and leaves the decision to the next mount.
 
-use super::inputs::{MountInputs, has_forked, has_other_writer, records_for_recovery};
+use super::Session;
+use super::inputs::{has_forked, has_other_writer, records_for_recovery};
 use super::role::RoleEvent;
 use super::view::VolumeView;
-use super::{Session, SessionParts};
 use crate::error::MountError;
 use crate::lease::{self, HeldLease};
 use crate::recover::history::LocalHistory;
 use crate::recover::local_datafiles;
 use crate::store::LocalStore;
 use crate::store::layout::Stage;
-use crate::tail::TailOptions;
 use crate::tail::link::TailLink;
 use qsfs_proto::api::Head;
 use qsfs_tail::reader::TailReader;
@@ -54,29 +53,17 @@ enum ReconnectError {
 type RecordsById<'a> = BTreeMap<DatafileId, &'a EncodingRecord>;
 
 impl Session {
-    /// Begins a read-only session from the state directory alone. `cause` says why the cluster cannot be used. Only the
-    /// id, the name and the key of `parts.volume` need to be true. [`Self::change_roles`] joins the cluster later.
-    /// Eviction is deferred as in [`Self::begin_before_pins`].
-    pub(crate) async fn begin_offline(
-        parts: SessionParts,
-        options: TailOptions,
+    /// Takes the first role of a session that begins offline. `cause` says why the cluster cannot be used.
+    pub(super) async fn wait_for_cluster(
+        &self,
         cause: &str,
-    ) -> Result<Self, MountError> {
-        let inputs = MountInputs::offline(&parts)?;
-        let view = inputs.view.clone();
-        let id = lease::holder_id(parts.client, &parts.dir);
-        let (session, events) = Self::assemble(&parts, options, inputs, id, None)?;
-        session.cache().defer_eviction();
-        if !parts.read_only {
-            // As on a standby, the front end must allow writes later, and must expect changes of other writers.
-            session.filesystem.set_standby();
-        }
-        session.change_role(RoleEvent::NoCluster, &view).await?;
-        session.set_problem(waiting_text(cause));
+        view: &VolumeView,
+    ) -> Result<(), MountError> {
+        self.change_role(RoleEvent::NoCluster, view).await?;
+        self.set_problem(waiting_text(cause));
         tracing::warn!(%cause, "the volume is opened from its state directory, and is read-only for now");
-        session.fetcher.note_metad_is_away();
-        session.start_tasks(events, parts.snapshot.is_some());
-        Ok(session)
+        self.fetcher.note_metad_is_away();
+        Ok(())
     }
 
     /// Returns a message for users if the session has begun offline and has not joined the cluster.

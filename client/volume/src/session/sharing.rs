@@ -146,7 +146,7 @@ impl Session {
 
     /// Treats what this mount has not pushed like the changes of any writer, because no session follows this one.
     pub(crate) fn stop_awaiting_term(&self) {
-        self.stranded.set_awaits_term(false);
+        self.stranded.stop_awaiting_term();
     }
 
     /// Completes when the session has stopped.

@@ -53,6 +53,7 @@ impl StrandedReporter {
         context: &TransferContext,
         mount: &Arc<Mount>,
         client: ClientId,
+        awaits_term: bool,
     ) -> Arc<Self> {
         let reported = match stranded::is_reported(mount.store.dir()) {
             true => Reported::Unknown,
@@ -64,13 +65,13 @@ impl StrandedReporter {
             client,
             reported: Mutex::new(reported),
             begun: Instant::now(),
-            awaits_term: AtomicBool::default(),
+            awaits_term: awaits_term.into(),
             removing: parking_lot::Mutex::default(),
         })
     }
 
-    pub(super) fn set_awaits_term(&self, awaits_term: bool) {
-        self.awaits_term.store(awaits_term, Ordering::Release);
+    pub(super) fn stop_awaiting_term(&self) {
+        self.awaits_term.store(false, Ordering::Release);
     }
 
     /// Whether it is too early to call the changes that this mount has not pushed stranded.

@@ -6,6 +6,7 @@
 
 use super::Session;
 use super::role::Role;
+use crate::control::LimitsChange;
 use crate::error::MountError;
 use crate::lease;
 use crate::store::layout::StateDir;
@@ -32,6 +33,9 @@ pub struct SuspendedSession {
     /// The newest operation that programs may have seen.
     sequence: u64,
     in_use: InodesInUse,
+    /// The limits that commands have set. Version 0.7.0 does not send them.
+    #[serde(default)]
+    pub(crate) limits: LimitsChange,
 }
 
 /// Why no other session could continue now.
@@ -162,6 +166,7 @@ impl Session {
             last_break: self.rollbacks.last_break().0,
             sequence: self.filesystem.namespace().applied_sequence(),
             in_use,
+            limits: self.commanded_limits.lock().clone(),
         })
     }
 

@@ -116,7 +116,7 @@ impl ControlHandler {
                 text: qsfs_metrics::render(),
             }),
             Request::Limit { change } => {
-                self.session.change_limits(&change);
+                self.session.command_limits(&change);
                 tracing::info!(limits = ?self.session.limits(), "the limits of the mount were changed");
                 Ok(self.report())
             }

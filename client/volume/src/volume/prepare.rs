@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::error::MountError;
 use crate::kit::{KitError, RecoveryKit};
 use crate::recover::offline::unusable;
-use crate::session::{Session, SessionParts};
+use crate::session::{Session, SessionParts, SessionPlan, Start};
 use crate::state::{ClientFile, StateLock, lock, set_aside_deleted};
 use crate::store::layout::StateDir;
 use crate::tail::TailOptions;
@@ -65,12 +65,11 @@ pub(super) async fn begin_session(
     if let Some(inherited) = &options.inherited {
         let setup = LocalSetup::load(options, dir, false)?;
         let parts = setup.look_up(Arc::new(setup.metad.clone())).await?;
-        let session = Box::pin(Session::begin_after(
-            parts,
-            options.tail,
-            &inherited.session,
-        ))
-        .await?;
+        let plan = SessionPlan {
+            start: Start::After(&inherited.session),
+            ..SessionPlan::new(parts, options.tail)
+        };
+        let session = Box::pin(plan.begin()).await?;
         return Ok((session, setup.services()));
     }
     // A takeover must happen when the user asks for it, not at some later time.
@@ -91,10 +90,11 @@ pub(super) async fn begin_session(
         .look_up(Arc::new(setup.metad.clone()))
         .await
         .map_err(|error| with_obstacle(error, obstacle))?;
-    Ok((
-        Session::begin_before_pins(parts, options.tail, options.shared).await?,
-        setup.services(),
-    ))
+    let plan = SessionPlan {
+        sharing: options.shared,
+        ..SessionPlan::new(parts, options.tail)
+    };
+    Ok((plan.begin().await?, setup.services()))
 }
 
 /// Makes the checks of [`begin_session`] that need no lock.
@@ -122,7 +122,9 @@ async fn begin_retained(
     parts.read_only = true;
     // The directory may have shown another state. With this epoch, recovery trusts none of its journals.
     parts.client_file.set_epoch(Epoch(0));
-    let session = Session::begin_before_pins(parts, TailOptions::default(), None).await?;
+    let session = SessionPlan::new(parts, TailOptions::default())
+        .begin()
+        .await?;
     Ok((session, setup.services()))
 }
 
@@ -252,7 +254,12 @@ impl<'a> LocalSetup<'a> {
             settings: VolumeSettings::default(),
             created_ms: 0,
         };
-        Session::begin_offline(self.parts(volume, kit.key, file)?, self.options.tail, cause).await
+        let parts = self.parts(volume, kit.key, file)?;
+        let plan = SessionPlan {
+            start: Start::Offline(cause),
+            ..SessionPlan::new(parts, self.options.tail)
+        };
+        plan.begin().await
     }
 
     /// Looks the volume up, and checks that the kit and the state directory belong to it.

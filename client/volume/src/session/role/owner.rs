@@ -49,6 +49,8 @@ struct RoleState {
     handed_over_at: DatafileId,
     /// What the last takeover has found; see [`WriterTerm::next`].
     tail_intact_since: Option<Epoch>,
+    /// Whether the state directory has all that is in the tail, so that the next takeover needs no member of it.
+    has_whole_tail: bool,
 }
 
 /// The tasks of a session that pushes.
@@ -60,10 +62,14 @@ struct PushTasks {
 }
 
 impl RoleOwner {
-    pub(in crate::session) fn new(settings: RoleSettings) -> Self {
+    /// `continues_writer` is set if the session takes the place of a suspended writer.
+    pub(in crate::session) fn new(settings: RoleSettings, continues_writer: bool) -> Self {
         Self {
             settings,
-            state: Mutex::default(),
+            state: Mutex::new(RoleState {
+                has_whole_tail: continues_writer,
+                ..RoleState::default()
+            }),
             changes: watch::Sender::default(),
         }
     }
@@ -277,8 +283,9 @@ impl Session {
         let mount = &self.mount;
         let namespace = self.filesystem.namespace();
         let epoch = self.epoch();
+        let has_whole_tail = std::mem::take(&mut self.role_state().has_whole_tail);
         let may_discard = match self.options {
-            options if options.discard_unreadable => MayDiscard::Everything,
+            options if options.discard_unreadable || has_whole_tail => MayDiscard::Everything,
             // Only a person may decide to lose data.
             options if options.standby => MayDiscard::Nothing,
             _ => MayDiscard::NotRequired,

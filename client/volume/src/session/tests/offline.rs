@@ -26,7 +26,11 @@ pub(super) async fn begin_offline(
     parts: SessionParts,
 ) -> Result<Session, MountError> {
     cluster.0.lock().unreachable = true;
-    Session::begin_offline(parts, TailOptions::default(), "a test").await
+    let plan = SessionPlan {
+        start: Start::Offline("a test"),
+        ..SessionPlan::new(parts, TailOptions::default())
+    };
+    plan.begin().await
 }
 
 /// Makes metad reachable, and returns the role that the session then takes.

@@ -189,7 +189,8 @@ async fn nothing_is_evicted_until_the_pins_are_known() {
     kill(reader).await;
 
     let parts = follower_parts(&cluster, temp.path(), 4);
-    let reader = Session::begin_before_pins(parts, TailOptions::default(), None)
+    let reader = SessionPlan::new(parts, TailOptions::default())
+        .begin()
         .await
         .unwrap();
     let missing = || ["pinned", "other"].map(|name| missing_bytes(&reader, name));

@@ -1,0 +1,386 @@
+//! Says what kind of session is wanted, and builds it.
+
+use super::follower::{Follower, FollowerAge, FollowerReplica};
+use super::inputs::MountInputs;
+use super::mount::{Mount, report_gap};
+use super::renewal::KeptLease;
+use super::role::owner::RoleOwner;
+use super::role::{RoleEvent, RoleSettings};
+use super::rollback::RollbackWatch;
+use super::stranded::StrandedReporter;
+use super::view::VolumeView;
+use super::{Session, SessionParts, SuspendedSession, disk_watch, must_close_gap, snapshots};
+use crate::backends::Backends;
+use crate::cache::Cache;
+use crate::compaction::Compaction;
+use crate::error::MountError;
+use crate::lease::{self, HeldEpoch, HeldLease};
+use crate::push::committed_data::CommittedData;
+use crate::push::transfer::TransferContext;
+use crate::recover::{Recovered, log_set_aside};
+use crate::store::saved_records::SavedRecords;
+use crate::store::{LocalStore, StoreEvents};
+use crate::tail::TailOptions;
+use crate::volume_store::VolumeStore;
+use parking_lot::Mutex;
+use qsfs_fs::filesystem::{FileSystem, FileSystemOptions, FsError};
+use qsfs_fs::namespace::Namespace;
+use qsfs_fs::store_api::Store;
+use qsfs_proto::api::{Volume, shared_holder_id};
+use qsfs_shared::SharedOptions;
+use qsfs_zstor::id::ClientId;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The maximum time that a new follower waits for its first read of the tail. The follower reads the rest while it is
+/// mounted.
+const FIRST_LOOK_MAX: Duration = Duration::from_secs(5);
+
+/// Where a session begins.
+#[derive(Clone, Copy)]
+pub(crate) enum Start<'a> {
+    /// With the newest state of the cluster.
+    Online,
+    /// With the state directory alone, because the cluster cannot be used for this cause. Only the id, the name and the
+    /// key of the volume need to be true. [`Session::change_roles`] joins the cluster later.
+    Offline(&'a str),
+    /// In the role and with the open files of this session.
+    After(&'a SuspendedSession),
+}
+
+/// Everything that decides how a session begins.
+pub(crate) struct SessionPlan<'a> {
+    pub(crate) parts: SessionParts,
+    pub(crate) tail: TailOptions,
+    pub(crate) start: Start<'a>,
+    /// Set for a shared mount, which must be a standby.
+    pub(crate) sharing: Option<SharedOptions>,
+    /// Whether the cache evicts only for a full disk until [`Session::start_pins`] has found the pinned data.
+    pub(crate) awaits_pins: bool,
+}
+
+impl SessionPlan<'_> {
+    /// Plans an unshared session that begins online.
+    pub(crate) const fn new(parts: SessionParts, tail: TailOptions) -> Self {
+        Self {
+            parts,
+            tail,
+            start: Start::Online,
+            sharing: None,
+            awaits_pins: true,
+        }
+    }
+
+    /// Recovers the volume, takes the first role and starts all tasks.
+    pub(crate) async fn begin(mut self) -> Result<Session, MountError> {
+        let lease = self.acquire_lease().await?;
+        let mut kept = lease
+            .clone()
+            .map(|lease| KeptLease::start(&self.parts.cluster, lease));
+        if let (Some(kept), Start::After(_)) = (&mut kept, self.start) {
+            // A failure must not release the lease, because the former process then continues.
+            kept.confirm();
+        }
+        let inputs = match self.start {
+            Start::Offline(_) => MountInputs::offline(&self.parts)?,
+            _ => MountInputs::gather(&mut self.parts, lease.as_ref(), self.tail.standby).await?,
+        };
+        let view = inputs.view.clone();
+        let (mut session, events) = self.assemble(inputs, lease.as_ref())?;
+        if let Start::After(suspended) = self.start {
+            session.adopt(suspended)?;
+        }
+        if self.sharing.is_some() {
+            session.fetcher.set_shared();
+            session.follow_rolled_back_key(&view.volume)?;
+        }
+        if let Some(lease) = &lease {
+            session.agree_on_key(lease, &view.volume).await?;
+        }
+        match self.start {
+            Start::Offline(cause) => session.wait_for_cluster(cause, &view).await?,
+            _ => session.take_first_role(kept, &view).await?,
+        }
+        self.report_set_aside(&mut session);
+        session.start_tasks(events, self.parts.snapshot.is_some());
+        if let Start::After(suspended) = self.start {
+            session.catch_up_with(suspended).await?;
+        }
+        Ok(session)
+    }
+
+    fn holder_id(&self) -> ClientId {
+        let id = lease::holder_id(self.parts.client, &self.parts.dir);
+        match self.sharing {
+            Some(_) => shared_holder_id(id),
+            None => id,
+        }
+    }
+
+    /// Returns `None` if the session does not begin as the writer.
+    async fn acquire_lease(&self) -> Result<Option<HeldLease>, MountError> {
+        let SessionParts {
+            cluster,
+            volume,
+            key,
+            ..
+        } = &self.parts;
+        let id = self.holder_id();
+        let at_once =
+            |takeover| lease::acquire_with_key(cluster.as_ref(), volume.id, id, takeover, key);
+        let at_start = || lease::acquire_at_start(cluster.as_ref(), volume.id, id, key);
+        Ok(match self.start {
+            Start::Offline(_) => None,
+            Start::After(suspended) => {
+                suspended.check_lease(volume, id, &self.parts.dir)?;
+                match suspended.is_writer {
+                    true => Some(at_once(false).await?),
+                    false => None,
+                }
+            }
+            Start::Online if self.parts.read_only => None,
+            Start::Online if self.parts.takeover => Some(at_once(true).await?),
+            Start::Online if self.tail.standby => lease::if_free(at_start().await)?,
+            Start::Online => Some(at_start().await?),
+        })
+    }
+
+    /// Reduces what recovery has kept aside to what the volume lacks, and logs that.
+    fn report_set_aside(&self, session: &mut Session) {
+        if session.recovery.set_aside.is_empty() || matches!(self.start, Start::Offline(_)) {
+            return;
+        }
+        session.remove_copies();
+        session
+            .recovery
+            .set_aside
+            .retain(|path| self.parts.media.exists(path));
+        if self.sharing.is_none() {
+            log_set_aside(&session.recovery);
+        }
+    }
+
+    /// Makes a session that is read-only and runs nothing yet.
+    fn assemble(
+        &self,
+        inputs: MountInputs,
+        lease: Option<&HeldLease>,
+    ) -> Result<(Session, StoreEvents), MountError> {
+        let (parts, options) = (&self.parts, self.tail);
+        let MountInputs {
+            view,
+            backends,
+            fetcher,
+            ..
+        } = inputs;
+        let Recovered {
+            opened,
+            namespace,
+            report,
+        } = inputs.recovered;
+        let local = opened.store;
+        let volume = view.volume.clone();
+        local.set_read_only();
+        let context = transfer_context(parts, &volume, lease, &local, &backends);
+        let cache = self.open_cache(&context, inputs.began_anew);
+        cache.open_read_cache(volume.id, inputs.generation);
+        fetcher.keep_in(&cache);
+        let store = Arc::new(VolumeStore::new(
+            Arc::clone(&local),
+            Arc::clone(&cache),
+            Arc::clone(&fetcher),
+            backends,
+            volume.policy.geometry,
+            volume.settings.quota_bytes,
+            tokio::runtime::Handle::current(),
+        ));
+        store
+            .tail
+            .with(|tail| tail.mode = options.fsync.unwrap_or(view.tail.fsync));
+        let committed = Arc::new(CommittedData::new(Arc::clone(&namespace), []));
+        store.count_contents(&namespace, &committed);
+        let gap = report
+            .gap
+            .filter(|gap| !gap.known_here)
+            .map(|gap| report_gap(gap, &namespace));
+        let rollbacks = RollbackWatch::new(&context.cluster, &volume, inputs.rollback_epoch);
+        let head = volume.head.datafile;
+        let replica = FollowerReplica::new(&context, &namespace);
+        let follower = Follower::new(&context, &fetcher, &namespace, &rollbacks, &replica, head);
+        let filesystem = self.read_only_filesystem(namespace, store.clone())?;
+        let compaction = Compaction::new(filesystem.clone(), store.clone(), committed.clone());
+        let mount = Arc::new(Mount {
+            compaction,
+            volume: volume.id,
+            created_ms: volume.created_ms.into(),
+            keeper: snapshots::SnapshotKeeper::new(&context.cluster),
+            store: local,
+            filesystem: Arc::clone(&filesystem),
+            cache,
+            committed,
+            role: self.role_owner(gap.is_some()),
+            tail: Arc::clone(&store.tail),
+            deferred: Arc::clone(&replica.deferred),
+            disk: disk_watch::DiskHealth::default(),
+            lost: Mutex::default(),
+            gap,
+            checkpoint_wanted: AtomicBool::default(),
+        });
+        let session = Session {
+            filesystem,
+            recovery: report,
+            stranded: StrandedReporter::new(&context, &mount, parts.client, self.sharing.is_some()),
+            context,
+            store,
+            fetcher,
+            mount,
+            volume,
+            client: parts.client,
+            holder_id: self.holder_id(),
+            client_file: Arc::new(parts.client_file.clone().into()),
+            options,
+            read_only: parts.read_only,
+            founder: parts.founder,
+            follower: Arc::new(follower.into()),
+            replica,
+            was_handed_over: AtomicBool::default(),
+            is_handing_over: AtomicBool::default(),
+            answers_from_tail: self.sharing.is_some_and(|sharing| !sharing.leader_async),
+            shared: OnceLock::new(),
+            rollbacks,
+            age: watch::Sender::new(FollowerAge {
+                current_at: view.asked,
+                problem: String::new(),
+            }),
+            takeover_failure: Mutex::default(),
+            views: watch::Sender::new(view),
+            event_loop: Mutex::default(),
+            tasks: CancellationToken::new(),
+            commanded_limits: Mutex::default(),
+            rotating: tokio::sync::Mutex::default(),
+        };
+        Ok((session, opened.events))
+    }
+
+    fn open_cache(&self, context: &TransferContext, began_anew: u64) -> Arc<Cache> {
+        let local = &context.store;
+        let cache = Cache::new(
+            Arc::clone(local),
+            Arc::clone(&context.cluster),
+            self.parts.cache_limit_bytes,
+        );
+        local.catalog().unverified().keep_all(local, began_anew);
+        cache.compared(began_anew);
+        if self.awaits_pins {
+            cache.defer_eviction();
+        }
+        Arc::new(cache)
+    }
+
+    fn role_owner(&self, has_gap: bool) -> RoleOwner {
+        let settings = RoleSettings {
+            standby: self.tail.standby,
+            has_gap,
+        };
+        RoleOwner::new(
+            settings,
+            matches!(self.start, Start::After(suspended) if suspended.is_writer),
+        )
+    }
+
+    fn read_only_filesystem(
+        &self,
+        namespace: Arc<Namespace>,
+        store: Arc<dyn Store>,
+    ) -> Result<Arc<FileSystem>, FsError> {
+        let parts = &self.parts;
+        let shown = FileSystemOptions {
+            read_only: true,
+            control_socket: Some(parts.dir.control_socket()),
+            hide_snapshots: parts.hide_snapshots || parts.snapshot.is_some(),
+        };
+        let filesystem = FileSystem::new(namespace, store, shown, parts.founder)?;
+        // As on a standby, the front end of an offline writer must allow writes later, and expect other writers.
+        if self.tail.standby || (matches!(self.start, Start::Offline(_)) && !parts.read_only) {
+            filesystem.set_standby();
+        }
+        if self.sharing.is_some() {
+            filesystem.set_shared();
+        }
+        Ok(Arc::new(filesystem))
+    }
+}
+
+impl Session {
+    /// Starts the tasks that run in every role.
+    fn start_tasks(&self, events: StoreEvents, is_snapshot: bool) {
+        self.start_event_loop(events);
+        self.watch_volume(is_snapshot);
+        self.watch_retention();
+        self.fetch_deferred_checkpoints();
+        if !self.read_only {
+            self.watch_disk();
+        }
+        let reporting = Arc::clone(&self.stranded).run();
+        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(reporting));
+    }
+
+    fn fetch_deferred_checkpoints(&self) {
+        let mount = Arc::clone(&self.mount);
+        let fetcher = Arc::clone(&self.fetcher);
+        let views = self.views.subscribe();
+        let fetching = async move { mount.deferred.run(&mount.store, &fetcher, views).await };
+        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(fetching));
+    }
+
+    async fn take_first_role(
+        &self,
+        kept: Option<KeptLease>,
+        view: &VolumeView,
+    ) -> Result<(), MountError> {
+        let has_gap = self.mount.gap.is_some();
+        let Some(kept) = kept else {
+            let mut age = self.age.subscribe();
+            self.change_role(RoleEvent::NoLease, view).await?;
+            if !has_gap {
+                let _ = tokio::time::timeout(FIRST_LOOK_MAX, age.changed()).await;
+            }
+            return Ok(());
+        };
+        self.lease_acquired(kept, view).await?;
+        if !has_gap {
+            self.change_role(RoleEvent::Prepared, view).await?;
+            let wanted = must_close_gap(&self.recovery);
+            self.mount
+                .checkpoint_wanted
+                .store(wanted, Ordering::Release);
+            // No front end has cached anything yet.
+            self.change_role(RoleEvent::CachesExpired, view).await?;
+        }
+        self.mount.role.confirm_lease();
+        Ok(())
+    }
+}
+
+fn transfer_context(
+    parts: &SessionParts,
+    volume: &Volume,
+    lease: Option<&HeldLease>,
+    store: &Arc<LocalStore>,
+    backends: &Arc<Backends>,
+) -> TransferContext {
+    TransferContext {
+        store: Arc::clone(store),
+        cluster: Arc::clone(&parts.cluster),
+        backends: Arc::clone(backends),
+        volume: volume.id,
+        policy: Arc::new(volume.policy.into()),
+        key: Arc::new(parts.key.clone().into()),
+        epoch: lease.map_or_else(|| HeldEpoch::new(volume.epoch), |lease| lease.epoch.clone()),
+        saved_records: Arc::new(SavedRecords::default()),
+        stored_bytes: Arc::new(AtomicU64::new(0)),
+    }
+}
