@@ -10,6 +10,7 @@ mod programs;
 mod publishing;
 mod replica;
 mod space_waits;
+mod standing;
 mod write_buffer;
 mod writes;
 
@@ -36,6 +37,7 @@ use qsfs_types::clock::millis;
 use qsfs_zstor::id::ClientId;
 use replica::Replica;
 use space_waits::SpaceWaits;
+use standing::Obstacle;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
@@ -232,9 +234,7 @@ impl SharedMount {
             let (host, own) = (Arc::clone(&self.host), self.identity.mount);
             match Leader::start(host, Arc::clone(filesystem), Arc::clone(recent), own, lease) {
                 Ok(leader) => break leader,
-                Err(error) => {
-                    self.note_problem(format!("this mount cannot begin to lead: {error}"))
-                }
+                Err(error) => self.note_obstacle(Obstacle::CannotLead(error)),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         };

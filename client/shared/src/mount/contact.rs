@@ -2,6 +2,7 @@
 
 use super::link::Link;
 use super::replica::Subject;
+use super::standing::{Ending, Obstacle, Standing};
 use super::{MountState, Result, SharedMount};
 use crate::error::SharedError;
 use crate::host::Leadership;
@@ -33,11 +34,8 @@ pub(super) struct Contact {
     /// time for which the machine has slept does not count.
     pub(super) trying_since: Option<Duration>,
     /// The last obstacle on the way to the leader.
-    pub(super) obstacle: String,
-    /// The writer, if it is not a shared mount.
-    unshared: Option<String>,
-    /// Why the mount answers no more calls.
-    pub(super) ended: Option<String>,
+    pub(super) obstacle: Obstacle,
+    standing: Standing,
     /// See [`crate::protocol::Welcome`].
     pub(super) joined_at: u64,
     /// Counts how often the leader has turned out to have forgotten the results of this mount's calls.
@@ -53,20 +51,28 @@ impl Contact {
         self.reads_until = Duration::ZERO;
         self.link = None;
         self.generation += 1;
-        if self.unshared.take().is_some() {
+        if self.is_following() {
+            self.standing = Standing::Sharing;
             self.trying_since = None;
         }
         self.trying_since.get_or_insert(now);
         match leadership {
-            Leadership::Vacant => {
-                "no mount holds the lease of the volume".clone_into(&mut self.obstacle)
-            }
+            Leadership::Vacant => self.obstacle = Obstacle::NoLeader,
             Leadership::Here { .. } | Leadership::Elsewhere(_) => {
-                "the leading mount has not answered yet".clone_into(&mut self.obstacle);
+                self.obstacle = Obstacle::NoAnswer
             }
-            Leadership::Unshared(holder) => self.unshared = Some(holder.clone()),
-            Leadership::Lost(why) => self.ended = Some(why.clone()),
+            Leadership::Unshared(_) if self.has_ended() => {}
+            Leadership::Unshared(holder) => self.standing = Standing::Following(holder.clone()),
+            Leadership::Lost(why) => self.standing = Standing::Ended(Ending::Host(why.clone())),
         }
+    }
+
+    const fn is_following(&self) -> bool {
+        matches!(self.standing, Standing::Following(_))
+    }
+
+    const fn has_ended(&self) -> bool {
+        matches!(self.standing, Standing::Ended(_))
     }
 
     /// Drops the filesystem, and with it the read lease.
@@ -75,14 +81,14 @@ impl Contact {
         self.reads_until = Duration::ZERO;
         self.link = None;
         self.generation += 1;
-        "this mount has lost the lease of the volume, and is recovering"
-            .clone_into(&mut self.obstacle);
+        self.obstacle = Obstacle::Recovering;
     }
 
     /// Refuses further calls, and returns the link on which the leader can be told.
     pub(super) fn leave(&mut self) -> Option<Arc<Link>> {
-        self.ended
-            .get_or_insert_with(|| "the mount ends".to_owned());
+        if !self.has_ended() {
+            self.standing = Standing::Ended(Ending::Left);
+        }
         self.link.clone()
     }
 
@@ -92,26 +98,21 @@ impl Contact {
 
     /// Describes why calls wait or fail, if they do.
     pub(super) fn problem(&self, now: Duration) -> Option<String> {
-        let unshared = |holder| {
-            format!("{holder} has mounted the volume without --shared, so this mount is read-only")
-        };
-        let waiting = || {
-            let since = self
-                .trying_since
-                .filter(|since| now > *since + PROBLEM_SHOWN_AFTER)?;
-            (self.reads_until <= now)
-                .then(|| self.obstacle.clone())
-                .map(|obstacle| {
+        match &self.standing {
+            Standing::Ended(why) => Some(why.to_string()),
+            Standing::Following(holder) => Some(format!(
+                "{holder} has mounted the volume without --shared, so this mount is read-only"
+            )),
+            Standing::Sharing => {
+                let waited = now.saturating_sub(self.trying_since?);
+                (waited > PROBLEM_SHOWN_AFTER && self.reads_until <= now).then(|| {
+                    let (seconds, obstacle) = (waited.as_secs(), &self.obstacle);
                     format!(
-                        "for {} s, this mount has not reached the leading mount: {obstacle}",
-                        (now - since).as_secs()
+                        "for {seconds} s, this mount has not reached the leading mount: {obstacle}"
                     )
                 })
-        };
-        self.ended
-            .clone()
-            .or_else(|| self.unshared.as_ref().map(unshared))
-            .or_else(waiting)
+            }
+        }
     }
 }
 
@@ -143,12 +144,11 @@ impl SharedMount {
     fn try_view(&self, state: &mut MountState) -> Result<Option<View>> {
         let contact = &mut state.contact;
         let now = self.host.now();
-        if let Some(why) = &contact.ended {
-            return Err(SharedError::Unavailable(why.clone()));
+        if let Standing::Ended(why) = &contact.standing {
+            return Err(SharedError::Unavailable(why.to_string()));
         }
-        // Under a writer that is not shared, the mount is an ordinary follower.
-        let is_follower = contact.unshared.is_some()
-            || (SeededBug::ReadsStale.is_seeded() && contact.joined_at > 0);
+        let is_follower =
+            contact.is_following() || (SeededBug::ReadsStale.is_seeded() && contact.joined_at > 0);
         // The next leader may not wait for this one, even if the lease was released before its time.
         let leads = contact
             .link
@@ -200,7 +200,7 @@ impl SharedMount {
     /// As [`Self::view`], and also waits for a link on which requests can be sent.
     pub(super) async fn linked(&self) -> Result<(View, Arc<Link>)> {
         self.until(|state| {
-            if state.contact.unshared.is_some() {
+            if state.contact.is_following() {
                 return Err(SharedError::Refused(libc::EROFS));
             }
             let link = state
@@ -250,26 +250,31 @@ impl SharedMount {
 
     /// Notes why the leader cannot be reached, and logs a new reason.
     pub fn note_problem(&self, obstacle: String) {
+        self.note_obstacle(Obstacle::Host(obstacle));
+    }
+
+    pub(super) fn note_obstacle(&self, obstacle: Obstacle) {
         let contact = &mut self.state.lock().contact;
         contact.trying_since.get_or_insert(self.host.now());
-        if contact.obstacle != obstacle {
-            tracing::info!(
-                obstacle,
-                "this mount has no link to the leading mount, and tries again"
-            );
-            contact.obstacle = obstacle;
+        if contact.obstacle.to_string() != obstacle.to_string() {
+            tracing::info!(%obstacle, "this mount has no link to the leading mount, and tries again");
         }
+        contact.obstacle = obstacle;
     }
 
     /// Makes all calls fail from now on.
     pub fn give_up(&self, why: String) {
-        tracing::error!(why, "this shared mount cannot go on");
-        self.update(|state| state.contact.ended = Some(why));
+        self.end(Ending::Host(why));
+    }
+
+    pub(super) fn end(&self, why: Ending) {
+        tracing::error!(%why, "this shared mount cannot go on");
+        self.update(|state| state.contact.standing = Standing::Ended(why));
     }
 
     /// Whether the mount has given up or has left. It must not become the leader then.
     pub fn has_ended(&self) -> bool {
-        self.state.lock().contact.ended.is_some()
+        self.state.lock().contact.has_ended()
     }
 
     /// Whether this mount leads with [`super::SharedOptions::leader_async`].

@@ -1,6 +1,7 @@
 //! The mount's end of the link to the leader: connecting, pings, and the messages that arrive.
 
 use super::SharedMount;
+use super::standing::{Ending, Obstacle};
 use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Side};
 use crate::host::Lane;
 use crate::leader::Leader;
@@ -41,15 +42,6 @@ const DRIFT_PART: u32 = 50;
 /// The number of batches that may be uploaded and not pushed yet. With more, the upload would crowd out the push at the
 /// site of the relay, and other files would wait behind the leader's backlog.
 pub(super) const STAGING_MAX: usize = 6;
-
-/// Why there is no link.
-#[derive(Debug, thiserror::Error)]
-enum LinkError {
-    #[error(transparent)]
-    Connection(#[from] ConnectionError),
-    #[error(transparent)]
-    Refused(Refusal),
-}
 
 /// The means to send requests to the leader.
 pub(super) struct Link {
@@ -160,7 +152,7 @@ impl SharedMount {
         local: Option<&Arc<Leader>>,
     ) {
         let begun = Instant::now();
-        while self.state.lock().contact.ended.is_none() {
+        while !self.has_ended() {
             let Err(error) = tokio::select! {
             biased;
             () = self.greeting_outdated.notified() => continue,
@@ -168,11 +160,15 @@ impl SharedMount {
             };
             let is_new = self.state.lock().contact.joined_at == 0;
             match error {
-                LinkError::Refused(Refusal::Diverged) => self.give_up(error.to_string()),
-                LinkError::Refused(Refusal::Full) if is_new && begun.elapsed() > FULL_WAIT_MAX => {
-                    self.give_up(error.to_string());
+                Obstacle::Refused(refusal @ Refusal::Diverged) => {
+                    self.end(Ending::Refused(refusal))
                 }
-                _ => self.note_problem(error.to_string()),
+                Obstacle::Refused(refusal @ Refusal::Full)
+                    if is_new && begun.elapsed() > FULL_WAIT_MAX =>
+                {
+                    self.end(Ending::Refused(refusal));
+                }
+                obstacle => self.note_obstacle(obstacle),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -197,7 +193,7 @@ impl SharedMount {
         &self,
         filesystem: &FileSystem,
         route: Route<'_>,
-    ) -> Result<Infallible, LinkError> {
+    ) -> Result<Infallible, Obstacle> {
         let (mut sender, mut receiver) = self.connect(route, Lane::Control).await?;
         let applied = filesystem.namespace().applied_sequence();
         let asked = Instant::now();
@@ -205,7 +201,7 @@ impl SharedMount {
             sender.send(ToLeader::Hello(self.hello(applied))).await?;
             match receiver.receive().await {
                 Ok(ToMount::Welcome(welcome)) => Ok(welcome),
-                Ok(ToMount::Refused(refusal)) => Err(LinkError::Refused(refusal)),
+                Ok(ToMount::Refused(refusal)) => Err(Obstacle::Refused(refusal)),
                 Ok(_) => Err(ConnectionError::malformed("it is no greeting").into()),
                 Err(ConnectionError::Closed) => Err(ConnectionError::NoGreeting.into()),
                 Err(error) => Err(error.into()),
@@ -275,7 +271,7 @@ impl SharedMount {
             contact.joined_at = welcome.joined_at;
             contact.forgotten += u64::from(!welcome.keeps_results);
             contact.round_trip = round_trip;
-            "the leading mount cannot renew its lease".clone_into(&mut contact.obstacle);
+            contact.obstacle = Obstacle::NoGrant;
             state.replica.floor = state.replica.floor.max(welcome.sequence);
         });
         link.send(ToLeader::Received(welcome.sequence));
