@@ -53,10 +53,6 @@ bench-recovery *ARGS:
 bench-office *ARGS:
     cargo bench -p qsfs --bench office -- {{ARGS}}
 
-# Compare commits per second of three metadata nodes and three etcd nodes (needs Debian package etcd-server). ARGS: see metad/examples/commit_speed
-bench-metad *ARGS:
-    cargo build --release && cargo run --release -p qsfs-metad --example commit_speed -- --program target/release/qsfs --etcd {{ARGS}}
-
 # Start a local cluster and mount a volume at ./mnt, until Ctrl-C
 demo:
     cargo run -- dev ./mnt

@@ -7,8 +7,8 @@
 //! A log entry per proposal would cost a write, a message to each follower, a sync and several iterations of openraft's
 //! loop each. One group is in flight at a time; proposals that arrive meanwhile form the next group. Several groups in
 //! flight would overlap a little better but be smaller, which costs more than it gains on busy cores (8 callers: 5,700
-//! commits/s with one group in flight, 5,050 with two; 256 callers: 15,300 and 13,700; `commit_speed -- --seconds 2`,
-//! one run each of an earlier build). A proposal is answered after its group is applied, hence durable on a majority.
+//! commits/s with one group in flight, 5,050 with two; 256 callers: 15,300 and 13,700). A proposal is answered after
+//! its group is applied, hence durable on a majority.
 
 use super::DEADLINE;
 use crate::raft::proposed::Proposed;

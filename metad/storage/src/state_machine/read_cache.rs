@@ -1,8 +1,7 @@
 //! Caches recent reads of blocks: rows that every entry reads and few write (backends, the volume), and gaps without
 //! rows, because a new record is looked up before it is written.
 //!
-//! Without it, every commit finds, verifies and searches these blocks again: 64 callers then commit 0.6 times as much
-//! (`commit_speed`).
+//! Without it, every commit finds, verifies and searches these blocks again: 64 callers then commit 0.6 times as much.
 //!
 //! The cache belongs to the blocks of one directory. It is cleared when another directory replaces that one.
 
