@@ -10,6 +10,7 @@ pub(crate) mod root {
     };
 
     /// Former names of the items of [`space_check`].
+    #[expect(deprecated, reason = "one of these items is a former name itself")]
     pub mod admission {
         pub use qsfs_volume::space_check::{
             SpaceCheck as Admission, VolumeSpace as Room, volume_space as room,

@@ -1,6 +1,7 @@
 //! A mount starts with few records, and reads the others later.
 
 use super::*;
+use crate::store::saved_records::SavedRecords;
 use qsfs_fs::namespace::Time;
 use qsfs_fs::namespace::{Action, Operation};
 
