@@ -84,8 +84,10 @@ fn a_cluster_that_is_nine_tenths_full_keeps_writing_during_an_outage() {
     ) else {
         return;
     };
-    shell(cluster.base(), "head -c 114M /dev/urandom > mnt/old");
-    cluster.sync_in_full();
+    for _ in 0..6 {
+        shell(cluster.base(), "head -c 19M /dev/urandom >> mnt/old");
+        cluster.sync_in_full();
+    }
     let full = cluster.binary().wait_status("the usage", |status| {
         status
             .backends
