@@ -7,11 +7,8 @@
 //!                                   '------ tokio --------> reads from backends, writes that wait or are slowed down
 //! ```
 //!
-//! Only the worker that syncs waits for the network or for a disk to sync. A writer has the volume for itself, so the
-//! kernel may cache names, attributes and pages without limit. On a follower or standby, the kernel may cache for half
-//! a second, and the `invalidator` tells the kernel which pages the writer has changed.
-//!
-//! A shared mount has an adapter of its own, which lets the kernel cache next to nothing.
+//! Only the worker that syncs waits for the network or for a disk to sync. On a shared mount, the adapter calls a
+//! [`SharedMount`] instead, and every request that must wait continues in tokio.
 //!
 //! A request that waits is listed in `waits`, which ends the wait if the program is interrupted.
 //!
@@ -49,7 +46,7 @@ pub use qsfs_volume::error::FuseError;
 pub(crate) use connection::SavedConnection;
 
 use crate::replace::InheritedMount;
-use adapter::{Adapter, KnownInodes, LocalProcesses, SharedAdapter};
+use adapter::{KnownInodes, LocalProcesses, Shared, Unshared};
 use caller_identity::CallerIds;
 use connection::KernelOffer;
 use fuser::{Config, Filesystem, INodeNo, MountOption, Notifier, SessionACL};
@@ -66,6 +63,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use waits::Waits;
 use workers::Workers;
 
 /// The kernel's read-ahead per open file, set after mounting.
@@ -175,24 +173,23 @@ pub(crate) fn mount_or_resume(
     runtime: Handle,
     inherited: Option<Arc<InheritedMount>>,
 ) -> Result<MountHandle, FuseError> {
-    let starting = StartingMount::new(options, more, filesystem.is_read_only(), inherited)?;
-    let ttl = if filesystem.is_exclusive() {
-        WRITER_TTL
-    } else {
-        FOLLOWER_TTL
-    };
-    let adapter = Adapter::new(
+    let starting = StartingMount::new(
+        options,
+        (more, filesystem.is_read_only()),
+        &runtime,
+        inherited,
+    )?;
+    let kind = Unshared::new(
         Arc::clone(&filesystem),
-        runtime.clone(),
-        ttl,
         (options.flags, more),
         starting.parts.clone(),
     )
     .map_err(starting.io("start the threads for"))?;
-    let remote_reads = adapter.remote_reads();
+    let remote_reads = Arc::clone(&kind.remote_reads);
+    let adapter = Arc::new(kind).adapter();
     let parts = starting.parts.clone();
     starting.finish(adapter, Arc::downgrade(&filesystem), |kernel| {
-        follow_writer(&filesystem, kernel, remote_reads, &runtime, &parts);
+        follow_writer(&filesystem, kernel, remote_reads, &parts);
     })
 }
 
@@ -203,19 +200,19 @@ pub fn mount_shared(
     mount: Arc<SharedMount>,
     runtime: Handle,
 ) -> Result<MountHandle, FuseError> {
-    let starting = StartingMount::new(options, more, false, None)?;
+    let starting = StartingMount::new(options, (more, false), &runtime, None)?;
     let filesystem = mount
         .filesystem()
         .as_ref()
         .map(Arc::downgrade)
         .unwrap_or_default();
-    let adapter = SharedAdapter::new(
+    let kind = Arc::new(Shared::new(
         Arc::clone(&mount),
-        runtime.clone(),
         options.flags,
         starting.parts.clone(),
-    );
-    let invalidating = adapter.invalidate_mappings();
+    ));
+    let adapter = kind.adapter();
+    let invalidating = kind.invalidate_mappings();
     let ended = starting.parts.ended.subscribe();
     let handle = starting.finish(adapter, filesystem, |_| {
         spawn_until_ended(&runtime, invalidating.boxed(), ended)
@@ -231,6 +228,8 @@ struct AdapterParts {
     /// and group.
     allows_idmap: bool,
     caller_ids: CallerIds,
+    runtime: Handle,
+    waits: Arc<Waits>,
     opened: Arc<OpenedInodes>,
     known: Arc<KnownInodes>,
     mappable: Arc<MappableFiles>,
@@ -254,8 +253,8 @@ struct StartingMount {
 impl StartingMount {
     fn new(
         options: &FuseOptions,
-        more: MoreMountFlags,
-        read_only: bool,
+        (more, read_only): (MoreMountFlags, bool),
+        runtime: &Handle,
         inherited: Option<Arc<InheritedMount>>,
     ) -> Result<Self, FuseError> {
         let mount_point = match inherited {
@@ -270,9 +269,12 @@ impl StartingMount {
         let pid_namespace = inherited
             .as_ref()
             .and_then(|mount| mount.connection.pid_namespace);
+        let caller_ids = CallerIds::new(pid_namespace);
         let parts = AdapterParts {
             allows_idmap: config.acl == SessionACL::All,
-            caller_ids: CallerIds::new(pid_namespace),
+            caller_ids,
+            runtime: runtime.clone(),
+            waits: Waits::new(caller_ids),
             opened: Arc::default(),
             known: Arc::default(),
             mappable: Arc::default(),
@@ -361,7 +363,6 @@ fn follow_writer(
     filesystem: &Arc<FileSystem>,
     kernel: &Notifier,
     remote_reads: Arc<RemoteReads>,
-    runtime: &Handle,
     parts: &AdapterParts,
 ) {
     let Some(following) = filesystem.watch_replay(FOLLOWER_TTL) else {
@@ -381,7 +382,7 @@ fn follow_writer(
     let filesystem = Arc::clone(filesystem);
     let keeping = async move { filesystem.keep_retained_files(&following).await };
     for task in [invalidator.run().boxed(), keeping.boxed()] {
-        spawn_until_ended(runtime, task, parts.ended.subscribe());
+        spawn_until_ended(&parts.runtime, task, parts.ended.subscribe());
     }
 }
 

@@ -3,7 +3,7 @@
 use qsfs_fs::filesystem::{
     AttributeChange, Caller, FileSystem, FsError, NewMode, PathContents, PutPath, RemovePath,
 };
-use qsfs_fs::namespace::{Ino, RenameMode, XattrMode};
+use qsfs_fs::namespace::{Attributes, Ino, RenameMode, XattrMode};
 use serde::{Deserialize, Serialize};
 
 /// The type of a new inode.
@@ -22,6 +22,26 @@ pub enum NewFile {
     Symlink(Vec<u8>),
     /// A regular file with these permissions, which gets no name.
     Unnamed(NewMode),
+}
+
+impl NewFile {
+    pub(crate) fn create(
+        &self,
+        filesystem: &FileSystem,
+        (parent, name): (Ino, &[u8]),
+        caller: Caller,
+    ) -> Result<Attributes, FsError> {
+        match self {
+            Self::Node { mode, rdev } => filesystem.mknod(parent, name, *mode, *rdev, caller),
+            Self::Directory(mode) => filesystem.mkdir(parent, name, *mode, caller),
+            Self::Symlink(target) => filesystem.symlink(parent, name, target, caller),
+            // The mount that has asked opens the file itself, and reports that it is open.
+            Self::Unnamed(mode) => {
+                let file = filesystem.create_unnamed(parent, *mode, caller)?;
+                filesystem.release(file.ino, caller.now).map(|()| file)
+            }
+        }
+    }
 }
 
 /// A change of the volume. Each variant stands for the method of [`FileSystem`] with a similar name, and has the
@@ -132,26 +152,14 @@ impl Change {
         }
     }
 
-    /// Carries out the change so that at most one operation records its result.
-    pub(crate) fn run(&self, filesystem: &FileSystem, caller: Caller) -> Result<(), FsError> {
+    /// Carries out the change so that at most one operation records its result. Returns the number of a new inode or of
+    /// the copied bytes, and otherwise 0.
+    pub(crate) fn run(&self, filesystem: &FileSystem, caller: Caller) -> Result<u64, FsError> {
         let clear_privileges = caller.uid != 0;
-        match self {
-            Self::Create { parent, name, file } => match file {
-                NewFile::Node { mode, rdev } => filesystem
-                    .mknod(*parent, name, *mode, *rdev, caller)
-                    .map(drop),
-                NewFile::Directory(mode) => {
-                    filesystem.mkdir(*parent, name, *mode, caller).map(drop)
-                }
-                NewFile::Symlink(target) => {
-                    filesystem.symlink(*parent, name, target, caller).map(drop)
-                }
-                // The mount that has asked opens the file itself, and reports that it is open.
-                NewFile::Unnamed(mode) => {
-                    let file = filesystem.create_unnamed(*parent, *mode, caller)?;
-                    filesystem.release(file.ino, caller.now)
-                }
-            },
+        let done = match self {
+            Self::Create { parent, name, file } => {
+                return Ok(file.create(filesystem, (*parent, name), caller)?.ino.0);
+            }
             Self::Link {
                 ino,
                 parent,
@@ -197,9 +205,10 @@ impl Change {
             } => filesystem.fallocate(*ino, *offset, *bytes, *mode, clear_privileges, caller),
             Self::PutPath(put) => filesystem.put_path(put, caller),
             Self::RemovePath(remove) => filesystem.remove_path(remove, caller),
-            Self::Copy { from, to, bytes } => filesystem
-                .copy_range(*from, *to, *bytes, clear_privileges, caller)
-                .map(drop),
-        }
+            Self::Copy { from, to, bytes } => {
+                return filesystem.copy_range(*from, *to, *bytes, clear_privileges, caller);
+            }
+        };
+        done.map(|()| 0)
     }
 }

@@ -42,6 +42,12 @@ pub(super) struct Waits {
     signalled: Condvar,
 }
 
+impl std::fmt::Debug for Waits {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Waits").finish_non_exhaustive()
+    }
+}
+
 /// Keeps a request in the list of waiting requests until this value is dropped.
 struct Listed {
     waits: Arc<Waits>,

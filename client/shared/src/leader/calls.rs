@@ -89,14 +89,16 @@ impl Leader {
 
     fn run_call(&self, link: &MemberLink, call: &Call) -> Result<(), FsError> {
         match call {
-            Call::Change { change, uid, gid } => change.run(
-                &self.filesystem,
-                Caller {
-                    uid: *uid,
-                    gid: *gid,
-                    now: Time::now(),
-                },
-            ),
+            Call::Change { change, uid, gid } => change
+                .run(
+                    &self.filesystem,
+                    Caller {
+                        uid: *uid,
+                        gid: *gid,
+                        now: Time::now(),
+                    },
+                )
+                .map(drop),
             Call::Write(write) => self.write(link, write),
         }
     }

@@ -1,7 +1,11 @@
 //! The ioctls of `chattr` and `lsattr`. The kernel checks the caller's permissions and the size of the value.
 
-use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
-use qsfs_fs::namespace::Ino;
+use super::kind::MountKind;
+use super::serving::Outcome;
+use fuser::INodeNo;
+use qsfs_fs::filesystem::{Caller, FsError};
+use qsfs_shared::Change;
+use qsfs_shared::internal::VolumeCalls;
 
 // These ioctl numbers are from `linux/fs.h`, and hold for x86 and Arm. The first two contain the size of `long` in the
 // kernel, which need not be the size in this program. So both sizes are accepted.
@@ -19,6 +23,8 @@ const XFLAG_HASATTR: u32 = 0x8000_0000;
 /// For each stored flag (immutable, append-only, no dump): its bit in `FS_IOC_SETFLAGS` and its bit in
 /// `FS_IOC_FSSETXATTR`.
 const NUMBERS: [(u32, u32); 3] = [(0x10, 0x8), (0x20, 0x10), (0x40, 0x80)];
+/// The flags immutable and append-only.
+const FORBID_WRITES: u32 = 0x10 | 0x20;
 
 /// A decoded ioctl that gets or sets the flags of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,29 +59,31 @@ impl FlagsRequest {
         }
     }
 
-    /// Whether the request makes the file refuse writes.
-    pub(super) fn protects(self) -> bool {
-        matches!(self, Self::Set { flags } if flags & (0x10 | 0x20) != 0)
-    }
-
     /// Carries out the request and returns the value for the answer.
-    pub(super) fn run(
+    pub(super) async fn run<K: MountKind>(
         self,
-        filesystem: &FileSystem,
-        ino: Ino,
+        kind: &K,
+        file: INodeNo,
         caller: Caller,
-    ) -> Result<Vec<u8>, FsError> {
+    ) -> Outcome<Vec<u8>> {
+        let (calls, ino) = (kind.calls(), K::ino(file));
         match self {
-            Self::Set { flags } => filesystem
-                .set_flags(ino, flags, caller)
-                .map(|()| Vec::new()),
-            Self::Get { extended } => Ok(encode(filesystem.getattr(ino)?.flags, extended)),
+            Self::Get { extended } => Ok(encode(calls.getattr(ino).await?.flags, extended)),
+            Self::Set { flags } => {
+                if flags & FORBID_WRITES != 0 {
+                    kind.write_back(file).await;
+                }
+                calls
+                    .change(Change::SetFlags { ino, flags }, caller, None)
+                    .await?;
+                Ok(Vec::new())
+            }
         }
     }
 }
 
 /// Returns the answer to [`FlagsRequest::Get`] for a file with these flags.
-pub(super) fn encode(flags: u32, extended: bool) -> Vec<u8> {
+fn encode(flags: u32, extended: bool) -> Vec<u8> {
     if !extended {
         return flags.to_ne_bytes().to_vec();
     }

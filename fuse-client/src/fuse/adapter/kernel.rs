@@ -1,27 +1,19 @@
-//! What the kernel is told about this filesystem: its capabilities, and what may be cached for how long.
+//! The capabilities of the kernel that every mount uses.
 //!
 //! The capabilities last as long as the mount, even if its process is replaced. So a change on which the adapter relies
 //! needs a new `REPLACE_VERSION`.
 
-use super::{Adapter, handles};
-use crate::fuse::FOLLOWER_TTL;
-use crate::fuse::convert::ino;
-use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig};
-use qsfs_fs::filesystem::{FsError, is_acl};
-use qsfs_fs::namespace::Attributes;
+use fuser::{InitFlags, KernelConfig};
+use qsfs_fs::filesystem::is_acl;
 use std::ffi::OsStr;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::time::Duration;
 
 /// Maximum size of a write request. Read requests have about the same limit.
 const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// Maximum number of unanswered background requests, such as read-ahead, that the kernel may have.
 const BACKGROUND_REQUESTS_MAX: u16 = 64;
-/// `FS_APPEND_FL`, the flag of `chattr +a`.
-const APPEND_ONLY: u32 = 0x20;
 
-/// The permissions that only newer kernels check. The adapters refuse what the kernel does not check.
+/// The permissions that only newer kernels check. The adapter refuses what the kernel does not check.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct KernelChecks {
     /// Whether the kernel checks who may set the flags of `chattr`.
@@ -73,85 +65,6 @@ pub(super) fn negotiate(
     let _ = config.set_max_write(REQUEST_BYTES_MAX);
     let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
     KernelChecks::of(config.capabilities())
-}
-
-impl Adapter {
-    pub(super) fn negotiate(&mut self, config: &mut KernelConfig) -> io::Result<()> {
-        let caching = match self.exclusive {
-            true => InitFlags::FUSE_CACHE_SYMLINKS | InitFlags::FUSE_EXPLICIT_INVAL_DATA,
-            false => InitFlags::FUSE_AUTO_INVAL_DATA,
-        };
-        let mut more = caching | InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
-        more.set(InitFlags::FUSE_WRITEBACK_CACHE, self.more_flags.writeback);
-        self.kernel_checks = negotiate(config, self.allows_idmap, more);
-        // The check of flags shows the version of the kernel. Some older kernels write nothing back at `close`.
-        let options = self.more_flags.cache_options();
-        match options.is_empty() || (self.exclusive && self.kernel_checks.flags) {
-            true => Ok(()),
-            false => Err(io::Error::other(format!(
-                "-o {options} needs Linux 5.13 and the only writer of the volume"
-            ))),
-        }
-    }
-
-    /// Returns how long the kernel may cache the names of a directory. The names of snapshots change without the
-    /// kernel's knowledge.
-    pub(super) fn name_ttl(&self, directory: INodeNo) -> Duration {
-        if ino(directory).is_snapshot_list() {
-            Duration::ZERO
-        } else {
-            self.ttl
-        }
-    }
-
-    /// Returns how long the kernel may cache that a name is missing, if this mount is the only writer. Names that begin
-    /// with a dot are cached briefly or not at all: the hidden directory appears with the next snapshot, and it can be
-    /// renamed to any such name.
-    pub(super) fn missing_name_ttl(&self, directory: INodeNo, name: &OsStr) -> Duration {
-        match self
-            .filesystem
-            .is_hidden_entry(ino(directory), name.as_bytes())
-        {
-            Ok(false) if name.as_bytes().starts_with(b".") => FOLLOWER_TTL,
-            Ok(false) => self.ttl,
-            Ok(true) | Err(_) => Duration::ZERO,
-        }
-    }
-
-    /// The handle of a file that is opened with these flags.
-    pub(super) fn new_handle(&self, flags: i32) -> FileHandle {
-        // `O_SYNC` includes the bit of `O_DSYNC`.
-        let syncs_writes = self.flags.sync || flags & libc::O_DSYNC != 0;
-        handles::new(self.filesystem.write_period().unwrap_or(0), syncs_writes)
-    }
-
-    /// Returns the handle that applies to a request. With `noopen`, the kernel has no handle to send, and any file may
-    /// have been opened with `O_DSYNC`.
-    pub(super) fn handle(&self, sent: FileHandle) -> FileHandle {
-        match self.more_flags.noopen {
-            true => self.new_handle(libc::O_DSYNC),
-            false => sent,
-        }
-    }
-
-    /// Refuses changes through a file that was opened before a handover.
-    pub(super) fn check_handle(&self, handle: FileHandle) -> Result<(), FsError> {
-        self.filesystem
-            .check_period(handles::write_period(self.handle(handle)))
-    }
-
-    /// Says how the kernel may cache a file that is opened with these flags.
-    pub(super) fn open_flags(&self, file: &Attributes, flags: i32) -> FopenFlags {
-        if self.more_flags.writeback && file.flags & APPEND_ONLY != 0 && flags & libc::O_APPEND != 0
-        {
-            // The kernel would write back whole pages, and so overwrite the end of an append-only file.
-            FopenFlags::FOPEN_DIRECT_IO
-        } else if self.exclusive {
-            FopenFlags::FOPEN_KEEP_CACHE
-        } else {
-            FopenFlags::empty()
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,389 +1,434 @@
-//! The adapter of a shared mount: translates the kernel's requests into calls of a [`SharedMount`].
+//! A mount of a volume that other machines write too.
 //!
-//! Other machines change the volume at any time, and the kernel cannot be told in time. So the kernel caches no names,
-//! no attributes of files and no contents, except the pages of mappings. The replica answers instead, without the
-//! network. Locks are passed on too. Only with `leader_async` are some names cached; see [`entries`].
+//! They change the volume at any time, and the kernel cannot be told in time. So the kernel caches no names, no
+//! attributes of files and no contents, except the pages of mappings. The replica answers instead, without the network.
+//! Locks are passed on too. Only with `leader_async` are some names cached; see [`entries`].
 
 mod directories;
 mod entries;
 mod processes;
-mod requests;
 
 pub(in crate::fuse) use processes::LocalProcesses;
 
-use super::kernel::KernelChecks;
-use crate::fuse::convert::{file_attr, logged};
+use super::Adapter;
+use super::kernel::{self, KernelChecks};
+use super::kind::{LockRequest, MountKind, Name, Opened, Position};
+use super::serving::{OnInterrupt, Outcome, Serving};
+use crate::fuse::convert::logged;
+use crate::fuse::holes::reply_offset;
 use crate::fuse::invalidator::drop_pages;
 use crate::fuse::signals::WaitKind;
-use crate::fuse::waits::{SharedReply, Waits};
 use crate::fuse::{AdapterParts, FOLLOWER_TTL, MountFlags};
-use directories::NodeId;
-use entries::{Entries, NameReply};
-use fuser::{Errno, FopenFlags, INodeNo, ReplyCreate, ReplyEmpty, ReplyEntry, Request};
+use directories::{Directories, NodeId};
+use fuser::{
+    Errno, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, ReplyData,
+    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyWrite, WriteFlags,
+};
 use futures::FutureExt;
 use parking_lot::Mutex;
-use qsfs_fs::filesystem::CONTROL_XATTR;
-use qsfs_fs::namespace::{Attributes, Ino};
-use qsfs_shared::internal::on_behalf_of;
-use qsfs_shared::{FileHandle, FileLock, SharedError, SharedMount};
+use qsfs_fs::filesystem::{CONTROL_XATTR, Caller, FsError, NewMode, Seek};
+use qsfs_fs::namespace::{Attributes, Ino, RenameMode};
+use qsfs_shared::{FileHandle, SharedError, SharedMount, WriteMode};
 use std::collections::HashMap;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::runtime::Handle;
-use tracing::Instrument;
 
 /// Pause after each round of invalidations, during which further changes of the same files are collected.
 const INVALIDATION_PAUSE: Duration = Duration::from_millis(10);
 /// Time after which the task that invalidates mappings checks whether the filesystem has been replaced.
 const FILESYSTEM_LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Files are opened without the page cache.
-const OPEN_FLAGS: FopenFlags = FopenFlags::FOPEN_DIRECT_IO;
 
-type Outcome<T> = Result<T, SharedError>;
-
-pub(in crate::fuse) struct SharedAdapter {
+pub(in crate::fuse) struct Shared {
     mount: Arc<SharedMount>,
-    runtime: Handle,
     flags: MountFlags,
     /// Here, `opened` lists the files that have been mapped.
     parts: AdapterParts,
-    kernel_checks: KernelChecks,
-    /// The errors of a lookup after which the kernel would drop a name that exists.
-    harmful_errors: &'static [Errno],
-    entries: Arc<Entries>,
+    /// Whether the kernel keeps a name whose lookup was interrupted, as it does since Linux 6.5.
+    keeps_interrupted_names: AtomicBool,
+    directories: Mutex<Directories>,
     /// The attributes of the root when they were last asked for.
     last_root: Mutex<Option<Attributes>>,
     /// The value of [`CONTROL_XATTR`], which is needed while the mount has no filesystem too.
     control_socket: Option<Vec<u8>>,
-    handles: Arc<Handles>,
-    waits: Arc<Waits>,
+    /// The open files, by the number that the kernel knows them by.
+    handles: Mutex<HashMap<u64, Arc<FileHandle>>>,
+    last_handle: AtomicU64,
 }
 
-/// The open files, by the number that the kernel knows them by.
-#[derive(Default)]
-struct Handles {
-    open: Mutex<HashMap<u64, Arc<FileHandle>>>,
-    last: AtomicU64,
-}
-
-impl Handles {
-    fn add(&self, handle: FileHandle) -> fuser::FileHandle {
-        let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        self.open.lock().insert(number, Arc::new(handle));
-        fuser::FileHandle(number)
-    }
-
-    fn get(&self, handle: fuser::FileHandle) -> Outcome<Arc<FileHandle>> {
-        let found = self.open.lock().get(&handle.0).cloned();
-        found.ok_or(SharedError::Refused(libc::EBADF))
-    }
-}
-
-/// The reply to any kind of request.
-trait Refusable: Send + 'static {
-    fn refuse(self, errno: Errno);
-}
-
-macro_rules! refusable {
-    ($($reply:ident),*) => {
-        $(impl Refusable for fuser::$reply {
-            fn refuse(self, errno: Errno) {
-                self.error(errno);
-            }
-        })*
-    };
-}
-
-refusable!(
-    ReplyAttr,
-    ReplyCreate,
-    ReplyData,
-    ReplyDirectory,
-    ReplyEmpty,
-    ReplyIoctl,
-    ReplyLock,
-    ReplyLseek,
-    ReplyOpen,
-    ReplyStatfs,
-    ReplyStatx,
-    ReplyWrite,
-    ReplyXattr
-);
-
-/// What happens to the work of a request when its program is interrupted.
-#[derive(Debug, Clone, Copy)]
-enum OnInterrupt {
-    /// The work is dropped, and the request fails with EINTR.
-    Cancel(WaitKind),
-    /// The work goes on, and the request fails with this errno.
-    Continue(WaitKind, Errno),
-}
-
-/// A request with its name and its reply.
-struct Serving<'a, R> {
-    adapter: &'a SharedAdapter,
-    request: &'a Request,
-    op: &'static str,
-    reply: R,
-    on_interrupt: OnInterrupt,
-}
-
-impl<R: Refusable> Serving<'_, R> {
-    const fn on_interrupt(mut self, on_interrupt: OnInterrupt) -> Self {
-        self.on_interrupt = on_interrupt;
-        self
-    }
-
-    /// Does the work and answers. Work that must wait continues in a task, so that it occupies no worker.
-    fn run<T: Send + 'static, W: Future<Output = Outcome<T>> + Send + 'static>(
-        self,
-        work: impl FnOnce(Arc<SharedMount>) -> W,
-        answer: impl FnOnce(R, T) + Send + 'static,
-    ) {
-        let Self {
-            adapter,
-            request,
-            op,
-            reply,
-            on_interrupt,
-        } = self;
-        let _worker = adapter.parts.workers.begin(request.pid());
-        let _span = tracing::debug_span!("fuse", op).entered();
-        let _runtime = adapter.runtime.enter();
-        if let Some(filesystem) = adapter.mount.filesystem() {
-            filesystem.store().note_request();
-        }
-        let thread = adapter.parts.caller_ids.of(request);
-        // A check of permissions may also ask for the ACL.
-        if !matches!(op, "getattr" | "statx" | "getxattr") {
-            adapter.entries.directories.lock().end_climb(thread);
-        }
-        let timer = qsfs_metrics::requests("fuse", op).start_timer();
-        let finish = move |reply: R, outcome: Outcome<T>| {
-            let _timer = timer;
-            match outcome {
-                Ok(value) => answer(reply, value),
-                Err(error) => reply.refuse(logged(op, error.errno(), &error)),
-            }
-        };
-        let mut work = Box::pin(on_behalf_of(thread, work(Arc::clone(&adapter.mount))));
-        if let Some(outcome) = work.as_mut().now_or_never() {
-            return finish(reply, outcome);
-        }
-        let waiting = match on_interrupt {
-            OnInterrupt::Cancel(kind) => {
-                let wait = adapter.waits.begin(request, kind);
-                async move {
-                    match wait.unless_interrupted(work).await {
-                        Some(outcome) => finish(reply, outcome),
-                        None => reply.refuse(Errno::EINTR),
-                    }
-                }
-                .left_future()
-            }
-            OnInterrupt::Continue(kind, errno) => {
-                let reply = SharedReply::new(&adapter.waits, request, kind, reply, move |reply| {
-                    reply.refuse(errno)
-                });
-                async move {
-                    let outcome = work.await;
-                    if let Some(reply) = reply.take() {
-                        finish(reply, outcome);
-                    }
-                }
-                .right_future()
-            }
-        };
-        tokio::spawn(waiting.in_current_span());
-    }
-}
-
-impl Serving<'_, ReplyEmpty> {
-    /// As [`Self::run`], for a request whose answer has no value.
-    fn done<T: Send + 'static, W: Future<Output = Outcome<T>> + Send + 'static>(
-        self,
-        work: impl FnOnce(Arc<SharedMount>) -> W,
-    ) {
-        self.run(work, |reply, _| reply.ok());
-    }
-}
-
-/// Returns the inode for which a node id stands.
-const fn ino(node: INodeNo) -> Ino {
-    NodeId(node.0).ino()
-}
-
-impl SharedAdapter {
+impl Shared {
     pub(in crate::fuse) fn new(
         mount: Arc<SharedMount>,
-        runtime: Handle,
         flags: MountFlags,
         parts: AdapterParts,
     ) -> Self {
         let filesystem = mount.filesystem();
         Self {
-            last_root: Mutex::default(),
             control_socket: filesystem
                 .and_then(|filesystem| filesystem.getxattr(Ino::ROOT, CONTROL_XATTR).ok()),
-            harmful_errors: &[Errno::EIO],
-            entries: Arc::new(Entries {
-                mount: Arc::clone(&mount),
-                directories: Mutex::default(),
-                notifier: Arc::clone(&parts.notifier),
-            }),
             mount,
-            runtime,
             flags,
-            waits: Waits::new(parts.caller_ids),
             parts,
-            kernel_checks: KernelChecks::default(),
-            handles: Arc::default(),
+            keeps_interrupted_names: AtomicBool::default(),
+            directories: Mutex::default(),
+            last_root: Mutex::default(),
+            handles: Mutex::default(),
+            last_handle: AtomicU64::default(),
         }
     }
 
-    /// Returns the task that makes the kernel drop the mapped pages that have changed, and the attributes of moved
-    /// directories.
-    pub(in crate::fuse) fn invalidate_mappings(&self) -> impl Future<Output = ()> + use<> {
-        let mount = Arc::clone(&self.mount);
-        let mapped = Arc::clone(&self.parts.opened);
-        let entries = Arc::clone(&self.entries);
-        async move {
-            loop {
-                tokio::time::sleep(INVALIDATION_PAUSE).await;
-                let following = mount
-                    .filesystem()
-                    .and_then(|filesystem| filesystem.watch_replay(FOLLOWER_TTL));
-                let Some((following, kernel)) = following.zip(entries.notifier.get().cloned())
-                else {
-                    continue;
-                };
-                let outdated =
-                    tokio::time::timeout(FILESYSTEM_LOOK_EVERY, following.outdated.take()).await;
-                let mut outdated = outdated.unwrap_or_default();
-                let directories: Vec<_> = {
-                    let known = entries.directories.lock();
-                    outdated
-                        .keys()
-                        .flat_map(|ino| known.nodes_of(*ino))
-                        .collect()
-                };
-                for node in directories {
-                    entries.drop_attributes(node);
-                }
-                // An invalidation makes the kernel ignore a size that it is just asking for, so other files get none.
-                outdated.retain(|ino, _| mapped.contains(ino.0));
-                if outdated.is_empty() {
-                    continue;
-                }
-                let invalidate = move || {
-                    for (ino, file) in outdated {
-                        for range in file.ranges {
-                            drop_pages(&kernel, ino, &range);
-                        }
-                    }
-                };
-                let _ = tokio::task::spawn_blocking(invalidate).await;
-            }
-        }
+    /// Returns the handler of the kernel's requests for this mount.
+    pub(in crate::fuse) fn adapter(self: &Arc<Self>) -> impl fuser::Filesystem + use<> {
+        Adapter::new(Arc::clone(self), self.parts.clone())
     }
 
-    fn serve<'a, R>(&'a self, request: &'a Request, op: &'static str, reply: R) -> Serving<'a, R> {
-        Serving {
-            adapter: self,
-            request,
-            op,
-            reply,
-            on_interrupt: OnInterrupt::Cancel(WaitKind::Leader),
-        }
-    }
-
-    /// Returns the attributes of a file, and how long the kernel may cache them. Those of the root need no read lease,
-    /// so that `qsfs status` and `umount` work on a mount that is cut off.
-    fn attributes(
-        &self,
-        request: &Request,
-        file: INodeNo,
-    ) -> impl Future<Output = Outcome<(Attributes, Duration)>> + use<> {
-        let root = (file.0 == Ino::ROOT.0).then(|| {
-            let current = self
+    /// Makes the kernel drop the mapped pages that have changed, and the attributes of moved directories. Never ends.
+    pub(in crate::fuse) async fn invalidate_mappings(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(INVALIDATION_PAUSE).await;
+            let following = self
                 .mount
                 .filesystem()
-                .and_then(|filesystem| filesystem.getattr(Ino::ROOT).ok());
-            let mut last = self.last_root.lock();
-            *last = current.or(*last);
-            *last
-        });
-        let (entries, node) = (Arc::clone(&self.entries), NodeId(file.0));
-        let thread = self.parts.caller_ids.of(request);
-        async move {
-            let found = match root.flatten() {
-                Some(root) => root,
-                None => entries.mount.getattr(node.ino()).await?,
+                .and_then(|filesystem| filesystem.watch_replay(FOLLOWER_TTL));
+            let Some((following, kernel)) = following.zip(self.parts.notifier.get().cloned())
+            else {
+                continue;
             };
-            // The lifetime is chosen first, so that a move between the two steps is seen by the check.
-            let ttl = entries.attribute_ttl(node, &found);
-            if found.kind() == libc::S_IFDIR {
-                entries.check_climb(thread, node)?;
+            let outdated =
+                tokio::time::timeout(FILESYSTEM_LOOK_EVERY, following.outdated.take()).await;
+            let mut outdated = outdated.unwrap_or_default();
+            let directories: Vec<_> = {
+                let known = self.directories.lock();
+                outdated
+                    .keys()
+                    .flat_map(|ino| known.nodes_of(*ino))
+                    .collect()
+            };
+            for node in directories {
+                self.drop_attributes(node);
             }
-            Ok((found, ttl))
+            // An invalidation makes the kernel ignore a size that it is just asking for, so other files get none.
+            outdated.retain(|ino, _| self.parts.opened.contains(ino.0));
+            if outdated.is_empty() {
+                continue;
+            }
+            let invalidate = move || {
+                for (ino, file) in outdated {
+                    for range in file.ranges {
+                        drop_pages(&kernel, ino, &range);
+                    }
+                }
+            };
+            let _ = tokio::task::spawn_blocking(invalidate).await;
         }
     }
 
-    /// Returns the reply to a request that finds or creates this name.
-    fn name_reply(&self, (parent, name): (INodeNo, &OsStr), reply: ReplyEntry) -> NameReply {
-        NameReply {
-            reply,
-            entries: Arc::clone(&self.entries),
-            parent: NodeId(parent.0),
-            name: name.as_bytes().to_vec(),
-            harmful: &[],
+    /// Files are opened without the page cache.
+    fn add_handle(&self, handle: FileHandle) -> Opened {
+        let number = self.last_handle.fetch_add(1, Ordering::Relaxed) + 1;
+        self.handles.lock().insert(number, Arc::new(handle));
+        (fuser::FileHandle(number), FopenFlags::FOPEN_DIRECT_IO)
+    }
+
+    /// The attributes of the root need no read lease, so that `qsfs status` and `umount` work on a mount that is cut
+    /// off.
+    fn root_attributes(&self) -> Option<Attributes> {
+        let current = self
+            .mount
+            .filesystem()
+            .and_then(|filesystem| filesystem.getattr(Ino::ROOT).ok());
+        let mut last = self.last_root.lock();
+        *last = current.or(*last);
+        *last
+    }
+}
+
+impl MountKind for Shared {
+    type Calls = Arc<SharedMount>;
+    const WAIT: WaitKind = WaitKind::Leader;
+
+    fn calls(&self) -> &Arc<SharedMount> {
+        &self.mount
+    }
+
+    fn negotiate(&self, config: &mut KernelConfig) -> std::io::Result<KernelChecks> {
+        let more = InitFlags::FUSE_POSIX_LOCKS
+            | InitFlags::FUSE_FLOCK_LOCKS
+            | InitFlags::FUSE_AUTO_INVAL_DATA
+            | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
+        // This capability came with Linux 6.6.
+        let is_recent = config
+            .capabilities()
+            .contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
+        self.keeps_interrupted_names
+            .store(is_recent, Ordering::Relaxed);
+        Ok(kernel::negotiate(config, self.parts.allows_idmap, more))
+    }
+
+    fn ino(node: INodeNo) -> Ino {
+        NodeId(node.0).ino()
+    }
+
+    fn note_request(&self, op: &str, thread: u32) {
+        // A check of permissions may also ask for the ACL.
+        if !matches!(op, "getattr" | "statx" | "getxattr") {
+            self.directories.lock().end_climb(thread);
         }
     }
 
-    /// Returns the function that answers a request which has created a file and opened it.
-    fn reply_created(&self) -> impl FnOnce(ReplyCreate, (Attributes, FileHandle)) + use<> {
-        let handles = Arc::clone(&self.handles);
-        move |reply, (file, handle)| {
-            reply.created(
-                &Duration::ZERO,
-                &file_attr(&file),
-                super::GENERATION,
-                handles.add(handle),
-                OPEN_FLAGS,
-            );
+    fn answer_name(&self, name: &Name, found: Option<Attributes>, reply: ReplyEntry) {
+        match found {
+            Some(file) => self.reply_entry(name, &file, true, reply),
+            None => reply.error(Errno::ENOENT),
         }
     }
 
-    /// Takes or gives up a lock. `kind` is `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
-    fn set_lock(
+    /// When a lookup fails, `fuse_dentry_revalidate` drops the name, and with it every mount below it. So the replica
+    /// answers, even if it is outdated. The kernel caches nothing of that answer, and its next request fails instead.
+    fn refuse_lookup(&self, name: &Name, errno: Errno, reply: ReplyEntry) {
+        let drops_name = errno == Errno::EIO
+            || (errno == Errno::EINTR && !self.keeps_interrupted_names.load(Ordering::Relaxed));
+        if !drops_name {
+            return reply.error(errno);
+        }
+        let Some(filesystem) = self.mount.filesystem() else {
+            // This is the only error after which every kernel keeps the name.
+            return reply.error(Errno::ENOMEM);
+        };
+        match filesystem.lookup(Self::ino(name.parent), &name.bytes) {
+            Ok(Some(file)) => self.reply_entry(name, &file, false, reply),
+            _ => reply.error(errno),
+        }
+    }
+
+    fn note_rename(&self, from: Name, to: Name, mode: RenameMode) {
+        let [from, to] = [from, to].map(|name| (NodeId(name.parent.0), name.bytes.into()));
+        self.directories
+            .lock()
+            .renamed(from, to, mode == RenameMode::Exchange);
+    }
+
+    fn forget(&self, node: INodeNo, lookups: u64) {
+        self.directories.lock().forget(NodeId(node.0), lookups);
+        self.parts.opened.forget(node.0);
+    }
+
+    async fn attributes(&self, node: INodeNo, thread: u32) -> Outcome<(Attributes, Duration)> {
+        let found = match node {
+            INodeNo::ROOT if let Some(root) = self.root_attributes() => root,
+            _ => self.mount.getattr(Self::ino(node)).await?,
+        };
+        // The lifetime is chosen first, so that a move between the two steps is seen by the check.
+        let ttl = self.attribute_ttl(node, &found);
+        if found.kind() == libc::S_IFDIR {
+            self.check_climb(thread, NodeId(node.0))?;
+        }
+        Ok((found, ttl))
+    }
+
+    /// The kernel needs the attributes of a directory for every path, and gets them anew with every lookup.
+    fn attribute_ttl(&self, node: INodeNo, file: &Attributes) -> Duration {
+        let node = NodeId(node.0);
+        let may_cache = file.kind() == libc::S_IFDIR
+            && !self.directories.lock().needs_requests(node)
+            && self.former_parent(node).is_none();
+        match may_cache {
+            true => FOLLOWER_TTL,
+            false => Duration::ZERO,
+        }
+    }
+
+    fn root_xattr(&self, name: &[u8]) -> Option<Vec<u8>> {
+        self.control_socket
+            .clone()
+            .filter(|_| name == CONTROL_XATTR)
+    }
+
+    async fn open(&self, file: INodeNo, flags: OpenFlags) -> Outcome<Opened> {
+        Ok(self.add_handle(self.mount.open(Self::ino(file), flags.0).await?))
+    }
+
+    async fn create(
         &self,
-        request: &Request,
-        handle: fuser::FileHandle,
-        (lock, kind): (FileLock, i32),
-        waits: bool,
-        reply: ReplyEmpty,
+        name: Name,
+        mode: NewMode,
+        flags: i32,
+        caller: Caller,
+    ) -> Outcome<(Attributes, Opened)> {
+        let parent = Self::ino(name.parent);
+        self.directories
+            .lock()
+            .clear(NodeId(name.parent.0), &name.bytes);
+        let (file, handle) = match &name.bytes[..] {
+            [] => self.mount.create_unnamed(parent, mode, caller).await?,
+            bytes => {
+                self.mount
+                    .create_open((parent, bytes), mode, flags, caller)
+                    .await?
+            }
+        };
+        Ok((file, self.add_handle(handle)))
+    }
+
+    fn handle(&self, handle: fuser::FileHandle) -> Outcome<Arc<FileHandle>> {
+        let found = self.handles.lock().get(&handle.0).cloned();
+        found.ok_or(SharedError::Refused(libc::EBADF))
+    }
+
+    fn read(
+        &self,
+        serving: Serving<'_, Self, ReplyData>,
+        at: Position,
+        bytes: u32,
+        (_, owner): (OpenFlags, Option<LockOwner>),
     ) {
-        let handle = self.handles.get(handle);
-        if kind == libc::F_UNLCK {
-            let serving = self.serve(request, "unlock", reply);
-            let serving = serving.on_interrupt(OnInterrupt::Continue(WaitKind::Leader, Errno::EIO));
-            return serving.done(async move |mount| mount.unlock(&*handle?, lock).await);
-        }
-        // The leader decides whether an interrupted request has got the lock, so the request goes on until then.
-        let wait = self.waits.begin(
-            request,
-            if waits {
-                WaitKind::Lock
-            } else {
-                WaitKind::Leader
+        let wait = match owner {
+            Some(_) => WaitKind::DirectRead,
+            // The kernel fills its page cache for a mapping.
+            None => {
+                self.parts.opened.insert(at.file.0);
+                self.parts.workers.call_back();
+                WaitKind::CachedRead
+            }
+        };
+        let handle = self.handle(at.handle);
+        serving.on_interrupt(OnInterrupt::Cancel(wait)).run(
+            async move |kind| kind.mount.read(&*handle?, at.offset, bytes as usize).await,
+            |_, reply, data| {
+                qsfs_metrics::transferred("fuse", "read", data.len());
+                reply.data(&data);
             },
         );
+    }
+
+    fn write(
+        &self,
+        serving: Serving<'_, Self, ReplyWrite>,
+        at: Position,
+        data: &[u8],
+        (flags, write_flags): (OpenFlags, WriteFlags),
+    ) {
+        let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let has = |flag| flags.0 & flag != 0 && !from_mapping;
+        let mode = WriteMode {
+            offset: (!has(libc::O_APPEND)).then_some(at.offset),
+            clear_privileges: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+            // The kernel adds no `fsync` to a write that bypasses the page cache.
+            is_synchronous: has(libc::O_DSYNC) || self.flags.sync,
+        };
+        let on_interrupt = match (from_mapping, mode.is_synchronous) {
+            (true, _) => OnInterrupt::Cancel(WaitKind::Writeback),
+            // EINTR would tell the program that nothing was written.
+            (false, true) => OnInterrupt::Continue(WaitKind::SyncOfWrite, Errno::EIO),
+            (false, false) => OnInterrupt::Cancel(WaitKind::Write),
+        };
+        let (handle, data) = (self.handle(at.handle), data.to_vec());
+        serving.on_interrupt(on_interrupt).run(
+            async move |kind| {
+                let handle = handle?;
+                match from_mapping {
+                    true => kind.mount.write_back(&handle, mode, &data).await?,
+                    false => kind.mount.write(&handle, mode, &data).await?,
+                }
+                Ok(data.len())
+            },
+            |_, reply, bytes| {
+                qsfs_metrics::transferred("fuse", "write", bytes);
+                reply.written(u32::try_from(bytes).expect("a request is at most 1 MiB"));
+            },
+        );
+    }
+
+    fn seek(&self, serving: Serving<'_, Self, ReplyLseek>, from: Position, what: Seek) {
+        let (handle, is_mapped) = (
+            self.handle(from.handle),
+            self.parts.opened.contains(from.file.0),
+        );
+        serving.run(
+            async move |kind| {
+                kind.mount
+                    .seek(&*handle?, (from.offset, what), is_mapped)
+                    .await
+            },
+            |_, reply, found| reply_offset(Ok(found), reply),
+        );
+    }
+
+    fn sync(&self, serving: Serving<'_, Self, ReplyEmpty>, handle: Option<fuser::FileHandle>) {
+        match handle.map(|handle| self.handle(handle)) {
+            Some(handle) => serving.done(async move |kind| kind.mount.sync(&*handle?).await),
+            None => serving.done(async |kind| kind.mount.settle_answered().await),
+        }
+    }
+
+    fn flush(
+        &self,
+        serving: Serving<'_, Self, ReplyEmpty>,
+        handle: fuser::FileHandle,
+        owner: LockOwner,
+    ) {
+        let handle = self.handle(handle);
+        // The work must not stop halfway.
+        let serving = serving.on_interrupt(OnInterrupt::Continue(WaitKind::Leader, Errno::EINTR));
+        serving.done(async move |kind| kind.mount.close(&*handle?, owner.0).await);
+    }
+
+    /// No program waits for the answer, but the kernel allows only a few such requests at a time. So this never waits.
+    fn release(
+        &self,
+        _file: INodeNo,
+        handle: fuser::FileHandle,
+        _flags: OpenFlags,
+    ) -> Result<(), FsError> {
+        let Some(handle) = self.handles.lock().remove(&handle.0) else {
+            return Ok(());
+        };
         let mount = Arc::clone(&self.mount);
-        let timer = qsfs_metrics::requests("fuse", "lock").start_timer();
-        self.runtime.spawn(async move {
+        let mut releasing = Box::pin(async move { mount.release(&handle).await });
+        let _runtime = self.parts.runtime.enter();
+        if releasing.as_mut().now_or_never().is_none() {
+            tokio::spawn(releasing);
+        }
+        Ok(())
+    }
+
+    fn test_lock(&self, serving: Serving<'_, Self, ReplyLock>, asked: LockRequest) {
+        let (handle, lock) = (self.handle(asked.handle), asked.lock);
+        serving.run(
+            async move |kind| kind.mount.test_lock(&*handle?, lock).await,
+            move |_, reply, conflict| match conflict {
+                Some(held) if held.exclusive => {
+                    reply.locked(held.start, held.end, libc::F_WRLCK, held.pid)
+                }
+                Some(held) => reply.locked(held.start, held.end, libc::F_RDLCK, held.pid),
+                None => reply.locked(lock.start, lock.end, libc::F_UNLCK, 0),
+            },
+        );
+    }
+
+    fn set_lock(&self, serving: Serving<'_, Self, ReplyEmpty>, asked: LockRequest, waits: bool) {
+        let (handle, lock) = (self.handle(asked.handle), asked.lock);
+        if asked.kind == libc::F_UNLCK {
+            let serving = serving.on_interrupt(OnInterrupt::Continue(WaitKind::Leader, Errno::EIO));
+            return serving.done(async move |kind| kind.mount.unlock(&*handle?, lock).await);
+        }
+        // The leader decides whether an interrupted request has got the lock, so the request goes on until then.
+        let Serving {
+            request,
+            reply,
+            timer,
+            ..
+        } = serving;
+        let wait = if waits {
+            WaitKind::Lock
+        } else {
+            WaitKind::Leader
+        };
+        let (wait, mount) = (
+            self.parts.waits.begin(request, wait),
+            Arc::clone(&self.mount),
+        );
+        self.parts.runtime.spawn(async move {
             let _timer = timer;
             match async { mount.lock(&*handle?, lock, waits, wait.interrupted()).await }.await {
                 Ok(()) => reply.ok(),

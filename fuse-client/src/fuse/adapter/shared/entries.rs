@@ -1,43 +1,24 @@
 //! Answers the requests for names and attributes, with the node ids and the lifetimes that [`Directories`] needs.
 
-use super::directories::{Directories, NodeId};
-use super::{Outcome, Refusable};
+use super::Shared;
+use super::directories::NodeId;
 use crate::fuse::FOLLOWER_TTL;
 use crate::fuse::adapter::GENERATION;
+use crate::fuse::adapter::kind::Name;
+use crate::fuse::adapter::serving::Outcome;
 use crate::fuse::convert::file_attr;
-use fuser::{Errno, FileAttr, INodeNo, Notifier, ReplyEntry};
-use parking_lot::Mutex;
+use fuser::{FileAttr, INodeNo, ReplyEntry};
 use qsfs_fs::namespace::{Attributes, Ino};
-use qsfs_shared::{SharedError, SharedMount};
-use std::sync::{Arc, OnceLock};
+use qsfs_shared::SharedError;
 use std::time::Duration;
 
 /// How long the kernel of a leader with `leader_async` may cache the name of a directory. That saves a busy program a
 /// request for each component of its paths.
 const DIRECTORY_NAME_TTL: Duration = Duration::from_millis(20);
 
-/// What the kernel was told of names and attributes.
-pub(super) struct Entries {
-    pub(super) mount: Arc<SharedMount>,
-    pub(super) directories: Mutex<Directories>,
-    pub(super) notifier: Arc<OnceLock<Notifier>>,
-}
-
-impl Entries {
-    /// Returns how long the kernel may cache the attributes of this node. It needs those of a directory for every path,
-    /// and gets them anew with every lookup.
-    pub(super) fn attribute_ttl(&self, node: NodeId, file: &Attributes) -> Duration {
-        let may_cache = file.kind() == libc::S_IFDIR
-            && !self.directories.lock().needs_requests(node)
-            && self.former_parent(node).is_none();
-        match may_cache {
-            true => FOLLOWER_TTL,
-            false => Duration::ZERO,
-        }
-    }
-
+impl Shared {
     /// Returns the parent under which the kernel has this directory, if another machine has moved it from there.
-    fn former_parent(&self, node: NodeId) -> Option<NodeId> {
+    pub(super) fn former_parent(&self, node: NodeId) -> Option<NodeId> {
         let known = self.directories.lock().parent(node)?;
         let filesystem = self.mount.filesystem()?;
         let present = filesystem.namespace().parent(node.ino()).ok()??;
@@ -64,82 +45,43 @@ impl Entries {
 
     /// Makes the kernel ask for the attributes of a node again. This waits for no lock that a request could hold.
     pub(super) fn drop_attributes(&self, node: NodeId) {
-        if let Some(kernel) = self.notifier.get() {
+        if let Some(kernel) = self.parts.notifier.get() {
             // The kernel may have forgotten the node.
             let _ = kernel.inval_inode(INodeNo(node.0), -1, 0);
         }
     }
-}
 
-/// The reply to a request that finds or creates a name.
-pub(super) struct NameReply {
-    pub(super) reply: ReplyEntry,
-    pub(super) entries: Arc<Entries>,
-    pub(super) parent: NodeId,
-    pub(super) name: Vec<u8>,
-    /// The errors that must not reach the kernel if the name exists.
-    pub(super) harmful: &'static [Errno],
-}
-
-impl NameReply {
-    pub(super) fn found(self, file: Attributes) {
-        let node = self.count(&file);
-        let name_ttl = match file.kind() {
-            libc::S_IFDIR if self.entries.mount.answers_early() => DIRECTORY_NAME_TTL,
-            _ => Duration::ZERO,
-        };
-        let may_cache =
-            file.kind() == libc::S_IFDIR && !self.entries.directories.lock().needs_requests(node);
-        let attribute_ttl = if may_cache {
-            FOLLOWER_TTL
-        } else {
-            Duration::ZERO
-        };
-        self.send(node, &file, (attribute_ttl, name_ttl));
-    }
-
-    fn count(&self, file: &Attributes) -> NodeId {
-        let mut directories = self.entries.directories.lock();
-        if file.kind() == libc::S_IFDIR && file.ino.snapshot() == 0 && file.ino != Ino::ROOT {
-            return directories.found((self.parent, &self.name), file.ino);
-        }
-        directories.clear(self.parent, &self.name);
-        NodeId(file.ino.0)
-    }
-
-    fn send(
-        self,
-        node: NodeId,
+    /// Answers with the file that has this name. The kernel may cache nothing of an answer that may be outdated.
+    pub(super) fn reply_entry(
+        &self,
+        name: &Name,
         file: &Attributes,
-        (attribute_ttl, name_ttl): (Duration, Duration),
+        is_current: bool,
+        reply: ReplyEntry,
     ) {
+        let (parent, is_directory) = (NodeId(name.parent.0), file.kind() == libc::S_IFDIR);
+        let mut directories = self.directories.lock();
+        let node = if is_directory && file.ino.snapshot() == 0 && file.ino != Ino::ROOT {
+            directories.found((parent, &name.bytes), file.ino)
+        } else {
+            directories.clear(parent, &name.bytes);
+            NodeId(file.ino.0)
+        };
+        let ttl = |ttl, is_allowed| {
+            if is_current && is_directory && is_allowed {
+                ttl
+            } else {
+                Duration::ZERO
+            }
+        };
+        let attribute_ttl = ttl(FOLLOWER_TTL, !directories.needs_requests(node));
+        drop(directories);
+        let name_ttl = ttl(DIRECTORY_NAME_TTL, self.mount.answers_early());
         // fuser takes the node id from the attributes.
         let attributes = FileAttr {
             ino: INodeNo(node.0),
             ..file_attr(file)
         };
-        self.reply
-            .entry_with_ttls(&attribute_ttl, &name_ttl, &attributes, GENERATION);
-    }
-}
-
-impl Refusable for NameReply {
-    /// When a lookup fails, `fuse_dentry_revalidate` drops the name, and with it every mount below it. So the replica
-    /// answers, even if it is outdated. The kernel caches nothing of that answer, and its next request fails instead.
-    fn refuse(self, errno: Errno) {
-        if !self.harmful.contains(&errno) {
-            return self.reply.error(errno);
-        }
-        let Some(filesystem) = self.entries.mount.filesystem() else {
-            // This is the only error after which every kernel keeps the name.
-            return self.reply.error(Errno::ENOMEM);
-        };
-        match filesystem.lookup(self.parent.ino(), &self.name) {
-            Ok(Some(file)) => {
-                let node = self.count(&file);
-                self.send(node, &file, (Duration::ZERO, Duration::ZERO));
-            }
-            _ => self.reply.error(errno),
-        }
+        reply.entry_with_ttls(&attribute_ttl, &name_ttl, &attributes, GENERATION);
     }
 }

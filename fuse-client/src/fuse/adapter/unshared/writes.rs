@@ -1,7 +1,7 @@
 //! Handles write requests. A write that waits for free space, or whose answer is delayed, continues in a task and
 //! occupies no worker.
 
-use super::Adapter;
+use super::Unshared;
 use super::answers::forget_attributes;
 use crate::fuse::convert::{answer, ino};
 use crate::fuse::gate::RequestGate;
@@ -21,7 +21,7 @@ use tracing::Instrument;
 /// until we reply, so we must not wait forever.
 const DROP_PAGES_WAIT: Duration = Duration::from_millis(20);
 
-impl Adapter {
+impl Unshared {
     pub(super) fn serve_write(
         &self,
         request: &Request,
@@ -45,7 +45,7 @@ impl Adapter {
             write.slow_down(delay, &wait).await;
             write.answer(bytes, outcome, reply);
         };
-        self.runtime.spawn(answering.in_current_span());
+        self.parts.runtime.spawn(answering.in_current_span());
     }
 
     fn repeat_write(
@@ -78,7 +78,7 @@ impl Adapter {
             write.slow_down(write.delay(bytes, &outcome), &wait).await;
             write.answer(bytes, outcome, reply);
         };
-        self.runtime.spawn(repeating.in_current_span());
+        self.parts.runtime.spawn(repeating.in_current_span());
     }
 
     fn begin_waiting(&self, request: &Request, write: &WriteRequest) -> Wait {
@@ -87,7 +87,7 @@ impl Adapter {
         } else {
             WaitKind::Write
         };
-        self.waits.begin(request, kind)
+        self.parts.waits.begin(request, kind)
     }
 }
 

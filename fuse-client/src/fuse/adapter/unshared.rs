@@ -1,0 +1,451 @@
+//! A mount that is the only writer of its volume, or follows that writer.
+//!
+//! A writer has the volume for itself, so the kernel may cache names, attributes and pages without limit. On a follower
+//! or standby, the kernel may cache for half a second, and the `invalidator` tells the kernel which pages the writer
+//! has changed. The kernel keeps the locks itself.
+
+mod answers;
+mod handles;
+mod known_inodes;
+mod writes;
+
+pub(in crate::fuse) use known_inodes::{KnownInodes, SavedKnownInodes};
+
+use super::kernel::{self, KernelChecks};
+use super::kind::{MountKind, Name, Opened, Position};
+use super::serving::{Outcome, Serving};
+use super::{Adapter, GENERATION};
+use crate::fuse::convert::{answer, caller, file_attr, file_type, ino, nothing};
+use crate::fuse::holes::{HoleSeeker, SeekRequest, reply_offset};
+use crate::fuse::invalidator::RemoteReads;
+use crate::fuse::signals::WaitKind;
+use crate::fuse::syncer::Syncer;
+use crate::fuse::waits::SharedReply;
+use crate::fuse::{AdapterParts, FOLLOWER_TTL, MoreMountFlags, MountFlags, WRITER_TTL};
+use answers::forget_attributes;
+use fuser::{
+    Errno, FileAttr, FileHandle, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, ReplyData,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyWrite, WriteFlags,
+};
+use qsfs_fs::filesystem::{Caller, FileSystem, FsError, NewMode, Seek};
+use qsfs_fs::namespace::{Attributes, Ino, Time};
+use qsfs_shared::SharedError;
+use qsfs_volume::WriteRetry;
+use std::cell::RefCell;
+use std::ffi::OsStr;
+use std::io;
+use std::ops::ControlFlow;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+use std::time::Duration;
+use tracing::Span;
+use writes::WriteRequest;
+
+/// A read of at least this size is usually read-ahead, and the kernel sends several such reads at once.
+const LONG_READ_BYTES: u32 = 64 << 10;
+/// The answer to opening with `noopen`. The kernel treats it as success, and stops sending the request.
+const NOT_OPENED: SharedError = SharedError::Refused(libc::ENOSYS);
+
+thread_local! {
+    /// Buffer for reads that are answered by this worker thread.
+    static READ_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
+pub(in crate::fuse) struct Unshared {
+    filesystem: Arc<FileSystem>,
+    parts: AdapterParts,
+    ttl: Duration,
+    /// Whether this mount is the only one that changes the volume. If so, the kernel may cache pages and missing names.
+    exclusive: bool,
+    flags: MountFlags,
+    more_flags: MoreMountFlags,
+    pub(in crate::fuse) remote_reads: Arc<RemoteReads>,
+    syncer: Syncer,
+    hole_seeker: HoleSeeker,
+    write_retry: WriteRetry,
+}
+
+impl Unshared {
+    pub(in crate::fuse) fn new(
+        filesystem: Arc<FileSystem>,
+        (flags, more_flags): (MountFlags, MoreMountFlags),
+        parts: AdapterParts,
+    ) -> io::Result<Self> {
+        let exclusive = filesystem.is_exclusive();
+        Ok(Self {
+            exclusive,
+            ttl: if exclusive { WRITER_TTL } else { FOLLOWER_TTL },
+            syncer: Syncer::default(),
+            hole_seeker: HoleSeeker::start(Arc::clone(&filesystem), Arc::clone(&parts.notifier))?,
+            write_retry: WriteRetry::new(Arc::clone(filesystem.store())),
+            remote_reads: Arc::default(),
+            filesystem,
+            parts,
+            flags,
+            more_flags,
+        })
+    }
+
+    /// Returns the handler of the kernel's requests for this mount.
+    pub(in crate::fuse) fn adapter(self: &Arc<Self>) -> impl fuser::Filesystem + use<> {
+        Adapter::new(Arc::clone(self), self.parts.clone())
+    }
+}
+
+impl MountKind for Unshared {
+    type Calls = Arc<FileSystem>;
+    const WAIT: WaitKind = WaitKind::Sync;
+
+    fn calls(&self) -> &Arc<FileSystem> {
+        &self.filesystem
+    }
+
+    fn negotiate(&self, config: &mut KernelConfig) -> io::Result<KernelChecks> {
+        let caching = match self.exclusive {
+            true => InitFlags::FUSE_CACHE_SYMLINKS | InitFlags::FUSE_EXPLICIT_INVAL_DATA,
+            false => InitFlags::FUSE_AUTO_INVAL_DATA,
+        };
+        let mut more = caching | InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
+        more.set(InitFlags::FUSE_WRITEBACK_CACHE, self.more_flags.writeback);
+        let checks = kernel::negotiate(config, self.parts.allows_idmap, more);
+        // The check of flags shows the version of the kernel. Some older kernels write nothing back at `close`.
+        let options = self.more_flags.cache_options();
+        match options.is_empty() || (self.exclusive && checks.flags) {
+            true => Ok(checks),
+            false => Err(io::Error::other(format!(
+                "-o {options} needs Linux 5.13 and the only writer of the volume"
+            ))),
+        }
+    }
+
+    fn ino(node: INodeNo) -> Ino {
+        ino(node)
+    }
+
+    fn answer_name(
+        &self,
+        Name { parent, bytes }: &Name,
+        found: Option<Attributes>,
+        reply: ReplyEntry,
+    ) {
+        match found {
+            // The kernel must not cache the name of the hidden snapshot directory, because that name can change.
+            Some(found) if found.ino.is_snapshot_list() => {
+                reply.entry(&Duration::ZERO, &self.attr(&found), GENERATION)
+            }
+            Some(found) => match self.count_lookup(found.ino, found.kind()) {
+                Ok(()) => reply.entry(&self.name_ttl(*parent), &self.attr(&found), GENERATION),
+                Err(error) => reply.error(answer("lookup", &error)),
+            },
+            None if self.exclusive && !ino(*parent).is_snapshot_list() => reply.entry(
+                &self.missing_name_ttl(*parent, bytes),
+                &nothing(),
+                GENERATION,
+            ),
+            None => self.reply_removed(*parent, bytes, reply),
+        }
+    }
+
+    /// Only `noopen` needs the number of lookups. Without that option, the kernel opens the inode again if it needs the
+    /// inode again.
+    fn forget(&self, file: INodeNo, lookups: u64) {
+        self.filesystem.store().note_request();
+        if self.more_flags.noopen
+            && !self
+                .parts
+                .known
+                .forget(&self.filesystem, ino(file), lookups)
+        {
+            return;
+        }
+        self.parts.opened.forget(file.0);
+        self.filesystem.forget(ino(file));
+    }
+
+    async fn attributes(&self, node: INodeNo, _thread: u32) -> Outcome<(Attributes, Duration)> {
+        Ok((self.filesystem.getattr(ino(node))?, self.ttl))
+    }
+
+    fn attribute_ttl(&self, _node: INodeNo, _file: &Attributes) -> Duration {
+        self.ttl
+    }
+
+    /// A file that may be written through a mapping or with `writeback` can have data that only the kernel knows, so it
+    /// is shown with at least one block. Otherwise programs such as `tar --sparse` would take the whole file for a hole
+    /// and not read it.
+    fn attr(&self, attributes: &Attributes) -> FileAttr {
+        self.filesystem.note_shown(attributes);
+        let mut attr = file_attr(attributes);
+        let may_have_data =
+            || self.more_flags.writeback || (attr.size > 0 && self.may_be_mapped(attributes.ino));
+        if attr.blocks == 0 && attributes.kind() == libc::S_IFREG && may_have_data() {
+            attr.blocks = 1;
+        }
+        attr
+    }
+
+    fn note_cleared_privileges(&self, file: INodeNo) {
+        forget_attributes(&self.parts.notifier, file);
+    }
+
+    fn root_xattr(&self, name: &[u8]) -> Option<Vec<u8>> {
+        (name == MoreMountFlags::CACHE_OPTIONS_XATTR.as_bytes())
+            .then(|| self.more_flags.cache_options().into_bytes())
+    }
+
+    async fn open(&self, file: INodeNo, flags: OpenFlags) -> Outcome<Opened> {
+        if self.more_flags.noopen {
+            return Err(NOT_OPENED);
+        }
+        self.filesystem.check_open(ino(file), flags.0)?;
+        let found = self.filesystem.open(ino(file))?;
+        self.parts.opened.insert(file.0);
+        if self.parts.mappable.opened(file.0, flags.0) {
+            self.forget_blocks(file);
+        }
+        self.note_access(file, flags);
+        Ok((self.new_handle(flags.0), self.open_flags(&found, flags.0)))
+    }
+
+    async fn create(
+        &self,
+        name: Name,
+        mode: NewMode,
+        flags: i32,
+        caller: Caller,
+    ) -> Outcome<(Attributes, Opened)> {
+        let made = match &name.bytes[..] {
+            [] => self
+                .filesystem
+                .create_unnamed(ino(name.parent), mode, caller)?,
+            bytes => self
+                .filesystem
+                .create(ino(name.parent), bytes, mode, caller)?,
+        };
+        self.parts.opened.insert(made.ino.0);
+        if self.more_flags.noopen {
+            self.parts.known.created(made.ino);
+        } else {
+            self.parts.mappable.opened(made.ino.0, flags);
+        }
+        Ok((
+            made,
+            (self.new_handle(flags), self.open_flags(&made, flags)),
+        ))
+    }
+
+    fn handle(&self, handle: FileHandle) -> Outcome<Arc<u64>> {
+        Ok(handles::write_period(self.effective_handle(handle)).into())
+    }
+
+    fn read(
+        &self,
+        serving: Serving<'_, Self, ReplyData>,
+        at: Position,
+        size: u32,
+        (flags, _): (OpenFlags, Option<LockOwner>),
+    ) {
+        let Serving {
+            request,
+            reply,
+            timer,
+            ..
+        } = serving;
+        let Position { file, offset, .. } = at;
+        // Direct reads may be asynchronous, so several of them may arrive at once, like read-ahead.
+        let direct = flags.0 & libc::O_DIRECT != 0;
+        if size >= LONG_READ_BYTES || direct {
+            self.parts.workers.call_back();
+        }
+        READ_BUFFER.with_borrow_mut(|buffer| {
+            let size = size as usize;
+            if buffer.len() < size {
+                buffer.resize(size, 0);
+            }
+            let outcome = self.filesystem.read(ino(file), offset, &mut buffer[..size]);
+            if let Ok(read) = &outcome {
+                qsfs_metrics::cache_read(read.missing.is_empty());
+                qsfs_metrics::transferred("fuse", "read", read.bytes);
+            }
+            match outcome {
+                Ok(read) if read.missing.is_empty() => reply.data(&buffer[..read.bytes]),
+                Ok(read) => {
+                    let kind = if direct {
+                        WaitKind::DirectRead
+                    } else {
+                        WaitKind::CachedRead
+                    };
+                    let wait = self.parts.waits.begin(request, kind);
+                    self.read_remote(
+                        (file, offset),
+                        std::mem::take(buffer),
+                        read,
+                        wait,
+                        (reply, timer),
+                    );
+                }
+                Err(error) => reply.error(answer("read", &error)),
+            }
+        });
+    }
+
+    fn write(
+        &self,
+        serving: Serving<'_, Self, ReplyWrite>,
+        at: Position,
+        data: &[u8],
+        (_, write_flags): (OpenFlags, WriteFlags),
+    ) {
+        let Serving {
+            request,
+            reply,
+            timer,
+            ..
+        } = serving;
+        let Position {
+            file,
+            handle,
+            offset,
+        } = at;
+        let write = WriteRequest {
+            write_period: handles::write_period(self.effective_handle(handle)),
+            _timer: timer,
+            gate: Arc::clone(&self.parts.workers.gate),
+            filesystem: Arc::clone(&self.filesystem),
+            notifier: Arc::clone(&self.parts.notifier),
+            file,
+            offset,
+            runtime: self.parts.runtime.clone(),
+            is_writeback: write_flags.contains(WriteFlags::FUSE_WRITE_CACHE),
+            clear_privileges: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+            caller: caller(request),
+        };
+        self.serve_write(request, write, data, reply);
+    }
+
+    fn seek(&self, serving: Serving<'_, Self, ReplyLseek>, from: Position, what: Seek) {
+        let (file, offset) = (ino(from.file), from.offset);
+        if self.more_flags.writeback {
+            // Only the kernel knows where a file ends. After ENOSYS, the kernel treats all of a file as data.
+            return serving.reply.error(Errno::ENOSYS);
+        }
+        if !self.may_be_mapped(file) {
+            return reply_offset(self.filesystem.seek(file, offset, what), serving.reply);
+        }
+        let waits = &self.parts.waits;
+        let refuse = |reply: ReplyLseek| reply.error(Errno::EINTR);
+        self.hole_seeker.seek(SeekRequest {
+            file,
+            offset,
+            what,
+            reply: SharedReply::new(
+                waits,
+                serving.request,
+                WaitKind::Sync,
+                serving.reply,
+                refuse,
+            ),
+            span: Span::current(),
+            _unfinished: self.parts.workers.gate.drop_pages_later(),
+        });
+    }
+
+    /// The kernel sends these writes to the worker threads, so no worker may wait for them.
+    async fn write_back(&self, file: INodeNo) {
+        let notifier = Arc::clone(&self.parts.notifier);
+        let unfinished = self.parts.workers.gate.drop_pages_later();
+        let dropping = self.parts.runtime.spawn_blocking(move || {
+            let _unfinished = unfinished;
+            notifier.get().map(|kernel| kernel.inval_inode(file, 0, 0))
+        });
+        if let Ok(Some(Err(error))) = dropping.await {
+            tracing::debug!(%error, "cannot write back the kernel's pages before protecting a file");
+        }
+    }
+
+    fn sync(&self, serving: Serving<'_, Self, ReplyEmpty>, handle: Option<FileHandle>) {
+        // An interrupted sync that ends a write fails with EIO. EINTR would tell the program that nothing was written,
+        // and the program would append its data once more.
+        let (kind, errno) = match handle
+            .is_some_and(|handle| handles::syncs_writes(self.effective_handle(handle)))
+        {
+            true => (WaitKind::SyncOfWrite, Errno::EIO),
+            false => (WaitKind::Sync, Errno::EINTR),
+        };
+        let reply = SharedReply::new(
+            &self.parts.waits,
+            serving.request,
+            kind,
+            serving.reply,
+            move |reply| reply.error(errno),
+        );
+        self.syncer.sync(&self.filesystem, reply, serving.timer);
+    }
+
+    fn release(&self, file: INodeNo, _handle: FileHandle, flags: OpenFlags) -> Result<(), FsError> {
+        // Some kernels release the files that they have created, although they do not open others.
+        if self.more_flags.noopen {
+            return Ok(());
+        }
+        if self.parts.mappable.released(file.0, flags.0) {
+            self.forget_blocks(file);
+        }
+        self.filesystem.release(ino(file), Time::now())
+    }
+
+    fn prepare_listing(&self, directory: INodeNo, flags: OpenFlags) -> Outcome<()> {
+        if self.more_flags.noopen {
+            return Err(NOT_OPENED);
+        }
+        if !self.more_flags.nodiratime {
+            self.note_access(directory, flags);
+        }
+        Ok(())
+    }
+
+    fn listing(&self, filesystem: &FileSystem, at: Position) -> Result<u64, FsError> {
+        match self.more_flags.noopen {
+            true => self.parts.known.listing(filesystem, ino(at.file)),
+            false => Ok(at.handle.0),
+        }
+    }
+
+    fn list_with_attributes(&self, serving: Serving<'_, Self, ReplyDirectoryPlus>, at: Position) {
+        let mut reply = serving.reply;
+        let mut listed = Vec::new();
+        let outcome = self.listing(&self.filesystem, at).and_then(|listing| {
+            self.filesystem
+                .readdir(ino(at.file), listing, at.offset, true, &mut |line| {
+                    let entry = line.entry;
+                    // Only `.` and `..` come without attributes, and the kernel uses nothing but their number and type.
+                    let attributes = match &line.attributes {
+                        Some(attributes) => self.attr(attributes),
+                        None => FileAttr {
+                            ino: INodeNo(entry.ino.0),
+                            kind: file_type(entry.kind),
+                            ..nothing()
+                        },
+                    };
+                    let full = reply.add(
+                        attributes.ino,
+                        entry.cookie,
+                        OsStr::from_bytes(&entry.name),
+                        &self.name_ttl(at.file),
+                        &attributes,
+                        GENERATION,
+                    );
+                    if full {
+                        ControlFlow::Break(())
+                    } else {
+                        listed.push((entry.ino, entry.kind));
+                        ControlFlow::Continue(())
+                    }
+                })
+        });
+        let count = |(file, kind)| self.count_lookup(file, kind);
+        match outcome.and_then(|()| listed.into_iter().try_for_each(count)) {
+            Ok(()) => reply.ok(),
+            Err(error) => reply.error(answer("readdirplus", &error)),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Answers to requests, and what they tell the kernel about its caches.
+
+use super::{Unshared, handles};
+use crate::fuse::FOLLOWER_TTL;
+use crate::fuse::adapter::GENERATION;
+use crate::fuse::convert::{answer, file_attr, ino};
+use crate::fuse::waits::Wait;
+use fuser::{Errno, FileHandle, FopenFlags, INodeNo, Notifier, OpenFlags, ReplyData, ReplyEntry};
+use qsfs_fs::filesystem::{ContentsRead, FsError};
+use qsfs_fs::namespace::{Attributes, Ino, Time};
+use qsfs_metrics::HistogramTimer;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+use tracing::Instrument;
+
+/// `FS_APPEND_FL`, the flag of `chattr +a`.
+const APPEND_ONLY: u32 = 0x20;
+
+impl Unshared {
+    /// Whether a program may have a writable shared mapping of the file.
+    pub(super) fn may_be_mapped(&self, file: Ino) -> bool {
+        self.more_flags.noopen || self.parts.mappable.contains(file.0)
+    }
+
+    /// Records that the kernel is about to learn of an inode of this kind.
+    pub(super) fn count_lookup(&self, file: Ino, kind: u32) -> Result<(), FsError> {
+        if self.more_flags.noopen && kind == libc::S_IFREG {
+            self.parts.known.looked_up(&self.filesystem, file)?;
+            self.parts.opened.insert(file.0);
+        }
+        Ok(())
+    }
+
+    /// Updates the access time when a file is opened for reading. Opening counts as reading, because the kernel reads
+    /// cached pages without a request.
+    pub(super) fn note_access(&self, file: INodeNo, flags: OpenFlags) {
+        let reads = flags.0 & libc::O_ACCMODE != libc::O_WRONLY && flags.0 & libc::O_NOATIME == 0;
+        if !(self.flags.relatime && self.filesystem.write_period().is_some() && reads) {
+            return;
+        }
+        let strict = self.more_flags.strictatime;
+        match self
+            .filesystem
+            .update_access_time(ino(file), Time::now(), strict)
+        {
+            Ok(true) => forget_attributes(&self.parts.notifier, file),
+            Ok(false) => {}
+            // The file is opened even if its access time cannot be updated.
+            Err(error) => tracing::debug!(%error, "cannot update an access time"),
+        }
+    }
+
+    /// Makes the kernel request the attributes again if the number of blocks shown by [`Self::attr`] may have changed.
+    pub(super) fn forget_blocks(&self, file: INodeNo) {
+        let hole = |file: Attributes| file.size > 0 && file.allocated == 0;
+        if self.filesystem.getattr(ino(file)).is_ok_and(hole) {
+            forget_attributes(&self.parts.notifier, file);
+        }
+    }
+
+    /// Answers the lookup of a name that does not exist, without letting the kernel cache the answer. A follower may
+    /// still return a file whose name was just removed.
+    pub(super) fn reply_removed(&self, parent: INodeNo, name: &[u8], reply: ReplyEntry) {
+        match self.filesystem.lookup_removed(ino(parent), name) {
+            Some(found) => reply.entry(&Duration::ZERO, &file_attr(&found), GENERATION),
+            None => reply.error(Errno::ENOENT),
+        }
+    }
+
+    /// Completes a read in the background with data from the backends.
+    pub(super) fn read_remote(
+        &self,
+        (file, offset): (INodeNo, u64),
+        buffer: Vec<u8>,
+        read: ContentsRead,
+        wait: Wait,
+        (reply, timer): (ReplyData, HistogramTimer),
+    ) {
+        let filesystem = Arc::clone(&self.filesystem);
+        let listed =
+            (!self.exclusive).then(|| self.remote_reads.begin(ino(file), offset, read.bytes));
+        let completion = filesystem.complete_read(ino(file), offset, buffer, read);
+        let begun = Instant::now();
+        let unfinished = self.parts.workers.gate.answer_later();
+        let answering = async move {
+            let _until_answered = (timer, listed, unfinished);
+            match wait.unless_interrupted(completion).await {
+                Some(Ok(buffer)) => {
+                    reply.data(&buffer);
+                    tracing::debug!(elapsed = ?begun.elapsed(), "read completed with data from the backends");
+                }
+                Some(Err(error)) => reply.error(answer("read", &error)),
+                None => reply.error(Errno::EINTR),
+            }
+        };
+        self.parts.runtime.spawn(answering.in_current_span());
+    }
+
+    /// Returns how long the kernel may cache the names of a directory. The names of snapshots change without the
+    /// kernel's knowledge.
+    pub(super) fn name_ttl(&self, directory: INodeNo) -> Duration {
+        if ino(directory).is_snapshot_list() {
+            Duration::ZERO
+        } else {
+            self.ttl
+        }
+    }
+
+    /// Returns how long the kernel may cache that a name is missing, if this mount is the only writer. Names that begin
+    /// with a dot are cached briefly or not at all: the hidden directory appears with the next snapshot, and it can be
+    /// renamed to any such name.
+    pub(super) fn missing_name_ttl(&self, directory: INodeNo, name: &[u8]) -> Duration {
+        match self.filesystem.is_hidden_entry(ino(directory), name) {
+            Ok(false) if name.starts_with(b".") => FOLLOWER_TTL,
+            Ok(false) => self.ttl,
+            Ok(true) | Err(_) => Duration::ZERO,
+        }
+    }
+
+    /// The handle of a file that is opened with these flags.
+    pub(super) fn new_handle(&self, flags: i32) -> FileHandle {
+        // `O_SYNC` includes the bit of `O_DSYNC`.
+        let syncs_writes = self.flags.sync || flags & libc::O_DSYNC != 0;
+        handles::new(self.filesystem.write_period().unwrap_or(0), syncs_writes)
+    }
+
+    /// Returns the handle that applies to a request. With `noopen`, the kernel has no handle to send, and any file may
+    /// have been opened with `O_DSYNC`.
+    pub(super) fn effective_handle(&self, sent: FileHandle) -> FileHandle {
+        match self.more_flags.noopen {
+            true => self.new_handle(libc::O_DSYNC),
+            false => sent,
+        }
+    }
+
+    /// Says how the kernel may cache a file that is opened with these flags.
+    pub(super) fn open_flags(&self, file: &Attributes, flags: i32) -> FopenFlags {
+        if self.more_flags.writeback && file.flags & APPEND_ONLY != 0 && flags & libc::O_APPEND != 0
+        {
+            // The kernel would write back whole pages, and so overwrite the end of an append-only file.
+            FopenFlags::FOPEN_DIRECT_IO
+        } else if self.exclusive {
+            FopenFlags::FOPEN_KEEP_CACHE
+        } else {
+            FopenFlags::empty()
+        }
+    }
+}
+
+/// Makes the kernel request the attributes again.
+pub(super) fn forget_attributes(notifier: &OnceLock<Notifier>, file: INodeNo) {
+    // A negative offset invalidates only the attributes.
+    if let Some(Err(error)) = notifier.get().map(|kernel| kernel.inval_inode(file, -1, 0)) {
+        tracing::debug!(%error, "cannot invalidate attributes in the kernel's cache");
+    }
+}
