@@ -82,7 +82,7 @@ fn programs_notice_nothing_when_a_writer_is_replaced() {
         let program = BusyProgram::start(&mount.dir.join(options));
         let limit = |change| {
             cluster
-                .run(&format!("limit ~/client-{number} {change}"))
+                .run(&format!("limit ~/client-{number} --json {change}"))
                 .ok()
                 .stdout
         };
