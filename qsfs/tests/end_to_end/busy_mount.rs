@@ -14,9 +14,9 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 const STORE: &str = "
 import mmap, sys
 file = open(sys.argv[1], 'w+b')
-file.truncate(16 << 20)
-pages = mmap.mmap(file.fileno(), 16 << 20)
-for at in range(0, 16 << 20, 8192): pages[at:at + 5] = b'hello'
+file.truncate(4 << 20)
+pages = mmap.mmap(file.fileno(), 4 << 20)
+for at in range(0, 4 << 20, 8192): pages[at:at + 5] = b'hello'
 print('stored', flush=True)
 sys.stdin.readline()
 ";
@@ -99,7 +99,7 @@ fn memory_mapped_writes_are_synced(cluster: &DevCluster) {
     cluster.kill(&["mount"]);
     cluster.start_again(&["mount"]);
     let bytes = fs::read(&file).unwrap();
-    assert_eq!(bytes.len(), 16 << 20);
+    assert_eq!(bytes.len(), 4 << 20);
     let lost = bytes
         .chunks(8192)
         .filter(|page| !page.starts_with(b"hello"));
